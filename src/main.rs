@@ -36,6 +36,7 @@ services! {
     registry: "tools", tailwater_registry::RegistryService, "services/registry/src/keys.rs";
     http: "tools", tailwater_http::HttpService, "services/http/src/keys.rs";
     analytics: "analytics", tailwater_analytics::AnalyticsService, "services/analytics/src/keys.rs";
+    edge: "edge", tailwater_edge::EdgeService, "services/edge/src/keys.rs";
     mqtt: "mqtt", tailwater_mqtt::MqttService, "services/mqtt/src/keys.rs";
     amqp: "amqp", tailwater_amqp::AmqpService, "services/amqp/src/keys.rs";
     redis: "redis", tailwater_redis::RedisService, "services/redis/src/keys.rs";

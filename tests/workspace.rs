@@ -195,6 +195,15 @@ fn embedded_libraries_compile_no_commands_or_services() {
 }
 
 #[test]
+fn edge_site_compiles_no_sql() {
+    let compiled = names_of("--edges=no-dev -p tailwater --features=edge,mqtt");
+    assert!(compiled.contains("tailwater-edge"));
+    for name in ["datafusion", "arrow-schema", "tantivy", "wasmi"] {
+        assert!(!compiled.contains(name), "an edge site compiles {name}");
+    }
+}
+
+#[test]
 fn default_members_are_the_default_edition() {
     let workspace = Workspace::read();
     let linked = names_of("--edges=no-dev -p tailwater -p tailwater-c");

@@ -70,7 +70,7 @@ pub fn histories() -> Vec<Vec<Step>> {
         acls(),
         credentials_and_quotas(),
         tokens(),
-        shadows(),
+        mirrors(),
         quorum(),
         vec![
             request(ReportBucketConflictRequest {
@@ -276,8 +276,8 @@ fn tokens() -> Vec<Step> {
     ]
 }
 
-/// Returns the requests for shadow topics, which a cluster does not have.
-fn shadows() -> Vec<Step> {
+/// Returns the requests for mirror topics.
+fn mirrors() -> Vec<Step> {
     let topic_id = TOPIC_ID;
     let source = SourceTopic {
         name: "u".into(),
@@ -287,6 +287,8 @@ fn shadows() -> Vec<Step> {
             topic_id,
             epochs: vec![0],
             phase: Phase::Following,
+            link: "l".into(),
+            ..Origin::default()
         },
         overrides: BTreeMap::new(),
     };
@@ -294,21 +296,21 @@ fn shadows() -> Vec<Step> {
         topic_id,
         partition: 0,
         leader_epoch: 1,
+        truncated_in: Some(1),
     };
     vec![
-        request(SyncShadowRequest {
-            source,
+        request(MirrorRequest::Sync {
+            source: Box::new(source),
             new_topic_id: Uuid::from_u128(3),
         }),
-        request(RaiseEpochsRequest {
-            epochs: vec![epoch],
+        request(MirrorRequest::RaiseEpochs(vec![epoch])),
+        request(MirrorRequest::Hold(topic_id, "reason".to_owned())),
+        request(MirrorRequest::Act {
+            link: "l".to_owned(),
+            action: tailwater_metadata::link::LinkAction::Promote(vec!["u".to_owned()]),
         }),
-        request(BeginPromotionRequest { topic_id }),
-        request(EndPromotionRequest {
-            topic_id,
-            handovers: Vec::new(),
-        }),
-        request(DeleteShadowRequest { topic_id }),
+        request(MirrorRequest::EndPromotions(vec![(topic_id, Vec::new())])),
+        request(MirrorRequest::Delete(topic_id)),
     ]
 }
 

@@ -167,6 +167,10 @@ counters! {
     CommittedTruncations => "committed_truncations",
     /// Warnings that another node has a different bucket or encryption setting.
     PeerStorageMismatches => "peer_storage_mismatches",
+    /// Changes of a partition's replicas or preferred leader that the balancer started.
+    BalancerMovesStarted => "balancer_moves_started",
+    /// Moves that the balancer abandoned.
+    BalancerMovesAbandoned => "balancer_moves_abandoned",
     /// Put requests to remote storage.
     RemotePutRequests => "remote_requests_put",
     /// Get requests to remote storage.
@@ -199,6 +203,18 @@ counters! {
     RemoteErrorsUnsupported => "remote_errors_unsupported",
     /// Unreferenced remote objects that a sweep deleted.
     RemoteOrphansDeleted => "remote_orphans_deleted",
+    /// Journal objects stored for diskless topics.
+    DisklessJournalPuts => "diskless_journal_puts",
+    /// Bytes of record batches stored in journals.
+    DisklessJournalBytes => "diskless_journal_bytes",
+    /// Journal objects that a sweep deleted.
+    DisklessJournalDeletes => "diskless_journal_deletes",
+    /// Diskless partitions that this broker loaded from the bucket and began to lead.
+    DisklessTakeovers => "diskless_takeovers",
+    /// Failed attempts to take over a diskless partition.
+    DisklessTakeoverErrors => "diskless_takeover_errors",
+    /// Batches for diskless topics that were rejected because the bucket is down or too slow.
+    DisklessRejections => "diskless_rejections",
 }
 
 const COUNTERS: usize = Counter::ALL.len();

@@ -28,7 +28,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
 
 fn serve(matches: &ArgMatches) -> Result<(), String> {
     let line = CommandLine::of(matches, service_keys());
-    let node = Node::configure(&line, matches.get_flag("secure"), None)?;
+    let node = Node::configure(&line, matches.get_flag("secure"))?;
     if !matches!(
         node.settings.value("services"),
         None | Some(("" | "none", _))

@@ -1,6 +1,6 @@
-//! `serve` and `shadow`: a broker with its services.
+//! `serve`: a broker with its services.
 
-use tailwater_node::{Node, RunningNode, ShadowSource, key_variables};
+use tailwater_node::{Node, RunningNode, key_variables};
 use tailwater_service_host::{BrokerListener, ParentBroker, ServicesPlan, Supervisor};
 use tailwater_settings::CommandLine;
 use tailwater_terminal::to_message;
@@ -14,15 +14,13 @@ pub(super) fn serve(
     mut line: CommandLine,
     is_playground: bool,
     secure: bool,
-    shadow: Option<ShadowSource>,
 ) -> Result<(), String> {
-    let shadow = shadow.map(ShadowSource::config).transpose()?;
     let playground = is_playground.then(Playground::new);
     if let Some(playground) = &playground {
         playground.add_flags(&mut line);
     }
     playground_cluster::exit_with_parent();
-    let mut node = Node::configure(&line, secure, shadow)?;
+    let mut node = Node::configure(&line, secure)?;
     let services =
         ServicesPlan::for_broker(catalog(), &node.settings, &as_parent(&node), is_playground)?;
     let services = services.map(|plan| plan.without_variables(&key_variables(&node.settings)));

@@ -4,8 +4,7 @@ use std::process::ExitCode;
 
 use clap::{Arg, ArgAction, ArgMatches, Args as _, Command, FromArgMatches as _, value_parser};
 use tailwater_cli::{self as cli, Confirmation, canonical_arguments};
-use tailwater_node::arguments::with_serve_flags;
-use tailwater_node::{Quickstart, Recover, Restore, ShadowSource};
+use tailwater_node::{Quickstart, Recover, Restore};
 use tailwater_service_host::command as services;
 use tailwater_settings::CommandLine;
 
@@ -34,7 +33,6 @@ pub(super) fn augment(root: Command) -> Command {
     let count = root.get_subcommands().count();
     root.mut_subcommands(|command| match command.get_name() {
         "serve" => with_playground_flags(command),
-        "shadow" => with_shadow_flags(command),
         name => match LISTED_LAST.iter().position(|last| *last == name) {
             Some(position) => command.display_order(count + position),
             None => command,
@@ -45,7 +43,7 @@ pub(super) fn augment(root: Command) -> Command {
 /// Adds the commands that `shell` completes.
 fn with_shell_commands(root: Command) -> Command {
     let restore = Restore::augment_args(Command::new("restore")).about(
-        "Rebuild a data directory from a tiered storage bucket, after the loss of all disks",
+        "Restore a broker, a cluster or one topic from a bucket",
     );
     let quickstart = Quickstart::augment_args(Command::new("quickstart"))
         .about("Set up a first broker: answer a few questions, check the host and write a configuration file");
@@ -81,16 +79,6 @@ fn with_playground_flags(command: Command) -> Command {
     )
 }
 
-/// Lets `shadow`, when run without a subcommand, accept the flags of `serve` and the flags that describe the source
-/// cluster.
-fn with_shadow_flags(command: Command) -> Command {
-    let command = ShadowSource::augment_args(command).next_help_heading("Broker options");
-    with_serve_flags(command, service_keys())
-        .subcommand_required(false)
-        .subcommand_negates_reqs(true)
-        .args_conflicts_with_subcommands(true)
-}
-
 /// Parses the process arguments. Exits after printing completions, the help, the version or a usage error.
 pub(super) fn parse() -> ArgMatches {
     cli::complete(command);
@@ -119,16 +107,11 @@ pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
         return Ok(cli::finish(recover.run(|steps| confirmation.confirm(steps))).into());
     }
     let line = || CommandLine::of(own, service_keys());
-    let secure = || own.get_flag("secure");
     Ok(match name {
         "serve" => finish(match own.get_one::<u16>("nodes") {
             Some(&nodes @ 2..) => playground_cluster::run(line(), nodes),
-            _ => serve(line(), own.get_flag("playground"), secure(), None),
+            _ => serve(line(), own.get_flag("playground"), own.get_flag("secure")),
         }),
-        "shadow" if own.subcommand().is_none() => {
-            let source = ShadowSource::from_arg_matches(own)?;
-            finish(serve(line(), false, secure(), Some(source)))
-        }
         "services" => finish(services::run(catalog(), own, tailwater_node::settings)),
         "restore" => cli::finish(Restore::from_arg_matches(own)?.run()).into(),
         "quickstart" => cli::finish(Quickstart::from_arg_matches(own)?.run(service_keys())).into(),
@@ -179,7 +162,7 @@ mod tests {
             ("groups reset g --topic t", "groups reset g --topic t"),
             ("groups delete g --group -y", "groups delete g --group -y"),
             ("produce t -- --topic x", "produce t -- --topic x"),
-            ("shadow --admin a --from b", "shadow --admin a --from b"),
+            ("link ls", "links list"),
             ("topics -b", "topics -b"),
             ("", ""),
         ] {

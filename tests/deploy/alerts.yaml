@@ -228,6 +228,22 @@ tests:
         exp_samples:
           - {labels: '{alertname="TailwaterDeadLettersPending"}', value: 1}
 
+  - name: the source of a link is unreachable
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'tailwater_link_stalled{job="tailwater", instance="a", link="l"}', values: 1x30}
+      - {series: 'tailwater_link_lag_seconds{job="tailwater", instance="a", link="l", topic="t"}', values: 0+60x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 13m
+        exp_samples:
+          - {labels: '{alertname="TailwaterLinkStalled"}', value: 1}
+          - {labels: '{alertname="TailwaterLinkLagHigh"}', value: 1}
+
   - name: the bucket is down
     interval: 1m
     input_series:
@@ -235,6 +251,7 @@ tests:
       - {series: 'tailwater_remote_errors_total{job="tailwater", instance="a", kind="unavailable"}', values: 0+3x40}
       - {series: 'tailwater_remote_snapshot_errors_total{job="tailwater", instance="a"}', values: 0+1x40}
       - {series: 'tailwater_topic_upload_lag_seconds{job="tailwater", instance="a", topic="t"}', values: 0+60x40}
+      - {series: 'tailwater_diskless_recovering_partitions{job="tailwater", instance="a"}', values: 0x12 1x28}
     promql_expr_test:
       - expr: *firing
         eval_time: 14m
@@ -244,6 +261,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="TailwaterRemoteRequestsFailing"}', value: 1}
           - {labels: '{alertname="TailwaterUploadLagHigh"}', value: 1}
+          - {labels: '{alertname="TailwaterDisklessPartitionsUnavailable"}', value: 1}
           - {labels: '{alertname="TailwaterBackupFailing"}', value: 1}
 
   - name: one bucket request fails, and later a manifest is lost and an object is corrupt

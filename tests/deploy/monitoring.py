@@ -15,12 +15,13 @@ from tools import run, tool
 from waiting import wait_until
 
 ADDRESS = "127.0.0.1:9090"
+TIERED_BROKER = "127.0.0.1:9192"
 VARIABLES = {"$job": "tailwater", "$instance": ".*", "$topic": ".*", "$group": ".*", "$__rate_interval": "1m"}
 
 
 def start_tiered_broker(work):
-    """Starts a broker with a tiered topic, because the pods share no bucket. Returns a job for that topic's series."""
-    address, admin = "127.0.0.1:9192", "127.0.0.1:9744"
+    """Starts a broker with a tiered topic, because the pods share no bucket. Returns a job for the series of that topic and of links."""
+    address, admin = TIERED_BROKER, "127.0.0.1:9744"
     flags = ["--listen", address, "--admin", admin, "--shards", "1", "--wal-size", "64MiB", "--remote-storage", f"file://{work}/bucket"]
     subprocess.Popen([binary(), "serve", "--data-dir", work / "tiered", *flags], stdout=subprocess.DEVNULL, stderr=(work / "tiered.log").open("w"))
     wait_until("the tiered broker is ready", lambda: http_get(f"http://{admin}/readyz")[0] == 200)
@@ -28,7 +29,7 @@ def start_tiered_broker(work):
     return {
         "job_name": "tiered",
         "static_configs": [{"targets": [admin], "labels": {"job": "tailwater"}}],
-        "metric_relabel_configs": [{"source_labels": ["__name__"], "regex": "tailwater_topic_(remote|upload)_.*", "action": "keep"}],
+        "metric_relabel_configs": [{"source_labels": ["__name__"], "regex": "tailwater_(topic_remote|topic_upload|link)_.*", "action": "keep"}],
     }
 
 
@@ -89,7 +90,7 @@ def check_queries():
 
 def wait_for_alerts(*expected, instance=None):
     """Waits until exactly these alerts fire. Those that depend on the machine's speed or on history are ignored."""
-    ignored = "Tailwater(ProduceLatencyHigh|LatencyBudgetSpent|ShardSaturated|DiskFillingUp|FrequentControllerElections)"
+    ignored = "Tailwater(ProduceLatencyHigh|LatencyBudgetSpent|ShardSaturated|DiskFillingUp|FrequentControllerElections|LinkStalled|LinkLagHigh)"
     firing = []
 
     def is_expected():
@@ -114,6 +115,7 @@ def prometheus(work):
     # A client that keeps causing errors, by asking for a topic that does not exist.
     missing = "while :; do kcat -L -t missing -X allow.auto.create.topics=false \"$@\"; sleep 1; done"
     subprocess.Popen(["sh", "-c", missing, "sh", *clients.options], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    run(binary(), "links", "create", "pods", "--from", f"{release.pods[0].name}.tailwater-pods.{DOMAIN}:9092", "--topics", "orders", "-b", TIERED_BROKER)
     check_queries()
     wait_for_alerts()
 

@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 
-pytest.register_assert_rewrite("system.harness", "system.analytics", "system.cluster", "system.gateways", "system.services", "system.tiered")
+pytest.register_assert_rewrite("system.harness", "system.analytics", "system.cluster", "system.edge", "system.gateways", "system.links", "system.services", "system.tiered")
 
 import brokers  # noqa: E402
 

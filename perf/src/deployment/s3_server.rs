@@ -8,6 +8,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Result, ensure};
+use rustix::process::Signal;
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -81,6 +82,13 @@ impl S3Server {
         let warehouse = br#"{"name":"warehouse"}"#;
         http::send("POST", &format!("http://{addr}/"), &headers, warehouse)?;
         Ok(server)
+    }
+
+    /// Runs `work` while the server responds to nothing.
+    pub(crate) fn while_suspended<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.process.signal(Signal::STOP)?;
+        let result = work();
+        self.process.signal(Signal::CONT).and(result)
     }
 
     /// Returns the URL paths of the objects under `prefix` that end with `suffix`. There is at least one.

@@ -47,8 +47,8 @@ pub(crate) enum Group {
     Through,
     /// Share groups, beside Kafka.
     Queues,
-    /// `tailwater shadow` beside MirrorMaker.
-    Shadow,
+    /// Mirroring beside MirrorMaker, and switchovers.
+    Links,
     /// The schema registry and the HTTP API.
     Services,
     /// SQL, sinks and search.
@@ -76,7 +76,7 @@ impl Group {
             Self::Services | Self::Queues => (5, 2000),
             Self::Analytics | Self::Cdc | Self::Gateways | Self::Summary => (3, 3000),
             Self::Workloads | Self::Targets | Self::Disks | Self::Through => (3, 5000),
-            Self::Shadow => (3, 10_000),
+            Self::Links => (3, 10_000),
         };
         (rounds, Duration::from_millis(ms))
     }

@@ -60,6 +60,28 @@ mutant! {
     ManifestNotConfirmed,
     /// Injected bug (bucket): a sweep also deletes the objects of later writers.
     SweepOfLaterSessions,
+    /// Injected bug (diskless): the local log alone advances the high watermark.
+    JournalNotAwaited,
+    /// Injected bug (diskless): acks=1 does not wait for the journal.
+    AckOneBeforeJournal,
+    /// Injected bug (diskless): an object is committed before earlier ones are stored.
+    JournalCommittedOutOfOrder,
+    /// Injected bug (diskless): the writer looks for fences before its put instead of after it.
+    FencesReadBeforePut,
+    /// Injected bug (diskless): a new leader lists the journal before it stores its fence.
+    JournalListedBeforeFence,
+    /// Injected bug (diskless): a replay continues beyond the end offset of a closed journal.
+    JournalEndIgnored,
+    /// Injected bug (diskless): a leader serves although the manifest that names its journal was not committed.
+    JournalUsedWithoutManifest,
+    /// Injected bug (diskless): an object is deleted once one of its partitions no longer needs it.
+    JournalSweptForOnePartition,
+    /// Injected bug (diskless): a new leader aborts the transactions that are open at the end of the segments.
+    TransactionsAbortedBeforeReplay,
+    /// Injected bug (diskless): DeleteRecords does not wait for the manifest.
+    LogStartAckedBeforeManifest,
+    /// Injected bug (diskless): a marker is journaled before its decision is durable.
+    WalOrderTrustedWithJournal,
     /// Injected bug (WAL): a batch that needs an fsync is only written, but is treated as durable.
     AckBeforeSync,
     /// Injected bug (WAL): an fsync is treated as covering writes that completed while it was in flight.
@@ -304,11 +326,29 @@ BypassReleaseNotCheckpointed,
     ReadCrossesTruncation,
     /// Injected bug (truncation): a transaction whose marker was truncated is not reopened.
     ProducerStateNotTruncated,
-    /// Injected bug (shadow topics): a mirrored partition is not checked for divergence from the source cluster's log.
+    /// Injected bug (mirror topics): a mirrored partition is not checked for divergence from the source cluster's log.
     DivergenceIgnored,
-    /// Injected bug (shadow topics): a batch fetched from the source cluster is accepted without verifying its
+    /// Injected bug (mirror topics): a batch fetched from the source cluster is accepted without verifying its
     /// checksum.
     CorruptBatchCopied,
+    /// Injected bug (links): the local leader epoch stays below the source's.
+    MirrorEpochNotRaised,
+    /// Injected bug (links): a leader truncates to match the source without a new local leader epoch.
+    MirrorTruncatesInSameEpoch,
+    /// Injected bug (links): a mirror is truncated although its link holds records that the source has lost.
+    SourceLossFollowed,
+    /// Injected bug (links): the last mirrored batch is not compared with the source after a reconnection.
+    SourceForkIgnored,
+    /// Injected bug (links): a promotion keeps the leader epoch.
+    PromotionKeepsEpoch,
+    /// Injected bug (links): the source's transactions stay open after a promotion.
+    SourceTransactionsKept,
+    /// Injected bug (links): the leader of a promoted topic uses the state of the source's producers.
+    SourceProducersKept,
+    /// Injected bug (links): a frozen topic accepts new records.
+    FrozenTopicWritable,
+    /// Injected bug (links): a synced group offset exceeds the mirror's high watermark.
+    SyncedOffsetNotClamped,
     /// Injected bug (share groups): an acknowledgement succeeds before it is committed.
     ShareAckBeforeCommit,
     /// Injected bug (share groups): a leader delivers records after its lease has expired.

@@ -35,15 +35,15 @@ pub(crate) struct BrokerState {
     cached_metrics: Mutex<Option<(Instant, Readiness, Bytes)>>,
 }
 
-/// Callbacks that list the broker's connections, partitions and shadow topics as JSON objects. They are called on a
+/// Callbacks that list the broker's connections, partitions and mirror topics as JSON objects. They are called on a
 /// thread that may block.
 pub struct BrokerViews {
     /// Lists connections, with at least `peer`, `client`, `requests`, `bytes_received` and `bytes_sent`.
     pub connections: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
     /// Lists partitions, with at least `partition`, `records`, `bytes_in` and `bytes_out`.
     pub partitions: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
-    /// Lists shadow topics, with `topic`, `lag_records`, `lag_seconds` and `stalled`. Must not block.
-    pub shadows: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
+    /// Lists links and their topics, with `link`, `topic`, `lag_records`, `lag_seconds` and `stalled`. Must not block.
+    pub links: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
     /// Returns a cluster node's gauges as an object by metric name, or null on a standalone broker. Must not block.
     pub cluster_gauges: Box<dyn Fn() -> Value + Send + Sync>,
     /// Returns the metrics of topics, partitions, groups, errors, memory and disk. Blocks for a few seconds at most.
@@ -304,7 +304,7 @@ mod tests {
         state.set_views(BrokerViews {
             connections: Box::new(Vec::new),
             partitions: Box::new(Vec::new),
-            shadows: Box::new(Vec::new),
+            links: Box::new(Vec::new),
             metrics: Box::new(Vec::new),
             cluster_gauges: Box::new(Value::default),
             is_fenced: Box::new(move || flag.load(Ordering::Relaxed)),

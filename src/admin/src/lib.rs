@@ -79,7 +79,7 @@ impl StatusHandle {
         self.state.set_serving(metrics);
     }
 
-    /// Provides the callbacks that list connections, partitions and shadow topics.
+    /// Provides the callbacks that list connections, partitions and mirror topics.
     pub fn set_views(&self, views: BrokerViews) {
         self.state.set_views(views);
     }

@@ -94,7 +94,7 @@ const FAMILIES: [CounterFamily; 8] = [
 ];
 
 /// The name and help text of each gauge of a cluster node.
-const CLUSTER_GAUGES: [(&str, &str); 11] = [
+const CLUSTER_GAUGES: [(&str, &str); 13] = [
     ("replicas", "Partition replicas on this broker."),
     ("leaders", "Partitions that this broker leads."),
     (
@@ -127,6 +127,14 @@ const CLUSTER_GAUGES: [(&str, &str); 11] = [
     ),
     ("active_brokers", "Registered brokers that are not fenced."),
     ("fenced_brokers", "Registered brokers that are fenced."),
+    (
+        "balancer_moves",
+        "Moves of the balancer in progress, on the active controller.",
+    ),
+    (
+        "balancer_blocked",
+        "1 on the active controller if the balancer needs an operator.",
+    ),
 ];
 
 /// Renders all metrics.
@@ -163,7 +171,7 @@ impl Collector for BrokerState {
         }
         acknowledgements(out, serving)?;
         counters(out, serving)?;
-        shadows(out, self)?;
+        links(out, self)?;
         cluster(out, self)?;
         queried(out, self)?;
         requests(out, serving)?;
@@ -327,11 +335,11 @@ fn cluster(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result 
     Ok(())
 }
 
-/// Encodes the shadow topic metrics, omitting values that are not known yet.
-fn shadows(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
+/// Encodes the mirror topic metrics, omitting values that are not known yet.
+fn links(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
     let topics = state
         .views()
-        .map(|views| (views.shadows)())
+        .map(|views| (views.links)())
         .unwrap_or_default();
     if topics.is_empty() {
         return Ok(());
@@ -339,18 +347,18 @@ fn shadows(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result 
     for (field, help) in [
         (
             "lag_records",
-            "Number of offsets by which the shadow topic lags behind its source.",
+            "Number of offsets by which the mirror lags behind its source.",
         ),
         (
             "lag_seconds",
-            "Age of the newest copied record while the shadow topic lags, or time since the source last responded, in seconds.",
+            "Age of the newest copied record while the mirror lags, or time since the source last responded, in seconds.",
         ),
         (
             "stalled",
-            "1 if an error prevents the topic from being copied. See `tailwater shadow status` for the error.",
+            "1 if the topic is not being mirrored. Without a topic, 1 if the link has an error. See `tailwater links status` for the error.",
         ),
     ] {
-        let name = format!("tailwater_shadow_{field}");
+        let name = format!("tailwater_link_{field}");
         let mut family = out.encode_descriptor(&name, help, None, MetricType::Gauge)?;
         for status in &topics {
             let Some(value) = status[field].as_f64() else {
@@ -358,7 +366,11 @@ fn shadows(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result 
             };
             // The name comes from the source cluster, and the format has no escape for most control characters.
             let topic = status["topic"].as_str().unwrap_or_default();
-            let labels = [("topic", topic.replace(char::is_control, "?"))];
+            let link = status["link"].as_str().unwrap_or_default();
+            let labels = [
+                ("link", link.to_owned()),
+                ("topic", topic.replace(char::is_control, "?")),
+            ];
             family.encode_family(&labels)?.encode_gauge(&value)?;
         }
     }

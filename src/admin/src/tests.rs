@@ -183,10 +183,9 @@ fn metrics_include_per_shard_counters_and_merged_histograms() {
 }
 
 #[test]
-fn shadow_metrics_escape_topic_names_and_omit_unknown_values() {
+fn link_metrics_escape_topic_names_and_omit_unknown_values() {
     let (admin, status) = serving();
-    let topic =
-        serde_json::json!({"topic": "a\"} 1\nb\t\\", "lag_records": 3, "lag_seconds": null});
+    let topic = serde_json::json!({"link": "l", "topic": "a\"} 1\nb\t\\", "lag_records": 3, "lag_seconds": null});
     status.set_views(crate::BrokerViews {
         metrics: Box::new(Vec::new),
         cluster_gauges: Box::new(serde_json::Value::default),
@@ -194,15 +193,15 @@ fn shadow_metrics_escape_topic_names_and_omit_unknown_values() {
         replicas_catching_up: Box::new(|| 0),
         connections: Box::new(Vec::new),
         partitions: Box::new(Vec::new),
-        shadows: Box::new(move || vec![topic.clone()]),
+        links: Box::new(move || vec![topic.clone()]),
     });
     let (_, text) = get(&admin, "/metrics");
     let samples = text
         .lines()
-        .filter(|line| line.starts_with("tailwater_shadow_l"));
+        .filter(|line| line.starts_with("tailwater_link_l"));
     assert_eq!(
         samples.collect::<Vec<_>>(),
-        [r#"tailwater_shadow_lag_records{topic="a\"} 1?b?\\"} 3.0"#]
+        [r#"tailwater_link_lag_records{link="l",topic="a\"} 1?b?\\"} 3.0"#]
     );
 }
 
@@ -222,7 +221,7 @@ fn health_checks_do_not_wait_for_a_scrape() {
         replicas_catching_up: Box::new(|| 0),
         connections: Box::new(Vec::new),
         partitions: Box::new(Vec::new),
-        shadows: Box::new(Vec::new),
+        links: Box::new(Vec::new),
     });
     std::thread::scope(|scope| {
         let scrape = scope.spawn(|| get(&admin, "/metrics").1);

@@ -5,11 +5,13 @@ use crate::control_plane::LocalControlPlane;
 use crate::coordinator::{self, CoordinatorMemory, Coordinators};
 use crate::cross_shard::{ShardReply, ShardRequest};
 use crate::fetch::{FetchOutcome, FetchRequest, Fetches};
+use crate::link::Links;
 use crate::metrics::TopicTraffic;
 use crate::produce::{Produce, ProduceParams};
 use crate::producer_ids::ProducerIds;
 use crate::remote::RemoteStorage;
 use crate::remote::backup::format::BackupContents;
+use crate::remote::journal_views::JournalViews;
 use crate::replica_manager::ReplicaManager;
 use crate::response_memory::{ResponseMemory, ResponseReservation};
 use crate::routing::Routing;
@@ -40,7 +42,7 @@ pub type BrokerMeshEnds = UnattachedMesh<ShardRequest, ShardReply>;
 
 /// Limit on requests in flight from one shard to another. Further requests wait, which applies backpressure to their
 /// connections.
-const MESH_CREDITS: usize = 256;
+pub(crate) const MESH_CREDITS: usize = 256;
 /// The part of [`MESH_CREDITS`] that a cluster node keeps for control calls. It exceeds the number of controller requests
 /// that a shard can have in flight.
 const CONTROL_CREDITS: usize = 32;
@@ -151,6 +153,7 @@ pub(crate) struct BrokerShard {
     /// Limits the requests for a producer ID block in flight, which must not wait behind this shard's other changes.
     pub(crate) producer_id_requests: Semaphore,
     pub(crate) producer_ids: ProducerIds,
+    pub(crate) links: Box<Links>,
     pub(crate) schema_ids: Box<SchemaIds>,
     pub(crate) is_cluster_node: bool,
     pub(crate) replica_manager: Box<ReplicaManager>,
@@ -158,6 +161,8 @@ pub(crate) struct BrokerShard {
     pub(crate) control_plane: OnceCell<Rc<dyn ControlPlane>>,
     /// The newest metadata backup; `None` until there is one, and once another cluster has taken over the bucket.
     pub(crate) backup: RefCell<Option<Arc<BackupContents>>>,
+    /// The diskless partitions of a read-only broker, between two refreshes.
+    pub(crate) journal_views: RefCell<JournalViews>,
     /// Present if the broker has a bucket.
     pub(crate) remote: Option<RemoteStorage>,
     pub(crate) stopping: Notify,
@@ -208,11 +213,13 @@ impl Broker {
             remote_lookups: Semaphore::new(REMOTE_LOOKUPS_MAX),
             producer_id_requests: Semaphore::new(1),
             producer_ids: ProducerIds::new(),
+            links: Box::new(Links::new()),
             schema_ids: Box::new(SchemaIds::new()),
             is_cluster_node: config.is_cluster_node,
             replica_manager: Box::new(ReplicaManager::new(context)),
             control_plane: OnceCell::new(),
             backup: RefCell::default(),
+            journal_views: RefCell::default(),
             remote: config.remote.clone().map(RemoteStorage::new),
             stopping: Notify::new(),
             is_stopping: Cell::new(false),

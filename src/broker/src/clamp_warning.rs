@@ -25,7 +25,7 @@ impl ClampWarning {
         let mut clamped = changes.iter().filter_map(|change| {
             let (topic, configs) = match change {
                 MetadataRecord::CreateTopic { id, overrides, .. }
-                | MetadataRecord::CreateShadow { id, overrides, .. }
+                | MetadataRecord::CreateMirror { id, overrides, .. }
                 | MetadataRecord::SetTopicOverrides { id, overrides } => {
                     (image.topic_by_id(*id), overrides)
                 }

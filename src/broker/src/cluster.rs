@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
-use tailwater_metadata::config::REMOTE_STORAGE_CONFIG;
+use tailwater_metadata::config::{REMOTE_STORAGE_CONFIG, STORAGE_MODE_CONFIG};
 use tailwater_metadata::{MetadataImage, MetadataRecord};
 use tailwater_partition::{Partition, ReplicationStats};
 use tailwater_shards::ShardId;
@@ -75,6 +75,7 @@ impl Broker {
                 MetadataRecord::CreateTopic { overrides, .. }
                 | MetadataRecord::SetTopicOverrides { overrides, .. } => {
                     overrides.contains_key(REMOTE_STORAGE_CONFIG)
+                        || overrides.contains_key(STORAGE_MODE_CONFIG)
                 }
                 _ => false,
             };

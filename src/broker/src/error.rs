@@ -270,6 +270,7 @@ impl From<PartitionError> for BrokerError {
     fn from(error: PartitionError) -> Self {
         match error {
             PartitionError::NotFound => MetadataError::UnknownTopicOrPartition.into(),
+            PartitionError::Frozen(topic) => MetadataError::Frozen(topic).into(),
             PartitionError::WrongRole => Self::NotLeaderOrFollower,
             PartitionError::ShuttingDown => Self::ShuttingDown,
             PartitionError::TimedOut => Self::RequestTimedOut,

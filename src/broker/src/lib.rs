@@ -19,6 +19,7 @@ mod cross_shard;
 mod error;
 pub mod fetch;
 mod group;
+pub mod link;
 pub mod metrics;
 pub mod offsets;
 pub mod produce;
@@ -31,7 +32,6 @@ pub mod restore;
 mod routing;
 mod schema_ids;
 mod security;
-mod shadow;
 pub mod share;
 mod state_log;
 #[cfg(test)]
@@ -51,7 +51,6 @@ pub use remote::backup::{BackupError, MetadataBackup, choose_cluster};
 pub use remote::read_only::ReadOnlyError;
 pub use response_budget::ResponseBudget;
 pub use schema_ids::{SchemaLogChunk, SchemaLogClient, SchemaLogPosition, SchemaLogRead};
-pub use shadow::ShadowPartition;
 
 /// A list that usually has one item and then needs no allocation.
 pub type Parts<T> = smallvec::SmallVec<[T; 1]>;

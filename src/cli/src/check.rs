@@ -59,7 +59,8 @@ pub(crate) enum Check {
     /// or below min.insync.replicas.
     ///
     /// WARNING: a fenced or unreachable broker, an under-replicated partition, bucket errors in the last minute, a
-    /// detached bucket, fewer brokers than default.replication.factor, or fewer than three voters among three brokers.
+    /// detached bucket, a blocked balancer, fewer brokers than default.replication.factor, or fewer than three voters
+    /// among three brokers.
     ///
     /// UNKNOWN: something could not be checked, as without Describe and DescribeConfigs on the cluster.
     Cluster {

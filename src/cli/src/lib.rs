@@ -33,11 +33,13 @@ mod dlq;
 mod dry_run;
 mod escapes;
 mod export;
+mod fleet;
 mod groups;
 mod info;
 mod interrupt;
 mod json;
 mod latency;
+mod links;
 mod log_level;
 mod nodes;
 mod offset_range;
@@ -49,7 +51,6 @@ mod quotas;
 mod registry;
 mod schemas;
 mod service_url;
-mod shadow;
 mod share_groups;
 mod shell;
 mod spellings;
@@ -58,6 +59,7 @@ mod tokens;
 mod tool_properties;
 mod top;
 mod topic_changes;
+mod topic_description;
 mod topics;
 mod transactions;
 mod unoptimized;
@@ -180,9 +182,12 @@ pub(crate) enum Command {
     /// List, create and expire delegation tokens
     #[command(subcommand, alias = "token")]
     Tokens(tokens::Tokens),
-    /// Run a broker that mirrors topics from another Kafka cluster, or monitor, verify and promote those topics
+    /// Mirror topics from another cluster, and switch or fail over to the mirrors
+    #[command(subcommand, alias = "link")]
+    Links(links::Links),
+    /// Enroll, list, configure and revoke edge sites
     #[command(subcommand)]
-    Shadow(shadow::Shadow),
+    Fleet(fleet::Fleet),
     /// Manage named connection profiles
     Profile {
         #[command(subcommand)]
@@ -273,7 +278,8 @@ pub fn run(
         Command::Acls(acls) => acls.run(),
         Command::Quotas(quotas) => quotas.run(),
         Command::Tokens(tokens) => tokens.run(),
-        Command::Shadow(shadow) => shadow.run(),
+        Command::Links(links) => links.run(),
+        Command::Fleet(fleet) => fleet.run(),
         Command::Profile { profile, output } => profile.run(output),
         Command::Shell(shell) => shell.run(completed),
         Command::Completions(completions) => completions.run(),

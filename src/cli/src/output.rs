@@ -181,6 +181,43 @@ impl Output {
         }
     }
 
+    /// Prints a summary of one row, followed by the named tables that have rows. `rows_max` may limit a table by name,
+    /// for a command with `--all`. The JSON formats have one object, with each table as an array of objects.
+    pub(crate) fn print_sections<'a>(
+        &self,
+        (columns, summary): (&[Column], Vec<Row>),
+        sections: impl IntoIterator<Item = (&'static str, &'a [Column], Vec<Row>)>,
+        rows_max: impl Fn(&str) -> Option<usize>,
+    ) -> anyhow::Result<()> {
+        if self.is_non_default() && !self.is_help() {
+            let (mut columns, mut row) = (columns.to_vec(), summary.concat());
+            for (name, fields, rows) in sections {
+                let names = || fields.iter().map(|Column(name, _)| *name);
+                let objects = rows
+                    .into_iter()
+                    .map(|row| Value::from_iter(names().zip(row)));
+                columns.push(Column(name, ""));
+                row.push(objects.collect());
+            }
+            return self.print(&columns, vec![row]);
+        }
+        self.print(columns, summary)?;
+        for (name, columns, mut rows) in sections {
+            if rows.is_empty() && !self.is_help() {
+                continue;
+            }
+            let count = rows.len();
+            rows.truncate(rows_max(name).unwrap_or(count));
+            let omitted = count - rows.len();
+            writeln!(TerminalSafe::stdout(std::io::stdout()), "\n{name}:")?;
+            self.print(columns, rows)?;
+            if omitted > 0 {
+                tailwater_terminal::notice!("and {omitted} more; use --all to list them");
+            }
+        }
+        Ok(())
+    }
+
     /// Prints rows that have one value per column.
     pub(crate) fn print(&self, columns: &[Column], rows: Vec<Vec<Value>>) -> anyhow::Result<()> {
         let text = match self.format {

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use tailwater_client::PORT;
 use tailwater_schema::rest::{authorization, is_confidential};
 use tailwater_security::tls::{Keystore, Secret};
-use tailwater_settings::client::credentials::Credentials;
 use tailwater_settings::client::{Target, client_config};
 use tailwater_terminal::notice;
 
@@ -56,13 +55,9 @@ impl ServiceUrl<'_> {
             let url = tailwater_security::http::redact_url(&url);
             notice!("warning: not sending your credentials to {url}, because it is not https://");
         }
-        let mut security = Credentials::default();
-        for (key, value) in settings.iter().filter_map(|one| one.split_once('=')) {
-            security.take(key, value);
-        }
         Ok(Some(Endpoint {
             url,
-            trust: security.tls()?.trust,
+            trust: target.truststore()?,
             authorization: credentials.as_ref().and_then(authorization),
         }))
     }

@@ -8,6 +8,7 @@ use clap::{Args, Subcommand};
 use jiff::Zoned;
 use serde_json::json;
 use tailwater_client::{ConfigChange, ConfigResource, NewTopic, Topic, block_on};
+use tailwater_metadata::config::STORAGE_MODE_CONFIG;
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{Usage, counted, notice};
@@ -17,6 +18,7 @@ use crate::offset_range::RangeReader;
 use crate::offsets::{OffsetSpec, Range};
 use crate::output::ClusterArgs;
 use crate::topic_changes::change_each;
+use crate::topic_description::Describe;
 use crate::{completions, configs, export};
 
 /// The `topics` subcommands.
@@ -25,7 +27,7 @@ pub(crate) enum Topics {
     /// List topics
     #[command(alias = "ls")]
     List(List),
-    /// Show a topic's partitions or configuration
+    /// Show a topic's partitions, load or configuration
     Describe(Describe),
     /// Create topics
     Create(Create),
@@ -60,24 +62,6 @@ pub(crate) struct List {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Describe {
-    /// Topic name
-    #[arg(add = completions::topics())]
-    topic: String,
-    /// Show the topic's configuration overrides instead of its partitions
-    #[arg(short, long, alias = "print-configs")]
-    configs: bool,
-    /// Show the partitions, which is the default
-    #[arg(short, long, hide = true, conflicts_with = "configs")]
-    print_partitions: bool,
-    /// Include default values
-    #[arg(long, requires = "configs")]
-    all: bool,
-    #[command(flatten)]
-    cluster_args: ClusterArgs,
-}
-
-#[derive(Debug, Args)]
 pub(crate) struct Create {
     /// Topics to create
     #[arg(required = true)]
@@ -88,6 +72,9 @@ pub(crate) struct Create {
     /// Replication factor [default: the broker's setting]
     #[arg(short, long, visible_alias = "replication-factor")]
     replicas: Option<i16>,
+    /// Where records are stored: on disks, on disks and later in the bucket, or in the bucket at once [default: local]
+    #[arg(long, value_name = "MODE", value_parser = ["local", "hybrid", "diskless"])]
+    storage_mode: Option<String>,
     /// Topic configuration, such as retention.ms=3600000; may be repeated
     #[arg(short, long, alias = "topic-config", value_name = "KEY=VALUE")]
     config: Vec<String>,
@@ -203,31 +190,6 @@ const LIST: [Column; 4] = [
     ),
 ];
 
-const PARTITIONS: [Column; 13] = [
-    Column("partition", "partition number"),
-    Column("leader", "leader's broker ID"),
-    Column("leader_epoch", "leader epoch"),
-    Column("replicas", "broker IDs of the replicas"),
-    Column("isr", "broker IDs of the in-sync replicas"),
-    Column("log_start_offset", "first available offset"),
-    Column("log_end_offset", "offset of the next record to be written"),
-    Column("size_bytes", "size on the local disk"),
-    Column("remote_bytes", "if tiered: size in the bucket"),
-    Column("local_start_offset", "if tiered: first offset on disk"),
-    Column("remote_end_offset", "if tiered: next offset to upload"),
-    Column("upload_lag_bytes", "if tiered: closed segments to upload"),
-    Column("upload_lag_ms", "if tiered: age of the oldest of them"),
-];
-
-const CONFIGS: [Column; 3] = [
-    Column("config", "configuration name"),
-    Column("value", "configuration value"),
-    Column(
-        "overridden",
-        "whether the value is set on the topic instead of being a default",
-    ),
-];
-
 const TRIMMED: [Column; 4] = [
     Column("topic", "topic name"),
     Column("partition", "partition number"),
@@ -306,70 +268,16 @@ fn listed(topic: &Topic) -> Row {
     ]
 }
 
-impl Describe {
-    fn run(&self) -> anyhow::Result<()> {
-        let cluster_args = &self.cluster_args;
-        match self.configs && !self.print_partitions {
-            true => cluster_args.show(&CONFIGS, |client| self.configs(client)),
-            false => {
-                cluster_args.show_present_columns(&PARTITIONS, |client| self.partitions(client))
-            }
-        }
-    }
-
-    fn configs(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
-        // Check that the topic exists, because some brokers return configurations for unknown topics.
-        block_on(client.topic(&self.topic))?;
-        let entries = block_on(client.configs(&self.topic))?.into_iter();
-        let entries = entries.filter(|entry| self.all || entry.is_override);
-        let rows = entries.map(|entry| {
-            vec![
-                json!(entry.name),
-                json!(entry.value),
-                json!(entry.is_override),
-            ]
-        });
-        Ok(rows.collect())
-    }
-
-    fn partitions(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
-        let topic = block_on(client.topic(&self.topic))?;
-        let bounds = block_on(client.bounds(&topic))?;
-        // Not every broker reports sizes.
-        let sizes = block_on(client.sizes()).unwrap_or_default();
-        let statuses = block_on(client.remote_statuses(&topic));
-        let rows = topic.partitions.iter().map(|partition| {
-            // A partition without a leader has no known offsets.
-            let bounds = bounds.get(&partition.index);
-            let mut row = vec![
-                json!(partition.index),
-                json!(partition.leader),
-                json!(partition.leader_epoch),
-                json!(partition.replicas),
-                json!(partition.isr),
-                json!(bounds.map(|(first, _)| first)),
-                json!(bounds.map(|(_, next)| next)),
-                json!(sizes.get(&(Arc::clone(&topic.name), partition.index))),
-            ];
-            if !statuses.is_empty() {
-                let remote = statuses.get(&partition.index);
-                row.extend([
-                    json!(remote.map(|it| it.size_bytes)),
-                    json!(remote.map(|it| it.local_log_start)),
-                    json!(remote.map(|it| it.end_offset)),
-                    json!(remote.map(|it| it.upload_lag_bytes)),
-                    json!(remote.map(|it| it.upload_lag_ms)),
-                ]);
-            }
-            row
-        });
-        Ok(rows.collect())
-    }
-}
-
 impl Create {
     fn run(&self) -> anyhow::Result<()> {
-        let configs = pairs(&self.config)?;
+        let mut configs = pairs(&self.config)?;
+        if let Some(mode) = &self.storage_mode {
+            if configs.iter().any(|(key, _)| key == STORAGE_MODE_CONFIG) {
+                let message = format!("pass either --storage-mode or {STORAGE_MODE_CONFIG}");
+                return Err(Usage(message).into());
+            }
+            configs.push((STORAGE_MODE_CONFIG.to_owned(), mode.clone()));
+        }
         self.cluster_args.change_many(|target, rows| {
             let mut client = target.connect()?;
             change_each("create", &self.topics, |name| {

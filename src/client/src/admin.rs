@@ -70,6 +70,19 @@ pub enum ConfigChange {
     Reset(String),
 }
 
+/// Splits a configuration value into strings within the protocol's limit of 32,767 bytes. Tailwater sends a longer
+/// value, such as a link's status, as consecutive entries with the same name.
+#[must_use]
+pub fn split_config_value(mut value: &str) -> Vec<&str> {
+    let mut parts = Vec::new();
+    while parts.is_empty() || !value.is_empty() {
+        let (part, rest) = value.split_at(value.floor_char_boundary(i16::MAX as usize));
+        parts.push(part);
+        value = rest;
+    }
+    parts
+}
+
 pub(crate) fn alter_request(
     kind: i8,
     name: &str,
@@ -247,7 +260,7 @@ impl<R: Runtime> Client<R> {
         found.ok_or_else(|| self.missing_from_response(name))?
     }
 
-    async fn describe_configs(
+    pub(crate) async fn describe_configs(
         &mut self,
         kind: i8,
         names: &[&str],
@@ -277,6 +290,14 @@ impl<R: Runtime> Client<R> {
                 is_set: config.config_source != BUILT_IN,
             });
             let mut entries: Vec<_> = entries.collect();
+            // Reverses `split_config_value`.
+            entries.dedup_by(|next, first| {
+                let is_part = next.name == first.name;
+                if is_part && let Some(value) = &mut first.value {
+                    value.extend(next.value.take());
+                }
+                is_part
+            });
             entries.sort_unstable_by(|a, b| a.name.cmp(&b.name));
             all.insert(name, checked.map(|()| entries));
         }
@@ -337,15 +358,19 @@ impl<R: Runtime> Client<R> {
             .with_configuration_keys(Some(keys.iter().map(|key| text(key)).collect()));
         let request = |_| DescribeConfigsRequest::default().with_resources(vec![resource.clone()]);
         let response = retry!(self, |client| client.request_node(broker, 4, request).await);
-        let mut values = BTreeMap::new();
+        let mut values = BTreeMap::<String, String>::new();
         for found in response.await?.results {
             Error::check(found.error_code, found.error_message.as_deref(), || {
                 format!("describing configurations of broker {broker}")
             })?;
-            let entries = found.configs.into_iter();
-            values.extend(
-                entries.filter_map(|it| Some((it.name.to_string(), it.value?.to_string()))),
-            );
+            for entry in found.configs {
+                if let Some(part) = entry.value {
+                    values
+                        .entry(entry.name.to_string())
+                        .or_default()
+                        .push_str(&part);
+                }
+            }
         }
         Ok(values)
     }

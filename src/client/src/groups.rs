@@ -309,7 +309,12 @@ impl<R: Runtime> Client<R> {
         Ok(offsets.collect())
     }
 
-    async fn fetch_commits(
+    /// Like [`Self::commits`]. With `stable`, returns only those partitions, once no open transaction is about to change
+    /// their offsets (KIP-447).
+    ///
+    /// # Errors
+    /// Fails if the user is not authorized, or the offsets do not become stable in time.
+    pub async fn fetch_commits(
         &mut self,
         group: &str,
         stable: Option<&[Position]>,

@@ -47,7 +47,7 @@ impl Record {
     }
 
     /// Returns the estimated encoded size in bytes.
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
         let headers = self.headers.iter();
         let headers: usize = headers

@@ -17,7 +17,7 @@ use kafka_protocol::messages::{
 
 use crate::client::topic_name;
 use crate::retry::retry;
-use crate::{Client, Error, Position, RemoteStatus, Runtime, Topic};
+use crate::{Client, Error, PartitionTraffic, Position, RemoteStatus, Runtime, Topic};
 
 const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
 const KAFKA_STORAGE_ERROR: i16 = 56;
@@ -39,6 +39,27 @@ pub struct Reassignment {
     pub adding: Vec<i32>,
     /// The replicas being removed.
     pub removing: Vec<i32>,
+}
+
+/// The disk space and replicas of a broker.
+#[derive(Debug, Clone, Default)]
+pub struct BrokerUsage {
+    /// The size of its volumes, or 0 if it does not report that.
+    pub total_bytes: u64,
+    /// The free space on them.
+    pub free_bytes: u64,
+    /// The size of each replica in bytes, and the client traffic that it has served, which only Tailwater reports.
+    pub replicas: BTreeMap<Position, (u64, Option<PartitionTraffic>)>,
+}
+
+/// Returns a request for `partitions`, or for all.
+fn log_dirs_request(partitions: Option<&[Position]>) -> DescribeLogDirsRequest {
+    let topic = |(name, indexes)| {
+        let topic = DescribableLogDirTopic::default().with_topic(name);
+        topic.with_partitions(indexes)
+    };
+    let topics = partitions.map(|all| indexes_by_topic(all).map(topic).collect());
+    DescribeLogDirsRequest::default().with_topics(topics)
 }
 
 /// Groups items by topic.
@@ -198,6 +219,49 @@ impl<R: Runtime> Client<R> {
         Ok(replicas.map(|(at, it)| (at, it.partition_size)).collect())
     }
 
+    /// Returns a broker's disk space, and its replicas of `partitions` or all its replicas.
+    ///
+    /// # Errors
+    /// Fails if the broker does not respond, or the user may not describe the cluster.
+    pub async fn broker_usage(
+        &mut self,
+        broker: i32,
+        partitions: Option<&[Position]>,
+    ) -> Result<BrokerUsage, Error> {
+        retry!(self, |client| client
+            .broker_usage_once(broker, partitions)
+            .await)
+        .await
+    }
+
+    pub(crate) async fn broker_usage_once(
+        &mut self,
+        broker: i32,
+        partitions: Option<&[Position]>,
+    ) -> Result<BrokerUsage, Error> {
+        let request = |_| PartitionTraffic::request(log_dirs_request(partitions));
+        let response = self.request_node(broker, 4, request).await?;
+        Error::check(response.error_code, None, || {
+            format!("describing the replicas of broker {broker}")
+        })?;
+        let bytes = |value: i64| u64::try_from(value).unwrap_or(0);
+        let (mut usage, mut traffic) = (BrokerUsage::default(), PartitionTraffic::of(&response));
+        for dir in response.results {
+            usage.total_bytes = usage.total_bytes.saturating_add(bytes(dir.total_bytes));
+            usage.free_bytes = usage.free_bytes.saturating_add(bytes(dir.usable_bytes));
+            for topic in dir.topics {
+                let name: Arc<str> = Arc::from(&*topic.name.0);
+                for partition in topic.partitions {
+                    let at = (Arc::clone(&name), partition.partition_index);
+                    usage
+                        .replicas
+                        .insert(at, (bytes(partition.partition_size), traffic.next()));
+                }
+            }
+        }
+        Ok(usage)
+    }
+
     /// Returns the tiered storage status of a topic's partitions, by index. Omits those that are not tiered, and those
     /// whose leader does not respond, denies the request or is not a Tailwater broker. Does not retry.
     pub async fn remote_statuses(&mut self, topic: &Topic) -> BTreeMap<i32, RemoteStatus> {
@@ -223,12 +287,7 @@ impl<R: Runtime> Client<R> {
         broker: i32,
         partitions: Option<&[Position]>,
     ) -> Result<Vec<(Position, DescribeLogDirsPartition)>, Error> {
-        let topic = |(name, indexes)| {
-            let topic = DescribableLogDirTopic::default().with_topic(name);
-            topic.with_partitions(indexes)
-        };
-        let topics = partitions.map(|all| indexes_by_topic(all).map(topic).collect::<Vec<_>>());
-        let request = |_| DescribeLogDirsRequest::default().with_topics(topics.clone());
+        let request = |_| log_dirs_request(partitions);
         let dirs = self.request_node(broker, 4, request).await?.results;
         let mut replicas = Vec::new();
         for topic in dirs.into_iter().flat_map(|dir| dir.topics) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use tailwater_broker::{Broker, BrokerError, ControlPlane};
+use tailwater_metadata::balancer::BalancerStatus;
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::{
     BrokerIdentity, ControllerRequest, ControllerResponse, Endpoint, MetadataState,
@@ -15,7 +16,7 @@ use tailwater_metadata::{
 };
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Task, dir, now, random_uuid, shard_count, spawn, timeout};
-use tailwater_storage::{CLUSTER_DIR_NAME, Generation, Storage};
+use tailwater_storage::{CLUSTER_DIR_NAME, ClusterPlan, Generation, Storage};
 use uuid::Uuid;
 
 use crate::cached_topics::CachedTopics;
@@ -23,7 +24,7 @@ use crate::controller_client::{ControllerClient, NoResponse};
 use crate::error::Failure;
 use crate::lifecycle::BrokerLifecycle;
 use crate::publisher::MetadataPublisher;
-use crate::quorum::{Quorum, QuorumParams, check_voters, discover};
+use crate::quorum::{Quorum, QuorumParams, check_voters, discover, restored_state};
 use crate::rpc::{self, PeerResponse};
 use crate::{ClusterConfig, ClusterError, PeerConnector, StorageSettings, peer_monitor};
 
@@ -116,7 +117,7 @@ impl Node {
                 Rc::clone(&quorum),
                 broker.clone(),
                 storage,
-                data_dir,
+                data_dir.clone(),
                 cached_topics,
             ));
             if config.restored_from_backup {
@@ -144,21 +145,25 @@ impl Node {
                 failure,
                 tasks: Vec::new(),
             };
-            node.spawn_tasks(peers);
+            node.spawn_tasks(peers, data_dir);
             Ok(node)
         })
     }
 
-    fn spawn_tasks(&mut self, peers: PeerConnector) {
+    fn spawn_tasks(&mut self, peers: PeerConnector, data_dir: PathBuf) {
         let Services { quorum, broker, .. } = &*self.services;
         let monitor = peer_monitor::run(Rc::clone(quorum), peers.clone(), broker.clone());
         self.tasks.push(spawn("peer monitor", Box::pin(monitor)));
-        self.spawn("controller", async |quorum, _| {
-            quorum.run().await;
+        let (broker, connector) = (broker.clone(), peers.clone());
+        self.spawn("controller", async move |quorum, _| {
+            quorum.run(&broker, &connector).await;
             Ok(())
         });
         self.spawn("metadata log", async |quorum, _| {
             Err(quorum.raft.failed().await.into())
+        });
+        self.spawn("restored voters", async move |quorum, _| {
+            quorum.add_restored_voters(&data_dir).await
         });
         let connector = peers.clone();
         self.spawn("broker lifecycle", async move |quorum, lifecycle| {
@@ -201,6 +206,11 @@ impl Node {
     /// Returns whether this node is the active controller.
     pub fn is_active_controller(&self) -> bool {
         self.services.quorum.is_active_controller()
+    }
+
+    /// Returns the balancer's status if this node is the active controller.
+    pub fn balancer_status(&self) -> Option<Arc<BalancerStatus>> {
+        self.services.quorum.balancer_status()
     }
 
     /// Returns whether the node is in contact with a controller, apart from interruptions as short as an election.
@@ -285,7 +295,12 @@ async fn open_quorum(
             standalone.into_cluster(params.directory, params.node_id, params.generation.0);
         converted.map_err(|error| ClusterError::Conversion(error.to_string()))
     });
-    let converted = converted.transpose()?;
+    let plan = ClusterPlan::load(&params.data_dir).await;
+    let plan = plan.map_err(|error| ClusterError::io(&params.data_dir, error))?;
+    let converted = match (converted.transpose()?, &plan) {
+        (Some(alone), Some(plan)) => Some(restored_state(params, plan, alone).await?),
+        (converted, _) => converted,
+    };
     let prepared = prepare_dir(&params.data_dir, &dir, converted.is_some()).await;
     prepared.map_err(|error| ClusterError::io(&dir, error))?;
     let quorum = Quorum::open(QuorumParams {
@@ -294,6 +309,7 @@ async fn open_quorum(
         config: &params.config,
         settings: Arc::clone(&params.settings),
         had_logs: params.has_logs,
+        has_cluster_plan: plan.is_some(),
         storage: params.storage_settings.clone(),
         peers: params.peers.clone(),
         failure: Rc::clone(failure),
@@ -307,7 +323,8 @@ async fn open_quorum(
         if failure.is_reported() {
             return Err(failure.wait().await);
         }
-        quorum.cluster_id.join(params.directory).await?;
+        let cluster = state.image().cluster().expect("the state is converted");
+        quorum.cluster_id.join(cluster.quorum_id()).await?;
         let marked = params.storage.convert_to_cluster_node().await;
         marked.map_err(|error| ClusterError::Conversion(error.to_string()))?;
         tracing::info!(
@@ -401,6 +418,10 @@ impl ControlPlane for BrokerLink {
             response.map_err(|NoResponse| BrokerError::RequestTimedOut)
         }
         .boxed_local()
+    }
+
+    fn balancer_status(&self) -> Option<Arc<BalancerStatus>> {
+        self.0.upgrade()?.quorum.balancer_status()
     }
 
     fn handle_peer_request(

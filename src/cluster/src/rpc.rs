@@ -9,8 +9,10 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tailwater_broker::link::{LinkQuery, LinkReport};
 use tailwater_broker::{SchemaLogChunk, SchemaLogRead};
 use tailwater_client::Address;
+use tailwater_metadata::balancer::LoadReport;
 use tailwater_metadata::{BrokerRegistration, ControllerRequest, ControllerResponse};
 use tailwater_raft::MemberId;
 use tailwater_shards::spawn_blocking;
@@ -49,8 +51,12 @@ pub(crate) enum RequestBody {
     Controller(ControllerRequest),
     /// Asks for the lag of consumers in partitions that the node leads.
     ConsumerLag(LagRequest),
+    /// Asks for the node's disk space, replica sizes and traffic. Sent only while the balancer is enabled.
+    Load,
     /// Reads `_schemas`, which the node leads.
     SchemaLog(SchemaLogRead),
+    /// Asks for a report about a link, which exists only if all nodes know this request.
+    Link(LinkQuery),
     /// Calls of share partitions, in the attachment. Sent only with `share.version` 1.
     Share,
 }
@@ -62,6 +68,8 @@ pub(crate) enum PeerResponse {
     /// The attachment is the Raft member's response.
     Raft,
     Controller(ControllerOutcome),
+    Load(LoadReport),
+    Link(Box<LinkReport>),
     /// One result per query.
     ConsumerLag(Vec<EncodedLag>),
     /// `None` if the log no longer has the reader's position.

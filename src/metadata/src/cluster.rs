@@ -9,7 +9,7 @@ use tailwater_codec::DecodeError;
 use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
-use crate::config::Overrides;
+use crate::config::{CORDON_CONFIG, MAINTENANCE_CONFIG, Overrides};
 
 /// The feature whose level is the version of the metadata format. A new kind of record may be written only once the
 /// level that introduces it is finalized, which requires that every registered broker supports it.
@@ -31,6 +31,9 @@ const PIPELINED_FETCH_LEVEL: i16 = 4;
 /// The level that introduces the configurations of groups and of client metrics.
 pub(crate) const RESOURCE_CONFIGS_LEVEL: i16 = 5;
 
+/// The level that introduces links, diskless topics and balancing.
+pub(crate) const REGIONS_LEVEL: i16 = 6;
+
 /// The feature that enables share groups. An older node does not know their records, so it cannot be disabled again.
 pub const SHARE_FEATURE: &str = "share.version";
 
@@ -48,7 +51,7 @@ pub const PRODUCER_ID_GAP: i64 = 10 * crate::PRODUCER_IDS_PER_GENERATION;
 pub fn supported_features() -> BTreeMap<String, (i16, i16)> {
     let features = [
         ("group.version", (1, 1)),
-        (METADATA_FORMAT_FEATURE, (1, RESOURCE_CONFIGS_LEVEL)),
+        (METADATA_FORMAT_FEATURE, (1, REGIONS_LEVEL)),
         (SHARE_FEATURE, (1, 1)),
         (STREAMS_FEATURE, (1, 1)),
         ("transaction.version", (2, 2)),
@@ -192,6 +195,18 @@ impl ClusterImage {
     /// Returns the dynamic configuration that is set for one broker.
     pub fn broker_configs(&self, id: i32) -> Option<&Overrides> {
         self.broker_configs.get(&id)
+    }
+
+    pub(crate) fn is_in_maintenance(&self, id: i32) -> bool {
+        let value = self
+            .broker_configs(id)
+            .and_then(|it| it.get(MAINTENANCE_CONFIG));
+        value.is_some_and(|value| value == "true")
+    }
+
+    pub(crate) fn is_cordoned(&self, id: i32) -> bool {
+        let dirs = self.broker_configs(id).and_then(|it| it.get(CORDON_CONFIG));
+        dirs.is_some_and(|dirs| !dirs.is_empty())
     }
 
     /// Returns the finalized level of each feature, by name (KIP-584).

@@ -46,16 +46,24 @@ pub enum MetadataError {
     /// The request exceeds a limit of this broker; the message names it.
     #[error("{0}")]
     PolicyViolation(String),
-    /// The request would modify a shadow topic, which is a read-only mirror of a topic in another cluster.
+    /// The request would modify a mirror topic, which is a read-only mirror of a topic in another cluster.
     #[error(
-        "Topic {topic} is a shadow of the cluster at {of}: write there, or stop mirroring with `tailwater shadow promote {topic}`."
+        "Topic {topic} is a mirror of the cluster at {of}: write there, or make it writable with `tailwater links switchover`."
     )]
-    Shadowed {
+    Mirrored {
         /// The topic's name.
         topic: Arc<str>,
         /// The source cluster's bootstrap servers.
         of: Arc<str>,
     },
+    /// The request would modify a topic that is read-only for a switchover.
+    #[error(
+        "Topic {0} is read-only, because it is being switched over to another cluster. See `tailwater links status`."
+    )]
+    Frozen(Arc<str>),
+    /// There is no link with this name.
+    #[error("Link {0} does not exist.")]
+    NoSuchLink(String),
     /// The request would change records or metadata on a broker that serves another cluster's bucket.
     #[error(
         "This broker is a read-only view of {0}. Send writes and changes to the cluster that owns that bucket."
@@ -147,9 +155,11 @@ impl MetadataError {
             Self::InvalidReplicaAssignment(_) => code::INVALID_REPLICA_ASSIGNMENT,
             Self::InvalidConfig(_) => code::INVALID_CONFIG,
             Self::InvalidRequest(_) => code::INVALID_REQUEST,
-            Self::PolicyViolation(_) | Self::Shadowed { .. } | Self::ReadOnlyBroker(_) => {
-                code::POLICY_VIOLATION
-            }
+            Self::PolicyViolation(_)
+            | Self::Mirrored { .. }
+            | Self::Frozen(_)
+            | Self::ReadOnlyBroker(_) => code::POLICY_VIOLATION,
+            Self::NoSuchLink(_) => code::RESOURCE_NOT_FOUND,
             Self::TopicDeletionDisabled => code::TOPIC_DELETION_DISABLED,
             Self::Security(error) => error.code(),
             Self::NotController => code::NOT_CONTROLLER,

@@ -61,7 +61,7 @@ fn security_records() -> Vec<SecurityRecord> {
 
 /// Returns a metadata log with every type of record.
 fn records() -> Vec<MetadataRecord> {
-    let [id, shadow, deleted] = [1, 2, 3].map(Uuid::from_u128);
+    let [id, mirror, deleted] = [1, 2, 3].map(Uuid::from_u128);
     let map = |key: &str, value: &str| BTreeMap::from([(key.to_owned(), value.to_owned())]);
     let origin = |phase| {
         Arc::new(Origin {
@@ -70,6 +70,7 @@ fn records() -> Vec<MetadataRecord> {
             topic_id: Uuid::from_u128(4),
             epochs: vec![5],
             phase,
+            ..Origin::default()
         })
     };
     let handovers = vec![Handover {
@@ -99,18 +100,18 @@ fn records() -> Vec<MetadataRecord> {
             values: map("log.retention.ms", "8"),
         },
         MetadataRecord::GrantProducerIds { end: 1000 },
-        MetadataRecord::CreateShadow {
-            id: shadow,
+        MetadataRecord::CreateMirror {
+            id: mirror,
             name: "s".into(),
             overrides: BTreeMap::new(),
             origin: origin(Phase::Following),
         },
         MetadataRecord::SetOrigin {
-            id: shadow,
+            id: mirror,
             origin: origin(Phase::Promoting { generation: 6 }),
         },
         MetadataRecord::SetOrigin {
-            id: shadow,
+            id: mirror,
             origin: origin(Phase::Promoted {
                 generation: 6,
                 handovers,

@@ -4,7 +4,8 @@ use super::limits::{Usage, config_usage};
 use super::security::{Security, SecurityRecord};
 use super::{OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, TopicKey, TopicTarget};
 use crate::MetadataError;
-use crate::config::{BrokerSettings, ConfigResource, Overrides, TopicConfig};
+use crate::config::{BrokerSettings, ConfigResource, Overrides, ResourceKind, TopicConfig};
+use crate::link::{FROZEN_CONFIG, LinkConfig};
 use crate::{ClusterImage, PartitionState};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync, VectorSync};
 use std::collections::BTreeMap;
@@ -30,7 +31,7 @@ pub struct Topic {
     pub overrides: BTreeMap<String, String>,
     /// The effective configuration: the overrides on top of the broker's defaults.
     pub config: TopicConfig,
-    /// The source topic, if this is or was a shadow topic.
+    /// The source topic, if this is or was a mirror topic.
     pub origin: Option<Arc<Origin>>,
     /// In a cluster, the state of each partition, by index. Empty on a standalone broker.
     pub states: VectorSync<PartitionState>,
@@ -55,9 +56,9 @@ impl Topic {
         self.states.get(usize::try_from(partition).ok()?)
     }
 
-    /// Returns the source topic's details while this is a shadow topic, that is, until its promotion completes. Clients
-    /// cannot modify a shadow topic.
-    pub fn shadow(&self) -> Option<&Origin> {
+    /// Returns the source topic's details while this is a mirror topic, that is, until its promotion completes. Clients
+    /// cannot modify a mirror topic.
+    pub fn mirror(&self) -> Option<&Origin> {
         self.origin
             .as_deref()
             .filter(|origin| !matches!(origin.phase, Phase::Promoted { .. }))
@@ -70,21 +71,36 @@ impl Topic {
             .filter(|origin| origin.phase == Phase::Following)
     }
 
-    /// Returns whether a read-only broker serves the topic from another cluster's bucket. Unlike other shadow topics,
+    /// Returns whether a read-only broker serves the topic from another cluster's bucket. Unlike other mirror topics,
     /// it has the same ID as its source.
     pub fn is_bucket_view(&self) -> bool {
         self.followed()
             .is_some_and(|origin| origin.topic_id == self.id)
     }
 
-    /// Fails if the topic is a shadow, which clients cannot modify.
+    /// Returns the link for which the topic is frozen, or else the one through which it is or was mirrored.
+    pub fn link(&self) -> Option<&str> {
+        match self.config.is_frozen {
+            true => self.overrides.get(FROZEN_CONFIG).map(String::as_str),
+            false => Some(&*self.origin.as_ref()?.link).filter(|name| !name.is_empty()),
+        }
+    }
+
+    /// Returns whether the topic is a mirror or is frozen.
+    #[inline]
+    pub fn is_read_only(&self) -> bool {
+        self.config.is_frozen || self.mirror().is_some()
+    }
+
+    /// Fails if the topic is [read-only](Self::is_read_only).
     pub fn check_writable(&self) -> Result<(), MetadataError> {
-        match self.shadow() {
+        match self.mirror() {
+            None if self.config.is_frozen => Err(MetadataError::Frozen(self.name.clone())),
             None => Ok(()),
             Some(origin) if self.is_bucket_view() => {
                 Err(MetadataError::ReadOnlyBroker(origin.source.clone()))
             }
-            Some(origin) => Err(MetadataError::Shadowed {
+            Some(origin) => Err(MetadataError::Mirrored {
                 topic: self.name.clone(),
                 of: origin.source.clone(),
             }),
@@ -117,6 +133,8 @@ pub struct MetadataImage {
     /// The configurations of groups and client metrics subscriptions, and their total size.
     resources: RedBlackTreeMapSync<ConfigResource, Overrides>,
     pub(crate) resource_usage: Usage,
+    /// The parsed form of the links among `resources`.
+    links: RedBlackTreeMapSync<String, Arc<LinkConfig>>,
 }
 
 impl MetadataImage {
@@ -136,6 +154,7 @@ impl MetadataImage {
             remote_deletions: RedBlackTreeSetSync::new_sync(),
             resources: RedBlackTreeMapSync::new_sync(),
             resource_usage: Usage::default(),
+            links: RedBlackTreeMapSync::new_sync(),
         }
     }
 
@@ -206,7 +225,28 @@ impl MetadataImage {
             .is_none_or(|it| it.features().get(name) >= Some(&level))
     }
 
-    /// Returns the client metrics subscriptions, and then the groups that have configurations.
+    /// Returns the names of the links, sorted.
+    pub fn links(&self) -> impl Iterator<Item = &str> {
+        self.links.keys().map(String::as_str)
+    }
+
+    /// Looks up a link.
+    ///
+    /// # Errors
+    /// `NoSuchLink`.
+    pub fn link(&self, name: &str) -> Result<&Arc<LinkConfig>, MetadataError> {
+        self.links
+            .get(name)
+            .ok_or_else(|| MetadataError::NoSuchLink(name.to_owned()))
+    }
+
+    /// Returns the topics that [belong](Topic::link) to a link, sorted by name.
+    pub fn topics_of_link<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Arc<Topic>> {
+        self.topics()
+            .filter(move |topic| topic.link() == Some(name))
+    }
+
+    /// Returns the client metrics subscriptions, then the groups that have configurations, and then the links.
     pub fn configured_resources(
         &self,
     ) -> impl ExactSizeIterator<Item = (&ConfigResource, &Overrides)> {
@@ -235,6 +275,14 @@ impl MetadataImage {
         values: Overrides,
     ) -> Result<(), MetadataError> {
         crate::config::check_stored_resource(resource.kind, &values)?;
+        if resource.kind == ResourceKind::LINK && values.is_empty() {
+            self.links.remove_mut(&resource.name);
+        } else if resource.kind == ResourceKind::LINK {
+            let config = LinkConfig::parse(&values)
+                .map_err(|error| MetadataError::StoredMetadata(error.to_string()))?;
+            self.links
+                .insert_mut(resource.name.clone(), Arc::new(config));
+        }
         self.resource_usage = self.resource_usage_with(&resource, &values);
         match values.is_empty() {
             true => _ = self.resources.remove_mut(&resource),

@@ -43,6 +43,7 @@
 //! # Ok::<(), tailwater_metadata::MetadataError>(())
 //! ```
 
+pub mod balancer;
 mod cluster;
 pub mod cluster_request;
 pub mod config;
@@ -54,13 +55,14 @@ pub mod error_code;
 mod golden;
 mod image;
 mod limits;
+pub mod link;
 mod nodes;
 mod origin;
 mod partition_state;
+pub mod planner;
 mod record;
 pub mod request;
 pub mod security;
-pub mod shadow_status;
 mod state;
 mod topic_admin;
 mod topic_name;
@@ -80,7 +82,7 @@ pub use controller::{
 pub use error::MetadataError;
 pub use image::{MetadataImage, Topic};
 pub use nodes::{Nodes, SHARD_IDS, ShardConfigs};
-pub use origin::{Handover, Origin, Phase, SOURCE_CONFIG};
+pub use origin::{Handover, Origin, Phase};
 pub use partition_state::{BrokerIds, LogReset, NO_LEADER, PartitionState};
 pub use record::MetadataRecord;
 pub use request::{ControllerCall, ControllerRequest, ControllerResponse};

@@ -1,4 +1,4 @@
-//! The source and mirroring state of a topic that is, or was, a shadow of a topic in another cluster.
+//! The source and mirroring state of a topic that is, or was, a mirror of a topic in another cluster.
 
 use std::sync::Arc;
 
@@ -8,29 +8,36 @@ use uuid::Uuid;
 
 use crate::MetadataError;
 
-/// The topic configuration key that names a shadow's source. Deleting it promotes the topic.
-pub const SOURCE_CONFIG: &str = "shadow.source";
+/// The flag in the encoded phase which says that the fields of links follow. Older releases can read an origin without it.
+const HAS_LINK: u8 = 0x80;
 
-/// The source topic that a shadow topic mirrors.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The source topic that a mirror topic mirrors.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
+    /// The link's name. Empty for a view of a bucket, once the link is deleted, and in data that predates links.
+    pub link: Arc<str>,
+    /// Why mirroring has stopped until an operator decides, if it has.
+    pub held: Option<Arc<str>>,
+    /// The lowest leader epoch of a standalone broker's mirror, which may have had its own epochs before a switchover.
+    pub epoch_floor: i32,
     /// The source cluster's bootstrap servers, as `HOST:PORT,...`.
     pub source: Arc<str>,
     /// The source cluster's ID.
     pub cluster_id: Arc<str>,
     /// The topic's ID in the source cluster; nil for sources before Kafka 2.8.
     pub topic_id: Uuid,
-    /// For each partition, the latest source leader epoch that mirroring has reached. No mirrored batch has a higher
-    /// one.
+    /// For each partition, the latest source leader epoch that mirroring has reached. A promotion raises it to the last
+    /// local leader epoch before it. No mirrored batch has a higher one.
     pub epochs: Vec<i32>,
-    /// The shadow's lifecycle phase.
+    /// The mirror's lifecycle phase.
     pub phase: Phase,
 }
 
-/// The lifecycle of a shadow topic. It only moves forward.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The lifecycle of a mirror topic. Only a switchover returns it to the start.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
     /// Records come only from the source.
+    #[default]
     Following,
     /// Mirroring has stopped, producers are still rejected, and the partitions abort their open transactions.
     Promoting {
@@ -81,7 +88,7 @@ impl Origin {
     /// one for a promotion and one for each restart after it.
     pub(crate) fn leader_epoch(&self, partition: i32, now: u64) -> i32 {
         let local_epochs = match self.phase {
-            Phase::Following => 0,
+            Phase::Following => return self.epoch(partition).max(self.epoch_floor),
             Phase::Promoting { generation } | Phase::Promoted { generation, .. } => {
                 now.saturating_sub(generation) + 1
             }
@@ -96,17 +103,18 @@ impl Origin {
         out.uuid(self.topic_id);
         out.count(self.epochs.len());
         self.epochs.iter().for_each(|epoch| out.i32(*epoch));
+        let flag = if self.link.is_empty() { 0 } else { HAS_LINK };
         match &self.phase {
-            Phase::Following => out.u8(0),
+            Phase::Following => out.u8(flag),
             Phase::Promoting { generation } => {
-                out.u8(1);
+                out.u8(flag | 1);
                 out.u64(*generation);
             }
             Phase::Promoted {
                 generation,
                 handovers,
             } => {
-                out.u8(2);
+                out.u8(flag | 2);
                 out.u64(*generation);
                 out.count(handovers.len());
                 for handover in handovers {
@@ -115,6 +123,11 @@ impl Origin {
                 }
             }
         }
+        if flag != 0 {
+            out.str(&self.link);
+            out.str(self.held.as_deref().unwrap_or_default());
+            out.i32(self.epoch_floor);
+        }
     }
 
     pub(super) fn decode(from: &mut Reader<'_>) -> Result<Arc<Self>, MetadataError> {
@@ -122,7 +135,8 @@ impl Origin {
         let epochs = (0..from.count(4)?)
             .map(|_| from.i32())
             .collect::<Result<_, _>>()?;
-        let phase = match from.u8()? {
+        let tag = from.u8()?;
+        let phase = match tag & !HAS_LINK {
             0 => Phase::Following,
             1 => Phase::Promoting {
                 generation: from.u64()?,
@@ -143,11 +157,18 @@ impl Origin {
             }
             other => {
                 return Err(MetadataError::StoredMetadata(format!(
-                    "unknown shadow topic phase {other}"
+                    "unknown mirror topic phase {other}"
                 )));
             }
         };
+        let (link, held, epoch_floor) = match tag & HAS_LINK {
+            0 => ("", "", 0),
+            _ => (from.str()?, from.str()?, from.i32()?),
+        };
         Ok(Arc::new(Self {
+            link: link.into(),
+            held: (!held.is_empty()).then(|| held.into()),
+            epoch_floor,
             source,
             cluster_id,
             topic_id,

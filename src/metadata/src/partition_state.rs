@@ -14,6 +14,10 @@ pub type BrokerIds = SmallVec<[i32; 4]>;
 /// The encoded size of a state whose lists are empty.
 pub(crate) const STATE_BYTES_MIN: usize = 10 * 4;
 
+/// The flags that follow a state in the extended encoding.
+const HAS_RESET: u8 = 1;
+const IS_BALANCING: u8 = 2;
+
 /// The leader of a partition that has none.
 pub const NO_LEADER: i32 = -1;
 
@@ -25,7 +29,7 @@ pub struct PartitionState {
     /// The broker ID of the leader, or [`NO_LEADER`].
     pub leader: i32,
     /// The leader epoch, which increases whenever `leader` changes, or a replica is removed or reported as lost. A
-    /// shadow topic has its source's, or -1 if that is unknown.
+    /// mirror's is never below that of its source's batches.
     pub leader_epoch: i32,
     /// The partition epoch, which increases with every change to this state.
     pub partition_epoch: i32,
@@ -48,6 +52,9 @@ pub struct PartitionState {
     /// The last event after which the log may differ from the bucket. Only clusters with a bucket record it.
     #[serde(default)]
     pub reset: Option<LogReset>,
+    /// Whether the [balancer](crate::balancer) started the ongoing reassignment.
+    #[serde(default)]
+    pub is_balancing: bool,
 }
 
 /// A break in a partition's history: an unclean election, a recovered quorum or a resolved bucket conflict. It is the
@@ -58,26 +65,6 @@ pub struct LogReset {
     pub leader_epoch: i32,
     /// Whether the bucket's earlier records replace those of the log, instead of the reverse.
     pub adopts_bucket: bool,
-}
-
-impl LogReset {
-    fn encode(reset: Option<Self>, out: &mut Writer) {
-        out.u8(reset.is_some().into());
-        if let Some(reset) = reset {
-            out.i32(reset.leader_epoch);
-            out.u8(reset.adopts_bucket.into());
-        }
-    }
-
-    fn decode(from: &mut Reader<'_>) -> Result<Option<Self>, DecodeError> {
-        if from.u8()? == 0 {
-            return Ok(None);
-        }
-        Ok(Some(Self {
-            leader_epoch: from.i32()?,
-            adopts_bucket: from.u8()? != 0,
-        }))
-    }
 }
 
 impl PartitionState {
@@ -104,6 +91,7 @@ impl PartitionState {
             adding_replicas: BrokerIds::new(),
             removing_replicas: BrokerIds::new(),
             reset: None,
+            is_balancing: false,
         }
     }
 
@@ -118,8 +106,27 @@ impl PartitionState {
         )
     }
 
-    /// Encodes the state. Older releases can read it only without the reset.
-    pub(crate) fn encode(&self, out: &mut Writer, with_reset: bool) {
+    /// Returns whether a reassignment is in progress.
+    pub(crate) fn is_reassigning(&self) -> bool {
+        !self.adding_replicas.is_empty() || !self.removing_replicas.is_empty()
+    }
+
+    /// Returns whether the balancer is copying the partition to this broker, which is always throttled.
+    pub fn is_balancing_to(&self, broker_id: i32) -> bool {
+        self.is_balancing && self.adding_replicas.contains(&broker_id)
+    }
+
+    /// Returns whether the state needs the extended encoding, which older releases cannot read.
+    pub(crate) fn has_flags(&self) -> bool {
+        self.flags() != 0
+    }
+
+    fn flags(&self) -> u8 {
+        let flag = |is_set, flag| if is_set { flag } else { 0 };
+        flag(self.reset.is_some(), HAS_RESET) | flag(self.is_balancing, IS_BALANCING)
+    }
+
+    pub(crate) fn encode(&self, out: &mut Writer, with_flags: bool) {
         out.i32(self.leader);
         out.i32(self.leader_epoch);
         out.i32(self.partition_epoch);
@@ -130,13 +137,17 @@ impl PartitionState {
         encode_ids(&self.lost_replicas, out);
         encode_ids(&self.adding_replicas, out);
         encode_ids(&self.removing_replicas, out);
-        if with_reset {
-            LogReset::encode(self.reset, out);
+        if with_flags {
+            out.u8(self.flags());
+            if let Some(reset) = self.reset {
+                out.i32(reset.leader_epoch);
+                out.u8(reset.adopts_bucket.into());
+            }
         }
     }
 
-    pub(crate) fn decode(from: &mut Reader<'_>, with_reset: bool) -> Result<Self, DecodeError> {
-        Ok(Self {
+    pub(crate) fn decode(from: &mut Reader<'_>, with_flags: bool) -> Result<Self, DecodeError> {
+        let mut state = Self {
             leader: from.i32()?,
             leader_epoch: from.i32()?,
             partition_epoch: from.i32()?,
@@ -147,12 +158,18 @@ impl PartitionState {
             lost_replicas: decode_ids(from)?,
             adding_replicas: decode_ids(from)?,
             removing_replicas: decode_ids(from)?,
-            reset: if with_reset {
-                LogReset::decode(from)?
-            } else {
-                None
-            },
-        })
+            reset: None,
+            is_balancing: false,
+        };
+        let flags = if with_flags { from.u8()? } else { 0 };
+        state.is_balancing = flags & IS_BALANCING != 0;
+        if flags & HAS_RESET != 0 {
+            state.reset = Some(LogReset {
+                leader_epoch: from.i32()?,
+                adopts_bucket: from.u8()? != 0,
+            });
+        }
+        Ok(state)
     }
 }
 
@@ -210,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn shadow_partition_keeps_source_epoch_until_promotion() {
+    fn mirror_partition_keeps_source_epoch_until_promotion() {
         let epoch = |phase| {
             let origin = Origin {
                 source: "source:9092".into(),
@@ -218,6 +235,7 @@ mod tests {
                 topic_id: Uuid::nil(),
                 epochs: vec![10, 20],
                 phase,
+                ..Origin::default()
             };
             PartitionState::unreplicated(&topic(Some(origin)), 1, 5, 7).leader_epoch
         };

@@ -63,8 +63,8 @@ pub enum MetadataRecord {
     },
     /// Changes ACLs, credentials, quotas or delegation tokens.
     Secure(SecurityRecord),
-    /// Creates a shadow topic, which mirrors a topic of another cluster.
-    CreateShadow {
+    /// Creates a mirror topic, which mirrors a topic of another cluster.
+    CreateMirror {
         /// The topic's ID.
         id: Uuid,
         /// The topic's name.
@@ -74,7 +74,7 @@ pub enum MetadataRecord {
         /// The source topic and the mirroring state.
         origin: Arc<Origin>,
     },
-    /// Sets a shadow topic's origin (its source topic and mirroring state). Adds partitions if the origin has leader
+    /// Sets a mirror topic's origin (its source topic and mirroring state). Adds partitions if the origin has leader
     /// epochs for more partitions than the topic has.
     SetOrigin {
         /// The topic's ID.
@@ -175,7 +175,7 @@ impl MetadataRecord {
                 out.u8(7);
                 change.encode(&mut out);
             }
-            Self::CreateShadow {
+            Self::CreateMirror {
                 id,
                 name,
                 overrides,
@@ -206,13 +206,13 @@ impl MetadataRecord {
                 out.string_map(values);
             }
             Self::SetPartitionStates { id, states } => {
-                let with_reset = states.iter().any(|(_, state)| state.reset.is_some());
-                out.u8(if with_reset { 17 } else { 13 });
+                let with_flags = states.iter().any(|(_, state)| state.has_flags());
+                out.u8(if with_flags { 17 } else { 13 });
                 out.uuid(*id);
                 out.count(states.len());
                 for (index, state) in states {
                     out.i32(*index);
-                    state.encode(&mut out, with_reset);
+                    state.encode(&mut out, with_flags);
                 }
             }
             Self::SetResourceConfigs { resource, values } => {
@@ -267,7 +267,7 @@ impl MetadataRecord {
             },
             6 => Self::GrantProducerIds { end: from.i64()? },
             7 => Self::Secure(SecurityRecord::decode(&mut from)?),
-            8 => Self::CreateShadow {
+            8 => Self::CreateMirror {
                 id: from.uuid()?,
                 name: from.str()?.into(),
                 overrides: from.string_map()?,

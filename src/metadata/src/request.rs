@@ -18,6 +18,7 @@ use crate::cluster_request::{
     UpdateFeaturesRequest,
 };
 use crate::config::{ConfigChange, ConfigResource};
+use crate::link::LinkAction;
 use crate::{
     AlteredCredentials, CreatePartitions, CreateTopic, CreatedTopic, DeletedTopic, Handover,
     MetadataError, MetadataImage, QuotaAlteration, SecurityResult, SourceEpoch, SourceTopic,
@@ -103,11 +104,7 @@ controller_calls! {
     CreateToken(CreateTokenRequest) -> SecurityResult<()>;
     SetTokenExpiry(SetTokenExpiryRequest) -> SecurityResult<i64>;
     RemoveExpiredTokens(RemoveExpiredTokensRequest) -> ();
-    SyncShadow(SyncShadowRequest) -> Result<(), MetadataError>;
-    DeleteShadow(DeleteShadowRequest) -> ();
-    RaiseEpochs(RaiseEpochsRequest) -> ();
-    BeginPromotion(BeginPromotionRequest) -> ();
-    EndPromotion(EndPromotionRequest) -> ();
+    Mirror(MirrorRequest) -> Result<(), MetadataError>;
     RegisterBroker(RegisterBrokerRequest) -> Result<i64, MetadataError>;
     BrokerHeartbeat(BrokerHeartbeatRequest) -> Result<BrokerHeartbeatResponse, MetadataError>;
     AlterPartition(AlterPartitionRequest) -> AlterPartitionResponse;
@@ -192,6 +189,10 @@ impl ControllerRequest {
                 let partitions = request.partitions.as_ref();
                 partitions.map_or(image.partition_count(), Vec::len) > limit
             }
+            Self::Mirror(MirrorRequest::RaiseEpochs(epochs)) => epochs.len() > limit,
+            Self::Mirror(MirrorRequest::Act { .. } | MirrorRequest::EndPromotions(_)) => {
+                image.partition_count() > limit
+            }
             // These count as one item.
             Self::RegisterBroker(_)
             | Self::BrokerHeartbeat(_)
@@ -202,14 +203,10 @@ impl ControllerRequest {
             | Self::AddVoter(_)
             | Self::RemoveVoter(_)
             | Self::AllocateProducerIds(_)
+            | Self::Mirror(_)
             | Self::CreateToken(_)
             | Self::SetTokenExpiry(_)
-            | Self::RemoveExpiredTokens(_)
-            | Self::SyncShadow(_)
-            | Self::DeleteShadow(_)
-            | Self::RaiseEpochs(_)
-            | Self::BeginPromotion(_)
-            | Self::EndPromotion(_) => limit == 0,
+            | Self::RemoveExpiredTokens(_) => limit == 0,
         }
     }
 }
@@ -325,43 +322,31 @@ pub struct RemoveExpiredTokensRequest {
     pub now_ms: i64,
 }
 
-/// A request to create a shadow topic, or to update its partitions and configuration to match its source.
+/// A request to change mirror topics. A topic that is named by ID is ignored if it is no longer in the expected phase.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct SyncShadowRequest {
-    /// The topic in the source cluster.
-    pub source: SourceTopic,
-    /// A new random ID, used if the topic is created.
-    pub new_topic_id: Uuid,
-}
-
-/// A request to delete a shadow topic, unless its promotion has started.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct DeleteShadowRequest {
-    /// The shadow topic's ID.
-    pub topic_id: Uuid,
-}
-
-/// A request to raise the leader epochs of shadow partitions.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct RaiseEpochsRequest {
-    /// The new epochs. An epoch is never lowered.
-    pub epochs: Vec<SourceEpoch>,
-}
-
-/// A request to stop mirroring a shadow topic, which is the first step of its promotion.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct BeginPromotionRequest {
-    /// The shadow topic's ID.
-    pub topic_id: Uuid,
-}
-
-/// A request to make a shadow topic writable, which is the last step of its promotion.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct EndPromotionRequest {
-    /// The shadow topic's ID.
-    pub topic_id: Uuid,
-    /// The point at which mirroring ended, in partition order.
-    pub handovers: Vec<Handover>,
+pub enum MirrorRequest {
+    /// Creates a mirror, or updates its partitions and configuration to match its source.
+    Sync {
+        /// The topic in the source cluster.
+        source: Box<SourceTopic>,
+        /// A new random ID, used if the topic is created.
+        new_topic_id: Uuid,
+    },
+    /// Deletes a mirror whose source was deleted, if its link follows losses.
+    Delete(Uuid),
+    /// Stops mirroring a topic, for the given reason.
+    Hold(Uuid, String),
+    /// Raises leader epochs. An epoch is never lowered.
+    RaiseEpochs(Vec<SourceEpoch>),
+    /// Records an operator's action. The sender has checked what only the partitions know.
+    Act {
+        /// The link's name.
+        link: String,
+        /// The action.
+        action: LinkAction,
+    },
+    /// Makes topics writable, given where mirroring ended in each of their partitions.
+    EndPromotions(Vec<(Uuid, Vec<Handover>)>),
 }
 
 #[cfg(test)]

@@ -1,14 +1,14 @@
-//! JSON views of connections, partitions and shadow topics for the admin API.
+//! JSON views of connections, partitions and links for the admin API.
 
 use std::cmp::Reverse;
 use std::sync::{Mutex, PoisonError};
 
 use serde_json::{Value, json};
 use tailwater_admin::BrokerViews;
+use tailwater_metadata::link::{LinkStatus, TopicState};
 use tailwater_server::{
     ClusterGauges, ConnectionInfo, PartitionStats, RunningServer, ShardQueries,
 };
-use tailwater_shadow::{TopicState, TopicStatus};
 
 use crate::broker_metrics;
 
@@ -18,7 +18,7 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
         connections,
         partitions,
     } = running.shard_queries();
-    let shadow = running.shadow();
+    let links = running.links();
     let node = running.node_status();
     let measured = node.clone();
     let collector = running.metrics_collector();
@@ -39,14 +39,7 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
                 .as_ref()
                 .map_or(0, |node| node.replicas_catching_up())
         }),
-        shadows: Box::new(move || {
-            let topics = shadow.iter().flat_map(|shadow| shadow.status().topics);
-            let mut topics: Vec<_> = topics
-                .filter(|of| of.state != TopicState::Promoted)
-                .collect();
-            topics.sort_by_key(|of| Reverse((of.problem.is_some(), of.lag_records)));
-            topics.iter().take(topics_max).map(shadow_topic).collect()
-        }),
+        links: Box::new(move || link_rows(&links.local_statuses(), topics_max)),
         connections: Box::new(move || connections.take().iter().map(connection).collect()),
         partitions: Box::new(move || {
             let to_json = |(shard, of): &(u16, _)| partition(*shard, of);
@@ -69,16 +62,32 @@ fn cluster_gauges(gauges: &ClusterGauges) -> Value {
         "metadata_changes_applied": cluster.metadata_version,
         "active_brokers": cluster.active_brokers,
         "fenced_brokers": cluster.fenced_brokers,
+        "balancer_moves": cluster.balancer_moves,
+        "balancer_blocked": u8::from(cluster.is_balancer_blocked),
     })
 }
 
-fn shadow_topic(of: &TopicStatus) -> Value {
-    json!({
-        "topic": of.topic,
-        "lag_records": of.lag_records,
-        "lag_seconds": of.lag_ms.map(|ms| ms as f64 / 1e3),
-        "stalled": u8::from(of.problem.is_some()),
-    })
+/// Returns a row for each link, and for the `topics_max` topics with the worst state.
+fn link_rows(links: &[LinkStatus], topics_max: usize) -> Vec<Value> {
+    let topics = links
+        .iter()
+        .flat_map(|link| link.topics.iter().map(move |topic| (&link.link, topic)));
+    let mut topics = Vec::from_iter(topics.filter(|(_, of)| of.state != TopicState::Promoted));
+    topics.sort_by_cached_key(|(_, of)| Reverse((of.problem.is_some(), of.lag_records())));
+    let topics = topics.into_iter().take(topics_max).map(|(link, of)| {
+        json!({
+            "link": link,
+            "topic": of.topic,
+            "lag_records": of.lag_records(),
+            "lag_seconds": of.lag_ms().map(|ms| ms as f64 / 1e3),
+            "stalled": u8::from(of.problem.is_some() || of.state != TopicState::Following),
+        })
+    });
+    let links = links.iter().map(|of| {
+        let is_stalled = of.problem.is_some() || of.groups_problem.is_some();
+        json!({"link": of.link, "topic": "", "stalled": u8::from(is_stalled)})
+    });
+    links.chain(topics).collect()
 }
 
 fn partition(shard: u16, of: &PartitionStats) -> Value {

@@ -1,16 +1,10 @@
 //! The startup banner.
 
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
 
 use tailwater_server::{ClusterInfo, Engine, ListenerInfo, PollMode, RunningServer, ShardInfo};
-use tailwater_shadow::{Shadow, TopicStatus};
 use tailwater_shards::BootError;
-use tailwater_terminal::{build_line, counted, service_lines, version};
-
-/// Maximum time that the startup banner waits for the source cluster of shadow (mirrored) topics. Clients are served in
-/// the meantime.
-const SOURCE_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+use tailwater_terminal::{build_line, service_lines, version};
 
 /// Formats the banner: listeners, shards and their CPUs, I/O engine, poll mode, memory, data directory, admin API
 /// and service addresses, configuration keys that have no effect, and the recovery summary.
@@ -42,10 +36,6 @@ pub(crate) fn startup_banner(
         [] => String::new(),
         names => format!("  no effect {}\n", names.join(", ")),
     };
-    let shadow = running
-        .shadow()
-        .map(|mirror| shadow(&mirror))
-        .unwrap_or_default();
     let in_memory = info.in_memory_bytes.map_or_else(String::new, |bytes| {
         format!(", in memory, at most {} MiB, deleted on exit", bytes >> 20)
     });
@@ -65,7 +55,7 @@ pub(crate) fn startup_banner(
          memory    {}\n  \
          data      {}{in_memory}{encrypted} (cluster {})\n  \
          staging   {}\n\
-         {bucket}{admin}{services}{without_effect}{build}  recovered {}\n{shadow}",
+         {bucket}{admin}{services}{without_effect}{build}  recovered {}\n",
         version(),
         info.cpus.len(),
         cpus.join(","),
@@ -101,44 +91,6 @@ fn cluster(info: &ClusterInfo) -> String {
         advertised.as_deref().unwrap_or_default(),
         protocol.name(),
         voters.join(","),
-    )
-}
-
-/// Formats the cluster that the shadow topics are copied from, and one line per topic with its lag.
-fn shadow(shadow: &Shadow) -> String {
-    let due = Instant::now() + SOURCE_WAIT_TIMEOUT;
-    while !shadow.status().is_complete() && Instant::now() < due {
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    let status = shadow.status();
-    let first = match (&status.source, &status.problem) {
-        (None, _) => "no response from the source yet; see `tailwater shadow status`".to_owned(),
-        (Some(source), Some(problem)) => format!("from {source} (retrying: {problem})"),
-        (Some(source), None) => format!("from {source}"),
-    };
-    let line = |of: &TopicStatus| {
-        let how = match (&of.problem, of.lag_records.zip(of.lag_ms)) {
-            (Some(problem), _) => format!("not being copied: {problem}"),
-            (None, Some((records, ms))) => {
-                format!(
-                    "lag {}, {:.1} s",
-                    counted(records, "record"),
-                    ms as f64 / 1e3
-                )
-            }
-            (None, None) if of.promoted_at.is_empty() => "waiting for the source".to_owned(),
-            (None, None) => "promoted".to_owned(),
-        };
-        let note = of
-            .note
-            .as_ref()
-            .map(|note| format!("; {note}"))
-            .unwrap_or_default();
-        format!("            {}: {how}{note}\n", of.topic)
-    };
-    format!(
-        "  shadow    {first}\n{}",
-        status.topics.iter().map(line).collect::<String>()
     )
 }
 

@@ -153,7 +153,7 @@ fn partitions(totals: &BrokerTotals) -> [MetricFamily; 3] {
     ]
 }
 
-fn tiered_storage(totals: &BrokerTotals) -> [MetricFamily; 6] {
+fn tiered_storage(totals: &BrokerTotals) -> [MetricFamily; 8] {
     let by_topic = |name, help, value: fn(RemoteTotals) -> SampleValue| {
         let sample =
             |topic: &TopicSeries| topic.remote.map(|it| ([topic.name.to_string()], value(it)));
@@ -190,6 +190,16 @@ fn tiered_storage(totals: &BrokerTotals) -> [MetricFamily; 6] {
             "Longest time for which the snapshot of a compacted partition has been due, or 0 if all are complete.",
         )
         .value(Some(totals.snapshot_lag.as_secs_f64())),
+        MetricFamily::gauge(
+            "tailwater_diskless_pending_bytes",
+            "Bytes of diskless topics that are appended but not yet stored in the bucket.",
+        )
+        .value(Some(totals.journal_pending_bytes)),
+        MetricFamily::gauge(
+            "tailwater_diskless_recovering_partitions",
+            "Diskless partitions that are unavailable until this broker has loaded them from the bucket.",
+        )
+        .value(Some(totals.recovering_partitions)),
     ]
 }
 

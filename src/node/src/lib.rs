@@ -26,6 +26,7 @@ mod diagnostics;
 mod doctor;
 pub mod embedded;
 mod encryption;
+mod link_secrets;
 mod machine;
 mod monitoring;
 mod offline;
@@ -34,9 +35,9 @@ mod quickstart;
 mod recover;
 mod remote_storage;
 mod restore;
+mod restore_topic;
 mod secure;
 mod serve;
-mod shadow_source;
 mod tune;
 mod verify;
 mod verify_bucket;
@@ -48,7 +49,6 @@ pub use quickstart::Quickstart;
 pub use recover::Recover;
 pub use restore::Restore;
 pub use serve::{Node, RunningNode};
-pub use shadow_source::ShadowSource;
 
 /// The admin API's usual address, at which the commands look for it.
 pub const ADMIN_DEFAULT: &str = "127.0.0.1:9644";

@@ -1,4 +1,4 @@
-//! `tailwater restore URL`: rebuilds a data directory from a bucket, and reports what it recovered.
+//! `tailwater restore URL`: rebuilds a data directory or a topic from a bucket, and reports what it recovered.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -8,9 +8,10 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use clap::Args;
 use serde_json::{Value, json};
 use tailwater_broker::restore::{
-    RestoreConfig, RestoreReport, RestoreSource, RestoredPartition, restore,
+    RestoreConfig, RestoreReport, RestoreSource, RestoredPartition, TopicBackup, restore,
 };
 use tailwater_metadata::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC};
+use tailwater_settings::client::Target;
 use tailwater_storage::StorageConfig;
 use tailwater_terminal::table::{Column, Row, table};
 use tailwater_terminal::{
@@ -21,7 +22,7 @@ use uuid::Uuid;
 
 use crate::encryption::KeyArgs;
 use crate::offline::run_on_shard;
-use crate::remote_storage;
+use crate::{remote_storage, restore_topic};
 
 const COLUMNS: [Column; 8] = [
     Column("topic", "topic name"),
@@ -37,11 +38,25 @@ const COLUMNS: [Column; 8] = [
 /// The arguments of `restore`.
 #[derive(Debug, Args)]
 pub struct Restore {
-    /// The lost cluster's --remote-storage URL. A cluster that still uses it can no longer upload afterwards
+    /// The lost cluster's --remote-storage URL. Without --topic, a cluster that still uses it can no longer upload afterwards
     url: String,
     /// Data directory to create. It must be empty or hold an interrupted restore
-    #[arg(long, value_name = "DIR", required_unless_present = "dry_run")]
+    #[arg(long, value_name = "DIR", required_unless_present_any = ["dry_run", "topic"])]
     data_dir: Option<PathBuf>,
+    /// Make the directory the first node of a cluster, whose other voters start empty
+    #[arg(long)]
+    cluster: bool,
+    /// Restore only this topic, to --data-dir or to the running cluster at -b. This only reads the bucket
+    #[arg(long, value_name = "NAME", conflicts_with = "cluster")]
+    topic: Option<String>,
+    /// Name of the topic in the running cluster [default: its former name]
+    #[arg(
+        long = "as",
+        value_name = "NAME",
+        requires = "topic",
+        conflicts_with = "data_dir"
+    )]
+    new_name: Option<String>,
     /// WAL directory, if it is to be outside the data directory
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
@@ -53,33 +68,49 @@ pub struct Restore {
     cluster_id: Option<Uuid>,
     #[command(flatten)]
     keys: KeyArgs,
+    /// End a diskless partition at a missing or corrupt journal object, and lose its later records for good
+    #[arg(long)]
+    accept_journal_loss: bool,
     /// Show what would be restored, without writing anything. Needs no --data-dir
     #[arg(long)]
     dry_run: bool,
     /// Print the report as JSON
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    target: Target,
 }
 
 impl Restore {
-    /// Restores the directory and prints the report.
+    /// Restores the directory or the topic, and prints the report.
     ///
     /// # Errors
-    /// The bucket or the keys are unusable, or the directory cannot be written.
+    /// The bucket or the keys are unusable, or the target cannot be written.
     pub fn run(&self) -> anyhow::Result<()> {
         let keys = self.keys.load().map_err(anyhow::Error::msg)?;
         let is_encrypted = keys.is_some();
         let store = remote_storage::open(&self.url).map_err(Usage)?;
+        let remote = RemoteConfig {
+            keys: keys.clone(),
+            ..RemoteConfig::new(store, self.url.clone())
+        };
+        if let (Some(topic), None) = (&self.topic, &self.data_dir) {
+            return self.copy_to_cluster(remote, topic.clone());
+        }
+        if self.target.is_explicit() {
+            let message = "a running cluster can receive one topic at a time: pass --topic, and no --data-dir";
+            return Err(Usage(message.to_owned()).into());
+        }
         let config = RestoreConfig {
             storage: StorageConfig {
                 wal_dir: self.wal_dir.clone(),
-                encryption: keys.clone(),
+                encryption: keys,
                 ..StorageConfig::new(self.data_dir.clone().unwrap_or_default())
             },
-            remote: RemoteConfig {
-                keys,
-                ..RemoteConfig::new(store, self.url.clone())
-            },
+            remote,
+            topic: self.topic.clone(),
+            is_cluster: self.cluster,
+            accepts_journal_loss: self.accept_journal_loss,
             node_id: self.node_id,
             cluster_id: self.cluster_id,
             is_dry_run: self.dry_run,
@@ -101,6 +132,38 @@ impl Restore {
         Ok(())
     }
 
+    fn copy_to_cluster(&self, remote: RemoteConfig, topic: String) -> anyhow::Result<()> {
+        let name = self.new_name.clone().unwrap_or_else(|| topic.clone());
+        let (target, cluster_id, is_dry_run) = (self.target.clone(), self.cluster_id, self.dry_run);
+        let progress = Progress::waiting("copying the records");
+        let copy = async move || -> anyhow::Result<Vec<Row>> {
+            let backup = TopicBackup::open(remote, cluster_id, &topic).await?;
+            restore_topic::copy_topic(&backup, target.connect()?, &name, is_dry_run).await
+        };
+        let rows = run_on_shard(copy).map_err(|error| anyhow!(error))??;
+        drop(progress);
+        let columns = &restore_topic::COLUMNS;
+        let text = if self.json {
+            let object =
+                |row: Row| Value::from_iter(columns.iter().map(|column| column.0).zip(row));
+            let partitions = Vec::from_iter(rows.into_iter().map(object));
+            format!(
+                "{:#}\n",
+                json!({"dry_run": is_dry_run, "partitions": partitions})
+            )
+        } else {
+            table(columns, &rows, None)
+        };
+        TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?;
+        match is_dry_run {
+            true => notice!("dry run: nothing was changed"),
+            false => {
+                notice!("committed offsets were not copied; set them with `tailwater groups reset`")
+            }
+        }
+        Ok(())
+    }
+
     fn to_json(&self, report: &RestoreReport) -> Value {
         let partitions = report.partitions.iter().map(|restored| {
             json!({
@@ -113,6 +176,7 @@ impl Restore {
                 "max_timestamp_ms": restored.max_timestamp_ms,
                 "bytes": restored.bytes,
                 "aborted_transactions": restored.aborted_transactions,
+                "journal_damage": restored.journal_damage.as_ref().map(ToString::to_string),
             })
         });
         json!({
@@ -128,11 +192,16 @@ impl Restore {
     /// Returns the command that starts a broker on the restored directory. The master key is a placeholder.
     fn serve_command(&self, data_dir: &Path, is_encrypted: bool) -> String {
         let mut command = format!(
-            "tailwater serve --data-dir {} --node-id {} --remote-storage {}",
+            "tailwater serve --data-dir {} --node-id {}",
             path_word(data_dir),
-            self.node_id,
-            shell_word(&self.url)
+            self.node_id
         );
+        if self.topic.is_none() {
+            command += &format!(" --remote-storage {}", shell_word(&self.url));
+        }
+        if self.cluster {
+            command.push_str(" --voters ID@HOST:PORT,...");
+        }
         if let Some(wal_dir) = &self.wal_dir {
             command.push_str(" --wal-dir ");
             command.push_str(path_word(wal_dir));
@@ -168,6 +237,15 @@ impl Restore {
                 counted(not_uploaded, "partition")
             );
         }
+        for restored in &report.partitions {
+            if let Some(damage) = &restored.journal_damage {
+                let (topic, index, end) =
+                    (&restored.topic, restored.partition, restored.end_offset);
+                notice!(
+                    "warning: {topic}-{index} loses its records from offset {end} on: {damage}"
+                );
+            }
+        }
         let Some(data_dir) = self.data_dir.as_ref().filter(|_| !self.dry_run) else {
             notice!("dry run: nothing was changed");
             return;
@@ -176,18 +254,42 @@ impl Restore {
             "{} lowered to the end of the restored records",
             counted(report.clamped_offsets, "committed offset")
         );
-        notice!(
-            "the old cluster can no longer write to the bucket; stop it if it is still running"
-        );
+        let aborted: u64 = report
+            .partitions
+            .iter()
+            .map(|it| it.aborted_transactions)
+            .sum();
+        if aborted > 0 {
+            notice!(
+                "warning: aborted {} without a marker in the bucket, which the old cluster may have committed",
+                counted(aborted, "transaction")
+            );
+        }
+        self.print_next_steps(data_dir, replication_factor(report), is_encrypted);
+    }
+
+    fn print_next_steps(&self, data_dir: &Path, replicas: u16, is_encrypted: bool) {
         notice!(
             "start the broker with its other settings and keys: {}",
             self.serve_command(data_dir, is_encrypted)
         );
-        let replicas = replication_factor(report);
-        if replicas > 1 {
-            notice!(
-                "the old cluster had {replicas} replicas; to get them back, see \"Restoring a cluster\" in docs/tiered-storage.md"
-            );
+        if self.topic.is_some() {
+            return;
+        }
+        notice!(
+            "the old cluster can no longer write to the bucket; stop it if it is still running"
+        );
+        match (self.cluster, replicas) {
+            (false, 1) => {}
+            (false, _) => notice!(
+                "the old cluster had {replicas} replicas; to get them back, restore with --cluster"
+            ),
+            (true, 1) => notice!(
+                "start the other voters with empty data directories; the topics had one replica, so then run `tailwater cluster rebalance --replication-factor 3`"
+            ),
+            (true, _) => notice!(
+                "start the other voters with empty data directories; the topics need {replicas} voters to get all their replicas back"
+            ),
         }
     }
 }
@@ -212,6 +314,7 @@ fn replication_factor(report: &RestoreReport) -> u16 {
 fn source_name(source: RestoreSource) -> &'static str {
     match source {
         RestoreSource::Tiered => "tiered",
+        RestoreSource::Diskless => "diskless",
         RestoreSource::Snapshot => "snapshot",
         RestoreSource::None => "none",
     }

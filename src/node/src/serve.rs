@@ -12,7 +12,6 @@ use tailwater_admin::{AdminAuth, OtlpConfig, StatusHandle};
 use tailwater_server::{Counters, RunningServer, Server, ServerConfig, Shutdown};
 use tailwater_settings::logging::{self, COUNTERS_TARGET, LogFormat};
 use tailwater_settings::{CommandLine, Settings};
-use tailwater_shadow::ShadowConfig;
 use tailwater_shards::MemoryDir;
 use tailwater_terminal::{print_banner, to_message};
 
@@ -56,17 +55,12 @@ impl Node {
     ///
     /// # Errors
     /// A setting is invalid. The error is a message for the user.
-    pub fn configure(
-        line: &CommandLine,
-        secure: bool,
-        shadow: Option<ShadowConfig>,
-    ) -> Result<Self, String> {
+    pub fn configure(line: &CommandLine, secure: bool) -> Result<Self, String> {
         let mut settings = boot::settings(line)?;
         let memory_dir = boot::in_memory::create_dir(&mut settings)?;
         let secure = secure.then(|| secure::prepare(&mut settings)).transpose()?;
         let mut config = boot::server_config(&settings)?;
         config.security.services_user = secure.as_ref().and_then(|it| it.services_user.clone());
-        boot::follow(&mut config, shadow);
         Ok(Self {
             admin_address: boot::admin_address(&settings)?,
             admin_auth: boot::admin_auth(&settings, &config)?,

@@ -47,6 +47,12 @@ pub(crate) fn verify(url: &str, cluster_id: Option<Uuid>, keys: &KeyArgs) -> Res
         counted(report.metadata_backups, "metadata backup"),
         counted(report.orphan_count, "orphaned object"),
     );
+    if report.journal_batches > 0 {
+        println!(
+            "{} only in journals",
+            counted(report.journal_batches, "record batch")
+        );
+    }
     for name in report.orphans.iter().take(ORPHANS_SHOWN) {
         println!("orphaned, or still being uploaded: {}", one_line(name));
     }

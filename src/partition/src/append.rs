@@ -57,12 +57,17 @@ impl Partition {
             producer_expiration_ms,
             transaction,
         } = params;
+        // A mirror has the state of the source's producers, so a local batch must not be compared with it.
+        if self.topic().mirror().is_some() {
+            self.expect_retry(header);
+            return Err(PartitionError::WrongRole);
+        }
         if header.has_producer_id() {
             let mut producers = self.producers();
             let sequence = match producers.check(header, now_ms, producer_expiration_ms) {
                 // librdkafka would raise its epoch, and so duplicate the batches of any partition that a failover left in doubt.
                 Err(ProducerError::OutOfOrderSequence { .. })
-                    if self.log().is_replicated()
+                    if (self.log().is_replicated() || self.is_diskless())
                         && producers.follows_rejection(header.producer_id) =>
                 {
                     return Err(PartitionError::NotEnoughReplicas);
@@ -89,6 +94,9 @@ impl Partition {
                         }
                     })?;
             }
+        }
+        if self.topic().config.is_frozen {
+            self.check_frozen_append(header)?;
         }
         let durability = match self.write_caching() {
             true => Durability::Cached,
@@ -149,6 +157,14 @@ impl Partition {
         now_ms: i64,
     ) -> Result<AppendedBatch, PartitionError> {
         self.check_leader_with_isr()?;
+        if self.skips_marker(marker) {
+            let end_offset = self.log_end();
+            return Ok(AppendedBatch {
+                base_offset: end_offset,
+                end_offset,
+                is_duplicate: true,
+            });
+        }
         let is_in_cluster = self.topic().state(self.tp().partition).is_some();
         if let Some(offset) = self.producers().check_marker(marker, is_in_cluster)? {
             return Ok(AppendedBatch {
@@ -166,6 +182,9 @@ impl Partition {
         marker: &TxnMarker,
         now_ms: i64,
     ) -> Result<AppendedBatch, PartitionError> {
+        if self.is_mirroring() {
+            return Err(PartitionError::WrongRole);
+        }
         let batch = marker.to_batch(now_ms);
         let header = BatchHeader::parse(&batch).expect("newly built batch is valid");
         let appended = self.append_to_log(batch, &header, Durability::Durable, now_ms)?;
@@ -223,6 +242,7 @@ impl Partition {
 
     fn check_leader_with_isr(&self) -> Result<(), PartitionError> {
         self.check_leader()?;
+        self.check_journal_room(true)?;
         match self.is_below_min_isr() {
             true => Err(PartitionError::NotEnoughReplicas),
             false => Ok(()),
@@ -238,7 +258,15 @@ impl Partition {
         now_ms: i64,
     ) -> Result<AppendedBatch, StorageError> {
         let bytes = batch.len();
+        let journaled = self.journal_stream().map(|stream| (stream, batch.clone()));
         let appended = self.log().append(batch, header, durability, now_ms)?;
+        if let Some((stream, batch)) = journaled {
+            stream.append(
+                &batch,
+                appended.base_offset..appended.end_offset(),
+                self.leader_epoch(),
+            );
+        }
         self.record_append(appended.end_offset(), bytes);
         if bytes >= LARGE_BATCH_BYTES
             && let Some(replica) = self.replica()

@@ -10,7 +10,7 @@ use tailwater_shards::{Instant, Sleep, poll_began, sleep_until};
 use tailwater_storage::{WalBatchTimes, WalWait};
 
 use crate::acks::{Acks, DurabilityLevel};
-use crate::role::WaiterId;
+use crate::commit_waiters::WaiterId;
 use crate::{Partition, PartitionError};
 
 /// A follower's fetch, or its removal from the ISR, that advanced the high watermark. That follower was the slowest replica.
@@ -39,13 +39,20 @@ impl Partition {
             Acks::Leader => Acks::None,
             other => other,
         });
+        let acks = match acks {
+            // The local log of a diskless partition does not survive a restart.
+            Acks::Leader if self.is_diskless() && !mutant::is(Mutant::AckOneBeforeJournal) => {
+                Acks::All
+            }
+            other => other,
+        };
         CommitWait {
             partition: Rc::clone(self),
             end_offset,
             acks,
             leadership: self.leadership(),
             log_wait: None,
-            follower_wait: None,
+            waiter: None,
             deadline: None,
             timer: None,
         }
@@ -63,8 +70,8 @@ pub struct CommitWait {
     leadership: Option<u32>,
     /// The latest wait for the local log.
     log_wait: Option<(DurabilityLevel, WalWait)>,
-    /// Set once this wait has registered with the partition's followers.
-    follower_wait: Option<WaiterId>,
+    /// Set once this wait has registered for the high watermark.
+    waiter: Option<WaiterId>,
     deadline: Option<Instant>,
     /// Boxed, because most waits end before they need a timer.
     timer: Option<Box<Sleep>>,
@@ -136,10 +143,19 @@ impl CommitWait {
         Pin::new(wait).poll(cx).map_err(PartitionError::from)
     }
 
-    fn poll_followers(&mut self, cx: &Context<'_>) -> Poll<Result<(), PartitionError>> {
+    fn poll_high_watermark(&mut self, cx: &Context<'_>) -> Poll<Result<(), PartitionError>> {
         let partition = &*self.partition;
         if !self.acks.needs_followers() || self.end_offset <= partition.high_watermark().0 {
             return Poll::Ready(Ok(()));
+        }
+        if let Some(diskless) = &partition.diskless {
+            partition.check_available()?;
+            if diskless.is_stalled() {
+                return Poll::Ready(Err(PartitionError::NotEnoughReplicasAfterAppend));
+            }
+            let mut waiters = diskless.waiters.borrow_mut();
+            self.waiter = Some(waiters.register(self.end_offset, self.waiter, cx.waker()));
+            return Poll::Pending;
         }
         let is_below_min_isr = partition.is_below_min_isr();
         let Some(mut replica) = partition.replica() else {
@@ -150,8 +166,11 @@ impl CommitWait {
         if is_below_min_isr && self.acks == Acks::All {
             return Poll::Ready(Err(PartitionError::NotEnoughReplicasAfterAppend));
         }
-        self.follower_wait =
-            Some(replica.register(self.end_offset, self.follower_wait, cx.waker()));
+        self.waiter = Some(
+            replica
+                .waiters
+                .register(self.end_offset, self.waiter, cx.waker()),
+        );
         Poll::Pending
     }
 
@@ -186,7 +205,7 @@ impl Future for CommitWait {
                 .poll_deadline(cx, Some(2 * WalWait::WAKE_INTERVAL))
                 .map(Err);
         }
-        if self.poll_followers(cx)?.is_pending() {
+        if self.poll_high_watermark(cx)?.is_pending() {
             return self.poll_deadline(cx, None).map(Err);
         }
         Poll::Ready(Ok(()))
@@ -196,10 +215,14 @@ impl Future for CommitWait {
 impl Drop for CommitWait {
     #[inline]
     fn drop(&mut self) {
-        if let Some(id) = self.follower_wait
-            && let Some(mut replica) = self.partition.replica()
-        {
-            replica.unregister(self.end_offset, id);
+        let Some(id) = self.waiter else { return };
+        if let Some(diskless) = &self.partition.diskless {
+            diskless
+                .waiters
+                .borrow_mut()
+                .unregister(self.end_offset, id);
+        } else if let Some(mut replica) = self.partition.replica() {
+            replica.waiters.unregister(self.end_offset, id);
         }
     }
 }

@@ -12,16 +12,20 @@ pub enum PartitionError {
     /// The replica's role does not allow the operation, or its log is being truncated.
     #[error("this replica cannot serve the request in its current role")]
     WrongRole,
+    /// The named topic is read-only for a switchover.
+    #[error("topic {0} is frozen")]
+    Frozen(std::sync::Arc<str>),
     /// The broker is shutting down.
     #[error("the broker is shutting down")]
     ShuttingDown,
     /// The records were not committed before the deadline. They may still be committed later.
     #[error("the records were not committed in time")]
     TimedOut,
-    /// The ISR is smaller than `min.insync.replicas`, so nothing was appended.
+    /// The ISR is smaller than `min.insync.replicas`, or the journal is full or stalled, so nothing was appended.
     #[error("the ISR is smaller than min.insync.replicas")]
     NotEnoughReplicas,
-    /// The ISR became smaller than `min.insync.replicas` after the append. The records may still be committed later.
+    /// The ISR became smaller than `min.insync.replicas` after the append, or the journal stalled. The records may still
+    /// be committed later.
     #[error("the ISR became smaller than min.insync.replicas before the records were committed")]
     NotEnoughReplicasAfterAppend,
     /// The caller's leader epoch is below the partition's.

@@ -1,8 +1,7 @@
-//! A follower's operations: appending the leader's batches unchanged, truncating on divergence, and taking over.
-//! Cluster followers use them, and so do shadow partitions, whose leader is in the source cluster.
+//! A follower's operations: appending the leader's batches unchanged, and truncating on divergence.
+//! Cluster followers use them, and so do mirror partitions, whose leader is in the source cluster.
 
 use bytes::Bytes;
-use tailwater_metadata::Handover;
 use tailwater_record::{BatchHeader, batches};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{wall_clock_ms, yield_now};
@@ -144,46 +143,8 @@ impl Partition {
         result
     }
 
-    /// Takes over a former shadow partition in leader epoch `epoch`. `source_epoch` is the last epoch that was mirrored.
-    /// The caller makes the changes durable with a checkpoint. Repeating an interrupted call completes it.
-    ///
-    /// # Errors
-    /// Fails if the partition is not led here, or if storage rejects the new epoch or an abort marker.
-    pub fn take_over_from_source(
-        &self,
-        source_epoch: i32,
-        epoch: i32,
-    ) -> Result<Handover, PartitionError> {
-        let (log, end) = (self.log(), self.log_end());
-        if log.health().is_err() {
-            // An offline partition serves no requests anyway, and must not block the promotion of the others.
-            return Ok(Handover {
-                offset: end,
-                aborted: 0,
-            });
-        }
-        // The caller's checkpoint covers this wait.
-        drop(log.begin_epoch(epoch)?);
-        self.invalidate_tail_snapshot();
-        let offset = log
-            .epoch_end(source_epoch, end)
-            .map_or(end, |(_, offset)| offset);
-        // Abort open transactions: their coordinator is in the source cluster and will never write markers here.
-        let aborts = self.producers().aborts();
-        for abort in &aborts {
-            self.append_marker(abort, wall_clock_ms())?;
-        }
-        self.producers().forget_mirrored(i64::MAX, 0);
-        Ok(Handover {
-            offset,
-            // Only abort markers follow `offset`, including those of an interrupted earlier attempt.
-            aborted: i32::try_from(self.log_end() - offset).unwrap_or(i32::MAX),
-        })
-    }
-
-    /// Makes a new leader of a promoted topic forget the source's producers, which it may have learned of again by
-    /// replication, by a replay or from remote storage. The same goes for the producers of an adopted bucket.
-    pub(crate) fn forget_source_producers(&self) {
+    /// Makes a new leader forget the producers of an adopted bucket.
+    pub(crate) fn forget_adopted_producers(&self) {
         let reset = self
             .replica()
             .filter(|replica| replica.context.image().settings().has_remote_storage())
@@ -195,20 +156,13 @@ impl Partition {
         {
             self.producers().forget_mirrored(end, 0);
         }
-        let (topic, index) = (self.topic(), self.tp().partition);
-        if let Some(origin) = &topic.origin
-            && let Some(handover) = origin.handover(index)
-        {
-            // An unclean election may have lost the last mirrored records.
-            let end = self.log().epoch_end(origin.epoch(index), self.log_end());
-            let end = end.map_or(handover.offset, |(_, end)| end.min(handover.offset));
-            self.producers().forget_mirrored(end, handover.aborted);
-        }
     }
 
     pub(crate) fn check_follower(&self) -> Result<(), PartitionError> {
         self.check_available()?;
-        match self.is_leader() || (self.is_follower() && self.followed_leader().is_none()) {
+        match (self.is_leader() && !self.is_mirroring())
+            || (self.is_follower() && self.followed_leader().is_none())
+        {
             true => Err(PartitionError::WrongRole),
             false => Ok(()),
         }

@@ -62,6 +62,7 @@ impl Partition {
             return;
         }
         replica.isr = None;
+        self.leave_journal();
         self.is_behind_bucket.set(false);
         replica.leader_high_watermark = 0;
         replica.schedule_check(self, None);
@@ -81,7 +82,11 @@ impl Partition {
             return false;
         };
         let state = &replica.state;
-        if state.leader != replica.context.broker_id() || self.check_available().is_err() {
+        if !replica.is_waiting_to_lead() || self.check_available().is_err() {
+            return false;
+        }
+        if self.is_recovering() {
+            self.request_takeover();
             return false;
         }
         if self.pending_bucket_check(&replica).is_some() {
@@ -90,7 +95,9 @@ impl Partition {
             return false;
         }
         // The start of the epoch need not be durable before serving, because no process leads twice in one epoch.
-        if let Err(error) = self.log().begin_epoch(state.leader_epoch) {
+        if self.topic().followed().is_none()
+            && let Err(error) = self.log().begin_epoch(state.leader_epoch)
+        {
             tracing::error!(partition = %self.name(), %error, "failed to begin leader epoch");
             return false;
         }
@@ -98,7 +105,8 @@ impl Partition {
         replica.isr = Some(Isr::new(state, min_isr, self.log_end(), now));
         replica.has_been_in_sync = true;
         drop(replica);
-        self.forget_source_producers();
+        self.forget_adopted_producers();
+        self.try_take_over_from_source();
         // The tiering task retries after a failure.
         drop(self.abort_lost_transactions());
         true
@@ -189,7 +197,7 @@ impl Partition {
         })
     }
 
-    /// Checks that the partition serves the client requests that only a leader may serve. A shadow partition does.
+    /// Checks that the partition serves the client requests that only a leader may serve. A mirror partition does.
     ///
     /// # Errors
     /// Fails if the partition is unavailable, is not led here, or is [isolated](Self::is_isolated).
@@ -206,9 +214,10 @@ impl Partition {
     /// request will wait for the in-sync replicas.
     ///
     /// # Errors
-    /// Fails if the leader is isolated or handing over, or if the ISR is needed and too small.
+    /// Fails if the leader is isolated or handing over, if the ISR is needed and too small, or if the journal has no room.
     #[inline]
     pub fn check_accepts_produce(&self, needs_isr: bool) -> Result<(), PartitionError> {
+        self.check_journal_room(false)?;
         let Some(replica) = self.replica() else {
             return Ok(());
         };

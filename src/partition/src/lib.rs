@@ -1,6 +1,6 @@
 //! A partition replica on the shard that owns it: its log, role, high watermark and producer state.
 //!
-//! The [`Partition`] decides what is committed. Its log is private, so produce requests, coordinators and the shadow
+//! The [`Partition`] decides what is committed. Its log is private, so produce requests, coordinators and the mirror
 //! all append through it, and then [wait](Partition::wait_committed) for an offset. Nothing here knows about requests,
 //! connections, other partitions or other shards.
 //!
@@ -12,6 +12,7 @@
 //! | look up or delete by offset | [`Partition::list_offset`], [`Partition::epoch_end`], [`Partition::delete_records`] |
 //! | lead or follow in a cluster | [`Partition::apply_state`], [`Partition::record_follower_fetch`], [`Partition::isr_proposal`] |
 //! | upload and delete segments of a tiered topic | [`LeaderTiering`], [`FollowerTiering`] |
+//! | begin to lead a diskless partition | [`take_over`] |
 //! | copy another log | [`Partition::append_as_follower`], [`Partition::truncate`] |
 //!
 //! ```
@@ -40,11 +41,14 @@ mod acks;
 mod append;
 mod batch_time;
 mod commit_wait;
+mod commit_waiters;
+mod diskless;
 mod error;
 mod follower;
 mod isr;
 mod leadership;
 mod log_config;
+mod mirror;
 mod offsets;
 mod partition;
 mod producer_state;
@@ -74,7 +78,7 @@ pub use offsets::{EpochEnd, OffsetFound, OffsetSpec};
 pub use partition::{HighWatermark, LastStableOffset, Partition, PartitionStats};
 pub use producer_state::{ActiveProducer, TxnVerification, VerificationGuard};
 pub use read::{FetchPosition, FetchStart, Isolation, PartitionOffsets, ReadRange, Records};
-pub use remote::{FollowerTiering, LeaderTiering, RemoteStats, TieringError};
+pub use remote::{FollowerTiering, LeaderTiering, RemoteStats, TieringError, take_over};
 pub use remote_snapshot::RemoteSnapshot;
 pub use replica_context::{PartitionQueue, PeerStatus, ReplicaContext};
 pub use replication::{FollowedLeader, FollowerFetch, FollowerStatus};

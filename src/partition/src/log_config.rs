@@ -10,8 +10,8 @@ pub fn log_config(topic: &Topic) -> LogConfig {
     LogConfig {
         segment_bytes: u64::try_from(config.segment_bytes).expect("config minimum is positive"),
         segment_ms: config.segment_ms,
-        // Retention is disabled for a shadow topic, whose log start offset follows that of the source cluster.
-        delete: config.delete && topic.shadow().is_none(),
+        // Retention is disabled for a mirror topic, whose log start offset follows that of the source cluster.
+        delete: config.delete && topic.mirror().is_none(),
         compact: config.compact.then(|| compaction(config)),
         retention_ms: config.retention_ms,
         retention_bytes: config.retention_bytes,

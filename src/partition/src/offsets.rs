@@ -239,6 +239,7 @@ impl Partition {
             });
         }
         self.log().advance_log_start(target)?;
+        self.request_manifest();
         // Retention or another request may just have advanced the log start further; that must become durable too.
         let new_log_start = target.max(log_start);
         let durable = self.log().wait_log_start_durable(new_log_start);
@@ -247,6 +248,9 @@ impl Partition {
             if !mutant::is(Mutant::LogStartAckedEarly) {
                 durable.await?;
             }
+            partition
+                .wait_manifest_log_start(new_log_start, leadership)
+                .await?;
             let low_watermark = partition.wait_low_watermark(target, leadership).await?;
             Ok(new_log_start.min(low_watermark))
         })

@@ -12,6 +12,7 @@ use tailwater_shards::{Counter, ReadyMarker, count};
 use tailwater_storage::{Log, LogConfig, LogObserver, RecoveredProducers, TopicPartition};
 
 use crate::acks::DurabilityLevel;
+use crate::diskless::Diskless;
 use crate::producer_state::ProducerStates;
 use crate::remote_read::RemoteLogSlot;
 use crate::role::{Replica, Role, RoleState};
@@ -69,10 +70,12 @@ pub struct Partition {
     tp: TopicPartition,
     log: Log,
     topic: RefCell<Arc<Topic>>,
-    /// Whether the topic uses `write.caching`. Always false for internal and shadow topics.
+    /// Whether the topic uses `write.caching`. Always false for internal and mirror topics.
     write_caching: Cell<bool>,
     lifecycle: Cell<Lifecycle>,
     role: RefCell<RoleState>,
+    /// `None` also for a copy of a diskless partition, as in a restore or on a read-only broker.
+    pub(crate) diskless: Option<Box<Diskless>>,
     /// The number of leader epochs that have ended while the partition was open.
     ended_epochs: Cell<u32>,
     high_watermark: Cell<HighWatermark>,
@@ -134,10 +137,12 @@ impl Partition {
         }
         let high_watermark = match role {
             Role::Replica(_) => log.recovered_high_watermark(),
-            Role::SoleLeader | Role::Shadow => log.log_start(),
+            Role::SoleLeader | Role::Mirror => log.log_start(),
         };
         let partition = Rc::new(Self {
             tp: log.topic_partition(),
+            diskless: (topic.config.is_diskless && !matches!(role, Role::Mirror))
+                .then(|| Diskless::new(log.recovered_high_watermark())),
             is_readable: Cell::new(!topic.is_bucket_view() || log.remote().is_some()),
             write_caching: Cell::new(is_write_cached(&topic)),
             topic: RefCell::new(topic),
@@ -165,10 +170,11 @@ impl Partition {
         partition.advance();
         let observer = Observer(Rc::downgrade(&partition));
         partition.log.set_observer(Rc::new(observer));
+        partition.try_take_over_from_source();
         Ok(partition)
     }
 
-    /// Applies changed topic metadata, which may promote a shadow. `config` is the topic's
+    /// Applies changed topic metadata, which may promote a mirror. `config` is the topic's
     /// [`log_config`](crate::log_config).
     ///
     /// [Applies](Self::apply_state) `state` in the same step. Otherwise the high watermark could advance under a
@@ -176,9 +182,10 @@ impl Partition {
     pub fn configure(&self, topic: Arc<Topic>, config: Rc<LogConfig>, state: &PartitionState) {
         self.set_topic(topic, config);
         if self.replica().is_none() {
-            return self.set_role(Role::unreplicated(&self.topic()));
+            self.log.observe_epoch(state.leader_epoch);
         }
         self.apply_state(state);
+        self.try_take_over_from_source();
         self.update_min_isr();
     }
 
@@ -191,10 +198,9 @@ impl Partition {
         self.write_caching.set(is_write_cached(&topic));
         self.topic.replace(topic);
         self.tail.invalidate();
-        self.observe_source_epoch();
     }
 
-    /// Changes the replica's role, as when a shadow topic is promoted.
+    /// Changes the replica's role.
     ///
     /// # Panics
     /// Panics if the role is [`Role::Replica`] already, which is permanent.
@@ -239,7 +245,11 @@ impl Partition {
             let is_adopting = replica.is_waiting_to_lead()
                 && replica.state.reset.is_some_and(|reset| reset.adopts_bucket);
             // An empty log restarts lower when its leader sends the batch that contains the log start offset.
-            if end < before && self.notified_log_start.get() < before && !is_adopting {
+            if end < before
+                && self.notified_log_start.get() < before
+                && !is_adopting
+                && !self.is_diskless()
+            {
                 count(Counter::CommittedTruncations);
                 tracing::error!(
                     partition = %self.name(),
@@ -278,10 +288,13 @@ impl Partition {
         self.watchers.borrow().wake_all();
     }
 
-    /// Adopts the source's leader epoch from the metadata, so that clients of a shadow topic see it.
+    /// Adopts the source's leader epoch from the metadata, so that clients of a mirror topic see it.
     fn observe_source_epoch(&self) {
-        if let Some(origin) = self.topic().followed() {
-            self.log.observe_epoch(origin.epoch(self.tp.partition));
+        if self.replica().is_none()
+            && let Some(origin) = self.topic().followed()
+        {
+            self.log
+                .observe_epoch(origin.epoch(self.tp.partition).max(origin.epoch_floor));
         }
     }
 }
@@ -311,23 +324,27 @@ impl Partition {
         self.write_caching.get()
     }
 
-    /// Returns whether this replica leads the partition.
+    /// Returns whether this replica leads the partition. A removed replica does not, although it never gets a new role.
     #[inline]
     pub fn is_leader(&self) -> bool {
         self.role.borrow().is_leader()
+            && !self.is_recovering()
+            && self.lifecycle.get() != Lifecycle::Removed
     }
 
     /// Returns whether a record that is appended to `later` after one was appended here can be committed only if the
     /// earlier one is. That holds only on a standalone broker: a partition cannot leave its thread, so both are on this
     /// shard and share a WAL, which becomes durable in order. In a cluster, followers replicate each partition separately.
     /// It also does not hold while this partition has large appends that have not reached the WAL, so call this after the
-    /// earlier append.
+    /// earlier append. A journal does not wait for the WAL at all.
     pub fn commits_before(&self, later: &Self) -> bool {
         let is_sole_leader =
             |partition: &Self| matches!(*partition.role.borrow(), RoleState::SoleLeader);
         let is_in_wal =
             !self.log().is_bypassing_wal() || mutant::is(Mutant::WalOrderTrustedWithBypass);
-        is_sole_leader(self) && is_sole_leader(later) && is_in_wal
+        let is_local = !self.is_diskless() && !later.is_diskless()
+            || mutant::is(Mutant::WalOrderTrustedWithJournal);
+        is_sole_leader(self) && is_sole_leader(later) && is_in_wal && is_local
             || mutant::is(Mutant::WalOrderTrustedWithReplicas)
     }
 
@@ -429,7 +446,7 @@ impl Partition {
     pub(crate) fn replica(&self) -> Option<RefMut<'_, Replica>> {
         let role = RefMut::filter_map(self.role.borrow_mut(), |role| match role {
             RoleState::Replica(replica) => Some(&mut **replica),
-            RoleState::SoleLeader | RoleState::Shadow => None,
+            RoleState::SoleLeader | RoleState::Mirror => None,
         });
         role.ok()
     }
@@ -538,6 +555,9 @@ impl Partition {
         if level == DurabilityLevel::Durable && mutant::is(Mutant::HighWatermarkTooFar) {
             end = self.log_end().min(end + 1);
         }
+        if let Some(diskless) = &self.diskless {
+            end = diskless.advance(end);
+        }
         match self.replica() {
             Some(mut replica) => replica.advance(self, end),
             None => end,
@@ -550,7 +570,9 @@ impl Partition {
             return;
         }
         if self.log.health().is_err() {
-            if let Some(replica) = self.replica() {
+            if self.is_diskless() {
+                self.request_takeover();
+            } else if let Some(replica) = self.replica() {
                 replica.context.offline.push(self.tp);
             }
             return self.wake_all();
@@ -597,11 +619,14 @@ impl Partition {
         if let Some(mut replica) = self.replica() {
             replica.wake_all();
         }
+        if let Some(diskless) = &self.diskless {
+            diskless.wake_all();
+        }
     }
 }
 
 fn is_write_cached(topic: &Topic) -> bool {
-    topic.config.write_caching && !topic.is_internal() && topic.shadow().is_none()
+    topic.config.write_caching && !topic.is_internal() && topic.mirror().is_none()
 }
 
 /// The log's callbacks into its partition. The reference is weak, because the log may outlive the partition.
@@ -634,7 +659,7 @@ impl LogObserver for Observer {
     fn high_watermark(&self) -> Option<i64> {
         let partition = self.0.upgrade()?;
         let is_in_cluster = partition.topic().state(partition.tp.partition).is_some();
-        is_in_cluster.then(|| partition.high_watermark().0)
+        (is_in_cluster || partition.is_diskless()).then(|| partition.high_watermark().0)
     }
 
     fn is_fully_replicated(&self) -> bool {

@@ -30,6 +30,10 @@ impl Partition {
     pub(crate) fn check_readable(&self) -> Result<(), PartitionError> {
         self.check_available()?;
         match self.is_readable.get() {
+            true if self.diskless.as_ref().is_some_and(|it| it.is_damaged.get()) => Err(
+                PartitionError::Storage("the bucket has lost records".to_owned()),
+            ),
+            true if self.is_recovering() => Err(PartitionError::WrongRole),
             true => Ok(()),
             false => Err(PartitionError::Storage(
                 "the partition has not been loaded from the bucket".to_owned(),

@@ -42,11 +42,16 @@ impl PartitionQueue {
         self.added.notify_one();
     }
 
-    /// Waits until the queue is not empty, and removes at most `count_max` partitions. Cancellation safe.
-    pub async fn take(&self, count_max: usize) -> Vec<TopicPartition> {
+    /// Waits until the queue is not empty. Cancellation safe.
+    pub async fn wait(&self) {
         while self.partitions.borrow().is_empty() {
             self.added.notified().await;
         }
+    }
+
+    /// Waits until the queue is not empty, and removes at most `count_max` partitions. Cancellation safe.
+    pub async fn take(&self, count_max: usize) -> Vec<TopicPartition> {
+        self.wait().await;
         let mut partitions = self.partitions.borrow_mut();
         std::iter::from_fn(|| partitions.pop_first())
             .take(count_max)

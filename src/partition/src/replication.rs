@@ -102,7 +102,9 @@ impl Partition {
     pub(crate) fn has_other_in_sync_replica(&self) -> bool {
         self.replica().is_some_and(|replica| {
             let (context, isr) = (&replica.context, &replica.state.isr);
-            context.has_controller() && isr.iter().any(|id| *id != context.broker_id())
+            // The bucket has all records of a diskless partition.
+            self.is_diskless()
+                || context.has_controller() && isr.iter().any(|id| *id != context.broker_id())
         })
     }
 
@@ -150,10 +152,11 @@ impl Partition {
         })
     }
 
-    /// Returns whether this is a replica in a cluster that does not lead, even if no other replica does.
+    /// Returns whether this is a replica in a cluster that does not lead, even if no other replica does, or is
+    /// [recovering](Self::is_recovering).
     #[inline]
     pub fn is_follower(&self) -> bool {
-        self.replica().is_some_and(|replica| replica.isr.is_none())
+        self.replica().is_some_and(|replica| replica.isr.is_none()) || self.is_recovering()
     }
 
     /// Raises a follower's high watermark to the leader's, but not beyond the records that it has stored. The caller

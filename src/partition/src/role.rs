@@ -1,13 +1,12 @@
 //! A replica's role, which decides what besides the local log limits the high watermark.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::task::Waker;
 use std::time::Duration;
 
 use tailwater_metadata::{BrokerIds, BrokerRegistration, PartitionState, Topic};
 use tailwater_shards::poll_began;
 
+use crate::commit_waiters::CommitWaiters;
 use crate::isr::{Isr, IsrInputs};
 use crate::{FollowerAck, Partition, ReplicaContext};
 
@@ -16,9 +15,9 @@ use crate::{FollowerAck, Partition, ReplicaContext};
 pub enum Role {
     /// Leads a partition of a standalone broker. The local log alone decides what is committed.
     SoleLeader,
-    /// The only replica of a shadow topic's partition. It copies records that its source cluster has already committed,
+    /// A copy of a partition in a bucket, on a read-only broker or during a restore. Its records are already committed,
     /// so the local log alone decides what is visible. It accepts no produce requests.
-    Shadow,
+    Mirror,
     /// A replica in a cluster, even if it is the only one, because a reassignment can add others at any time. It leads
     /// or follows as [`Partition::apply_state`] directs, and does neither before.
     Replica(Rc<ReplicaContext>),
@@ -27,9 +26,9 @@ pub enum Role {
 impl Role {
     /// Returns the role of the partitions of `topic` on a standalone broker.
     pub fn unreplicated(topic: &Topic) -> Self {
-        match topic.followed() {
-            Some(_) => Self::Shadow,
-            None => Self::SoleLeader,
+        match topic.is_bucket_view() {
+            true => Self::Mirror,
+            false => Self::SoleLeader,
         }
     }
 }
@@ -37,7 +36,7 @@ impl Role {
 /// A [`Role`] with the state that it needs.
 pub(crate) enum RoleState {
     SoleLeader,
-    Shadow,
+    Mirror,
     /// Boxed to keep the partitions of a standalone broker small.
     Replica(Box<Replica>),
 }
@@ -46,7 +45,7 @@ impl RoleState {
     pub(crate) fn new(role: Role) -> Self {
         match role {
             Role::SoleLeader => Self::SoleLeader,
-            Role::Shadow => Self::Shadow,
+            Role::Mirror => Self::Mirror,
             Role::Replica(context) => Self::Replica(Box::new(Replica::new(context))),
         }
     }
@@ -55,14 +54,11 @@ impl RoleState {
     pub(crate) fn is_leader(&self) -> bool {
         match self {
             Self::SoleLeader => true,
-            Self::Shadow => false,
+            Self::Mirror => false,
             Self::Replica(replica) => replica.isr.is_some(),
         }
     }
 }
-
-/// Identifies one wait for a partition's high watermark.
-pub(crate) type WaiterId = u64;
 
 /// The state of a replica in a cluster.
 pub(crate) struct Replica {
@@ -82,10 +78,7 @@ pub(crate) struct Replica {
     pub(crate) has_been_in_sync: bool,
     /// The time of the scheduled ISR check.
     check_at: Option<Duration>,
-    /// The tasks that wait for the high watermark, by awaited offset and waiter ID. Each entry belongs to a live
-    /// [`CommitWait`](crate::CommitWait), so the limits on requests in flight bound this map.
-    waiters: BTreeMap<(i64, WaiterId), Waker>,
-    last_waiter_id: WaiterId,
+    pub(crate) waiters: CommitWaiters,
 }
 
 impl Replica {
@@ -102,8 +95,7 @@ impl Replica {
             bucket_checked_epoch: 0,
             has_been_in_sync: false,
             check_at: None,
-            waiters: BTreeMap::new(),
-            last_waiter_id: 0,
+            waiters: CommitWaiters::default(),
         }
     }
 
@@ -113,7 +105,7 @@ impl Replica {
         let before = partition.high_watermark().0;
         let Some(isr) = &mut self.isr else {
             let high_watermark = local_end.min(self.leader_high_watermark);
-            self.wake_upto(high_watermark);
+            self.waiters.wake_upto(high_watermark);
             return high_watermark;
         };
         let context = &*self.context;
@@ -137,7 +129,7 @@ impl Replica {
         }
         if high_watermark > before {
             self.last_ack = None;
-            self.wake_upto(high_watermark);
+            self.waiters.wake_upto(high_watermark);
         }
         high_watermark
     }
@@ -157,36 +149,9 @@ impl Replica {
         self.last_ack = Some(FollowerAck { broker_id, at });
     }
 
-    /// Registers a task that waits for the high watermark, or updates the one registered as `id`. Returns its ID.
-    pub(crate) fn register(
-        &mut self,
-        end_offset: i64,
-        id: Option<WaiterId>,
-        waker: &Waker,
-    ) -> WaiterId {
-        let id = id.unwrap_or_else(|| {
-            self.last_waiter_id += 1;
-            self.last_waiter_id
-        });
-        self.waiters.insert((end_offset, id), waker.clone());
-        id
-    }
-
-    pub(crate) fn unregister(&mut self, end_offset: i64, id: WaiterId) {
-        self.waiters.remove(&(end_offset, id));
-    }
-
     /// Makes every task that waits for this replica check its condition again.
     pub(crate) fn wake_all(&mut self) {
-        self.wake_upto(i64::MAX);
+        self.waiters.wake_upto(i64::MAX);
         self.context.low_watermark_changed.notify_all();
-    }
-
-    fn wake_upto(&mut self, end_offset: i64) {
-        while let Some(waiter) = self.waiters.first_entry()
-            && waiter.key().0 <= end_offset
-        {
-            waiter.remove().wake();
-        }
     }
 }

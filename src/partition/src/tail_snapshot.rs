@@ -113,7 +113,7 @@ impl TailPublisher {
             return self.invalidate();
         };
         // Whether a follower may serve a consumer depends on more than the snapshot holds.
-        if !partition.is_leader() && partition.topic().shadow().is_none() {
+        if partition.is_follower() {
             return self.invalidate();
         }
         let (log, offsets) = (partition.log(), partition.offsets());

@@ -26,6 +26,8 @@ const SERVICE_TOPICS: [&str; 3] = ["_schemas", "_tailwater_jobs", "_tailwater_mq
 const REGISTRY_TRANSACTIONAL_ID: &str = "tailwater-registry-_schemas";
 /// The prefix of the MQTT gateways' transactional IDs, which are protected likewise.
 const MQTT_TRANSACTIONAL_PREFIX: &str = "tailwater-mqtt.";
+/// The prefix of the topics and transactional IDs of edge sites, with `_` for `.`. Whoever can write them controls the sites.
+const FLEET_PREFIX: &str = "_tailwater_fleet_";
 
 /// Returns whether a resource belongs to the services. That includes the topics whose names collide with theirs.
 fn belongs_to_services(resource: ResourceType, name: &str) -> bool {
@@ -33,7 +35,9 @@ fn belongs_to_services(resource: ResourceType, name: &str) -> bool {
         name.bytes()
             .map(|byte| if byte == b'.' { b'_' } else { byte })
     };
+    let is_of_fleet = unified().take(FLEET_PREFIX.len()).eq(FLEET_PREFIX.bytes());
     match resource {
+        ResourceType::Topic | ResourceType::TransactionalId if is_of_fleet => true,
         ResourceType::Topic => SERVICE_TOPICS.iter().any(|it| unified().eq(it.bytes())),
         ResourceType::TransactionalId => {
             name == REGISTRY_TRANSACTIONAL_ID || name.starts_with(MQTT_TRANSACTIONAL_PREFIX)

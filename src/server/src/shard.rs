@@ -10,7 +10,6 @@ use futures_util::future::{Either, select};
 use tailwater_broker::Broker;
 use tailwater_broker::response_memory::ResponseMemory;
 use tailwater_security::Principal;
-use tailwater_shadow::Shadow;
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Counter, Instant, Stream, count, now, timeout};
 use tailwater_wire::cluster_rpc;
@@ -54,8 +53,6 @@ pub(crate) struct Shard {
     /// Whether this server is for the cluster listener, on which every authenticated peer is another node.
     pub(crate) serves_peers: bool,
     pub(crate) security: Rc<ShardSecurity>,
-    /// The mirroring of another cluster's topics, if configured.
-    pub(crate) shadow: Option<Arc<Shadow>>,
     /// Whether this node encrypts its data at rest.
     pub(crate) is_encrypted: bool,
     pub(crate) process: Rc<ProcessHandles>,
@@ -81,7 +78,6 @@ impl Shard {
         broker: Broker,
         endpoint: ShardListener,
         security: ShardSecurity,
-        shadow: Option<Arc<Shadow>>,
         config: &ServerConfig,
         limits: ConnectionLimits,
     ) -> Rc<Self> {
@@ -93,7 +89,6 @@ impl Shard {
             listener_security: endpoint.listener_security,
             serves_peers: false,
             security: Rc::new(security),
-            shadow,
             is_encrypted: config.encryption.is_some(),
             process: Rc::new(config.process.clone()),
             regex_queue: Rc::new(RegexQueue::new()),

@@ -148,7 +148,7 @@ const LEADING_KEYS: &[Key] = &[
         name: "services",
         shape: "NAME,...",
         default: None,
-        doc: "Services to run in a separate process: `console`, `registry`, `http` and, in the full edition, `analytics` and the gateways `mqtt`, `amqp`, `redis`, `grpc` and `graphql`, or `none`. Default: none for a broker; all for the playground and for `tailwater services`.",
+        doc: "Services to run in a separate process: `console`, `registry`, `http` and, in the full edition, `analytics`, `edge` and the gateways `mqtt`, `amqp`, `redis`, `grpc` and `graphql`, or `none`. Default: none for a broker; all for the playground and for `tailwater services`.",
     },
     Key {
         name: "services-listener",
@@ -323,6 +323,12 @@ const TRAILING_KEYS: &[Key] = &[
         doc: "Location of the staging buffers (4 MiB per shard). They let the broker acknowledge acks=1 and write.caching topics from memory without waiting for the disk; that data survives kill -9, but not a power loss or reboot. `data-dir` uses the page cache. A tmpfs directory such as /dev/shm is never delayed by the disk, but a container's private tmpfs is lost with the container. If the location is unusable, the startup banner says so and acks=1 waits for the WAL write.",
     },
     Key {
+        name: "link-secrets-dir",
+        shape: "DIR",
+        default: None,
+        doc: "Directory with one client properties file for each secret that links can name. Default: no secrets.",
+    },
+    Key {
         name: "disk-reserve",
         shape: "SIZE",
         default: Some("1GiB"),
@@ -345,6 +351,12 @@ const TRAILING_KEYS: &[Key] = &[
         shape: "TIME",
         default: None,
         doc: "With remote-storage, the age at which a tiered partition's active segment is closed and uploaded even if it is not full. Default: 1h.",
+    },
+    Key {
+        name: "remote-journal-interval",
+        shape: "TIME",
+        default: None,
+        doc: "With remote-storage, the time for which a shard collects the records of diskless topics for one put. Shorter lowers their latency and costs more requests. Default: 250ms.",
     },
     Key {
         name: "remote-backup-interval",

@@ -1,6 +1,7 @@
-//! The data directory's part in disaster recovery: the marker of an unfinished restore, and the number of the last
-//! metadata backup. Both are names of empty directories, so they change atomically, even on a full disk.
+//! The data directory's part in disaster recovery: the marker of an unfinished restore, the plan of a restored cluster,
+//! and the number of the last metadata backup. All are names of empty directories, which work even on a full disk.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use tailwater_shards::dir;
@@ -10,6 +11,7 @@ use crate::dir_meta::{self, LOCK_NAME, SECURE_DIR_NAME};
 use crate::{Generation, Storage, StorageConfig, StorageError};
 
 const MARKER_NAME: &str = "restore-in-progress";
+const CLUSTER_PLAN_NAME: &str = "restored-cluster";
 const BACKUP_NUMBER_PREFIX: &str = "metadata-backup-";
 
 /// The identity of a data directory that a restore creates.
@@ -19,6 +21,61 @@ pub struct RestoreIdentity {
     pub cluster_id: Uuid,
     /// The directory's first generation, at least 1.
     pub generation: Generation,
+}
+
+/// The note with which a restore makes its directory the first node of a cluster. It stays until that cluster has all
+/// its voters.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterPlan {
+    /// The replication factor that each topic had, by topic ID.
+    pub replication_factors: BTreeMap<Uuid, u16>,
+}
+
+impl ClusterPlan {
+    /// Reads the plan of a data directory, if it has one.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub async fn load(data_dir: &Path) -> Result<Option<Self>, StorageError> {
+        let directory = data_dir.join(CLUSTER_PLAN_NAME);
+        if !exists(&directory).await? {
+            return Ok(None);
+        }
+        let parse = |entry: &dir::Entry| {
+            let (topic, factor) = entry.name.rsplit_once('.')?;
+            Some((topic.parse().ok()?, factor.parse().ok()?))
+        };
+        Ok(Some(Self {
+            replication_factors: list(&directory).await?.iter().filter_map(parse).collect(),
+        }))
+    }
+
+    /// Writes the plan durably, but not atomically, so call it before [`Storage::finish_restore`].
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub async fn store(&self, data_dir: &Path) -> Result<(), StorageError> {
+        let directory = data_dir.join(CLUSTER_PLAN_NAME);
+        let factors = self.replication_factors.iter();
+        let entries = factors.map(|(topic, factor)| directory.join(format!("{topic}.{factor}")));
+        for path in [directory.clone()].into_iter().chain(entries) {
+            let created = dir::create_all(&path).await;
+            created.map_err(StorageError::io("cannot create", &path))?;
+        }
+        sync(&directory).await?;
+        sync(data_dir).await
+    }
+
+    /// Durably removes the plan of a data directory.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub async fn remove(data_dir: &Path) -> Result<(), StorageError> {
+        let directory = data_dir.join(CLUSTER_PLAN_NAME);
+        let removed = dir::remove_dir_all(&directory).await;
+        removed.map_err(StorageError::io("cannot remove", &directory))?;
+        sync(data_dir).await
+    }
 }
 
 async fn exists(path: &Path) -> Result<bool, StorageError> {

@@ -397,6 +397,11 @@ impl Bucket {
         self.inner.keys.find_or_create(self.client(), topic).await
     }
 
+    /// Returns the key of a topic's existing objects, or `None` if they are not encrypted.
+    pub(crate) async fn read_key(&self, topic: Uuid) -> Result<Option<DataKey>, RemoteError> {
+        self.inner.keys.require(self.client(), topic).await
+    }
+
     /// Ensures that the bucket holds `key`, an earlier result of [`Self::write_key`]. Takes one get with encryption.
     pub(crate) async fn confirm_key(
         &self,

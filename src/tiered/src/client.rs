@@ -312,7 +312,7 @@ impl Client {
     }
 }
 
-fn total_bytes(frames: &[Bytes]) -> u64 {
+pub(crate) fn total_bytes(frames: &[Bytes]) -> u64 {
     frames.iter().map(|frame| frame.len() as u64).sum()
 }
 

@@ -25,6 +25,8 @@ pub struct RemoteConfig {
     pub task_interval_ms: u64,
     /// The age at which the active segment of a tiered partition is rolled, so that it can be uploaded.
     pub roll_ms: u64,
+    /// The least time between two puts of a shard's journal, unless an object is full.
+    pub journal_interval_ms: u64,
     /// The interval between metadata backups, and between snapshots of a compacted partition.
     pub backup_interval_ms: u64,
     /// The interval between sweeps for a partition's orphaned objects.
@@ -51,6 +53,7 @@ impl RemoteConfig {
             memory_bytes: 128 << 20,
             task_interval_ms: 30_000,
             roll_ms: 3_600_000,
+            journal_interval_ms: 250,
             backup_interval_ms: 300_000,
             sweep_interval_ms: 86_400_000,
             request_timeout_ms: 120_000,
@@ -58,5 +61,15 @@ impl RemoteConfig {
             read_bytes: 4 << 20,
             page_segments: 256,
         }
+    }
+
+    /// Returns [`Self::roll_ms`] for a diskless partition: at most ten minutes, because a takeover replays the rest.
+    pub fn diskless_roll_ms(&self) -> u64 {
+        self.roll_ms.min(600_000)
+    }
+
+    /// Returns the most bytes that wait for a shard's journal. They are in addition to [`Self::memory_bytes`].
+    pub fn journal_bytes_max(&self) -> usize {
+        self.memory_bytes / 2
     }
 }

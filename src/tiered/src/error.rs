@@ -83,6 +83,11 @@ pub enum RemoteError {
 }
 
 impl RemoteError {
+    /// Returns whether an object is missing or corrupt, which a retry does not change.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::Missing { .. } | Self::Corrupt { .. })
+    }
+
     pub(crate) fn from_store(object: &str, error: ObjectError) -> Self {
         let (object, detail) = (object.to_owned(), error.detail);
         match error.kind {

@@ -9,6 +9,7 @@
 //! | `names`, `envelope`, `manifest`, `index` | Object names and formats |
 //! | `client`, `keys`, `bucket` | Requests with retries, topic keys, and loading and storing single objects |
 //! | `writer`, `upload`, `sweep` | A leader's writes |
+//! | `journal` | The newest batches of diskless partitions |
 //! | `read` | Cached reads for fetches and ListOffsets |
 //! | `segments` | Searching and iterating the segments that a manifest lists |
 //! | `segment_reader`, `verify` | Uncached reads of whole segments, for restore and verification |
@@ -45,6 +46,7 @@ mod config;
 mod envelope;
 mod error;
 mod index;
+mod journal;
 mod keys;
 mod manifest;
 mod names;
@@ -61,6 +63,7 @@ pub use config::RemoteConfig;
 pub use envelope::CHUNK_BYTES;
 pub use error::RemoteError;
 pub use index::{IndexEntry, SegmentIndex};
+pub use journal::{Journal, JournalAccess, JournalCache, JournalReader, JournalRef, JournalStream};
 pub use manifest::{Manifest, ManifestKind, PageRef, RemoteSegment};
 pub use names::ObjectId;
 pub use read::{ReadLimits, RemoteLog, RemoteLogOwner, RemoteLogState, RemoteRead, RemoteReader};

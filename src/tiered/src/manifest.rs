@@ -4,8 +4,8 @@ use tailwater_codec::disk::{Reader, U62_END, Writer};
 use tailwater_record::NO_TIMESTAMP;
 use tailwater_storage::AbortedTransaction;
 
-use crate::ObjectId;
 use crate::error::{FormatError, ensure};
+use crate::{JournalRef, ObjectId};
 
 const SEGMENT_ENTRY_BYTES: usize = 72;
 const PAGE_ENTRY_BYTES: usize = 64;
@@ -13,6 +13,8 @@ const EPOCH_ENTRY_BYTES: usize = 12;
 const ABORTED_ENTRY_BYTES: usize = 24;
 /// The bit of the kind byte that says that [`Manifest::aborted`] follows the segments.
 const HAS_ABORTED: u8 = 0x80;
+/// The bit of the kind byte that says that [`Manifest::journals`] comes last.
+const HAS_JOURNALS: u8 = 0x40;
 /// The most pieces of a segment: 16 TiB at the default size. It bounds the requests that one entry can cause.
 const PIECES_MAX: u64 = 1 << 20;
 
@@ -91,6 +93,8 @@ pub struct Manifest {
     /// Transactions that were aborted after their upload, because their markers were lost. Readers add them to those in
     /// the segments' indexes.
     pub aborted: Vec<AbortedTransaction>,
+    /// The journals that continue the segments of a diskless partition, oldest first. Only the last can be open.
+    pub journals: Vec<JournalRef>,
     /// The largest producer ID that was ever uploaded, or -1.
     pub max_producer_id: i64,
     /// The Unix time at which it was written.
@@ -159,6 +163,17 @@ impl Manifest {
             }),
             "the log start offset is outside the first segment",
         )?;
+        let ends = self
+            .journals
+            .iter()
+            .map(|entry| entry.end_offset.unwrap_or(i64::MAX));
+        ensure(
+            [self.end_offset()]
+                .into_iter()
+                .chain(ends)
+                .is_sorted_by(|a, b| a < b),
+            "the journals do not continue the segments",
+        )?;
         ensure(
             self.epochs.is_sorted_by(|a, b| a.0 < b.0 && a.1 <= b.1)
                 && self.epochs.iter().all(|(_, start)| is_offset(*start)),
@@ -172,11 +187,8 @@ impl Manifest {
         writer.u64(self.session);
         writer.u64(self.nonce);
         writer.i32(self.leader_epoch);
-        let flags = if self.aborted.is_empty() {
-            0
-        } else {
-            HAS_ABORTED
-        };
+        let flags = u8::from(!self.aborted.is_empty()) * HAS_ABORTED
+            + u8::from(!self.journals.is_empty()) * HAS_JOURNALS;
         writer.u8(flags
             | match self.kind {
                 ManifestKind::Tiered => 0,
@@ -201,6 +213,12 @@ impl Manifest {
                 writer.i64(transaction.last_offset);
             }
         }
+        if !self.journals.is_empty() {
+            writer.count(self.journals.len());
+            self.journals
+                .iter()
+                .for_each(|entry| entry.encode(&mut writer));
+        }
         writer.into_vec()
     }
 
@@ -214,7 +232,7 @@ impl Manifest {
             session,
             nonce,
             leader_epoch,
-            kind: match kind & !HAS_ABORTED {
+            kind: match kind & !(HAS_ABORTED | HAS_JOURNALS) {
                 0 => ManifestKind::Tiered,
                 1 => ManifestKind::Snapshot,
                 _ => return Err(FormatError::Inconsistent("unknown manifest kind")),
@@ -236,6 +254,10 @@ impl Manifest {
                         last_offset: reader.i64()?,
                     })
                 })?,
+            },
+            journals: match kind & HAS_JOURNALS {
+                0 => Vec::new(),
+                _ => decode_list(&mut reader, JournalRef::ENCODED_BYTES, JournalRef::decode)?,
             },
         };
         reader.finish()?;

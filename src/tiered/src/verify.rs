@@ -1,5 +1,6 @@
 //! The consistency check of a cluster's objects. It only reads, and tolerates concurrent writers.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
@@ -10,11 +11,15 @@ use uuid::Uuid;
 
 use crate::names::PartitionObject;
 use crate::sweep::References;
-use crate::{Bucket, IndexEntry, Manifest, RemoteError, RemoteSegment, SegmentReader};
+use crate::{
+    Bucket, IndexEntry, JournalAccess, JournalReader, Manifest, RemoteError, RemoteSegment,
+    SegmentReader,
+};
 
 /// The most problems, and the most orphans, that a report names. Further ones are only counted.
 const LISTED_MAX: usize = 10_000;
 const CONCURRENT_SEGMENTS: usize = 8;
+const JOURNAL_ATTEMPTS_MAX: usize = 5;
 
 /// The result of [`Bucket::verify`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -27,6 +32,8 @@ pub struct BucketReport {
     pub batches: u64,
     /// The size of those batches.
     pub bytes: u64,
+    /// The intact record batches of diskless topics that are only in journals.
+    pub journal_batches: u64,
     /// The metadata backups that pass their checksums.
     pub metadata_backups: u64,
     /// The first 10,000 missing, corrupt or undecryptable objects.
@@ -66,6 +73,7 @@ impl BucketReport {
         self.segments += topic.segments;
         self.batches += topic.batches;
         self.bytes += topic.bytes;
+        self.journal_batches += topic.journal_batches;
         self.problem_count += topic.problem_count;
         self.problems.extend(topic.problems);
         self.problems.truncate(LISTED_MAX);
@@ -120,20 +128,57 @@ fn verify_topic(
     topic: Uuid,
 ) -> LocalBoxFuture<'_, Result<BucketReport, RemoteError>> {
     Box::pin(async move {
-        let mut report = BucketReport::default();
+        let (mut report, mut journaled) = (BucketReport::default(), Vec::new());
         for partition in bucket.partitions(topic).await? {
             let mut check = PartitionCheck {
                 bucket,
                 tp: TopicPartition::new(topic, partition),
                 report: &mut report,
+                journaled: &mut journaled,
             };
             check
                 .run()
                 .await
                 .or_else(|error| report.add_problem(error))?;
         }
+        check_journals(bucket, journaled, &mut report).await?;
         Ok(report)
     })
+}
+
+/// Reads the batches that continue the segments of `partitions`. A running leader deletes journal objects that a new
+/// manifest covers, so a failed read is repeated if there is one.
+async fn check_journals(
+    bucket: &Bucket,
+    mut partitions: Vec<TopicPartition>,
+    report: &mut BucketReport,
+) -> Result<(), RemoteError> {
+    let mut counts = BTreeMap::new();
+    for attempt in 1..=JOURNAL_ATTEMPTS_MAX {
+        let mut manifests = BTreeMap::new();
+        for tp in std::mem::take(&mut partitions) {
+            counts.remove(&tp);
+            match bucket.load_manifest(tp).await {
+                Ok(manifest) => manifests.extend(manifest.map(|manifest| (tp, manifest))),
+                Err(error) => report.add_problem(error)?,
+            }
+        }
+        let mut reader = JournalReader::new(bucket, JournalAccess::Stored, manifests.clone());
+        while let Some((tp, read)) = reader.next().await {
+            match read {
+                Ok(bytes) => *counts.entry(tp).or_insert(0) += batches(&bytes).count() as u64,
+                Err(error) => {
+                    let latest = bucket.latest_manifest_number(tp).await?;
+                    match latest == Some(manifests[&tp].number) || attempt == JOURNAL_ATTEMPTS_MAX {
+                        true => report.add_problem(error)?,
+                        false => partitions.push(tp),
+                    }
+                }
+            }
+        }
+    }
+    report.journal_batches += counts.values().sum::<u64>();
+    Ok(())
 }
 
 async fn list_as_orphans(bucket: &Bucket, topic: Uuid) -> Result<BucketReport, RemoteError> {
@@ -151,6 +196,8 @@ struct PartitionCheck<'a> {
     bucket: &'a Bucket,
     tp: TopicPartition,
     report: &'a mut BucketReport,
+    /// The topic's partitions whose manifests name journals.
+    journaled: &'a mut Vec<TopicPartition>,
 }
 
 impl PartitionCheck<'_> {
@@ -161,6 +208,9 @@ impl PartitionCheck<'_> {
             return Ok(());
         };
         self.report.partitions += 1;
+        if !manifest.journals.is_empty() {
+            self.journaled.push(self.tp);
+        }
         for page in &manifest.pages {
             match self.bucket.load_page(self.tp, page).await {
                 Ok(segments) => self.check_segments(&segments).await?,

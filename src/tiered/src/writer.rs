@@ -13,8 +13,8 @@ use tailwater_storage::{AbortedTransaction, TopicPartition};
 use crate::bucket::MANIFEST_BYTES_MAX;
 use crate::manifest::encode_page;
 use crate::{
-    Bucket, Manifest, ManifestKind, ObjectId, PageRef, RemoteError, RemoteSegment, SegmentUpload,
-    sweep,
+    Bucket, JournalRef, Manifest, ManifestKind, ObjectId, PageRef, RemoteError, RemoteSegment,
+    SegmentUpload, sweep,
 };
 
 /// An atomic change to a partition's remote state.
@@ -89,6 +89,7 @@ impl ManifestWriter {
             pages: kept.map_or_else(Vec::new, |kept| kept.pages.clone()),
             segments: kept.map_or_else(Vec::new, |kept| kept.segments.clone()),
             aborted: kept.map_or_else(Vec::new, |kept| kept.aborted.clone()),
+            journals: kept.map_or_else(Vec::new, |kept| kept.journals.clone()),
             max_producer_id: latest.map_or(NO_PRODUCER_ID, |latest| latest.max_producer_id),
             written_ms: wall_clock_ms(),
         });
@@ -153,6 +154,29 @@ impl ManifestWriter {
         &mut self,
         transactions: &[AbortedTransaction],
     ) -> Result<(), RemoteError> {
+        self.commit_change(|next| {
+            next.aborted.extend(transactions);
+            next.aborted
+                .sort_by_key(|transaction| transaction.first_offset);
+            next.aborted
+                .dedup_by_key(|transaction| transaction.first_offset);
+        })
+        .await
+    }
+
+    /// Writes the next manifest with a new value of [`Manifest::journals`].
+    ///
+    /// # Errors
+    /// Fails like [`Self::commit`].
+    pub async fn set_journals(&mut self, journals: Vec<JournalRef>) -> Result<(), RemoteError> {
+        self.commit_change(|next| next.journals = journals).await
+    }
+
+    /// Commits a change that neither adds nor drops segments.
+    async fn commit_change(
+        &mut self,
+        change: impl FnOnce(&mut Manifest),
+    ) -> Result<(), RemoteError> {
         self.check_usable()?;
         self.is_usable = false;
         let mut next = Manifest {
@@ -160,11 +184,8 @@ impl ManifestWriter {
             written_ms: wall_clock_ms(),
             ..Manifest::clone(&self.manifest)
         };
-        next.aborted.extend(transactions);
-        next.aborted
-            .sort_by_key(|transaction| transaction.first_offset);
-        next.aborted
-            .dedup_by_key(|transaction| transaction.first_offset);
+        change(&mut next);
+        next.validate().map_err(RemoteError::invalid)?;
         Box::pin(publish(&self.bucket, self.tp, &next, self.key.as_ref())).await?;
         (self.manifest, self.is_usable) = (Rc::new(next), true);
         Ok(())
@@ -179,6 +200,14 @@ impl ManifestWriter {
         self.check_usable()?;
         self.swept_ids = self.used_ids.get();
         Box::pin(sweep::sweep(&self.bucket, self.tp, &self.manifest)).await
+    }
+
+    pub(crate) fn tp(&self) -> TopicPartition {
+        self.tp
+    }
+
+    pub(crate) fn key(&self) -> Option<&DataKey> {
+        self.key.as_ref()
     }
 
     fn check_usable(&self) -> Result<(), RemoteError> {
@@ -237,6 +266,8 @@ impl ManifestWriter {
                 dropped.segments.push(segment);
             }
         }
+        let end_offset = next.end_offset();
+        next.journals.retain(|entry| entry.reaches(end_offset));
         next.validate().map_err(RemoteError::invalid)?;
         self.spill(&mut next).await?;
         Ok((next, dropped))

@@ -30,6 +30,7 @@ pub mod header;
 pub mod markers;
 pub mod newest;
 mod offsets;
+pub mod partition_traffic;
 pub mod prevalidate;
 pub mod produce;
 pub mod remote_status;

@@ -107,6 +107,8 @@ def every_page_renders(site):
         ("topic", "/topic?name=orders", "End offset"),
         ("consumers", "/topic?name=orders&tab=consumers", "billing"),
         ("configs", "/topic?name=orders&tab=configs", "retention.ms"),
+        ("load", "/topic?name=orders&tab=load", "Find hot keys"),
+        ("hot-keys", "/topic?name=orders&tab=load&keys=sample", "No key has a tenth"),
         ("messages", "/messages?topic=orders", '"odd":1'),
         ("message", "/message?topic=orders&partition=0&offset=0", '"odd": '),
         ("groups", "/groups", "orders"),
@@ -115,6 +117,7 @@ def every_page_renders(site):
         ("broker", "/broker?id=1", "Source"),
         ("latency", "/latency?percentile=50&last=3600", latency),
         ("security", "/security?tab=quotas", "Set quota"),
+        ("links", "/links", "There are no links"),
         ("query", "/query", "no analytics service"),
         ("missing", "/topic?name=missing", "Not found"),
     ):

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests /metrics of a standalone broker, a shadow and a cluster, and compares them with docs/metrics.md.
+"""Tests /metrics of a standalone broker, a mirror and a cluster, and compares them with docs/metrics.md.
 
 `tests/clients/commands` runs this as its case `metrics`. It also runs alone:
 
@@ -55,12 +55,12 @@ class Scrape:
 class Node:
     """A broker process with an admin API."""
 
-    def __init__(self, stack, work, flags, command="serve"):
+    def __init__(self, stack, work, flags):
         self.admin, self.address = (f"127.0.0.1:{brokers.free_port()}" for _ in range(2))
         self.cli = Cli("Tailwater", self.address, work)
         words = ["--listen", self.address, "--admin", self.admin, "--data-dir", tempfile.mkdtemp(dir=work), "--disk-reserve", "64MiB"]
         log = stack.enter_context(Path(work, "brokers.log").open("a"))
-        self.process = self.cli.start(command, *words, "--shards", 2, *SMALL, *flags, stdout=log, stderr=log)
+        self.process = self.cli.start("serve", *words, "--shards", 2, *SMALL, *flags, stdout=log, stderr=log)
         stack.callback(self.kill)
 
     def kill(self):
@@ -156,7 +156,7 @@ def check_limits(node):
     assert sum(scrape.values("consumer_lag_records")) == 66
 
 
-def standalone_and_shadow(stack, work):
+def standalone_and_mirror(stack, work):
     limits = ["--metrics-max-topics", 2, "--metrics-max-partitions", 7, "--metrics-max-groups", 3]
     # These flags add metrics. Nothing listens at the endpoint.
     optional = ["--latency-target", "1s", "--otlp-endpoint", f"http://127.0.0.1:{brokers.free_port()}"]
@@ -164,11 +164,12 @@ def standalone_and_shadow(stack, work):
     node.wait_until_ready()
     scrape = check_traffic_lag_and_errors(node)
     node.cli.run("topics", "alter", "orders", "-c", "remote.storage.enable=true", status=1, says="--remote-storage URL")
-    shadow = Node(stack, work, ["--from", node.address, "--topics", "orders"], "shadow")
+    mirror = Node(stack, work, [])
     check_limits(node)
-    shadow.wait_until_ready()
-    mirrored = shadow.wait_for("shadow_lag_records", [0], topic="orders")
-    assert mirrored.values("topic_records_in_total", topic="orders") == [0]
+    mirror.wait_until_ready()
+    mirror.cli.run("links", "create", "old", "--from", node.address, "--topics", "orders")
+    mirrored = mirror.wait_for("link_lag_records", [0], link="old", topic="orders")
+    mirror.wait_for("topic_records_in_total", [40], topic="orders")
     return [scrape, mirrored]
 
 
@@ -244,7 +245,7 @@ def check_documented(scrapes):
 
 def metrics(_cli=None):
     scrapes = []
-    for case in (standalone_and_shadow, tiered, share_group_and_client, cluster):
+    for case in (standalone_and_mirror, tiered, share_group_and_client, cluster):
         with tempfile.TemporaryDirectory() as work, contextlib.ExitStack() as stack:
             scrapes += case(stack, work)
     check_documented(scrapes)

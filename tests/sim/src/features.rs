@@ -9,6 +9,8 @@ pub struct Features {
     pub is_tiered: bool,
     /// Whether files and objects are encrypted.
     pub is_encrypted: bool,
+    /// Whether most tiered topics of a cluster history are diskless.
+    pub is_diskless: bool,
 }
 
 impl Features {
@@ -18,6 +20,7 @@ impl Features {
         Self {
             is_tiered: rng.one_in(2),
             is_encrypted: rng.one_in(4),
+            is_diskless: false,
         }
     }
 }

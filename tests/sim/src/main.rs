@@ -47,6 +47,9 @@ struct Arguments {
     /// Use tiered storage, with a faulty object store, in every history.
     #[arg(long)]
     tiered: bool,
+    /// Use diskless topics, with a faulty object store, in every cluster history.
+    #[arg(long, requires = "cluster")]
+    diskless: bool,
     /// Use encryption at rest in every history.
     #[arg(long)]
     encrypted: bool,
@@ -71,7 +74,8 @@ impl Arguments {
     fn features(&self, seed: u64) -> Features {
         let chosen = Features::of_seed(seed);
         Features {
-            is_tiered: self.tiered || self.mixed && chosen.is_tiered,
+            is_diskless: self.diskless,
+            is_tiered: self.tiered || self.diskless || self.mixed && chosen.is_tiered,
             is_encrypted: self.encrypted || self.mixed && chosen.is_encrypted,
         }
     }

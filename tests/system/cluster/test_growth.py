@@ -95,8 +95,8 @@ def grow(cluster, first, consumed):
     replicas.finish(cluster, workload)
 
 
-def start_standalone(node, *flags, command="serve"):
-    node.start_and_wait(*LISTEN, "--advertise", node.address, *flags, command=command)
+def start_standalone(node):
+    node.start_and_wait(*LISTEN, "--advertise", node.address)
 
 
 def test_convert(cluster):
@@ -108,7 +108,7 @@ def test_convert(cluster):
 
 def roll_back(cluster, promoted, source):
     """Promotes a second topic, writes to it, and copies the new record back, as docs/migrate.md describes."""
-    cluster.command("shadow", "promote", "returns", "--until-caught-up")
+    cluster.command("links", "switchover", "old", "--one-way", "--topics", "returns")
     cluster.command("produce", "returns", "after", at=promoted)
     added = cluster.command("consume", "returns", "-p", 0, "-o", 1, "--format", "jsonl", at=promoted)
     cluster.command("produce", "returns", "-p", 0, "--input", "jsonl", at=source, stdin=added)
@@ -118,10 +118,10 @@ def roll_back(cluster, promoted, source):
     assert cluster.command("consume", "returns", "-o", 0, at=source).split() == ["before", "after", "again"]
 
 
-def test_convert_shadow(cluster):
+def test_convert_mirror(cluster):
     cluster.configure(AUTHORIZER)
     source = cluster.nodes[1] = NamespaceNode(cluster, 1, [], host=6)
-    # After a restart, the source allocates producer IDs from a range that the shadow uses too.
+    # After a restart, the source allocates producer IDs from a range that the mirror uses too.
     start_standalone(source)
     source.stop()
     start_standalone(source)
@@ -129,13 +129,9 @@ def test_convert_shadow(cluster):
     cluster.create_topic("returns", 1)
     cluster.command("produce", "returns", "before")
     first = cluster.add(1)
-    start_standalone(first, "--from", source.address, "--topics", f"{TOPIC}|returns", "--groups", GROUP, command="shadow")
-    cluster.wait("the shadow has the topic", lambda: first.partitions(TOPIC))
-    first.stop()
-    first.start("--convert-to-cluster", "--voters", FIRST_VOTER, "--cluster-secret-file", cluster.secret_file())
-    first.expect_error("promote")
-    start_standalone(first, "--from", source.address, "--topics", f"{TOPIC}|returns", "--groups", GROUP, command="shadow")
-    cluster.command("shadow", "promote", TOPIC, "--until-caught-up")
+    start_standalone(first)
+    cluster.command("links", "create", "old", "--from", source.address, "--topics", f"{TOPIC}|returns", "--groups", GROUP)
+    cluster.command("links", "switchover", "old", "--one-way", "--topics", TOPIC)
     roll_back(cluster, first, source)
     source.kill()
     grow(cluster, first, consumed)

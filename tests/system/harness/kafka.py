@@ -29,3 +29,24 @@ class Kafka(Deployment):
         self.node.kill()
         self.node.spawn(*self.words)
         brokers.wait_port(self.node.process, self.bootstrap, TIMEOUT_S)
+
+
+class KafkaCluster(Deployment):
+    """Three nodes that are both brokers and controllers, with three replicas of every partition."""
+
+    is_tailwater = False
+
+    def start(self):
+        clients, controllers = ({node_id: f"127.0.0.1:{brokers.free_port()}" for node_id in (1, 2, 3)} for _ in range(2))
+        self.bootstrap, self.nodes = ",".join(clients.values()), {}
+        self.configure({f"{prefix}.replication.factor": 3 for prefix in ("default", "offsets.topic", "transaction.state.log")})
+        self.configure({"controller.quorum.voters": ",".join(f"{node_id}@{address}" for node_id, address in controllers.items())})
+        for node_id, address in clients.items():
+            work = self.work / str(node_id)
+            work.mkdir()
+            own = [f"node.id={node_id}", f"listeners=PLAINTEXT://{address},CONTROLLER://{controllers[node_id]}"]
+            self.nodes[node_id] = node = Process(self.work / f"kafka{node_id}.log")
+            self.processes.append(node)
+            node.spawn(*brokers.format_kafka(work, own + self.setting_lines())[0])
+        self.wait("all brokers have joined", lambda: len(self.admin.list_topics(timeout=TIMEOUT_S).brokers) == 3)
+        return self

@@ -197,7 +197,7 @@ def test_broker_rejects_unregistered_ids(stack):
     wait_until("the deletion takes effect", lambda: not is_accepted(value))
 
 
-def test_shadow_takes_over_with_the_same_ids(stack, cluster):
+def test_mirror_takes_over_with_the_same_ids(stack, cluster):
     source, subject = caller(stack.registry), f"/subjects/{unique('s')}"
     kept = source("POST", f"{subject}/versions", record("a")).ok()["id"]
     # The highest id is deleted, and the topic ends with an aborted transaction.
@@ -212,16 +212,17 @@ def test_shadow_takes_over_with_the_same_ids(stack, cluster):
     assert producer.flush(60) == 0
     producer.abort_transaction(60)
 
-    shadow = Endpoints(cluster, ["registry"])
-    cluster.add(1, *shadow.flags, "--from", stack.broker.bootstrap, "--topics", "_schemas").start(command="shadow")
-    shadow.wait_until_ready()
-    copy, everything = caller(shadow.urls["registry"]), "/schemas?deleted=true"
+    mirror = Endpoints(cluster, ["registry"])
+    cluster.add(1, *mirror.flags).start()
+    mirror.wait_until_ready()
+    cluster.cli.run("links", "create", "old", "--from", stack.broker.bootstrap, "--topics", "_schemas")
+    copy, everything = caller(mirror.urls["registry"]), "/schemas?deleted=true"
     wait_until("the schemas are copied", lambda: copy("GET", everything).json == source("GET", everything).ok())
-    copy("POST", f"{subject}/versions", record("a", "b?")).rejected(42205, "promote")
+    copy("POST", f"{subject}/versions", record("a", "b?")).rejected(42205, "read-only")
     # The rejected write has not disturbed the mirroring.
     last = source("POST", f"/subjects/{unique('s')}/versions", unique_record()).ok()["id"]
     wait_until("the new schema is copied", lambda: copy("GET", f"/schemas/ids/{last}").status == 200)
-    cluster.cli.run("shadow", "promote", "_schemas")
+    cluster.cli.run("links", "switchover", "old", "--one-way", "--quiet", "100ms")
     assert copy("POST", f"{subject}/versions", record("a")).ok()["id"] == kept
     copy("GET", f"/schemas/ids/{deleted}").rejected(40403)
     copy("GET", "/subjects/aborted/versions").rejected(40401)

@@ -44,6 +44,23 @@ def consume(bootstrap, topic, starts, isolation="read_committed"):
                 yield message
 
 
+def write_transactions(deployment):
+    """Writes transactions that span segments to `payments`, and aborts every other one. Returns all keys, and the committed ones."""
+    producer = new_producer(deployment.bootstrap, {"transactional.id": "payments"})
+    producer.init_transactions(TIMEOUT_S)
+    written, committed = [], []
+    for is_committed in (False, True, False, True):
+        producer.begin_transaction()
+        for _ in range(35):
+            key, value, *_ = record(0, len(written))
+            producer.produce("payments", value, key)
+            written.append(key)
+            committed += [key] * is_committed
+        producer.flush(TIMEOUT_S)
+        (producer.commit_transaction if is_committed else producer.abort_transaction)(TIMEOUT_S)
+    return written, committed
+
+
 class Sequence:
     """The only producer of a topic. `ends` has the next offset of each partition."""
 

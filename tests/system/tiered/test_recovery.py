@@ -73,7 +73,7 @@ def wait_for_snapshots(deployment, topics):
 
 
 def grow(deployment, first, *others):
-    """Makes a cluster of the restored broker, as docs/cluster.md describes."""
+    """Makes a cluster of a standalone broker, as docs/cluster.md describes."""
     first.stop()
     joined = ["--voters", first.voter, "--cluster-secret-file", deployment.secret_file()]
     first.start_and_wait("--convert-to-cluster", *joined)
@@ -110,30 +110,26 @@ def test_disaster(deployment, megabytes):
     deployment.wait("all records are uploaded", lambda: deployment.uploaded("events") == events.ends)
     events.write(megabytes * 0.1)
     uploaded = deployment.uploaded("events")
-    for node in nodes:
-        node.kill()
-    for node in nodes:
-        shutil.rmtree(node.data)
-        node.flags = deployment.remote_flags
+    deployment.lose_disks()
 
     first = nodes[0]
     deployment.cli.run("restore", deployment.url, "--data-dir", first.data, "--encryption-key", old_key, status=1, says="master key")
-    reports = deployment.restore(first.data)["events"]
+    reports = deployment.restore(first.data, "--cluster")["events"]
     ends = [report["end_offset"] for report in reports]
     deployment.say(f"all disks were lost; written up to {events.ends}, uploaded at least up to {uploaded}, restored up to {ends}")
     for report, least, most in zip(reports, uploaded, events.ends, strict=True):
         assert report["start_offset"] == 0 and least <= report["end_offset"] <= most, report
         assert report["max_timestamp_ms"] == FIRST_TIMESTAMP_MS + report["end_offset"] - 1, report
-    first.start_and_wait()
-    events = Sequence(first.address, "events", ends)
+    deployment.start_restored()
+    assert {len(state["replica_nodes"]) for state in first.partitions().values()} == {3}
+    events = Sequence(deployment.bootstrap, "events", ends)
     events.check()
     table.check(first.address)
     after = describe(deployment)
     assert after == before, f"restored {after}, expected {before}"
     deployment.say("records, configurations, ACLs, users, quotas and offsets are restored")
 
-    grow(deployment, *nodes)
-    deployment.move_leader("events", 0, deployment.others(deployment.leader("events", 0))[0])
+    first.kill()
     events.write(1)
     deployment.wait("the new cluster uploads", lambda: deployment.uploaded("events") == events.ends)
     events.check()

@@ -7,7 +7,7 @@ from brokers import free_port
 
 from system.harness.process import TIMEOUT_S
 from system.harness.stores import STORES, http
-from system.tiered.records import FIRST_TIMESTAMP_MS, MARKER, VALUE_BYTES, CompactedTopic, Sequence, consume, new_producer, record
+from system.tiered.records import FIRST_TIMESTAMP_MS, MARKER, VALUE_BYTES, CompactedTopic, Sequence, consume, record, write_transactions
 from system.tiered.tiered_cluster import EARLIEST, EARLIEST_LOCAL, LATEST, MAX_TIMESTAMP
 
 
@@ -24,24 +24,6 @@ def slow(*values):
 def create_events(deployment):
     deployment.create_tiered("events", 2)
     return Sequence(deployment.bootstrap, "events", [0, 0])
-
-
-def write_transactions(deployment):
-    """Writes transactions that span segments, and aborts every other one. Returns all keys, and the committed ones."""
-    deployment.create_tiered("payments", 1)
-    producer = new_producer(deployment.bootstrap, {"transactional.id": "payments"})
-    producer.init_transactions(TIMEOUT_S)
-    written, committed = [], []
-    for is_committed in (False, True, False, True):
-        producer.begin_transaction()
-        for _ in range(35):
-            key, value, *_ = record(0, len(written))
-            producer.produce("payments", value, key)
-            written.append(key)
-            committed += [key] * is_committed
-        producer.flush(TIMEOUT_S)
-        (producer.commit_transaction if is_committed else producer.abort_transaction)(TIMEOUT_S)
-    return written, committed
 
 
 def check_reported_sizes(deployment, node, console, events):
@@ -70,6 +52,7 @@ def test_lifecycle(deployment, engine):
     for config, hint in (("cleanup.policy=compact", "both compacted and tiered"), ("remote.log.copy.disable=true", "retention.ms=-2")):
         deployment.cli.run("topics", "alter", "events", "-c", config, "-b", node.address, status=1, says=hint)
     events.write(6)
+    deployment.create_tiered("payments", 1)
     written, committed = write_transactions(deployment)
     for topic in ("events", "payments"):
         deployment.wait_until_offloaded(topic)

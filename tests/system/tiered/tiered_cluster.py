@@ -1,6 +1,7 @@
 """Brokers on loopback that share a prefix of a bucket."""
 import json
 import re
+import shutil
 
 from system.harness.cluster import Cluster
 
@@ -46,6 +47,24 @@ class TieredCluster(Cluster):
     def create_tiered(self, topic, partitions, configs=None):
         """Creates a topic that by default keeps no local copy of what is uploaded."""
         self.create(topic, partitions, {"remote.storage.enable": "true", **(configs or {"local.retention.ms": 1})})
+
+    def create_diskless(self, topic, partitions, *flags):
+        self.command("topics", "create", topic, "-p", partitions, "--storage-mode", "diskless", *flags)
+        self.wait(f"all nodes know {topic}", lambda: all(node.partitions(topic) for node in self.running()))
+
+    def lose_disks(self):
+        nodes = self.running()
+        for node in nodes:
+            node.kill()
+        for node in nodes:
+            shutil.rmtree(node.data)
+
+    def start_restored(self):
+        """Starts all nodes after `restore --cluster`, and waits until they have their replicas and votes."""
+        for node in self.nodes.values():
+            node.start()
+        self.wait_until_replicated()
+        self.wait("all nodes vote", lambda: len((self.nodes[1].quorum() or {}).get("current_voters", ())) == len(self.nodes))
 
     def offsets(self, topic, timestamp):
         """Returns the result of ListOffsets for each partition."""

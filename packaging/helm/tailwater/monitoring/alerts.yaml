@@ -164,6 +164,14 @@ groups:
         annotations:
           summary: Broker {{ $labels.instance }} cannot back up metadata or compacted topics.
           description: A restore would return outdated configurations and offsets. Its log has the cause.
+      - alert: TailwaterDisklessPartitionsUnavailable
+        expr: |-
+          tailwater_diskless_recovering_partitions{job=~".*tailwater.*"} > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Broker {{ $labels.instance }} cannot load {{ $value }} diskless partitions from the bucket.
+          description: They serve no requests. Check the bucket, and look for `diskless takeover failed` in the broker's log.
       - alert: TailwaterSnapshotLagHigh
         expr: |-
           tailwater_remote_snapshot_lag_seconds{job=~".*tailwater.*"} > 1800
@@ -212,6 +220,22 @@ groups:
         annotations:
           summary: Broker {{ $labels.instance }} rejects connections at the limit {{ $labels.reason }}.
           description: "`tailwater connections` shows who holds them. Fix the client or raise the limit."
+  - name: tailwater-links
+    rules:
+      - alert: TailwaterLinkStalled
+        expr: max by (job, link) (tailwater_link_stalled{job=~".*tailwater.*"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Link {{ $labels.link }} cannot mirror all its topics and groups.
+          description: "`tailwater links status` shows the reason. A failover would lose what is not mirrored."
+      - alert: TailwaterLinkLagHigh
+        expr: max by (job, link) (tailwater_link_lag_seconds{job=~".*tailwater.*"}) > 60
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Link {{ $labels.link }} is {{ $value | humanizeDuration }} behind its source.
+          description: "`tailwater links status` shows the topics. Check the link's rate limit, the network and the source's quotas."
   - name: tailwater-resources
     rules:
       - alert: TailwaterShardSaturated

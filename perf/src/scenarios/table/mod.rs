@@ -1,5 +1,6 @@
 //! The table of all scenarios. To add one, add a row to its group, next to the others of its section.
 
+mod bucket;
 mod disks;
 mod services;
 
@@ -60,11 +61,11 @@ pub(crate) fn table(settings: &Settings) -> Vec<Scenario> {
             disks::cloud_volumes,
         ],
         Group::Cluster => &[three_nodes],
-        Group::Parts => &[components, coordinators, tiered_storage],
+        Group::Parts => &[components, coordinators, bucket::tiered_storage, bucket::diskless_topics],
         Group::Tune => &[latency_knobs, throughput_knobs],
         Group::Tls => &[tls],
         Group::Through => &[java_clients],
-        Group::Shadow => &[services::mirroring],
+        Group::Links => &[services::mirroring],
         Group::Services => &[services::registry_and_http],
         Group::Cdc => &[services::captures],
         Group::Gateways => &[services::protocol_gateways],
@@ -440,45 +441,6 @@ fn coordinators(t: &mut Table<'_>) {
         t.row(format!("groups/{name}/large"), move |it| {
             groups::large_group(it, protocol)
         });
-    }
-}
-
-fn tiered_storage(t: &mut Table<'_>) {
-    t.defaults()
-        .flags("--set=log.retention.check.interval.ms=100");
-    t.default_rounds(10);
-    t.row("tiered-read/download", tiered::download);
-    t.row("tiered-read/consumer", tiered::consume)
-        .target(metric(READ_RATE).over("tiered-read/download").at_least(0.7));
-    t.template.fresh();
-    t.row("tiered-read/requests", tiered::requests).once();
-    t.row("tiered-first-record", tiered::first_record)
-        .target(metric(tiered::ROUND_TRIPS).at_most(3.0));
-    let near_local = || metric(P99).over("tiered-produce/local").at_most(1.3);
-    t.row("tiered-produce/local", |it| {
-        tiered::produce(it, tiered::Tier::Local, 0)
-    });
-    t.row("tiered-produce/uploading", |it| {
-        tiered::produce(it, tiered::Tier::Remote, 0)
-    })
-    .target(near_local());
-    t.row("tiered-produce/reading", |it| {
-        tiered::produce(it, tiered::Tier::Remote, 160)
-    })
-    .target(near_local());
-    let unchanged = |name| metric(name).over("tiered-startup/short").at_most(1.1);
-    t.row("tiered-startup/short", |it| tiered::startup(it, 1));
-    t.row("tiered-startup/long", |it| tiered::startup(it, 100_000))
-        .target(unchanged(ELAPSED))
-        .target(unchanged(RESIDENT));
-    for (name, tier) in [
-        ("disk", tiered::Tier::Local),
-        ("bucket", tiered::Tier::Remote),
-    ] {
-        let id = |mode| format!("tiered-encryption/{name}/{mode}");
-        t.row(id("off"), move |it| tiered::cpu(it, tier));
-        t.row(id("on"), move |it| tiered::encrypted_cpu(it, tier))
-            .target(metric(GIGABYTE_CPU).over(&id("off")).at_most(1.4));
     }
 }
 

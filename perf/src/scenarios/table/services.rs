@@ -2,17 +2,29 @@
 
 use super::*;
 use crate::deployment::System::{Mosquitto, RabbitMq};
-use crate::workloads::{cdc, gateways, processing, services};
+use crate::workloads::{cdc, edge, gateways, processing, services};
 
 /// The deployment of these scenarios is the source of the mirror.
 pub(super) fn mirroring(t: &mut Table<'_>) {
     t.defaults().on(Kafka).placement(Shared);
-    t.row("disk", shadow::disk).on(Host);
-    t.row("from-kafka/consumer", shadow::consumer);
-    t.row("from-kafka/mirror-maker", shadow::mirror_maker);
-    t.row("from-kafka/shadow", shadow::shadow)
+    t.row("disk", links::disk).on(Host);
+    t.row("from-kafka/consumer", links::consumer);
+    t.row("from-kafka/mirror-maker", links::mirror_maker);
+    t.row("from-kafka/link", links::link)
+        .target(
+            metric(links::MIRROR_CPU)
+                .over("from-kafka/mirror-maker")
+                .at_most(1.0 / 3.0),
+        )
         .target(metric(READ_RATE).over("from-kafka/mirror-maker"))
         .target(metric(P99).over("from-kafka/mirror-maker"));
+    t.defaults().fresh();
+    for (name, nodes) in [("standalone", 1), ("cluster", 3)] {
+        t.row(format!("switchover/{name}"), links::switchover)
+            .nodes(nodes)
+            .placement(Shared)
+            .target(metric(links::UNAVAILABLE).at_most(2000.0));
+    }
 }
 
 pub(super) fn registry_and_http(t: &mut Table<'_>) {
@@ -32,6 +44,8 @@ pub(super) fn registry_and_http(t: &mut Table<'_>) {
     }
     t.row("startup", services::registry_startup)
         .target(metric(ELAPSED).at_most(2000.0));
+    t.row("edge/idle", edge::idle_memory)
+        .target(metric(RESIDENT).at_most(64.0));
     t.row("subscribers", services::subscribers);
     t.row("produce/without-services", services::native_produce);
     t.row("produce/idle", services::native_produce_with_services)

@@ -1,5 +1,6 @@
 //! Tiered storage and encryption at rest. The broker needs the feature `cloud`.
 
+pub(crate) mod diskless;
 mod manifest;
 
 use std::ops::Range;

@@ -5,8 +5,8 @@ mod internal_topics;
 use crate::BrokerError;
 use crate::broker::Broker;
 use crate::control_plane::new_topic_id;
+use crate::link;
 use crate::routing::Routing;
-use crate::shadow;
 use futures_util::future::LocalBoxFuture;
 use internal_topics::{INTERNAL_TOPICS, internal_topic};
 use std::collections::{BTreeMap, BTreeSet};
@@ -138,7 +138,7 @@ impl Broker {
             work.spend(1).await;
             if let Err(error) = check_topic_name(name) {
                 rejected.insert(name.to_string(), error.into());
-            } else if !enabled {
+            } else if !enabled || broker.links.will_mirror(name) {
                 rejected.insert(
                     name.to_string(),
                     MetadataError::UnknownTopicOrPartition.into(),
@@ -247,18 +247,22 @@ impl Broker {
         validate_only: bool,
     ) -> LocalBoxFuture<'_, Vec<ConfigOutcome>> {
         Box::pin(async move {
-            let image = self.inner.image();
             let (mut outcomes, mut others) = (Vec::new(), Vec::new());
             let mut work = YieldBudget::default();
             for change in changes {
                 work.spend(1).await;
-                match shadow::to_promote(&image, &change) {
-                    Some(_) if validate_only => outcomes.push((change.resource, Ok(()))),
-                    Some(id) => {
-                        outcomes.push((change.resource, shadow::promote(&self.inner, id).await))
+                match link::action_of(&change, validate_only) {
+                    Some(Ok(action)) => {
+                        let result =
+                            Box::pin(self.run_link_action(&change.resource.name, action)).await;
+                        outcomes.push((change.resource, result));
                     }
+                    Some(Err(error)) => outcomes.push((change.resource, Err(error.into()))),
                     None => others.push(change),
                 }
+            }
+            if others.is_empty() {
+                return outcomes;
             }
             let resources = others.iter().map(|one| one.resource.clone());
             let resources = resources.collect_yielding().await;
@@ -310,7 +314,7 @@ impl Broker {
                     .topic(&resource.name)
                     .ok_or(MetadataError::UnknownTopicOrPartition)?;
                 let mut entries = topic_entries(image.settings(), &topic.overrides, listing);
-                entries.extend(shadow::source_entry(topic, listing));
+                entries.extend(link::origin_entries(topic, listing));
                 Ok(entries)
             }
             ResourceKind::Broker => {
@@ -322,6 +326,10 @@ impl Broker {
                 }
             }
             ResourceKind::GROUP | ResourceKind::CLIENT_METRICS => {
+                Ok(image.resource_entries(resource, listing)?)
+            }
+            ResourceKind::LINK => {
+                image.link(&resource.name)?;
                 Ok(image.resource_entries(resource, listing)?)
             }
             ResourceKind::Other(number) => Err(unknown_resource(number).into()),

@@ -133,7 +133,7 @@ fn affects_shards(change: &MetadataRecord) -> bool {
 /// durable.
 fn responds_early(change: &MetadataRecord) -> bool {
     mutant::is(match change {
-        MetadataRecord::CreateTopic { .. } | MetadataRecord::CreateShadow { .. } => {
+        MetadataRecord::CreateTopic { .. } | MetadataRecord::CreateMirror { .. } => {
             Mutant::CreateAckedEarly
         }
         MetadataRecord::DeleteTopic { .. } => Mutant::DeleteAckedEarly,

@@ -5,9 +5,11 @@ mod local;
 
 use std::any::Any;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
+use tailwater_metadata::balancer::BalancerStatus;
 use tailwater_metadata::{ControllerCall, ControllerRequest, ControllerResponse};
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{ShardId, random_uuid};
@@ -31,6 +33,11 @@ pub trait ControlPlane: Any {
         &self,
         request: ControllerRequest,
     ) -> LocalBoxFuture<'_, Result<ControllerResponse, BrokerError>>;
+
+    /// Returns the balancer's status while this node is the active controller of a cluster.
+    fn balancer_status(&self) -> Option<Arc<BalancerStatus>> {
+        None
+    }
 
     /// Handles an encoded request from another node's control plane, and returns the encoded response.
     ///

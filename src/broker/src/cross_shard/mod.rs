@@ -20,7 +20,7 @@ use std::rc::Rc;
 
 use futures_util::future::{FutureExt, LocalBoxFuture, join_all};
 use tailwater_coordinator::CoordinatorError;
-use tailwater_shards::sync::{Notify, Permit, Semaphore};
+use tailwater_shards::sync::{Notify, Semaphore};
 use tailwater_shards::{Counter, PendingReply, ShardId, YieldBudget, count, spawn};
 
 use crate::BrokerError;
@@ -217,7 +217,7 @@ impl BrokerShard {
 /// Awaits the reply to a call that has been sent, and releases `permit` only when the reply arrives. A call runs to
 /// completion even if its caller times out or disconnects, so the permit must outlive the caller to limit such calls.
 pub(crate) fn hold_until_reply<T: 'static>(
-    permit: Permit,
+    permit: impl Sized + 'static,
     reply: impl Future<Output = T> + 'static,
 ) -> impl Future<Output = T> {
     let slot = Rc::new((Cell::new(None), Notify::new()));

@@ -28,6 +28,7 @@ use futures_util::future::select;
 use std::cell::RefCell;
 use std::rc::Rc;
 use tailwater_shards::{now, timeout};
+use tailwater_storage::TopicPartition;
 
 /// The read mode, byte limit and memory reservation of one round.
 struct ReadPlan {
@@ -268,7 +269,8 @@ pub(super) fn build_response(
                     records_out: u64::try_from(offsets).unwrap_or(0),
                     ..Traffic::default()
                 };
-                broker.count_traffic(slot.topic_id, traffic);
+                let tp = TopicPartition::new(slot.topic_id, slot.request.partition);
+                broker.count_traffic(tp, traffic);
             }
         }
         if !changes_only || changed || is_error || outcome.bytes > 0 {

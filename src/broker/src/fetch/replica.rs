@@ -62,6 +62,8 @@ struct SessionState {
 /// The parameters that only a follower's fetch has.
 pub(super) struct ReplicaParams {
     pub(super) id: ReplicaId,
+    /// Whether `leader.replication.throttled.rate` is set, without which the topics' lists have no effect.
+    has_throttle_rate: bool,
     /// Whether throttled partitions return no records.
     pub(super) exceeds_throttle: bool,
     /// Whether a new high watermark alone completes the fetch, because consumers read from followers.
@@ -74,11 +76,15 @@ impl ReplicaParams {
     /// Returns whether the leader's replication throttle applies to what this follower reads from a partition.
     pub(super) fn counts_against_throttle(&self, topic: &Topic, partition: i32) -> bool {
         topic.state(partition).is_some_and(|state| {
-            !state.isr.contains(&self.id.broker_id)
-                && topic
+            let is_listed = || {
+                topic
                     .config
                     .leader_throttled
                     .contains(partition, state.leader)
+            };
+            !state.isr.contains(&self.id.broker_id)
+                && (state.is_balancing_to(self.id.broker_id)
+                    || self.has_throttle_rate && is_listed())
         })
     }
 
@@ -198,7 +204,8 @@ impl Broker {
         let changes_only = request.session_epoch > INITIAL_EPOCH;
         let partitions = build_response(broker, &state.partitions, &params, results, changes_only);
         if let Some(replica) = &params.replica {
-            state.exceeds_throttle = account(broker, replica, &partitions).await;
+            state.exceeds_throttle =
+                account(broker, replica, &partitions, state.is_catching_up).await;
         }
         let continues = request.session_epoch != FINAL_EPOCH && fits(&broker.image(), &state);
         session.0.set(continues.then_some(state));
@@ -323,8 +330,9 @@ async fn params_of(
             .update(|deadline| deadline.min(now() + wait));
     }
     // A response counts against the throttle only afterwards, so limit it to one second's worth.
-    let rate = image.settings().replica_fetch.leader_bytes_per_s;
-    let rate = rate.filter(|_| state.is_catching_up);
+    let rate = state
+        .is_catching_up
+        .then(|| ThrottleSide::Leader.bytes_per_s(image.settings()));
     let throttled_bytes_max = rate.and_then(|rate| usize::try_from(rate).ok());
     FetchParams {
         bytes_max: params
@@ -335,6 +343,7 @@ async fn params_of(
         replica: Some(ReplicaParams {
             id: state.replica,
             is_pipelined,
+            has_throttle_rate: image.settings().replica_fetch.leader_bytes_per_s.is_some(),
             exceeds_throttle: throttle_wait.is_some(),
             wakes_on_high_watermark: image.settings().replica_fetch.is_rack_aware,
         }),
@@ -347,14 +356,14 @@ async fn account(
     broker: &Rc<BrokerShard>,
     replica: &ReplicaParams,
     response: &[FetchedPartition],
+    is_catching_up: bool,
 ) -> bool {
     let bytes: usize = response.iter().map(FetchedPartition::bytes).sum();
     count_many(Counter::ReplicationBytesOut, bytes as u64);
-    let image = broker.image();
-    let throttled_bytes = match image.settings().replica_fetch.leader_bytes_per_s {
-        Some(_) => replica.throttled_bytes(&image, response),
-        None => return false,
-    };
+    if !is_catching_up && !replica.has_throttle_rate {
+        return false;
+    }
+    let throttled_bytes = replica.throttled_bytes(&broker.image(), response);
     match throttled_bytes {
         0 => replica.exceeds_throttle,
         bytes => throttle::charge(broker, ThrottleSide::Leader, bytes)

@@ -3,6 +3,7 @@
 //! Only `TopicTraffic` is updated on the request path. Everything else is read on demand, in paced slices.
 
 mod lag;
+mod load;
 mod pacer;
 mod traffic;
 
@@ -13,6 +14,7 @@ use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
 use crate::Broker;
+use crate::broker::BrokerShard;
 pub use lag::{CommittedOffsets, LAG_QUERIES_MAX, LagQuery, PartitionLag};
 pub use pacer::ScrapePacer;
 pub(crate) use traffic::TopicTraffic;
@@ -44,18 +46,36 @@ pub struct TopicMetrics {
     pub logs: Vec<LogMetrics>,
     /// See [`Broker::snapshot_lag`].
     pub snapshot_lag: Duration,
+    /// The size of the batches that wait for the shard's journal.
+    pub journal_pending_bytes: usize,
+    /// The number of diskless partitions that wait for their takeover.
+    pub recovering_partitions: usize,
 }
 
 impl Broker {
     /// Returns this shard's measurements of all topics. Pauses periodically.
     pub async fn topic_metrics(&self) -> TopicMetrics {
-        let (broker, image) = (&self.inner, self.image());
+        let metrics = self.inner.topic_metrics().await;
+        TopicMetrics {
+            snapshot_lag: self.snapshot_lag(),
+            journal_pending_bytes: self.inner.journal_pending_bytes(),
+            ..metrics
+        }
+    }
+}
+
+impl BrokerShard {
+    /// Measures the traffic and the logs.
+    async fn topic_metrics(&self) -> TopicMetrics {
+        let image = self.image();
         let (mut metrics, mut work) = (TopicMetrics::default(), ScrapePacer::default());
         for topic in image.topics() {
-            let traffic = broker.traffic.of(topic.id);
+            let traffic = self.traffic.of(topic.id);
             metrics.traffic.extend(traffic.map(|it| (topic.id, it)));
-            for tp in broker.own_partitions(topic) {
-                let found = broker.partitions.borrow().find(tp);
+            for tp in self.own_partitions(topic) {
+                let found = self.partitions.borrow().find(tp);
+                metrics.recovering_partitions +=
+                    usize::from(found.as_ref().is_ok_and(|it| it.is_recovering()));
                 metrics.logs.extend(found.ok().map(|partition| LogMetrics {
                     tp,
                     size_bytes: partition.size_bytes(),
@@ -68,7 +88,6 @@ impl Broker {
             }
             work.spend(1).await;
         }
-        metrics.snapshot_lag = self.snapshot_lag();
         metrics
     }
 }

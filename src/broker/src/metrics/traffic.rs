@@ -7,8 +7,11 @@ use std::ops::AddAssign;
 
 use hashbrown::HashMap;
 use rustc_hash::FxBuildHasher;
+use tailwater_shards::poll_began;
+use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
+use super::load::RecentTraffic;
 use crate::broker::BrokerShard;
 
 /// What producers have appended and consumers have fetched. Replication is not included.
@@ -49,24 +52,32 @@ impl AddAssign for Traffic {
 
 /// One shard's counters, by topic ID. A topic has an entry from its first traffic until its deletion.
 #[derive(Default)]
-pub(crate) struct TopicTraffic(RefCell<HashMap<Uuid, Traffic, FxBuildHasher>>);
+pub(crate) struct TopicTraffic {
+    totals: RefCell<HashMap<Uuid, Traffic, FxBuildHasher>>,
+    pub(super) recent: RefCell<RecentTraffic>,
+}
 
 impl TopicTraffic {
     pub(super) fn of(&self, topic: Uuid) -> Option<Traffic> {
-        self.0.borrow().get(&topic).copied()
+        self.totals.borrow().get(&topic).copied()
     }
 
     /// Drops the counters of a deleted topic.
     pub(crate) fn remove(&self, topic: Uuid) {
-        self.0.borrow_mut().remove(&topic);
+        self.totals.borrow_mut().remove(&topic);
     }
 }
 
 impl BrokerShard {
-    /// Adds to the counters of `topic`.
+    /// Adds to the counters of a partition and its topic.
     #[inline]
-    pub(crate) fn count_traffic(&self, topic: Uuid, traffic: Traffic) {
-        let mut by_topic = self.traffic.0.borrow_mut();
+    pub(crate) fn count_traffic(&self, tp: TopicPartition, traffic: Traffic) {
+        self.traffic
+            .recent
+            .borrow_mut()
+            .add(tp, traffic, poll_began());
+        let topic = tp.topic;
+        let mut by_topic = self.traffic.totals.borrow_mut();
         if let Some(total) = by_topic.get_mut(&topic) {
             *total += traffic;
         } else if self.image.borrow().topic_by_id(topic).is_some() {

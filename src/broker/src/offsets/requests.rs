@@ -205,7 +205,7 @@ pub(super) async fn invoke_with_disk_io<T: Send + 'static>(
         .await
 }
 
-/// Rejects DeleteRecords for internal topics, which hold coordinator state, and for shadow topics.
+/// Rejects DeleteRecords for internal topics, which hold coordinator state, and for mirror topics.
 fn check_deletable(image: &MetadataImage, topic: TopicTarget) -> Result<(), BrokerError> {
     let TopicTarget::Known(id) = topic else {
         return Ok(());

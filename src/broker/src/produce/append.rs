@@ -21,6 +21,9 @@ pub(crate) struct ShardAppend {
     pub(super) timeout: Duration,
     pub(super) parts: Parts<ProducePartition>,
     pub(super) times: ProduceTimes,
+    /// Whether the request exceeds the [`DisklessQuota`](super::DisklessQuota). The owner rejects those batches, because
+    /// it must expect their retries.
+    pub(super) rejects_diskless: bool,
 }
 
 impl ShardAppend {
@@ -49,6 +52,7 @@ impl ShardAppend {
             timeout,
             parts: Parts::new(),
             times: ProduceTimes::default(),
+            rejects_diskless: false,
         }
     }
 
@@ -79,6 +83,7 @@ impl ShardAppend {
     /// Moves the partitions at `positions` into a separate `ShardAppend`.
     pub(super) fn split_off(&mut self, positions: &[usize]) -> Box<ShardAppend> {
         let mut split = Box::new(ShardAppend::new(self.acks, self.timeout));
+        split.rejects_diskless = self.rejects_diskless;
         split.parts.reserve_exact(positions.len());
         for position in positions {
             let part = std::mem::replace(&mut self.parts[*position], ProducePartition::Remote);
@@ -165,6 +170,14 @@ impl ShardAppend {
             };
             let partition = broker.partitions.borrow().find(pending.tp);
             let outcome = partition.map_err(Into::into).and_then(|partition| {
+                if self.rejects_diskless
+                    && partition.is_diskless()
+                    && let Ok(batch) = &pending.batch
+                {
+                    count(Counter::DisklessRejections);
+                    partition.expect_retry(&batch.header);
+                    return Err(PartitionError::NotEnoughReplicas.into());
+                }
                 let (appended, produced) = append_batch(broker, &partition, pending, acks, now_ms)?;
                 start_now |= appended.is_duplicate || partition.write_caching();
                 // A duplicate is acknowledged only once the original batch satisfies `acks`.
@@ -250,7 +263,7 @@ fn append_batch(
             records_in: appended.end_offset.abs_diff(appended.base_offset),
             ..Traffic::default()
         };
-        broker.count_traffic(pending.tp.topic, traffic);
+        broker.count_traffic(pending.tp, traffic);
     }
     let produced = Produced {
         base_offset: appended.base_offset,

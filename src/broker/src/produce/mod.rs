@@ -5,6 +5,7 @@ mod append_queue;
 mod check;
 mod check_budget;
 mod delayed_produce;
+mod diskless_quota;
 mod part;
 mod schema_check;
 mod submit;
@@ -90,14 +91,16 @@ pub struct ProduceRejection {
 
 impl From<BrokerError> for Box<ProduceRejection> {
     /// Omits the error message, as Kafka does except for record-level errors. Only the errors that Kafka lacks keep
-    /// theirs: a shadow topic's names the source cluster, a read-only broker's the bucket, a full in-memory broker's
+    /// theirs: a mirror topic's names the source cluster, a read-only broker's the bucket, a full in-memory broker's
     /// the limit, and a failed schema ID lookup's or a bucket conflict's the reason.
     fn from(error: BrokerError) -> Self {
         Self::new(ProduceRejection {
             message: matches!(
                 error,
                 BrokerError::Metadata(
-                    MetadataError::Shadowed { .. } | MetadataError::ReadOnlyBroker(_)
+                    MetadataError::Mirrored { .. }
+                        | MetadataError::Frozen(_)
+                        | MetadataError::ReadOnlyBroker(_)
                 ) | BrokerError::MemoryFull(_)
                     | BrokerError::BehindBucket
                     | BrokerError::SchemasUnavailable(_)
@@ -121,4 +124,5 @@ pub type PartOutcome = Result<Produced, Box<ProduceRejection>>;
 
 pub(crate) use append::ShardAppend;
 pub(crate) use append_queue::AppendQueue;
+pub(crate) use diskless_quota::DisklessQuota;
 pub use submit::Produce;

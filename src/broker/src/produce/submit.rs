@@ -4,11 +4,12 @@ use super::append::ShardAppend;
 use super::check::{CheckFailure, ValidatedBatch, check, check_in_steps, rejection_before_acks};
 use super::check_budget::{Attempt, CheckBudget, is_slow_to_check};
 use super::delayed_produce::DelayedProduce;
+use super::diskless_quota::PARTITION_BYTES;
 use super::part::{PendingBatch, ProducePartition};
 use super::schema_check::{ScannedBatch, check_and_scan, check_registered};
 use super::{PartOutcome, ProduceParams, ProduceRejection, ProduceTimes, transactional};
 use crate::broker::BrokerShard;
-use crate::cross_shard::{ShardReply, ShardRequest};
+use crate::cross_shard::{ShardReply, ShardRequest, hold_until_reply};
 use crate::routing::{ByShard, Routing, items_of, topic_with_partition};
 use crate::{BrokerError, Parts};
 use bytes::Bytes;
@@ -21,6 +22,7 @@ use std::task::{Context, Poll, ready};
 use tailwater_metadata::{MetadataError, MetadataImage, Topic, TopicTarget};
 use tailwater_partition::Acks;
 use tailwater_record::{BatchHeader, Codec, Limits, Workspace};
+use tailwater_shards::sync::Permit;
 use tailwater_shards::{
     Instant, PendingReply, is_yield_due, now, offload, spawn, wall_clock_ms, yield_if_due,
     yield_now,
@@ -47,6 +49,9 @@ pub struct Produce {
     budget: CheckBudget,
     /// Batches whose validation was deferred until after a yield. They follow `all.parts` in the request.
     deferred: Vec<UncheckedBatch>,
+    /// The approximate request memory of all partitions.
+    bytes: usize,
+    has_diskless: bool,
 }
 
 /// A batch that has not been validated yet.
@@ -61,11 +66,20 @@ struct UncheckedBatch {
 enum PendingAppend {
     /// Sent to another shard.
     Sent(PendingReply<ShardReply>),
-    /// Queued on this shard for WAL space.
+    /// Awaited by another task, for example while it is queued on this shard for WAL space.
     Queued(LocalBoxFuture<'static, Option<Box<ShardAppend>>>),
 }
 
 impl PendingAppend {
+    /// Keeps a diskless request's permits exactly until the append completes, even if its connection stalls or closes.
+    fn holding(mut self, admission: Option<&Rc<Permit>>, credit: Option<Permit>) -> Self {
+        let Some(admission) = admission.cloned() else {
+            return self;
+        };
+        let result = poll_fn(move |cx| self.poll(cx));
+        Self::Queued(hold_until_reply((admission, credit), result).boxed_local())
+    }
+
     /// Polls for the result; `None` means that the owning shard has stopped.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Box<ShardAppend>>> {
         match self {
@@ -91,6 +105,8 @@ impl Produce {
             pending: Parts::new(),
             budget: CheckBudget::default(),
             deferred: Vec::new(),
+            bytes: 0,
+            has_diskless: false,
             params,
             routing,
         }
@@ -105,6 +121,7 @@ impl Produce {
     /// Adds and validates one partition's records, which must be exactly one batch.
     #[inline]
     pub fn add(&mut self, topic: TopicTarget, partition: i32, records: Bytes) {
+        self.bytes += records.len() + PARTITION_BYTES;
         let batch = UncheckedBatch {
             topic,
             partition,
@@ -122,8 +139,10 @@ impl Produce {
         let is_plain = |part: &PendingBatch| {
             part.owner == broker.shard && part.transactional_producer().is_none()
         };
-        let at_once =
-            self.deferred.is_empty() && self.all.open().all(is_plain) && self.all.has_room(broker);
+        let at_once = self.deferred.is_empty()
+            && !self.has_diskless
+            && self.all.open().all(is_plain)
+            && self.all.has_room(broker);
         if at_once {
             self.append_here(self.now_ms);
         }
@@ -151,10 +170,14 @@ impl Produce {
             ))
             .await;
         }
+        let remote = broker.remote.as_ref().filter(|_| self.has_diskless);
+        let quota = remote.map(|remote| &remote.diskless_quota);
+        let admission = quota.and_then(|it| it.try_admit(self.bytes)).map(Rc::new);
+        self.all.rejects_diskless = self.has_diskless && admission.is_none();
         if self.all.open().any(|part| part.owner == broker.shard) {
-            match self.all.has_room(&broker) {
+            match self.all.has_room(&broker) && admission.is_none() {
                 true => self.append_here(wall_clock_ms()),
-                false => self.queue_here(&broker),
+                false => self.queue_here(&broker, admission.as_ref()),
             }
         }
         let mut by_owner = ByShard::new();
@@ -163,9 +186,16 @@ impl Produce {
         }
         for (owner, positions) in by_owner {
             let mut append = self.all.split_off(&positions);
+            let credit = match quota.filter(|_| admission.is_some()) {
+                Some(quota) => Some(quota.acquire_credit(owner).await),
+                None => None,
+            };
             append.times.sent_ns = now().as_nanos();
             let reply = broker.send(owner, ShardRequest::Append(append)).await;
-            self.pending.push((positions, PendingAppend::Sent(reply)));
+            self.pending.push((
+                positions,
+                PendingAppend::Sent(reply).holding(admission.as_ref(), credit),
+            ));
         }
     }
 
@@ -218,7 +248,7 @@ impl Produce {
 
     /// Queues this shard's batches for WAL space. A separate task holds the queue position, because the caller may not
     /// poll for a long time and would then block all later appends.
-    fn queue_here(&mut self, broker: &Rc<BrokerShard>) {
+    fn queue_here(&mut self, broker: &Rc<BrokerShard>, admission: Option<&Rc<Permit>>) {
         let local = |(owner, position)| (owner == broker.shard).then_some(position);
         let positions: Parts<usize> = self.all.open_positions().filter_map(local).collect();
         let append = self.all.split_off(&positions);
@@ -227,8 +257,10 @@ impl Produce {
             Some(append) => ready(Some(append)).boxed_local(),
             None => spawn("queued append", queued).map(Result::ok).boxed_local(),
         };
-        self.pending
-            .push((positions, PendingAppend::Queued(result)));
+        self.pending.push((
+            positions,
+            PendingAppend::Queued(result).holding(admission, None),
+        ));
     }
 
     /// Validates the deferred batches in order, yielding between slices.
@@ -371,6 +403,7 @@ impl Produce {
                 return true;
             }
         };
+        self.has_diskless |= topic.config.is_diskless;
         if topic.config.schema_validation.is_some() {
             return false;
         }
@@ -458,7 +491,10 @@ impl Produce {
             let message = format!("Cannot append to internal topic {}", topic.name);
             return Err(BrokerError::Metadata(MetadataError::InvalidTopic(message)).into());
         }
-        topic.check_writable().map_err(BrokerError::from)?;
+        // The partition decides for a topic that is frozen or being promoted.
+        if topic.followed().is_some() {
+            topic.check_writable().map_err(BrokerError::from)?;
+        }
         let tp = TopicPartition::new(topic.id, batch.partition);
         if !self.routing.covers(broker.shard, broker.owner(tp)) {
             return Err(BrokerError::NotLeaderOrFollower.into());

@@ -16,13 +16,12 @@ use tailwater_partition::{
     FollowerTiering, LeaderTiering, Partition, PartitionError, PartitionQueue, TieringError,
 };
 use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{
-    Counter, Instant, YieldBudget, count, now, random_u64, sleep, spawn, timeout,
-};
+use tailwater_shards::{Counter, Instant, YieldBudget, count, now, random_u64, spawn, timeout};
 use tailwater_storage::TopicPartition;
 use tailwater_tiered::{Bucket, RemoteError};
 
 use super::backup::{self, BackupError, MetadataBackup};
+use super::journal_sweep::JournalSweeps;
 use crate::broker::BrokerShard;
 
 /// The most segments that a shard uploads at a time. Further partitions wait.
@@ -86,12 +85,13 @@ impl RemoteLogManager {
     /// upload lag also grows while requests hang.
     async fn run(self: Rc<Self>) {
         let (broker, mut work) = (&self.broker, YieldBudget::default());
-        while self.pause(self.interval).await {
+        let journal_sweeps = Rc::<JournalSweeps>::default();
+        while self.wait_for_scan().await {
             let (Some(bucket), image) = (broker.bucket(), broker.image()) else {
                 continue;
             };
-            // A shadow topic is tiered only after its promotion.
-            let topics = image.topics().filter(|topic| topic.shadow().is_none());
+            journal_sweeps.start_if_due(broker, &bucket);
+            let topics = image.topics().filter(|topic| !topic.is_bucket_view());
             for tp in topics.flat_map(|topic| broker.own_partitions(topic)) {
                 work.spend(1).await;
                 let Some(partition) = self.partition(tp).filter(|open| open.uses_tiering()) else {
@@ -142,7 +142,9 @@ impl RemoteLogManager {
                 false => 0,
             };
             if !matches!(result, Ok(true)) {
-                sleep(self.delay(backoff_intervals)).await;
+                partition
+                    .wait_until_tiering_is_due(self.delay(backoff_intervals))
+                    .await;
             }
         }
         self.running.borrow_mut().remove(&tp);
@@ -183,6 +185,7 @@ impl RemoteLogManager {
         task.leader.take_if(|leader| !leader.is_current());
         if broker.is_remote_halted()
             || !partition.uses_tiering()
+            || partition.is_recovering()
             || partition.check_available().is_err()
         {
             return Ok(false);
@@ -318,6 +321,18 @@ impl RemoteLogManager {
 
     fn partition(&self, tp: TopicPartition) -> Option<Rc<Partition>> {
         self.broker.partitions.borrow().find(tp).ok()
+    }
+
+    /// Waits for one interval, or until a diskless partition needs its task. Returns `false` if the broker stops.
+    async fn wait_for_scan(&self) -> bool {
+        if let Some(remote) = &self.broker.remote {
+            select(
+                pin!(self.pause(self.interval)),
+                pin!(remote.tiering_scan_due.notified()),
+            )
+            .await;
+        }
+        !self.broker.is_stopping()
     }
 
     /// Sleeps for `duration`. Returns `false`, without delay, if the broker stops.

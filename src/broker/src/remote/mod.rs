@@ -2,6 +2,7 @@
 //! [`BrokerShard::finish_disabling_tiering`] runs.
 //!
 //! - `log_manager` schedules the uploads and the retention of tiered partitions.
+//! - `diskless` runs the journal and takes over diskless partitions, and `journal_sweep` deletes journal objects.
 //! - `backup` copies the cluster metadata, and `snapshot` the compacted partitions.
 //! - `startup_check` compares a standalone broker's logs with the bucket before anything is written there.
 //! - `claim` and `compaction_hold` protect the bucket from a copy of the cluster's disks.
@@ -11,6 +12,9 @@
 pub(crate) mod backup;
 mod claim;
 mod compaction_hold;
+mod diskless;
+mod journal_sweep;
+pub(crate) mod journal_views;
 mod log_manager;
 pub(crate) mod read_only;
 mod snapshot;
@@ -25,6 +29,7 @@ use tailwater_metadata::cluster_request::ReportBucketConflictRequest;
 use tailwater_metadata::config::BucketConflict;
 use tailwater_metadata::{ClusterImage, PRODUCER_IDS_PER_GENERATION};
 use tailwater_partition::{Partition, TieringError};
+use tailwater_shards::sync::Notify;
 use tailwater_shards::{Counter, ShardId, count, sleep, spawn};
 use tailwater_storage::TopicPartition;
 use tailwater_tiered::{Bucket, RemoteConfig};
@@ -32,6 +37,7 @@ use tailwater_tiered::{Bucket, RemoteConfig};
 use crate::Broker;
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
+use crate::produce::DisklessQuota;
 
 /// The interval at which a broker without a bucket tries to drop a partition's remote-only records.
 const DISABLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,11 +51,21 @@ pub(crate) struct RemoteStorage {
     halted_in: Cell<Option<u64>>,
     pending_snapshots: RefCell<snapshot::PendingSnapshots>,
     compaction_holds: RefCell<Vec<compaction_hold::CompactionHold>>,
+    diskless: diskless::DisklessState,
+    pub(crate) diskless_quota: DisklessQuota,
+    /// Ends the backup task's pause.
+    backup_due: Notify,
+    /// Makes the log manager look for partitions that have no task.
+    tiering_scan_due: Notify,
 }
 
 impl RemoteStorage {
     pub(crate) fn new(config: RemoteConfig) -> Self {
         Self {
+            diskless: diskless::DisklessState::default(),
+            diskless_quota: DisklessQuota::new(config.journal_bytes_max()),
+            backup_due: Notify::new(),
+            tiering_scan_due: Notify::new(),
             config,
             bucket: OnceCell::new(),
             halted_in: Cell::new(None),

@@ -1,7 +1,7 @@
 //! A read-only broker (`serve --read-only`), which serves another cluster's bucket and never writes to it.
 //!
 //! Shard 0 periodically copies the newest metadata backup into the local metadata, where each topic with records in the
-//! bucket becomes a shadow topic. Every shard then attaches its partitions to their newest manifests. The internal
+//! bucket becomes a mirror topic. Every shard then attaches its partitions to their newest manifests. The internal
 //! topics are the broker's own, so consumer groups work as usual.
 
 use std::cell::Cell;
@@ -17,6 +17,7 @@ use tailwater_metadata::{
 };
 use tailwater_partition::{Partition, TieringError};
 use tailwater_shards::{Counter, Instant, count, now, sleep, spawn, spawn_blocking};
+use tailwater_storage::StorageError;
 use tailwater_tiered::{Bucket, RemoteConfig};
 
 use super::backup::{BackupError, MetadataBackup, choose_cluster};
@@ -25,7 +26,7 @@ use crate::control_plane::LocalControlPlane;
 use crate::{Broker, BrokerError};
 
 /// The most partitions whose manifests a shard loads concurrently.
-const CONCURRENT_PARTITIONS_MAX: usize = 32;
+pub(super) const CONCURRENT_PARTITIONS_MAX: usize = 32;
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The reason why a read-only broker could not load its bucket.
@@ -37,6 +38,9 @@ pub enum ReadOnlyError {
     /// The local metadata could not be changed.
     #[error(transparent)]
     Broker(#[from] BrokerError),
+    /// The local copies of journals could not be made durable.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
     /// The data directory has a topic that copying the backup would delete.
     #[error(
         "the data directory has topic {0}, which is not from this bucket; give the read-only broker an empty --data-dir"
@@ -214,6 +218,7 @@ impl BucketFollower {
                     topic_id: topic.id,
                     epochs: vec![backup.leader_epoch_bound(); topic.partitions as usize],
                     phase: Phase::Following,
+                    ..Origin::default()
                 },
                 overrides: topic.overrides.clone(),
             });
@@ -258,24 +263,38 @@ async fn refresh_partitions(broker: &BrokerShard) -> Result<(), ReadOnlyError> {
     let refresh = async |partition: Rc<Partition>| -> Result<(), ReadOnlyError> {
         let result = refresh_partition(&bucket, &partition).await;
         let found = result.map_err(|error| ReadOnlyError::Partition(partition.name(), error))?;
-        let loaded = partition
-            .remote_summary()
-            .map_or(0, |summary| summary.manifest);
-        if found < loaded {
-            return Err(ReadOnlyError::RolledBack {
-                what: format!("manifest of {}", partition.name()),
-                found,
-                loaded,
-            });
-        }
-        Ok(())
+        check_not_rolled_back(&partition, found)
     };
-    let results = stream::iter(bucket_views(broker))
+    let views = bucket_views(broker).into_iter();
+    let (diskless, others): (Vec<_>, Vec<_>) = views.partition(|it| it.topic().config.is_diskless);
+    let results = stream::iter(others)
         .map(refresh)
         .buffer_unordered(CONCURRENT_PARTITIONS_MAX);
-    results
+    let result = results
         .fold(Ok(()), async |first, next| first.and(next))
-        .await
+        .await;
+    let mut views = broker.journal_views.take();
+    let replayed = Box::pin(views.refresh(&bucket, &broker.storage, diskless)).await;
+    broker.journal_views.replace(views);
+    result.and(replayed)
+}
+
+/// Checks that `found`, the number of a partition's newest manifest, is not below that of the attached one.
+pub(super) fn check_not_rolled_back(
+    partition: &Partition,
+    found: u64,
+) -> Result<(), ReadOnlyError> {
+    let loaded = partition
+        .remote_summary()
+        .map_or(0, |summary| summary.manifest);
+    if found < loaded {
+        return Err(ReadOnlyError::RolledBack {
+            what: format!("manifest of {}", partition.name()),
+            found,
+            loaded,
+        });
+    }
+    Ok(())
 }
 
 /// Attaches a partition to its newest manifest. Returns that manifest's number, or 0 if there is none.

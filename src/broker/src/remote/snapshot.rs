@@ -31,7 +31,7 @@ impl PendingSnapshots {
     fn add(&mut self, partition: &Partition, previous: Option<(i64, Instant)>) {
         let (topic, end) = (partition.topic(), partition.high_watermark().0);
         let is_copied =
-            topic.config.compact && &*topic.name != TRANSACTIONS_TOPIC && topic.shadow().is_none();
+            topic.config.compact && &*topic.name != TRANSACTIONS_TOPIC && topic.mirror().is_none();
         if is_copied && partition.is_leader() && end > 0 {
             let (offset, since) = previous.unwrap_or((end, now()));
             self.0.insert(partition.tp(), (offset.min(end), since));

@@ -48,7 +48,7 @@ impl LogConfigs {
 impl BrokerShard {
     /// Opens the replicas of the metadata that the broker starts with. Drops no log, because a cluster node starts with
     /// empty metadata.
-    pub(crate) fn open_recovered_replicas(&self) -> Result<(), PartitionError> {
+    pub(crate) fn open_recovered_replicas(self: &Rc<Self>) -> Result<(), PartitionError> {
         let mut configs = LogConfigs::default();
         for topic in self.image().topics() {
             for tp in self.own_partitions(topic) {
@@ -73,6 +73,7 @@ impl BrokerShard {
         let update = Arc::new(MetadataUpdate::new(&self.image(), image, changes));
         let apply = async move |broker: &Rc<BrokerShard>| {
             broker.apply_metadata(&update).await;
+            broker.links.metadata_applied.notify_all();
             if drops == LogDrops::Awaited {
                 broker.replica_manager.wait_for_drops().await;
             }
@@ -190,15 +191,27 @@ impl BrokerShard {
     /// Returns whether the replica is corrupt or an unusable partial copy, and may now be dropped and fetched again.
     pub(super) fn is_replaceable(&self, tp: TopicPartition) -> bool {
         let (image, lost) = (self.image.borrow(), self.replica_manager.lost.borrow());
-        let Some((_, state)) = self.assignment(&image, tp) else {
+        let Some((topic, state)) = self.assignment(&image, tp) else {
             return false;
         };
+        // A diskless log is only a cache, but a standalone broker's storage cannot open a dropped log again.
+        if topic.config.is_diskless && self.is_cluster_node {
+            return lost.contains_key(&tp)
+                || self
+                    .replica(tp)
+                    .is_some_and(|it| it.check_online().is_err());
+        }
         match lost.get(&tp) {
             Some(lost) => lost.is_replaceable(&state, self.broker_id()),
             None => self
                 .replica(tp)
                 .is_some_and(|replica| replica.must_copy_again(&state)),
         }
+    }
+
+    /// Replaces the corrupt ones among the given diskless replicas by empty ones.
+    pub(crate) fn replace_offline_replicas(self: &Rc<Self>, tps: &[TopicPartition]) {
+        self.reconcile_all(tps.iter().copied().filter(|tp| self.is_replaceable(*tp)));
     }
 
     /// Makes the given replicas match the current image. The caller then updates the coordinators.
@@ -249,7 +262,7 @@ impl BrokerShard {
 
     /// Returns the replica, which it opens if necessary. Returns `None` if that is not possible now.
     fn ensure_replica(
-        &self,
+        self: &Rc<Self>,
         topic: &Arc<Topic>,
         tp: TopicPartition,
         configs: &mut LogConfigs,
@@ -278,7 +291,7 @@ impl BrokerShard {
 
     /// Opens a replica that is neither open nor being dropped. In a cluster, it serves nothing until it gets its state.
     fn open_replica(
-        &self,
+        self: &Rc<Self>,
         topic: &Arc<Topic>,
         tp: TopicPartition,
         configs: &mut LogConfigs,
@@ -288,9 +301,11 @@ impl BrokerShard {
             false => Role::unreplicated(topic),
         };
         let leader_epoch = match role {
-            Role::SoleLeader => self.partition_state(topic, tp.partition).leader_epoch,
-            // A shadow adopts the epochs of its source, and a replica begins one when it is elected.
-            Role::Shadow | Role::Replica(_) => -1,
+            Role::SoleLeader if topic.followed().is_none() => {
+                self.partition_state(topic, tp.partition).leader_epoch
+            }
+            // A mirror adopts the epochs of its source, and a replica begins one when it is elected.
+            _ => -1,
         };
         let opened = self.storage.open_log(tp, configs.get(topic), leader_epoch);
         // This fails only during shutdown.
@@ -298,6 +313,7 @@ impl BrokerShard {
         let partition = Partition::open(log, Arc::clone(topic), role, wall_clock_ms())?;
         self.finish_disabling_tiering(&partition);
         self.hold_compaction(&partition);
+        self.register_diskless(&partition);
         self.partitions.borrow_mut().insert(Rc::clone(&partition));
         Ok(partition)
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use tailwater_metadata::balancer::BalancerState;
 use tailwater_metadata::config::{BrokerProblem, BucketConflict};
 use tailwater_metadata::{BrokerIds, PartitionState};
 use tailwater_shards::{now, poll_began, sleep};
@@ -53,10 +54,17 @@ impl Broker {
     pub async fn problems(&self) -> Vec<BrokerProblem> {
         let find = async |broker: &Rc<BrokerShard>| {
             let is_detached = broker.settings().bucket_conflict == BucketConflict::Detached;
+            let balancer = broker
+                .control_plane
+                .get()
+                .and_then(|it| it.balancer_status());
+            let is_blocked = balancer.is_some_and(|it| it.state == BalancerState::Blocked);
             let bucket = broker.bucket();
-            let is_failing = bucket.is_some_and(|it| it.has_failed_within(BUCKET_FAILURE_PERIOD));
+            let is_failing = bucket.is_some_and(|it| it.has_failed_within(BUCKET_FAILURE_PERIOD))
+                || broker.journal().is_some_and(|it| it.is_stalled());
             [
                 broker.storage.is_full().then_some(BrokerProblem::DiskFull),
+                is_blocked.then_some(BrokerProblem::BalancerBlocked),
                 is_failing.then_some(BrokerProblem::BucketFailing),
                 broker.is_remote_halted().then_some(match is_detached {
                     true => BrokerProblem::BucketDetached,

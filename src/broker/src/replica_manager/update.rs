@@ -42,7 +42,7 @@ impl MetadataUpdate {
         for change in changes {
             match change {
                 MetadataRecord::CreateTopic { id, .. }
-                | MetadataRecord::CreateShadow { id, .. }
+                | MetadataRecord::CreateMirror { id, .. }
                 | MetadataRecord::SetPartitions { id, .. } => {
                     partitions.extend(added_partitions(before, &image, id));
                 }

@@ -1,32 +1,42 @@
-//! Disaster recovery: builds a standalone broker's data directory from a bucket alone.
+//! Disaster recovery: builds a data directory from a bucket alone.
 //!
 //! 1. The directory is created with a marker that keeps brokers from starting on it.
 //! 2. A new metadata backup fences the old cluster, and a new manifest the old leader of each partition.
-//! 3. Tiered partitions are attached, and the snapshots of compacted ones are downloaded. Open transactions are aborted.
+//! 3. Tiered partitions are attached, and the snapshots of compacted ones are downloaded. The journals of diskless ones
+//!    are fenced, replayed and uploaded as segments. Open transactions are aborted.
 //! 4. `__consumer_offsets` comes last, so that committed offsets can be clamped to the restored logs.
 //! 5. A checkpoint is written, and the marker is removed.
 //!
 //! A standalone broker derives its leader epochs and its range of producer IDs from the directory's generation. Starting
 //! at a high generation therefore raises both above any that the old cluster used.
+//!
+//! A restore of one topic only reads the bucket. It skips step 2, downloads all records, and takes a new cluster ID.
 
+mod log_reader;
 mod partitions;
 mod report;
+mod topic;
 
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
-use tailwater_metadata::{MetadataState, PRODUCER_IDS_PER_GENERATION};
+use tailwater_metadata::config::STORAGE_MODE_CONFIG;
+use tailwater_metadata::{
+    MetadataImage, MetadataRecord, MetadataState, OFFSETS_TOPIC, PRODUCER_IDS_PER_GENERATION, Topic,
+};
 use tailwater_shards::{random_uuid, sleep};
 use tailwater_storage::{
-    Generation, RestoreIdentity, Storage, StorageConfig, check_restore_target, recover,
+    ClusterPlan, Generation, RestoreIdentity, Storage, StorageConfig, check_restore_target, recover,
 };
 use tailwater_tiered::{Bucket, RemoteConfig, RemoteError};
 use uuid::Uuid;
 
 use self::partitions::PartitionRestorer;
 pub use self::report::{RestoreError, RestoreReport, RestoreSource, RestoredPartition};
+pub use self::topic::{BackupRecord, RecordSink, TopicBackup};
 use crate::remote::backup::format::{BackupContents, Provenance};
 use crate::remote::backup::{BackupError, MetadataBackup, choose_cluster};
 
@@ -54,6 +64,12 @@ pub struct RestoreConfig {
     pub node_id: i32,
     /// The cluster to restore. Required if the bucket holds several.
     pub cluster_id: Option<Uuid>,
+    /// The only topic to restore. The bucket then stays with its cluster.
+    pub topic: Option<String>,
+    /// Whether the directory is for the first node of a cluster, instead of a standalone broker.
+    pub is_cluster: bool,
+    /// Whether a diskless partition ends at a damaged journal object, instead of failing the restore.
+    pub accepts_journal_loss: bool,
     /// Whether to report what the manifests describe, without writing to the directory or the bucket.
     pub is_dry_run: bool,
 }
@@ -72,23 +88,16 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
     if !config.is_dry_run {
         check_restore_target(&config.storage.data_dir).await?;
     }
-    config.remote.is_read_only |= config.is_dry_run;
+    config.remote.is_read_only = config.is_dry_run || config.topic.is_some();
     let cluster_id =
         retry(async || Ok(choose_cluster(&config.remote, config.cluster_id).await?)).await?;
     let bucket = Bucket::new(config.remote.clone(), cluster_id);
     let mut backup = retry(async || load_backup(&bucket).await).await?;
-    let mut state = backup.state(Arc::default())?;
-    // A broker's bound is always above its generation.
-    let is_repeated =
-        u64::try_from(backup.leader_epoch_bound()) == Ok(backup.provenance.generation);
-    let margin = if is_repeated {
-        REPEATED_GENERATION_MARGIN
-    } else {
-        GENERATION_MARGIN
-    };
-    let epoch = backup.leader_epoch_bound().saturating_add(margin);
-    if !(GENERATION_MARGIN..=GENERATION_MAX).contains(&epoch) {
-        return Err(RestoreError::EpochOutOfRange(backup.leader_epoch_bound()));
+    let (mut state, epoch) = (backup.state(Arc::default())?, restored_epoch(&backup)?);
+    if let Some(name) = &config.topic {
+        let id = find_topic(&backup, state.image(), name)?.id;
+        Arc::make_mut(&mut backup.contents).records = records_of_topic(state.image(), id);
+        state = backup.state(Arc::default())?;
     }
     let mut storage = None;
     if !config.is_dry_run {
@@ -98,20 +107,31 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
             node_id: config.node_id,
             incarnation: Uuid::from_bytes(random_uuid()),
         };
-        let generation = Generation(provenance.generation);
         config.storage.restore = Some(RestoreIdentity {
-            cluster_id,
-            generation,
+            cluster_id: match config.topic {
+                Some(_) => Uuid::from_bytes(random_uuid()),
+                None => cluster_id,
+            },
+            generation: Generation(provenance.generation),
         });
         let storage = storage.insert(create_directory(&config).await?);
-        backup = retry(async || fence_cluster(&bucket, provenance, epoch).await).await?;
-        state = backup.state(Arc::default())?;
+        if config.topic.is_none() {
+            backup = retry(async || fence_cluster(&bucket, provenance, epoch).await).await?;
+            state = backup.state(Arc::default())?;
+            storage.store_backup_number(backup.number).await?;
+        }
         store_metadata(storage, &backup, state.clone()).await?;
     }
     let restorer =
         PartitionRestorer::new(bucket, storage.clone(), epoch, Arc::clone(&backup.contents));
-    let partitions = Box::pin(restorer.restore_all(state.image())).await?;
+    let partitions =
+        Box::pin(restorer.restore_all(state.image(), config.accepts_journal_loss)).await?;
     if let Some(storage) = storage {
+        if config.is_cluster {
+            cluster_plan(&backup)
+                .store(&config.storage.data_dir)
+                .await?;
+        }
         Box::pin(storage.finish_restore()).await?;
     }
     Ok(RestoreReport {
@@ -120,6 +140,61 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
         clamped_offsets: restorer.clamped_offsets(),
         partitions,
     })
+}
+
+/// Returns the leader epoch of the restore, which is also the directory's generation.
+fn restored_epoch(backup: &MetadataBackup) -> Result<i32, RestoreError> {
+    let bound = backup.leader_epoch_bound();
+    // A broker's bound is always above its generation.
+    let margin = match u64::try_from(bound) == Ok(backup.provenance.generation) {
+        true => REPEATED_GENERATION_MARGIN,
+        false => GENERATION_MARGIN,
+    };
+    match bound.saturating_add(margin) {
+        epoch @ GENERATION_MARGIN..=GENERATION_MAX => Ok(epoch),
+        _ => Err(RestoreError::EpochOutOfRange(bound)),
+    }
+}
+
+fn cluster_plan(backup: &MetadataBackup) -> ClusterPlan {
+    let topics = backup.contents.topics.iter();
+    ClusterPlan {
+        replication_factors: topics
+            .map(|(id, entry)| (*id, entry.replication_factor))
+            .collect(),
+    }
+}
+
+/// Returns the topic `name` of a backup's `image`, if the bucket has its records.
+fn find_topic<'a>(
+    backup: &MetadataBackup,
+    image: &'a MetadataImage,
+    name: &str,
+) -> Result<&'a Arc<Topic>, RestoreError> {
+    match image.topic(name).filter(|topic| !topic.is_internal()) {
+        Some(topic) if backup.is_uploaded(topic.id) => Ok(topic),
+        Some(_) => Err(RestoreError::LocalTopic(name.to_owned())),
+        None => Err(RestoreError::UnknownTopic(name.to_owned())),
+    }
+}
+
+/// Returns the encoded metadata of a broker without a bucket, whose only topics are `topic` and the committed offsets.
+fn records_of_topic(image: &MetadataImage, topic: Uuid) -> Vec<Bytes> {
+    let mut records = image.backup_records();
+    records.retain_mut(|record| match record {
+        MetadataRecord::CreateTopic {
+            id,
+            name,
+            overrides,
+            ..
+        } => {
+            overrides.retain(|key, _| key != STORAGE_MODE_CONFIG && !key.starts_with("remote."));
+            *id == topic || &**name == OFFSETS_TOPIC
+        }
+        MetadataRecord::SetRemoteDeletion { .. } => false,
+        _ => true,
+    });
+    records.iter().map(MetadataRecord::encode).collect()
 }
 
 async fn load_backup(bucket: &Bucket) -> Result<MetadataBackup, RestoreError> {
@@ -175,7 +250,6 @@ async fn store_metadata(
     backup: &MetadataBackup,
     state: MetadataState,
 ) -> Result<(), RestoreError> {
-    storage.store_backup_number(backup.number).await?;
     for record in &backup.contents.records {
         storage.append_metadata(record.clone());
     }

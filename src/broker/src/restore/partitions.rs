@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tailwater_coordinator::CoordinatorShard;
 use tailwater_group::GroupCoordinatorShard;
@@ -13,8 +14,9 @@ use tailwater_partition::{Partition, PartitionError, Role, Truncation, log_confi
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord, Workspace, batches};
 use tailwater_shards::wall_clock_ms;
 use tailwater_storage::{AbortedTransaction, LogConfig, Storage, TopicPartition};
-use tailwater_tiered::{Bucket, Manifest, ManifestKind, ManifestWriter, SegmentReader};
+use tailwater_tiered::{Bucket, JournalAccess, JournalRef, Manifest, ManifestKind, ManifestWriter};
 
+use super::log_reader::{LogCursor, read_journals};
 use super::{RestoreError, RestoreSource, RestoredPartition, retry};
 use crate::coordinator::replay_batches;
 use crate::remote::backup::format::BackupContents;
@@ -22,8 +24,21 @@ use crate::remote::backup::format::BackupContents;
 /// The number of partitions that are restored at the same time. Each holds one read from the bucket.
 const CONCURRENT_PARTITIONS: usize = 16;
 
+/// A partition whose segments are restored.
+struct PendingPartition {
+    report: RestoredPartition,
+    manifest: Option<Rc<Manifest>>,
+    /// `None` in a dry run, and without a manifest.
+    partition: Option<Rc<Partition>>,
+    /// The state of a partition of `__consumer_offsets`.
+    groups: Option<GroupCoordinatorShard>,
+    /// The journals that were replayed.
+    closed_journals: Vec<JournalRef>,
+}
+
 /// The partitions of one restore.
 pub(super) struct PartitionRestorer {
+    /// Read-only unless the restore takes the bucket over.
     bucket: Bucket,
     /// `None` in a dry run.
     storage: Option<Storage>,
@@ -60,6 +75,7 @@ impl PartitionRestorer {
     pub(super) async fn restore_all(
         &self,
         image: &MetadataImage,
+        accepts_journal_loss: bool,
     ) -> Result<Vec<RestoredPartition>, RestoreError> {
         let mut reports = Vec::new();
         for is_offsets in [false, true] {
@@ -69,11 +85,18 @@ impl PartitionRestorer {
             let partitions =
                 topics.flat_map(|topic| (0..topic.partitions).map(move |index| (topic, index)));
             let steps = stream::iter(partitions).map(|(topic, index)| async move {
-                let report = Box::pin(self.restore(image, topic, index)).await;
-                report.map_err(|error| RestoreError::Partition {
-                    name: format!("{}-{index}", topic.name),
-                    error: Box::new(error),
-                })
+                match Box::pin(self.restore_segments(image, topic, index)).await {
+                    Ok(pending) => Ok((TopicPartition::new(topic.id, index), pending)),
+                    Err(error) => Err(error.in_partition(&format!("{}-{index}", topic.name))),
+                }
+            });
+            let steps = steps.buffer_unordered(CONCURRENT_PARTITIONS);
+            let mut pending: BTreeMap<_, _> = steps.try_collect().await?;
+            Box::pin(self.replay_journals(&mut pending, accepts_journal_loss)).await?;
+            let steps = stream::iter(pending.into_values()).map(|pending| async move {
+                let name = pending.report.name();
+                let report = Box::pin(self.finish(image, pending)).await;
+                report.map_err(|error| error.in_partition(&name))
             });
             let steps = steps.buffer_unordered(CONCURRENT_PARTITIONS);
             reports.extend(steps.try_collect::<Vec<_>>().await?);
@@ -82,12 +105,16 @@ impl PartitionRestorer {
         Ok(reports)
     }
 
-    async fn restore(
+    fn takes_over_bucket(&self) -> bool {
+        !self.bucket.config().is_read_only
+    }
+
+    async fn restore_segments(
         &self,
         image: &MetadataImage,
         topic: &Arc<Topic>,
         index: i32,
-    ) -> Result<RestoredPartition, RestoreError> {
+    ) -> Result<PendingPartition, RestoreError> {
         let (tp, entry) = (
             TopicPartition::new(topic.id, index),
             self.backup.topics.get(&topic.id),
@@ -95,11 +122,14 @@ impl PartitionRestorer {
         let kind = entry.and_then(|entry| entry.kind);
         let manifest = retry(async || self.fence(tp, kind).await).await?;
         let found = manifest.as_deref();
-        let mut report = RestoredPartition {
+        let is_diskless =
+            topic.config.is_diskless || found.is_some_and(|it| !it.journals.is_empty());
+        let report = RestoredPartition {
             topic: topic.name.to_string(),
             partition: index,
             replication_factor: entry.map_or(1, |entry| entry.replication_factor),
             source: match found.map(|manifest| manifest.kind).or(kind) {
+                Some(ManifestKind::Tiered) if is_diskless => RestoreSource::Diskless,
                 Some(ManifestKind::Tiered) => RestoreSource::Tiered,
                 Some(ManifestKind::Snapshot) => RestoreSource::Snapshot,
                 None => RestoreSource::None,
@@ -109,34 +139,126 @@ impl PartitionRestorer {
             max_timestamp_ms: found.map(Manifest::max_timestamp).filter(|ms| *ms >= 0),
             bytes: found.map_or(0, Manifest::bytes),
             aborted_transactions: 0,
+            journal_damage: None,
+        };
+        let mut pending = PendingPartition {
+            report,
+            manifest: manifest.clone(),
+            partition: None,
+            groups: None,
+            closed_journals: Vec::new(),
         };
         let (Some(storage), Some(manifest)) = (&self.storage, manifest) else {
-            return Ok(report);
+            return Ok(pending);
         };
         let partition = self.open(storage, topic, tp)?;
-        let mut groups = (&*topic.name == OFFSETS_TOPIC)
+        pending.groups = (&*topic.name == OFFSETS_TOPIC)
             .then(|| GroupCoordinatorShard::new(Arc::new(image.settings().groups.clone())));
-        if manifest.kind == ManifestKind::Tiered && kind != Some(ManifestKind::Snapshot) {
+        let is_tiered =
+            manifest.kind == ManifestKind::Tiered && kind != Some(ManifestKind::Snapshot);
+        if is_tiered && self.takes_over_bucket() {
             retry(async || self.attach(&partition, &manifest).await).await?;
         } else {
-            Box::pin(self.download(storage, &partition, &manifest, groups.as_mut())).await?;
+            Box::pin(self.download(storage, &partition, &manifest, pending.groups.as_mut()))
+                .await?;
         }
+        pending.partition = Some(partition);
+        Ok(pending)
+    }
+
+    /// Continues the diskless partitions with the batches in their journals.
+    async fn replay_journals(
+        &self,
+        pending: &mut BTreeMap<TopicPartition, PendingPartition>,
+        accepts_loss: bool,
+    ) -> Result<(), RestoreError> {
+        let cursors = pending.iter().filter_map(|(tp, it)| {
+            let cursor =
+                LogCursor::new(it.report.name(), it.manifest.clone()?, it.report.end_offset);
+            Some((*tp, cursor))
+        });
+        let mut cursors: BTreeMap<_, _> = cursors.collect();
+        let access = match self.takes_over_bucket() {
+            true => JournalAccess::Fence,
+            false => JournalAccess::Stored,
+        };
+        let mut replay = async |tp: TopicPartition, bytes: Bytes| -> Result<(), RestoreError> {
+            let PendingPartition {
+                report, partition, ..
+            } = pending.get_mut(&tp).expect("each cursor has a partition");
+            for batch in batches(&bytes) {
+                let header = batch?.header;
+                let timestamp_ms = Some(header.max_timestamp).filter(|ms| *ms >= 0);
+                report.max_timestamp_ms = report.max_timestamp_ms.max(timestamp_ms);
+                report.end_offset = header.next_offset();
+            }
+            report.bytes += bytes.len() as u64;
+            if let (Some(storage), Some(partition)) = (&self.storage, partition) {
+                storage.wait_for_capacity().await;
+                partition.replay_journal(&bytes).await?;
+            }
+            Ok(())
+        };
+        read_journals(&self.bucket, access, &mut cursors, &mut replay).await?;
+        for (tp, cursor) in cursors {
+            if !accepts_loss {
+                cursor.check_intact()?;
+            }
+            let restored = pending.get_mut(&tp).expect("each cursor has a partition");
+            restored.closed_journals = cursor.closed_journals;
+            restored.report.journal_damage = cursor.damage;
+        }
+        Ok(())
+    }
+
+    /// Aborts a partition's open transactions, and clamps the committed offsets that it holds.
+    async fn finish(
+        &self,
+        image: &MetadataImage,
+        pending: PendingPartition,
+    ) -> Result<RestoredPartition, RestoreError> {
+        let mut report = pending.report;
+        let (Some(storage), Some(partition)) = (&self.storage, pending.partition) else {
+            return Ok(report);
+        };
         // Compaction may have removed the last batches of a snapshot.
         report.end_offset = partition.log_end();
         partition.set_role(Role::SoleLeader);
         partition.take_over_from_source(self.epoch - 1, self.epoch)?;
         report.aborted_transactions = partition.log_end().abs_diff(report.end_offset);
-        if let Some(groups) = groups {
+        if partition.topic().config.is_diskless {
+            retry(async || self.upload_tail(&partition, &pending.closed_journals).await).await?;
+        }
+        if let Some(groups) = pending.groups {
             self.clamp_offsets(storage, image, &partition, &groups)
                 .await?;
         }
         self.restored
             .borrow_mut()
-            .insert(tp, (partition, report.end_offset));
+            .insert(partition.tp(), (partition, report.end_offset));
         Ok(report)
     }
 
-    /// Returns a partition's manifest, after making sure that the old leader cannot change it. A dry run only reads.
+    /// Closes a diskless partition's journals, and uploads their records and the abort markers as a segment. Its first
+    /// leader discards the local log.
+    async fn upload_tail(
+        &self,
+        partition: &Partition,
+        closed: &[JournalRef],
+    ) -> Result<(), RestoreError> {
+        let (bucket, tp) = (&self.bucket, partition.tp());
+        let latest = bucket.load_manifest(tp).await?;
+        let mut writer =
+            ManifestWriter::fence(bucket, tp, latest, self.epoch, ManifestKind::Tiered).await?;
+        // The upload of an earlier attempt may have replaced them.
+        if !writer.manifest().journals.is_empty() {
+            writer.set_journals(closed.to_vec()).await?;
+        }
+        partition.upload_to_end(&mut writer).await?;
+        Ok(partition.attach_remote(bucket, writer.manifest()).await?)
+    }
+
+    /// Returns a partition's manifest, which the old leader can then no longer change if the bucket is taken over.
     async fn fence(
         &self,
         tp: TopicPartition,
@@ -154,7 +276,7 @@ impl PartitionRestorer {
             (Some(kind), _) | (None, Some(kind @ ManifestKind::Tiered)) => kind,
             (None, _) => return Ok(None),
         };
-        if self.storage.is_none() {
+        if !self.takes_over_bucket() {
             return Ok(latest);
         }
         let writer = ManifestWriter::fence(&self.bucket, tp, latest, self.epoch, kind).await?;
@@ -179,7 +301,7 @@ impl PartitionRestorer {
         Ok(Partition::open(
             log,
             Arc::clone(topic),
-            Role::Shadow,
+            Role::Mirror,
             wall_clock_ms(),
         )?)
     }
@@ -198,7 +320,8 @@ impl PartitionRestorer {
             first_offset: producer.open_from,
             last_offset: manifest.end_offset() - 1,
         }));
-        if aborted.is_empty() {
+        // A diskless partition's markers are in its journals.
+        if aborted.is_empty() || partition.topic().config.is_diskless {
             return Ok(());
         }
         let latest = bucket.load_manifest(tp).await?;
@@ -218,28 +341,21 @@ impl PartitionRestorer {
     ) -> Result<(), RestoreError> {
         let (tp, log_start) = (partition.tp(), manifest.log_start);
         let mut workspace = Workspace::new();
-        let mut segments = self.bucket.segments(tp, manifest, log_start);
-        while let Some(segment) = retry(async || Ok(segments.next().await?)).await? {
-            let mut reader = SegmentReader::new(&self.bucket, tp, &segment);
-            while let Some(bytes) = retry(async || Ok(reader.next().await?)).await? {
-                for batch in batches(&bytes) {
-                    let batch = batch?;
-                    if batch.header.next_offset() > log_start {
-                        storage.wait_for_capacity().await;
-                        partition.append_as_follower(
-                            bytes.slice(batch.range),
-                            &batch.header,
-                            i64::MAX,
-                        )?;
-                    }
-                }
-                if let Some(groups) = groups.as_deref_mut() {
-                    let replayed =
-                        replay_batches(&mut workspace, partition, &bytes, log_start, groups).await;
-                    replayed.map_err(RestoreError::Offsets)?;
-                }
+        let mut append = async |_: TopicPartition, bytes: Bytes| -> Result<(), RestoreError> {
+            for batch in batches(&bytes) {
+                let batch = batch?;
+                storage.wait_for_capacity().await;
+                partition.append_as_follower(bytes.slice(batch.range), &batch.header, i64::MAX)?;
             }
-        }
+            if let Some(groups) = groups.as_deref_mut() {
+                let replayed =
+                    replay_batches(&mut workspace, partition, &bytes, log_start, groups).await;
+                replayed.map_err(RestoreError::Offsets)?;
+            }
+            Ok(())
+        };
+        let mut cursor = LogCursor::new(partition.name(), Rc::clone(manifest), log_start);
+        cursor.read_segments(&self.bucket, tp, &mut append).await?;
         if partition.log_end() < log_start {
             let announce = async { Ok::<_, PartitionError>(()) };
             Box::pin(partition.truncate(Truncation::RestartAt(log_start), announce)).await?;

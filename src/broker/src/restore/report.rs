@@ -11,7 +11,7 @@ use crate::{BackupError, BrokerError};
 /// The result of a restore or a dry run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestoreReport {
-    /// The cluster's ID, which is unchanged.
+    /// The ID of the cluster in the bucket.
     pub cluster_id: Uuid,
     /// The time of the last metadata change that was backed up, in Unix ms.
     pub backup_time_ms: i64,
@@ -24,8 +24,10 @@ pub struct RestoreReport {
 /// The origin of a restored partition's records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestoreSource {
-    /// Uploaded segments, which stay in the bucket.
+    /// Uploaded segments.
     Tiered,
+    /// The segments and journals of a diskless partition.
+    Diskless,
     /// The snapshot of a compacted partition, which was downloaded.
     Snapshot,
     /// The topic is neither tiered nor compacted, so the partition was created empty.
@@ -53,6 +55,14 @@ pub struct RestoredPartition {
     pub bytes: u64,
     /// The number of transactions that were open at `end_offset`. Zero in a dry run.
     pub aborted_transactions: u64,
+    /// The damage for which the records from `end_offset` on were given up.
+    pub journal_damage: Option<RemoteError>,
+}
+
+impl RestoredPartition {
+    pub(super) fn name(&self) -> String {
+        format!("{}-{}", self.topic, self.partition)
+    }
 }
 
 /// The reason why a restore failed.
@@ -90,6 +100,27 @@ pub enum RestoreError {
     /// Another process kept writing metadata backups.
     #[error("another restore or the old cluster is writing to the bucket; stop it and try again")]
     ConcurrentWriter,
+    /// A journal object is missing or corrupt.
+    #[error(
+        "{0}; put it back, or restore to a --data-dir with --accept-journal-loss to give up the partition's later records"
+    )]
+    DamagedJournal(RemoteError),
+    /// The requested topic is not in the newest metadata backup, or is internal.
+    #[error(
+        "the bucket has no topic {0} to restore; `--dry-run` without `--topic` lists its topics"
+    )]
+    UnknownTopic(String),
+    /// The requested topic's records were never uploaded.
+    #[error("the bucket has no records of topic {0}, which is not tiered, diskless or compacted")]
+    LocalTopic(String),
+    /// The bucket's running owner deleted records before they were read.
+    #[error(
+        "the cluster that owns the bucket deleted records while they were being read; try again"
+    )]
+    Overtaken,
+    /// The receiver of a topic's records failed.
+    #[error("{0}")]
+    Sink(String),
     /// One partition could not be restored.
     #[error("cannot restore {name}: {error}")]
     Partition {
@@ -98,6 +129,15 @@ pub enum RestoreError {
         /// The cause.
         error: Box<RestoreError>,
     },
+}
+
+impl RestoreError {
+    pub(super) fn in_partition(self, name: &str) -> Self {
+        Self::Partition {
+            name: name.to_owned(),
+            error: Box::new(self),
+        }
+    }
 }
 
 impl From<BackupError> for RestoreError {

@@ -128,7 +128,7 @@ pub(super) async fn acquire(
     });
     if !result.records.is_empty() {
         result.retained_bytes = read.retained_bytes.max(read.bytes);
-        broker.count_traffic(request.key.1.topic, result.traffic());
+        broker.count_traffic(request.key.1, result.traffic());
     }
     Ok(result.with(Readiness::Ready))
 }

@@ -61,8 +61,8 @@ fn log_record<'a>(
             let (topic, configs) = (&**name, redacted(overrides));
             info!(target: STATE_TARGET, topic, %id, partitions, replicas, ?configs, "topic created");
         }
-        MetadataRecord::CreateShadow { id, name, .. } => {
-            info!(target: STATE_TARGET, topic = &**name, %id, "shadow topic created");
+        MetadataRecord::CreateMirror { id, name, .. } => {
+            info!(target: STATE_TARGET, topic = &**name, %id, "mirror topic created");
         }
         MetadataRecord::DeleteTopic { id } => {
             info!(target: STATE_TARGET, topic = name_of(id), %id, "topic deleted");
@@ -81,7 +81,7 @@ fn log_record<'a>(
             info!(target: STATE_TARGET, broker = id, configs = ?redacted(values), "broker configuration changed");
         }
         MetadataRecord::SetResourceConfigs { resource, values } => {
-            info!(target: STATE_TARGET, name = resource.name, configs = ?values, "group or subscription configuration changed");
+            info!(target: STATE_TARGET, name = resource.name, configs = ?values, "group, subscription or link configuration changed");
         }
         MetadataRecord::SetOrigin { id, origin } => {
             let phase = match origin.phase {
@@ -89,7 +89,7 @@ fn log_record<'a>(
                 Phase::Promoting { .. } => "promoting",
                 Phase::Promoted { .. } => "promoted",
             };
-            info!(target: STATE_TARGET, topic = name_of(id), phase, "shadow topic changed");
+            info!(target: STATE_TARGET, topic = name_of(id), phase, "mirror topic changed");
         }
         MetadataRecord::SetFeatureLevel { name, level } => {
             info!(target: STATE_TARGET, feature = name, to = level, "feature level changed");

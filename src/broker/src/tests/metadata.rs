@@ -410,7 +410,7 @@ fn deletes_topic_by_id() {
 }
 
 #[test]
-fn shadow_does_not_inherit_tiered_storage() {
+fn mirror_does_not_inherit_tiered_storage() {
     let configs = [("remote.storage.enable".to_owned(), "true".to_owned())];
     let (overrides, notes) =
         SimMachine::bounded(8, 1).on(
@@ -418,11 +418,11 @@ fn shadow_does_not_inherit_tiered_storage() {
             move |broker| async move { broker.usable_overrides(&configs) },
         );
     assert!(overrides.is_empty());
-    assert_eq!(notes, ["remote.storage.enable=true"]);
+    assert!(notes.is_empty());
 }
 
 #[test]
-fn a_shadow_keeps_a_batch_size_limit_above_the_maximum_and_notes_the_clamp() {
+fn a_mirror_keeps_a_batch_size_limit_above_the_maximum_and_notes_the_clamp() {
     let configs = [("max.message.bytes".to_owned(), i32::MAX.to_string())];
     let (overrides, notes) =
         SimMachine::bounded(8, 1).on(

@@ -150,7 +150,10 @@ fn append_marker(
     (tp, leader_epoch): LocalTarget,
 ) -> Result<CommitWait, BrokerError> {
     let partition = broker.partitions.borrow().find(tp)?;
-    partition.topic().check_writable()?;
+    // A mirror skips a coordinator's marker, and rejects an administrator's.
+    if partition.topic().mirror().is_some() && marker.decision_end == 0 {
+        partition.topic().check_writable()?;
+    }
     let current = partition.leader_epoch();
     if (0..current).contains(&leader_epoch) {
         let got = leader_epoch;

@@ -38,11 +38,11 @@ struct Unwritten {
 }
 
 impl Unwritten {
-    /// Returns `None` for a deleted partition, and for a shadow topic, which accepts no produces. Neither needs a
+    /// Returns `None` for a deleted partition, and for a view of a bucket, which accepts no produces. Neither needs a
     /// marker.
     fn find(image: &MetadataImage, topic: &str, partition: i32) -> Option<Self> {
         let topic = image.topic(topic)?;
-        (topic.shadow().is_none() && partition < topic.partitions).then(|| Self {
+        (!topic.is_bucket_view() && partition < topic.partitions).then(|| Self {
             topic: topic.clone(),
             partition,
         })
@@ -142,8 +142,9 @@ async fn write_once(
         }
     }
     let write_local = async {
-        // The wait holds a mesh credit, so it must end even if the partition's followers never respond.
-        let deadline = broker.is_cluster_node.then(|| now() + PEER_WAIT_MAX);
+        // The wait holds a mesh credit, so it must end even if the partition's followers or the bucket never respond.
+        let deadline =
+            (broker.is_cluster_node || has_diskless(&local)).then(|| now() + PEER_WAIT_MAX);
         let targets = local.iter().map(Unwritten::local_target);
         let results = append_markers(broker, marker, targets, deadline).await;
         to_retry(broker, local, results.iter().map(code_of))
@@ -156,6 +157,10 @@ async fn write_once(
     failed
 }
 
+fn has_diskless(partitions: &[Unwritten]) -> bool {
+    partitions.iter().any(|it| it.topic.config.is_diskless)
+}
+
 /// Sends the marker to the partitions of broker `leader`. Returns the partitions to retry.
 async fn write_remote(
     broker: &BrokerShard,
@@ -166,6 +171,12 @@ async fn write_remote(
 ) -> Vec<Unwritten> {
     let Some(channel) = broker.transaction_channel.get() else {
         return partitions;
+    };
+    // A journal is slow, so its markers must not delay the first attempts of other transactions.
+    let attempt = if has_diskless(&partitions) {
+        Attempt::Retry
+    } else {
+        attempt
     };
     let targets = partitions.iter().map(|unwritten| MarkerTarget {
         topic: unwritten.topic.name.clone(),

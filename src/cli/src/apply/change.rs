@@ -9,6 +9,7 @@ use tailwater_settings::client::BlockingClient;
 
 use super::connectors::ConnectorChange;
 use super::jobs::JobChange;
+use super::links::LinkChange;
 use super::schemas::SubjectChange;
 use super::spec::Problem;
 use crate::acls::format_acl;
@@ -25,6 +26,7 @@ pub(super) enum Action {
     AlterQuotas(QuotaEntity, Vec<(String, Option<f64>)>),
     AddAcl(Acl),
     RemoveAcl(Acl),
+    Link(LinkChange),
     Subject(Box<SubjectChange>),
     Job(Box<JobChange>),
     Connector(Box<ConnectorChange>),
@@ -57,6 +59,7 @@ impl Change {
         let destructive = match &action {
             Action::DeleteTopic(_) => Some("this deletes all its records"),
             Action::RemoveAcl(_) => Some("this changes what clients may do"),
+            Action::Link(change) => change.why_destructive(),
             Action::Subject(change) if change.verb() == "delete" => {
                 Some("producers can then no longer use its schemas")
             }
@@ -83,6 +86,7 @@ impl Change {
 
     pub(super) fn verb(&self) -> &'static str {
         match &self.action {
+            Action::Link(change) => change.verb,
             Action::Subject(change) => change.verb(),
             Action::Job(change) => change.verb(),
             Action::Connector(change) => change.verb(),
@@ -114,6 +118,7 @@ impl Change {
             Action::AlterConfigs(resource, _) => resource.to_string(),
             Action::AlterQuotas(entity, _) => format!("quotas {}", format_entity(entity)),
             Action::AddAcl(acl) | Action::RemoveAcl(acl) => format!("ACL {}", format_acl(acl)),
+            Action::Link(change) => format!("link {}", change.name),
             Action::Subject(change) => format!("subject {}", change.subject),
             Action::Connector(change) => format!("connector {}", change.name),
             Action::Job(change) => format!("{} {}", change.spec.kind(), change.spec.name),
@@ -175,6 +180,9 @@ impl Change {
             Action::Job(_) | Action::Connector(_) if only_validate => Ok(()),
             Action::Connector(change) => return Ok(change.send()?),
             Action::Job(change) => return Ok(change.send()?),
+            Action::Link(change) => {
+                block_on(client.alter_link(&change.name, &change.changes, only_validate))
+            }
             Action::CreateTopic(topic) => block_on(client.create_topic(topic, only_validate)),
             Action::AddPartitions(name, count) => {
                 block_on(client.add_partitions(name, *count, only_validate))

@@ -16,7 +16,7 @@ use super::file::{
 };
 use super::spec::Limits;
 use super::state::{ClusterState, is_secret, managed_values, warn_of_fenced_brokers};
-use super::{jobs, schemas};
+use super::{jobs, links, schemas};
 use crate::{acls, quotas};
 
 /// Prints the file. A registry that the user has not named is skipped if it fails.
@@ -39,10 +39,11 @@ pub(super) fn run(
     };
     let state = ClusterState::read(client, None)?;
     warn_of_fenced_brokers(client)?;
+    let mirrors = links::mirrors(client)?;
     let topics = state
         .topics
         .iter()
-        .filter(|it| !it.0.starts_with(STATE_TOPIC_PREFIX))
+        .filter(|it| !it.0.starts_with(STATE_TOPIC_PREFIX) && !mirrors.contains(it.0))
         .map(|(name, topic)| {
             let entry = TopicEntry {
                 partitions: Some(topic.partitions),
@@ -67,6 +68,7 @@ pub(super) fn run(
         brokers: Some(brokers.filter(|(_, values)| !values.is_empty()).collect()),
         acls: state.acls.as_ref().map(acl_entries),
         quotas: Some(quotas.collect()),
+        links: links::export(client)?,
         schemas,
         sinks,
         indexes,

@@ -14,7 +14,7 @@ pub(super) const DEFAULT: &str = "default";
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(
     deny_unknown_fields,
-    expecting = "a mapping with topics, brokers, acls, quotas, schemas, sinks, indexes, transforms, pipelines, views, cdc or connectors"
+    expecting = "a mapping with topics, brokers, acls, quotas, links, schemas, sinks, indexes, transforms, pipelines, views, cdc or connectors"
 )]
 pub(super) struct ClusterFile {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -26,6 +26,8 @@ pub(super) struct ClusterFile {
     pub(super) acls: Option<Vec<AclEntry>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) quotas: Option<Vec<QuotaEntry>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) links: Option<LinkEntries>,
     /// Schemas by subject.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) schemas: Option<BTreeMap<String, SchemaEntry>>,
@@ -44,6 +46,9 @@ pub(super) struct ClusterFile {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) connectors: Option<ConnectorEntries>,
 }
+
+/// The settings of each link.
+pub(super) type LinkEntries = BTreeMap<String, Values>;
 
 /// The properties of each connector.
 pub(super) type ConnectorEntries = BTreeMap<String, Values>;

@@ -9,6 +9,7 @@ mod data_loss;
 mod export;
 mod file;
 mod jobs;
+mod links;
 mod location;
 mod lockout;
 mod plan;
@@ -55,7 +56,7 @@ const INVALID_REQUEST: i16 = 42;
 pub(crate) struct Apply {
     #[command(subcommand)]
     export: Option<Export>,
-    /// YAML file with topics, brokers, acls, quotas, schemas and jobs, or - for standard input
+    /// YAML file with topics, brokers, acls, quotas, links, schemas and jobs, or - for standard input
     #[arg(short, long = "file", value_name = "FILE", required = true)]
     filename: Option<PathBuf>,
     /// Only show and validate the changes. Exits with 4 if there are any
@@ -93,7 +94,7 @@ const COLUMNS: [Column; 4] = [
     Column("action", "create, update or delete"),
     Column(
         "resource",
-        "topic, broker, ACL, quota entity, subject, job or connector",
+        "topic, broker, ACL, quota entity, link, subject, job or connector",
     ),
     Column("changes", "the values that change"),
     Column(
@@ -136,6 +137,12 @@ impl Source {
         })?;
         Spec::new(file, directory).map_err(|problems| Usage(self.describe(&problems)))
     }
+}
+
+/// Checks the text of a file without a cluster.
+pub(crate) fn validate(name: &str, text: String) -> Result<(), Usage> {
+    let name = name.to_owned();
+    Source { name, text }.parse(Path::new("")).map(drop)
 }
 
 impl Apply {
@@ -214,6 +221,15 @@ impl Apply {
         let state = ClusterState::read(client, Some(spec))?;
         let caller = lockout::caller(&self.cluster_args.target.config()?);
         let mut plan = Plan::new(spec, &state, self.prune, caller.as_deref());
+        if let Some(desired) = &spec.links {
+            links::plan(client, desired, self.prune, &mut plan)?;
+        }
+        if self.prune && spec.topics.is_some() {
+            let mirrors = links::mirrors(client)?;
+            plan.changes.retain(
+                |it| !matches!(&it.action, Action::DeleteTopic(name) if mirrors.contains(name)),
+            );
+        }
         if let Some(subjects) = &spec.schemas {
             let registry = self.registry.client(&self.cluster_args.target)?;
             // Schemas come first, so that they exist when a topic begins to require them.

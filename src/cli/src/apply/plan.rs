@@ -27,7 +27,7 @@ pub(super) struct Plan {
 }
 
 /// Returns whether two configuration values are equal. Brokers normalize lists, fractions and booleans.
-fn is_same_value(a: &str, b: &str) -> bool {
+pub(super) fn is_same_value(a: &str, b: &str) -> bool {
     let is_same_item = |(a, b): (&str, &str)| match (a.trim(), b.trim()) {
         (a, b) if a == b => true,
         (a, b) if ["true", "false"].contains(&&*a.to_lowercase()) => a.eq_ignore_ascii_case(b),
@@ -40,7 +40,7 @@ fn is_same_value(a: &str, b: &str) -> bool {
     a.split(',').count() == b.split(',').count() && a.split(',').zip(b.split(',')).all(is_same_item)
 }
 
-fn transition(key: &str, old: Option<&str>, new: Option<&str>) -> String {
+pub(super) fn transition(key: &str, old: Option<&str>, new: Option<&str>) -> String {
     format!(
         "{key}: {} -> {}",
         old.unwrap_or("(unset)"),

@@ -10,8 +10,8 @@ use tailwater_client::{ConfigResource, QuotaEntity};
 use tailwater_terminal::Usage;
 
 use super::file::{
-    AclEntry, ClusterFile, ConnectorEntries, DEFAULT, Pattern, QuotaEntry, Scalar, TopicEntry,
-    Values,
+    AclEntry, ClusterFile, ConnectorEntries, DEFAULT, LinkEntries, Pattern, QuotaEntry, Scalar,
+    TopicEntry, Values,
 };
 use super::jobs;
 use super::schemas::{self, SubjectSpec};
@@ -49,6 +49,7 @@ pub(super) struct Spec {
     pub(super) acls: Option<Vec<Acl>>,
     /// The entities in the order of the file. The parts of an entity are sorted.
     pub(super) quotas: Option<Vec<(QuotaEntity, Limits)>>,
+    pub(super) links: Option<LinkEntries>,
     /// Each subject comes after those that it references.
     pub(super) schemas: Option<Vec<SubjectSpec>>,
     /// The jobs of each kind that is managed.
@@ -101,6 +102,7 @@ impl Spec {
         let spec = Self {
             jobs: jobs.collect(),
             connectors: file.connectors,
+            links: file.links,
             topics: file.topics,
             brokers: file.brokers.map(|all| parse_brokers(all, &mut problems)),
             acls: file.acls.map(|all| parse_acls(&all, &mut problems)),
@@ -113,11 +115,12 @@ impl Spec {
             && spec.brokers.is_none()
             && spec.acls.is_none()
             && spec.quotas.is_none()
+            && spec.links.is_none()
             && spec.schemas.is_none()
             && spec.jobs.is_empty()
             && spec.connectors.is_none()
         {
-            let message = "the file has no topics, brokers, acls, quotas, schemas, sinks, indexes, transforms, pipelines, views, cdc or connectors: start with `tailwater apply export`";
+            let message = "the file has no topics, brokers, acls, quotas, links, schemas, sinks, indexes, transforms, pipelines, views, cdc or connectors: start with `tailwater apply export`";
             problems.push(Problem::new(&[], message.to_owned()));
         }
         if problems.is_empty() {

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Context as _;
 use tailwater_client::security::Acl;
 use tailwater_client::{ConfigResource, DescribedConfig, DescribedConfigs, QuotaEntity, block_on};
-use tailwater_metadata::SOURCE_CONFIG;
 use tailwater_metadata::config::{CORDON_CONFIG, MAINTENANCE_CONFIG};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::notice;
@@ -43,14 +42,14 @@ pub(super) fn is_secret(resource: &ConfigResource, key: &str, entry: &DescribedC
 }
 
 /// Returns the values set on a resource that are exported and pruned. That excludes secrets, and the keys that
-/// reassignments, maintenance and shadowing set while they run.
+/// reassignments and maintenance set while they run.
 pub(super) fn managed_values<'a>(
     resource: &ConfigResource,
     entries: &'a DescribedConfigs,
 ) -> BTreeMap<&'a str, &'a str> {
     let is_temporary = |key: &str| {
         key.contains(".replication.throttled.")
-            || [CORDON_CONFIG, MAINTENANCE_CONFIG, SOURCE_CONFIG].contains(&key)
+            || [CORDON_CONFIG, MAINTENANCE_CONFIG].contains(&key)
     };
     let managed = entries
         .iter()

@@ -8,13 +8,14 @@ use serde_json::json;
 use tailwater_client::{
     Client, ConfigChange, Partition, Position, Quorum, QuorumMember, Thread, block_on,
 };
+use tailwater_metadata::config::STORAGE_MODE_CONFIG;
+use tailwater_metadata::planner::Goal;
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{counted, notice};
 
 use super::Confirmation;
 use super::mover::{self, METADATA_DELAY_MAX, MoveOptions, Moves};
-use super::planner::Goal;
 use super::snapshot::{self, CORDONED, MAINTENANCE, Snapshot};
 use crate::output::ClusterArgs;
 
@@ -54,7 +55,7 @@ impl Decommission {
         );
         let quorum = block_on(client.quorum())?;
         check_other_voter_remains(&quorum, id)?;
-        let moves = Moves::plan(client, &snapshot, Goal::Drain(id))
+        let moves = Moves::plan(client, &snapshot, Goal::Drain(&[id]))
             .with_context(|| format!("cannot decommission broker {id}"))?;
         Ok(Removal {
             snapshot,
@@ -204,7 +205,15 @@ impl Maintenance {
     fn wait_for_handover(&self, client: &mut BlockingClient) -> anyhow::Result<()> {
         let (id, deadline) = (self.broker, Instant::now() + METADATA_DELAY_MAX);
         let mut led = self.affected(client)?;
-        while led.iter().any(|(_, it)| it.isr.len() > 1) && Instant::now() < deadline {
+        let mut topics = Vec::from_iter(led.iter().map(|((topic, _), _)| &**topic));
+        topics.dedup();
+        let modes = block_on(client.topic_config_values(&topics, STORAGE_MODE_CONFIG))?;
+        let is_diskless = |topic: &str| modes.get(topic).is_some_and(|it| it == "diskless");
+        while led
+            .iter()
+            .any(|(name, it)| it.isr.len() > 1 || is_diskless(&name.0))
+            && Instant::now() < deadline
+        {
             std::thread::sleep(POLL_INTERVAL);
             led = self.affected(client)?;
         }

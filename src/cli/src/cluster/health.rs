@@ -17,11 +17,12 @@ const PROBLEMS: [(Problem, u8); 4] = [
 ];
 
 /// The problems that brokers report, with their severity.
-const BROKER_PROBLEMS: [(BrokerProblem, u8, &str); 4] = [
+const BROKER_PROBLEMS: [(BrokerProblem, u8, &str); 5] = [
     (BrokerProblem::DiskFull, CRITICAL, "full disk"),
     (BrokerProblem::BucketConflict, CRITICAL, "bucket conflict"),
     (BrokerProblem::BucketFailing, WARNING, "bucket errors"),
     (BrokerProblem::BucketDetached, WARNING, "detached bucket"),
+    (BrokerProblem::BalancerBlocked, WARNING, "blocked balancer"),
 ];
 
 /// The smallest quorum that survives a failure.

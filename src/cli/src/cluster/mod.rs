@@ -1,10 +1,11 @@
 //! `cluster`: shows the state of a cluster, moves replicas and changes its members.
 
+mod balancer;
 mod brokers;
 mod bucket;
 mod health;
 mod mover;
-mod planner;
+mod planner_input;
 mod snapshot;
 mod status;
 mod throttle;
@@ -12,12 +13,12 @@ mod throttle;
 use std::io::{IsTerminal as _, Write as _};
 
 use clap::{Args, Subcommand};
+use tailwater_metadata::planner::Goal;
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::notice;
 
 pub(crate) use self::health::check_health;
 use self::mover::{MoveOptions, Moves};
-use self::planner::Goal;
 use self::snapshot::Snapshot;
 use super::output::ClusterArgs;
 
@@ -29,6 +30,8 @@ pub(crate) enum Cluster {
     Status(status::Status),
     /// Spread replicas and leaders evenly over brokers and racks
     Rebalance(Rebalance),
+    /// Show what the controller's balancer is doing, and what keeps it from doing more
+    Balancer(balancer::Balancer),
     /// Move all replicas off a broker and remove it from the cluster
     Decommission(brokers::Decommission),
     /// Move all leaderships off a broker, or back with --end
@@ -46,6 +49,7 @@ impl Cluster {
         match self {
             Cluster::Status(status) => status.run(),
             Cluster::Rebalance(rebalance) => rebalance.run(),
+            Cluster::Balancer(balancer) => balancer.run(),
             Cluster::Decommission(decommission) => decommission.run(),
             Cluster::Maintenance(maintenance) => maintenance.run(),
             Cluster::AddVoter(change) => change.run(true),
@@ -103,6 +107,9 @@ pub(crate) struct Rebalance {
     /// Give every partition N replicas, including those of internal topics
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     replication_factor: Option<u16>,
+    /// Even out size and current traffic too, not only the numbers of replicas and leaders
+    #[arg(long, conflicts_with = "replication_factor")]
+    by_load: bool,
     #[command(flatten)]
     options: MoveOptions,
     #[command(flatten)]
@@ -121,7 +128,11 @@ impl Rebalance {
             );
         }
         let replication_factor = self.replication_factor.map(usize::from);
-        Moves::plan(client, &snapshot, Goal::Rebalance { replication_factor })
+        let goal = match self.by_load {
+            true => self.options.load_goal(),
+            false => Goal::Rebalance { replication_factor },
+        };
+        Moves::plan(client, &snapshot, goal)
     }
 
     fn run(&self) -> anyhow::Result<()> {

@@ -13,12 +13,13 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use tailwater_client::{Partition, Position, block_on};
+use tailwater_metadata::planner::{Goal, LoadGoal};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{counted, notice};
 
-use super::planner::{self, Goal, PlannedBroker};
-use super::snapshot::{self, CORDONED, MAINTENANCE, Snapshot, without};
+use super::planner_input::PlannerInput;
+use super::snapshot::{self, Snapshot, without};
 use super::throttle::Throttle;
 
 /// The most partitions that move at a time. This limits the extra disk space, and the size of the throttle's lists.
@@ -46,6 +47,20 @@ pub(super) struct MoveOptions {
     /// Bytes per second that each broker may send and receive for the moves, or 0 for no limit
     #[arg(long, value_name = "SIZE", default_value = "50MiB")]
     throttle: ByteSize,
+}
+
+impl MoveOptions {
+    /// Returns the goal of `--by-load`, with the balancer's default tolerance.
+    pub(super) fn load_goal(self) -> Goal<'static> {
+        Goal::Load(LoadGoal {
+            tolerance: 0.1,
+            steps_max: usize::MAX,
+            in_bytes_per_s_max: match self.throttle {
+                ByteSize(0) => f64::INFINITY,
+                ByteSize(rate) => rate as f64 / 2.0,
+            },
+        })
+    }
 }
 
 /// The reassignment of one partition.
@@ -83,31 +98,18 @@ impl Moves {
     pub(super) fn plan(
         client: &mut BlockingClient,
         snapshot: &Snapshot,
-        goal: Goal,
+        goal: Goal<'_>,
     ) -> anyhow::Result<Self> {
-        let (mut brokers, mut in_maintenance) = (BTreeMap::new(), BTreeSet::new());
-        for (&id, broker) in snapshot.brokers() {
-            let mut is_usable = snapshot.cluster.brokers.contains_key(&id);
-            if is_usable {
-                let configs = block_on(client.broker_configs(id, &[CORDONED, MAINTENANCE]))?;
-                is_usable = configs.get(CORDONED).is_none_or(|dirs| dirs != "*");
-                if configs.get(MAINTENANCE).is_some_and(|it| it == "true") {
-                    in_maintenance.insert(id);
-                }
-            }
-            let rack = broker.rack.clone();
-            brokers.insert(id, PlannedBroker { rack, is_usable });
-        }
-        let current = snapshot.assignment();
-        let changed = planner::plan(&brokers, &current, goal)?;
-        let sizes = block_on(client.sizes())?;
+        let input = PlannerInput::read(client, snapshot, goal)?;
+        let changed = input.plan(goal)?;
         let (mut moves, mut elections) = (Vec::new(), Vec::new());
         for (name, partition) in snapshot.partitions() {
-            let to = changed.get(&name).unwrap_or(&current[&name]);
+            let current = &input.partitions[&name];
+            let to = changed.get(&name).unwrap_or(&current.replicas);
             let ongoing = snapshot.reassignments.get(&name);
             let is_moved = ongoing.is_some() || changed.contains_key(&name);
             let is_elected =
-                |id: &i32| partition.leader != Some(*id) && !in_maintenance.contains(id);
+                |id: &i32| partition.leader != Some(*id) && !input.in_maintenance.contains(id);
             if to.first().is_some_and(is_elected) && (is_moved || !matches!(goal, Goal::Drain(_))) {
                 elections.push(name.clone());
             }
@@ -118,7 +120,7 @@ impl Moves {
                         None => partition.replicas.clone(),
                     },
                     to: to.clone(),
-                    size_bytes: sizes.get(&name).map_or(0, |it| it.max(&0).unsigned_abs()),
+                    size_bytes: current.load.size_bytes as u64,
                     is_ongoing: !changed.contains_key(&name),
                     partition: name,
                 });

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tailwater_client::{Broker, Cluster, Error, Partition, Position, Reassignment, block_on};
+use tailwater_metadata::planner::Assignment;
 use tailwater_settings::client::BlockingClient;
-
-use super::planner::Assignment;
 
 /// The per-broker configuration key that moves leaderships off a broker.
 pub(super) const MAINTENANCE: &str = "broker.maintenance";

@@ -1,17 +1,16 @@
 //! `cluster status`. It needs only one broker to respond, and reports whatever else is unavailable.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::json;
 use tailwater_client::{Client, Config, Error, Partition, Position, Quorum, Thread, block_on};
 use tailwater_metadata::config::BrokerProblem;
 use tailwater_settings::client::{BlockingClient, Target};
+use tailwater_terminal::notice;
 use tailwater_terminal::table::{Column, Row};
-use tailwater_terminal::{TerminalSafe, notice};
 
 use super::snapshot::{CORDONED, MAINTENANCE, Snapshot, without};
 use crate::output::Output;
@@ -25,10 +24,14 @@ const TABLE_ROWS_MAX: usize = 20;
 const REPLICATION_FACTOR: &str = "default.replication.factor";
 
 /// What each problem of a broker means.
-const WARNINGS: [(BrokerProblem, &str); 4] = [
+const WARNINGS: [(BrokerProblem, &str); 5] = [
     (
         BrokerProblem::DiskFull,
         "free disk space is below --disk-reserve, so writes are rejected",
+    ),
+    (
+        BrokerProblem::BalancerBlocked,
+        "the balancer is blocked; see `tailwater cluster balancer`",
     ),
     (
         BrokerProblem::BucketFailing,
@@ -200,36 +203,9 @@ impl Status {
             ("unhealthy", &UNHEALTHY, rows(Report::unhealthy)),
             ("reassignments", &REASSIGNMENTS, rows(Report::reassignments)),
         ];
-        if self.output.is_non_default() && !self.output.is_help() {
-            // One object, with each further table as an array of objects.
-            let (mut columns, mut row) = (SUMMARY.to_vec(), summary.concat());
-            for (name, fields, rows) in sections {
-                let names = || fields.iter().map(|Column(name, _)| *name);
-                let objects = rows
-                    .into_iter()
-                    .map(|row| Value::from_iter(names().zip(row)));
-                columns.push(Column(name, ""));
-                row.push(objects.collect());
-            }
-            return self.output.print(&columns, vec![row]);
-        }
-        self.output.print(&SUMMARY, summary)?;
-        for (name, columns, mut rows) in sections {
-            if rows.is_empty() && !self.output.is_help() {
-                continue;
-            }
-            let count = rows.len();
-            if !self.all && name != "brokers" {
-                rows.truncate(TABLE_ROWS_MAX);
-            }
-            let omitted = count - rows.len();
-            writeln!(TerminalSafe::stdout(std::io::stdout()), "\n{name}:")?;
-            self.output.print(columns, rows)?;
-            if omitted > 0 {
-                notice!("and {omitted} more; use --all to list them");
-            }
-        }
-        Ok(())
+        let rows_max = |name: &str| (!self.all && name != "brokers").then_some(TABLE_ROWS_MAX);
+        self.output
+            .print_sections((&SUMMARY, summary), sections, rows_max)
     }
 }
 

@@ -164,6 +164,7 @@ impl BackgroundProducer {
                 session,
                 is_transaction_started: false,
                 is_closed: false,
+                sent_bytes: 0,
             }),
         });
         tokio::spawn(Control::new(Arc::clone(&shared)).run());
@@ -171,6 +172,11 @@ impl BackgroundProducer {
             handle: Arc::new(Handle(shared)),
             failures_seen: AtomicU64::new(0),
         })
+    }
+
+    /// Returns the size of all batches sent so far, after compression and including retries.
+    pub fn sent_bytes(&self) -> usize {
+        self.shared().state().sent_bytes
     }
 
     pub(super) fn shared(&self) -> &Arc<Shared> {

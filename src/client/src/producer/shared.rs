@@ -76,6 +76,7 @@ pub(super) struct State {
     pub(super) is_transaction_started: bool,
     /// Whether no more records are accepted, because the handles or the tasks are gone.
     pub(super) is_closed: bool,
+    pub(super) sent_bytes: usize,
 }
 
 impl State {

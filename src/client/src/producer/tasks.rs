@@ -288,7 +288,9 @@ impl Sender {
     async fn send(&mut self, connection: &mut TokioConnection) -> Result<(), Error> {
         let batches = {
             let mut state = self.shared.state();
-            state.accumulator.take_request(self.leader, REQUEST_BYTES)
+            let batches = state.accumulator.take_request(self.leader, REQUEST_BYTES);
+            state.sent_bytes += batches.values().map(|batch| batch.len()).sum::<usize>();
+            batches
         };
         if batches.is_empty() {
             return Ok(());

@@ -247,6 +247,11 @@ impl TransactionalProducer {
         })
     }
 
+    /// Returns the same as [`BackgroundProducer::sent_bytes`].
+    pub fn sent_bytes(&self) -> usize {
+        self.producer.sent_bytes()
+    }
+
     fn shared(&self) -> Arc<Shared> {
         Arc::clone(self.producer.shared())
     }

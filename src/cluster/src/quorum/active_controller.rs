@@ -4,13 +4,15 @@
 //! commit fails, that state is discarded together with the `ActiveController`.
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tailwater_metadata::balancer::{BalancerStatus, LoadReport, Observation};
 use tailwater_metadata::{
     BrokerRegistration, Controller, ControllerConfig, ControllerRequest, ControllerResponse,
-    MetadataRecord, MetadataState,
+    MetadataImage, MetadataRecord, MetadataState,
 };
 use tailwater_raft::{RaftError, RaftNode};
 use tailwater_shards::mutant::{self, Mutant};
@@ -53,6 +55,7 @@ pub(super) struct ActiveController {
     is_deposed: Cell<bool>,
     /// Signalled when `committed_version` or `is_deposed` changes.
     progress: Notify,
+    pub(super) balancer_status: RefCell<Arc<BalancerStatus>>,
 }
 
 impl ActiveController {
@@ -80,6 +83,7 @@ impl ActiveController {
             committed_version,
             is_deposed: Cell::new(false),
             progress: Notify::new(),
+            balancer_status: RefCell::default(),
         };
         this.enqueue(&defaults);
         this
@@ -142,8 +146,18 @@ impl ActiveController {
         )
     }
 
+    /// Returns the metadata, including uncommitted changes.
+    pub(super) fn image(&self) -> MetadataImage {
+        self.controller.borrow().state().image().clone()
+    }
+
+    /// See [`Controller::observe`].
+    pub(super) fn observe(&self, reports: BTreeMap<i32, LoadReport>) -> Observation {
+        self.controller.borrow().observe(reports)
+    }
+
     /// Runs a change that no request is waiting for.
-    async fn update(&self, change: impl FnOnce(&mut Controller) -> Vec<MetadataRecord>) {
+    pub(super) async fn update(&self, change: impl FnOnce(&mut Controller) -> Vec<MetadataRecord>) {
         let _turn = self.turn.acquire(1).await;
         let mut controller = self.controller.borrow_mut();
         controller.set_time(since_origin(now()));
@@ -279,7 +293,9 @@ fn into_batches(records: &[MetadataRecord], bytes_max: usize) -> Vec<Batch> {
     let continues = |first: &MetadataRecord, second: &MetadataRecord| {
         matches!(
             first,
-            MetadataRecord::CreateTopic { .. } | MetadataRecord::SetPartitions { .. }
+            MetadataRecord::CreateTopic { .. }
+                | MetadataRecord::CreateMirror { .. }
+                | MetadataRecord::SetPartitions { .. }
         ) && matches!(second, MetadataRecord::SetPartitionStates { .. })
     };
     let mut batches: Vec<Batch> = Vec::new();

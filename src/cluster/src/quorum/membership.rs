@@ -96,7 +96,7 @@ fn find(status: &QuorumStatus, id: MemberId) -> Option<&MemberStatus> {
 }
 
 /// Returns whether a member responds to the leader, and has almost all of its entries.
-fn is_caught_up(status: &QuorumStatus, id: MemberId) -> bool {
+pub(super) fn is_caught_up(status: &QuorumStatus, id: MemberId) -> bool {
     status.leader == Some(id)
         || find(status, id).is_some_and(|known| {
             known
@@ -156,7 +156,10 @@ pub(super) async fn remove_voter(raft: &RaftNode, id: MemberId) -> Result<(), Me
     set_voters(raft, voters).await
 }
 
-async fn set_voters(raft: &RaftNode, voters: Vec<MemberId>) -> Result<(), MetadataError> {
+pub(super) async fn set_voters(
+    raft: &RaftNode,
+    voters: Vec<MemberId>,
+) -> Result<(), MetadataError> {
     let node_ids: Vec<i32> = voters.iter().map(|voter| voter.node_id).collect();
     raft.set_voters(voters).await.map_err(|error| {
         MetadataError::VoterChangeTimedOut(format!(

@@ -1,10 +1,12 @@
 //! This node's part in the metadata quorum: its Raft member, and the active controller while that member leads.
 
 mod active_controller;
+mod balancing;
 mod discovery;
 mod membership;
 mod metadata_log;
 mod recovery;
+mod restored;
 mod transport;
 
 use std::cell::{Cell, RefCell};
@@ -15,8 +17,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{FutureExt, join3, select};
+use futures_util::future::{FutureExt, join4, select};
 use tailwater_broker::Broker;
+use tailwater_metadata::balancer::BalancerStatus;
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::{
     ControllerConfig, ControllerRequest, ControllerResponse, MetadataError, MetadataState,
@@ -35,12 +38,14 @@ use crate::{
     ClusterConfig, ClusterError, PeerConnector, PeerError, StorageSettings, Voter, lag_client,
 };
 use active_controller::ActiveController;
+use balancing::LoadClient;
 use membership::MembershipChange;
 use metadata_log::{CommittedMetadata, initial_entry};
 use transport::{PeerTransport, RefusedConnections, moved_voters};
 
 pub(crate) use discovery::{check_voters, discover};
 pub use recovery::{Survivor, recover_quorum};
+pub(crate) use restored::restored_state;
 
 /// The directory of the Raft files, inside the cluster directory.
 const LOG_DIR_NAME: &str = "metadata";
@@ -67,6 +72,8 @@ pub(crate) struct Quorum {
     pub(crate) configured_voters: Rc<[Voter]>,
     /// Whether the data directory had partition logs at startup.
     had_logs: bool,
+    /// Whether this node was restored from the bucket, and has yet to add the other voters.
+    has_cluster_plan: Cell<bool>,
     has_seen_other_cluster: Cell<bool>,
     storage: StorageSettings,
     next_mismatch_warning: Cell<Instant>,
@@ -91,6 +98,7 @@ pub(crate) struct QuorumParams<'a> {
     pub(crate) config: &'a ClusterConfig,
     pub(crate) settings: Arc<BrokerSettings>,
     pub(crate) had_logs: bool,
+    pub(crate) has_cluster_plan: bool,
     pub(crate) storage: StorageSettings,
     pub(crate) peers: PeerConnector,
     pub(crate) failure: Rc<Failure>,
@@ -153,6 +161,7 @@ impl Quorum {
             cluster_id: transport.cluster_id,
             configured_voters: transport.configured_voters,
             had_logs: params.had_logs,
+            has_cluster_plan: Cell::new(params.has_cluster_plan),
             storage: params.storage,
             next_mismatch_warning: Cell::new(now()),
             has_seen_other_cluster: Cell::new(false),
@@ -263,6 +272,12 @@ impl Quorum {
         self.active.borrow().is_some()
     }
 
+    /// Returns the balancer's status if this node is the active controller.
+    pub(crate) fn balancer_status(&self) -> Option<Arc<BalancerStatus>> {
+        let active = self.active.borrow();
+        Some(Arc::clone(&active.as_ref()?.balancer_status.borrow()))
+    }
+
     /// Handles an encoded [`PeerRequest`].
     pub(crate) async fn handle_peer_request(&self, broker: &Broker, payload: Bytes) -> Bytes {
         let handled = self.try_handle_peer_request(broker, payload).await;
@@ -302,6 +317,9 @@ impl Quorum {
                     response.map_err(|error| error.to_string())?,
                 )
             }
+            RequestBody::Controller(_) if self.is_restored_node_starting() => {
+                return Err("the restored node is still starting".to_owned());
+            }
             RequestBody::Controller(request) => {
                 self.has_peer_request.set(true);
                 let outcome = Box::pin(self.handle_controller_request(request)).await;
@@ -310,6 +328,15 @@ impl Quorum {
             RequestBody::ConsumerLag(request) => {
                 let lags = Box::pin(lag_client::handle(broker, request)).await?;
                 (PeerResponse::ConsumerLag(lags), Bytes::new())
+            }
+            RequestBody::Load => {
+                let report = Box::pin(broker.load_report()).await;
+                let report = report.map_err(|error| error.to_string())?;
+                (PeerResponse::Load(report), Bytes::new())
+            }
+            RequestBody::Link(query) => {
+                let report = Box::pin(broker.handle_link_query(query)).await;
+                (PeerResponse::Link(Box::new(report)), Bytes::new())
             }
             RequestBody::Share => (
                 PeerResponse::Share,
@@ -371,7 +398,7 @@ impl Quorum {
     }
 
     /// Runs the active controller whenever this node leads the quorum. Never returns.
-    pub(crate) async fn run(&self) {
+    pub(crate) async fn run(&self, broker: &Broker, peers: &PeerConnector) {
         loop {
             let term = self.wait_for_leadership().await;
             let deposed = async {
@@ -379,7 +406,8 @@ impl Quorum {
                     self.raft.changed().await;
                 }
             };
-            select(self.lead(term).boxed_local(), pin!(deposed)).await;
+            let loads = LoadClient::new(broker, peers);
+            select(self.lead(term, loads).boxed_local(), pin!(deposed)).await;
             self.deactivate();
             sleep(REACTIVATION_PAUSE).await;
         }
@@ -403,7 +431,7 @@ impl Quorum {
     }
 
     /// Runs the active controller until one of its commits fails.
-    async fn lead(&self, term: u64) {
+    async fn lead(&self, term: u64, loads: LoadClient<'_>) {
         let Some(state) = self.metadata.state() else {
             return self.create_initial_state().await;
         };
@@ -426,10 +454,11 @@ impl Quorum {
             let error = active.commit_decisions(&self.raft, &self.metadata).await;
             tracing::debug!(%error, "metadata commit failed");
         };
-        let background = join3(
+        let background = join4(
             active.watch_brokers(&self.refused, || self.session_timeout()),
             self.resign_if_unreachable(),
             self.maintain_membership(&active, voters),
+            balancing::run(&active, &self.metadata, loads).boxed_local(),
         );
         select(pin!(commits), pin!(background)).await;
     }
@@ -460,7 +489,7 @@ impl Quorum {
     async fn create_initial_state(&self) {
         let (cluster_id, empty) = (Uuid::from_bytes(random_uuid()), self.metadata.empty_state());
         let state = empty.into_cluster(cluster_id, self.raft.id().node_id, 1);
-        let state = state.expect("empty metadata has no shadow topics");
+        let state = state.expect("empty metadata has no views of a bucket");
         if let Err(error) = self.raft.propose(initial_entry(&state)).await {
             tracing::debug!(%error, "metadata commit failed");
         }

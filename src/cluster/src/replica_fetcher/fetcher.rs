@@ -400,7 +400,7 @@ impl Fetcher {
         };
         let config = &settings.replica_fetch;
         // A response counts against the throttle only afterwards, so limit it to one second's worth.
-        let rate = config.follower_bytes_per_s;
+        let rate = Some(ThrottleSide::Follower.bytes_per_s(settings));
         let rate = rate.filter(|_| !self.assignment.id.is_in_sync);
         let share = share.min(rate.unwrap_or(u64::MAX));
         let response_bytes_max = config
@@ -448,7 +448,7 @@ impl Fetcher {
             let before = replica.end_position();
             let action = replica.check_current().and_then(|()| match is_pipelined {
                 true => pipelined_action_for(before, data),
-                false => action_for(position, replica.partition.topic().config.compact, data),
+                false => action_for(position, replica.may_have_gaps(), data),
             });
             match async {
                 self.apply_partition(&replica, action?, &mut spent_bytes)
@@ -525,7 +525,7 @@ impl Fetcher {
     }
 
     fn is_throttled(&self, replica: &Replica) -> bool {
-        !self.assignment.id.is_in_sync && replica.is_throttled(self.shared.broker.local_broker_id())
+        !self.assignment.id.is_in_sync && replica.is_throttled(&self.shared.broker)
     }
 
     /// Charges the broker's throttle, and pauses or resumes the throttled replicas accordingly.

@@ -93,13 +93,24 @@ impl Replica {
         }
     }
 
-    /// Returns whether the follower's replication throttle lists this replica, which is on broker `broker_id`.
-    pub(super) fn is_throttled(&self, broker_id: i32) -> bool {
-        let topic = self.partition.topic();
-        topic
+    /// Returns whether the balancer is adding this replica, or the follower's replication throttle has a rate and lists it.
+    pub(super) fn is_throttled(&self, broker: &Broker) -> bool {
+        let (broker_id, index) = (broker.local_broker_id(), self.partition.tp().partition);
+        let rate = broker.image().settings().replica_fetch.follower_bytes_per_s;
+        let is_listed = self
+            .partition
+            .topic()
             .config
             .follower_throttled
-            .contains(self.partition.tp().partition, broker_id)
+            .contains(index, broker_id);
+        let state = self.partition.state();
+        rate.is_some() && is_listed || state.is_some_and(|it| it.is_balancing_to(broker_id))
+    }
+
+    /// Returns whether uncommitted batches can follow a gap. The source of a mirror may have been compacted earlier.
+    pub(super) fn may_have_gaps(&self) -> bool {
+        let topic = self.partition.topic();
+        topic.config.compact || topic.origin.is_some()
     }
 
     /// Adopts the leader's high watermark and log start offset, as far as the stored records allow. Returns whether the

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
+use super::balancer::BALANCER_KEYS;
 use super::controller_keys::CONTROLLER_KEYS;
 use super::group_keys::GROUP_KEYS;
 use super::key::{ANY, Effect, Key, STRING};
@@ -43,7 +44,7 @@ pub(super) const fn dynamic(key: Key) -> BrokerKey {
 
 static BROKER_KEYS: LazyLock<BTreeMap<&'static str, BrokerKey>> = LazyLock::new(|| {
     let own = SERVER_KEYS.iter().chain(CONTROLLER_KEYS).chain(GROUP_KEYS);
-    let own = own.chain(REPLICA_FETCH_KEYS);
+    let own = own.chain(REPLICA_FETCH_KEYS).chain(BALANCER_KEYS);
     let own = own.chain(TRANSACTION_KEYS).copied();
     let of_topics = TOPIC_KEYS.iter().filter_map(|topic| {
         let broker = topic.broker.as_ref()?;

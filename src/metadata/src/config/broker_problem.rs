@@ -11,6 +11,8 @@ pub enum BrokerProblem {
     BucketConflict,
     /// The operator has left the bucket to another copy of the cluster.
     BucketDetached,
+    /// This broker is the controller, and its balancer needs an operator.
+    BalancerBlocked,
 }
 
 impl BrokerProblem {
@@ -25,6 +27,7 @@ impl BrokerProblem {
             Self::BucketFailing => "bucket_failing",
             Self::BucketConflict => "bucket_conflict",
             Self::BucketDetached => "bucket_detached",
+            Self::BalancerBlocked => "balancer_blocked",
         }
     }
 }

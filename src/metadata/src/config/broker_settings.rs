@@ -1,5 +1,6 @@
 //! The broker's effective settings, resolved from Kafka's broker keys.
 
+use super::balancer::BalancerConfig;
 use super::broker_keys::{broker_key, broker_keys, is_removed_in_kafka_4, unknown_name};
 use super::key::{ConfigType, Effect, Key};
 use super::replica_fetch::ReplicaFetchConfig;
@@ -40,6 +41,8 @@ pub struct BrokerSettings {
     pub fetch_sessions_max: usize,
     /// `replica.fetch.*`, `replica.selector.class` and `*.replication.throttled.rate`.
     pub replica_fetch: ReplicaFetchConfig,
+    /// `balancer.*`.
+    pub balancer: BalancerConfig,
     /// `max.request.partition.size.limit`: the page size limit of DescribeTopicPartitions.
     pub described_partitions_max: i32,
     /// `producer.id.expiration.ms`.
@@ -346,6 +349,7 @@ impl BrokerSettings {
             bucket_conflict: BucketConflict::None,
             fetch_sessions_max: 0,
             replica_fetch: ReplicaFetchConfig::default(),
+            balancer: BalancerConfig::default(),
             described_partitions_max: 0,
             producer_id_expiration_ms: 0,
             replica_lag_max: Duration::ZERO,
@@ -375,6 +379,7 @@ impl BrokerSettings {
             .unwrap_or(BucketConflict::Detected);
         settings.fetch_sessions_max = settings.number("max.incremental.fetch.session.cache.slots");
         settings.replica_fetch = ReplicaFetchConfig::resolve(&settings);
+        settings.balancer = BalancerConfig::resolve(&settings);
         settings.described_partitions_max = settings.number("max.request.partition.size.limit");
         settings.producer_id_expiration_ms = settings.number("producer.id.expiration.ms");
         settings.replica_lag_max =

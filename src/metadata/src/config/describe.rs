@@ -59,6 +59,7 @@ fn topic_entry(
     let value = overrides
         .get(name)
         .cloned()
+        .or_else(|| super::tiering::implied_value(overrides, name))
         .or_else(|| settings.topic_value(name))
         .map(|value| settings.effective_value(&key.key, value));
     let source = synonyms
@@ -79,8 +80,9 @@ pub fn broker_entries(
             .iter()
             .any(|scope| settings.dynamic(*scope).contains_key(name))
     };
-    // Tools ask for this key by name to find out whether the broker supports it.
-    let is_probed = |name| name == super::MAINTENANCE_CONFIG && listing.names.is_some();
+    // Tools ask for these keys by name, also to find out whether the broker supports a feature.
+    let probed = [super::MAINTENANCE_CONFIG, "allow.everyone.if.no.acl.found"];
+    let is_probed = |name| probed.contains(&name) && listing.names.is_some();
     let mut keys: Vec<_> = broker_keys()
         .filter(|key| key.listed || is_set(key.key.name) || is_probed(key.key.name))
         .filter(|key| listing.wants(key.key.name))

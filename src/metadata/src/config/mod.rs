@@ -2,6 +2,7 @@
 
 mod access;
 mod alter;
+mod balancer;
 mod broker_keys;
 mod broker_problem;
 mod broker_settings;
@@ -10,6 +11,7 @@ mod describe;
 mod double;
 mod group_keys;
 mod key;
+mod link_keys;
 mod plugins;
 mod replica_fetch;
 mod resource_keys;
@@ -26,9 +28,11 @@ use serde::{Deserialize, Serialize};
 
 pub use alter::{Alteration, DELETE, Overrides, SET, alter_topic};
 pub(crate) use alter::{check_stored_broker, check_stored_topic, topic_overrides};
+pub use balancer::{BalancerConfig, BalancerMode, LEADER_RACK_CONFIG};
 pub use broker_problem::BrokerProblem;
 pub use broker_settings::{BrokerScope, BrokerSettings};
 pub use describe::{Listing, broker_entries, topic_entries};
+pub(crate) use link_keys::link_default;
 pub use replica_fetch::{ReplicaFetchConfig, ThrottledReplicas};
 pub(crate) use resource_keys::check_stored_resource;
 pub use resource_keys::{
@@ -37,6 +41,7 @@ pub use resource_keys::{
 };
 pub use tiering::{
     BUCKET_CONFLICT_CONFIG, BucketConflict, REMOTE_STORAGE_CONFIG, REMOTE_STORAGE_SYSTEM_CONFIG,
+    STORAGE_MODE_CONFIG,
 };
 pub use topic_config::{Compression, SchemaValidation, TopicConfig};
 
@@ -49,6 +54,8 @@ pub(crate) const MIN_ISR_CONFIG: &str = "min.insync.replicas";
 /// An entry among the cluster-wide dynamic values which records that the cluster has had three voters, and therefore
 /// replicates by default. It is not a key: clients can neither see nor change it, and earlier versions ignore it.
 pub(crate) const REPLICATED_MARKER: &str = "tailwater.replicated.by.default";
+/// The number of voters from which topics are replicated by default.
+pub(crate) const REPLICATING_VOTERS_MIN: usize = 3;
 /// The broker key that, set to `*`, keeps new replicas off a broker (KIP-1066).
 pub const CORDON_CONFIG: &str = "cordoned.log.dirs";
 /// The broker key that, set to `true`, moves leaderships off a broker.
@@ -84,6 +91,8 @@ impl ResourceKind {
     pub const CLIENT_METRICS: Self = Self::Other(16);
     /// A group of any kind.
     pub const GROUP: Self = Self::Other(32);
+    /// A [link](crate::link). Kafka does not have this type.
+    pub const LINK: Self = Self::Other(64);
 
     /// Returns the resource type's number in the Kafka protocol.
     pub fn number(self) -> i8 {

@@ -162,10 +162,10 @@ const SUBSCRIPTION_KEYS: &[Key] = &[
 ];
 
 fn keys_of(kind: ResourceKind) -> &'static [Key] {
-    if kind == ResourceKind::GROUP {
-        GROUP_KEYS
-    } else {
-        SUBSCRIPTION_KEYS
+    match kind {
+        ResourceKind::GROUP => GROUP_KEYS,
+        ResourceKind::LINK => super::link_keys::LINK_KEYS,
+        _ => SUBSCRIPTION_KEYS,
     }
 }
 
@@ -335,7 +335,7 @@ impl Alteration {
                 text = merged_list(&name, Some(key.kind), operation, &current, &text)?;
             }
             let value = key.parse_stored(&text).map_err(|error| {
-                match resource.kind == ResourceKind::GROUP {
+                match resource.kind != ResourceKind::CLIENT_METRICS {
                     true => error,
                     false => MetadataError::InvalidRequest(error.to_string()),
                 }

@@ -38,13 +38,13 @@ fn every_key_accepts_its_own_default() {
 }
 
 #[test]
-fn has_all_kafka_topic_keys_plus_seven() {
+fn has_all_kafka_topic_keys_plus_nine() {
     let names: Vec<_> = topic_keys::TOPIC_KEYS
         .iter()
         .map(|key| key.key.name)
         .collect();
     assert!(names.is_sorted());
-    assert_eq!(names.len(), 33 + 4 + 3);
+    assert_eq!(names.len(), 33 + 4 + 5);
     for key in topic_keys::TOPIC_KEYS {
         if let Some(broker) = &key.broker {
             let known = broker_keys::broker_key(broker.name).unwrap();
@@ -54,17 +54,17 @@ fn has_all_kafka_topic_keys_plus_seven() {
 }
 
 #[test]
-fn has_all_kafka_broker_keys_once_plus_five() {
+fn has_all_kafka_broker_keys_once_plus_fourteen() {
     let coordinators = group_keys::GROUP_KEYS.len() + transaction_keys::TRANSACTION_KEYS.len();
     let tables =
         server_keys::SERVER_KEYS.len() + controller_keys::CONTROLLER_KEYS.len() + coordinators;
     let of_topics = topic_keys::TOPIC_KEYS.iter();
     let of_topics = of_topics.filter(|key| key.broker.is_some()).count();
-    let tables = tables + replica_fetch::REPLICA_FETCH_KEYS.len();
+    let tables = tables + replica_fetch::REPLICA_FETCH_KEYS.len() + balancer::BALANCER_KEYS.len();
     let rows = tables + of_topics + text_tables::text_tables().count();
     let keys = broker_keys::broker_keys;
     assert_eq!(rows, keys().count(), "a key is defined in two tables");
-    assert_eq!(keys().filter(|key| key.listed).count(), 340 + 5);
+    assert_eq!(keys().filter(|key| key.listed).count(), 340 + 14);
     // The keys that DescribeConfigs does not list: 20 internal to Kafka, 3 that are dynamic only, 2 of Kafka's
     // authorizer and 4 of Tailwater's.
     assert_eq!(keys().filter(|key| !key.listed).count(), 20 + 3 + 2 + 4);
@@ -101,6 +101,9 @@ fn default_topic_config_matches_kafka() {
         flush_bytes: 262_144,
         validate_records: true,
         schema_validation: None,
+        leader_rack: None,
+        is_frozen: false,
+        is_diskless: false,
         leader_throttled: ThrottledReplicas::NONE,
         follower_throttled: ThrottledReplicas::NONE,
     };

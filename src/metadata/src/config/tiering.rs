@@ -5,6 +5,8 @@ use crate::MetadataError;
 
 /// The topic key that enables tiered storage.
 pub const REMOTE_STORAGE_CONFIG: &str = "remote.storage.enable";
+/// The topic key that selects `local`, `hybrid` (tiered) or `diskless` storage.
+pub const STORAGE_MODE_CONFIG: &str = "storage.mode";
 /// The broker key that says whether the broker has a bucket.
 pub const REMOTE_STORAGE_SYSTEM_CONFIG: &str = "remote.log.storage.system.enable";
 
@@ -39,9 +41,58 @@ impl BucketConflict {
     }
 }
 
-/// Returns whether a topic with these overrides is tiered. The key has no broker default.
+/// Returns whether a topic with these overrides is tiered, which a diskless one also is.
 pub(crate) fn is_tiered(overrides: &Overrides) -> bool {
-    is_true(overrides, REMOTE_STORAGE_CONFIG)
+    storage_mode(overrides) != "local"
+}
+
+pub(crate) fn is_diskless(overrides: &Overrides) -> bool {
+    storage_mode(overrides) == "diskless"
+}
+
+/// Returns the mode that either of its two keys selects. Neither has a broker default.
+fn storage_mode(overrides: &Overrides) -> &str {
+    match overrides.get(STORAGE_MODE_CONFIG) {
+        Some(mode) => mode,
+        None if is_true(overrides, REMOTE_STORAGE_CONFIG) => "hybrid",
+        None => "local",
+    }
+}
+
+/// Returns the value of the key `name` if it follows from the storage mode.
+pub(super) fn implied_value(overrides: &Overrides, name: &str) -> Option<String> {
+    match name {
+        STORAGE_MODE_CONFIG => Some(storage_mode(overrides).to_owned()),
+        REMOTE_STORAGE_CONFIG => Some(is_tiered(overrides).to_string()),
+        _ => None,
+    }
+}
+
+/// Checks that an existing topic neither becomes nor stops being diskless.
+pub(crate) fn check_mode_change(old: &Overrides, new: &Overrides) -> Result<(), MetadataError> {
+    if is_diskless(old) == is_diskless(new) {
+        return Ok(());
+    }
+    Err(MetadataError::InvalidConfig(format!(
+        "{STORAGE_MODE_CONFIG} cannot change from {} to {}. Create a new topic instead.",
+        storage_mode(old),
+        storage_mode(new)
+    )))
+}
+
+/// Checks that no other key contradicts the storage mode.
+fn check_mode(overrides: &Overrides) -> Result<(), MetadataError> {
+    let copy_disable = "remote.log.copy.disable";
+    let key = match overrides.get(REMOTE_STORAGE_CONFIG) {
+        Some(value) if (value == "true") != is_tiered(overrides) => REMOTE_STORAGE_CONFIG,
+        _ if is_diskless(overrides) && is_true(overrides, copy_disable) => copy_disable,
+        _ => return Ok(()),
+    };
+    Err(MetadataError::InvalidConfig(format!(
+        "{key}={} contradicts {STORAGE_MODE_CONFIG}={}. Change or remove one of them.",
+        overrides[key],
+        storage_mode(overrides)
+    )))
 }
 
 fn is_true(overrides: &Overrides, name: &str) -> bool {
@@ -54,6 +105,7 @@ pub(crate) fn check_topic(
     new: &Overrides,
     settings: &BrokerSettings,
 ) -> Result<(), MetadataError> {
+    check_mode(new)?;
     if is_tiered(new) {
         return check_tiered_topic(new, settings).map_err(MetadataError::InvalidConfig);
     }

@@ -2,10 +2,18 @@
 
 use super::{BrokerSettings, ThrottledReplicas};
 use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The largest segment of a diskless topic, which limits what a new leader replays.
+const DISKLESS_SEGMENT_BYTES_MAX: i32 = 64 << 20;
+/// The default local retention of a diskless topic, whose local log is only a cache.
+const DISKLESS_LOCAL_RETENTION_MS: i64 = 600_000;
 
 /// A topic's effective configuration: its overrides applied on top of the broker's defaults.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TopicConfig {
+    /// Whether the topic is read-only for a switchover.
+    pub is_frozen: bool,
     /// Whether `cleanup.policy` includes `delete`, which enables retention.
     pub delete: bool,
     /// Whether `cleanup.policy` includes `compact`, which requires every record to have a key.
@@ -24,6 +32,8 @@ pub struct TopicConfig {
     pub retention_bytes: i64,
     /// `remote.storage.enable`: closed segments are uploaded to the bucket (KIP-405).
     pub remote_storage_enable: bool,
+    /// `storage.mode=diskless`: records are committed in the bucket, not on replicas. Implies `remote_storage_enable`.
+    pub is_diskless: bool,
     /// `remote.log.copy.disable`: uploads are paused, and remote data stays readable (KIP-950).
     pub remote_copy_disable: bool,
     /// `remote.log.delete.on.disable`: tiering may be disabled, which deletes the remote data (KIP-950).
@@ -56,6 +66,8 @@ pub struct TopicConfig {
     pub validate_records: bool,
     /// `confluent.key.schema.validation` and `confluent.value.schema.validation`; `None` if both are false.
     pub schema_validation: Option<SchemaValidation>,
+    /// `leader.rack`, or `None` if it is empty.
+    pub leader_rack: Option<Arc<str>>,
     /// `leader.replication.throttled.replicas`.
     pub leader_throttled: ThrottledReplicas,
     /// `follower.replication.throttled.replicas`.
@@ -122,9 +134,10 @@ impl TopicConfig {
             // A restart can change the static default policy, which must not start compacting a tiered topic.
             compact: has_policy("compact") && !remote_storage_enable,
             remote_storage_enable,
+            is_diskless: resolver.is_diskless(),
             remote_copy_disable: resolver.text("remote.log.copy.disable") == "true",
             remote_delete_on_disable: resolver.text("remote.log.delete.on.disable") == "true",
-            local_retention_ms: resolver.local_retention("local.retention.ms", "retention.ms"),
+            local_retention_ms: resolver.local_retention_ms(),
             local_retention_bytes: resolver
                 .local_retention("local.retention.bytes", "retention.bytes"),
             dirty_ratio_min: resolver
@@ -136,8 +149,7 @@ impl TopicConfig {
             compaction_lag_max_ms: resolver.number("max.compaction.lag.ms"),
             retention_ms: resolver.number("retention.ms"),
             retention_bytes: resolver.number("retention.bytes"),
-            segment_bytes: i32::try_from(resolver.number("segment.bytes"))
-                .expect("key has type INT"),
+            segment_bytes: resolver.segment_bytes(),
             segment_ms: resolver.number("segment.ms"),
             max_message_bytes: i32::try_from(resolver.number("max.message.bytes"))
                 .expect("key has type INT")
@@ -146,11 +158,15 @@ impl TopicConfig {
             timestamp_before_max_ms: resolver.number("message.timestamp.before.max.ms"),
             timestamp_after_max_ms: resolver.number("message.timestamp.after.max.ms"),
             compression,
+            is_frozen: overrides.contains_key(crate::link::FROZEN_CONFIG),
             write_caching: may_wait && resolver.text("write.caching") == "true",
             flush_ms: resolver.number("flush.ms"),
             flush_bytes: resolver.number("flush.bytes"),
             validate_records: resolver.text("record.validation") == "full",
             schema_validation: resolver.schema_validation(),
+            leader_rack: Some(resolver.text(super::LEADER_RACK_CONFIG))
+                .filter(|rack| !rack.is_empty())
+                .map(Arc::from),
             leader_throttled: throttled("leader.replication.throttled.replicas"),
             follower_throttled: throttled("follower.replication.throttled.replicas"),
             min_insync_replicas: level("min.insync.replicas"),
@@ -181,6 +197,27 @@ impl Resolver<'_> {
             (true, false) => Some(SchemaValidation::Keys),
             (false, true) => Some(SchemaValidation::Values),
             (true, true) => Some(SchemaValidation::Both),
+        }
+    }
+
+    fn is_diskless(&self) -> bool {
+        super::tiering::is_diskless(self.overrides)
+    }
+
+    fn segment_bytes(&self) -> i32 {
+        let bytes = i32::try_from(self.number("segment.bytes")).expect("key has type INT");
+        match self.is_diskless() {
+            true => bytes.min(DISKLESS_SEGMENT_BYTES_MAX),
+            false => bytes,
+        }
+    }
+
+    fn local_retention_ms(&self) -> i64 {
+        let ms = self.local_retention("local.retention.ms", "retention.ms");
+        let is_limited = self.is_diskless() && self.number("local.retention.ms") == -2;
+        match is_limited && !(0..DISKLESS_LOCAL_RETENTION_MS).contains(&ms) {
+            true => DISKLESS_LOCAL_RETENTION_MS,
+            false => ms,
         }
     }
 

@@ -1,4 +1,4 @@
-//! Topic configuration keys (those of Kafka 4.3, four of Confluent's and three of Tailwater's own), each with the
+//! Topic configuration keys (those of Kafka 4.3, four of Confluent's and some of Tailwater's own), each with the
 //! broker key that provides its default.
 //!
 //! Names, types, defaults and valid values follow Apache Kafka 4.3.0 (Apache License 2.0), except `flush.ms`, which
@@ -190,6 +190,13 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
     )
     .default_from("log.index.interval.bytes"),
     Key::works(
+        super::LEADER_RACK_CONFIG,
+        STRING,
+        "",
+        ANY,
+        "In a cluster, the rack whose replicas are preferred as leaders. Others lead while it has none in sync.",
+    ).without_broker_default(),
+    Key::works(
         "leader.replication.throttled.replicas",
         LIST,
         "",
@@ -363,6 +370,13 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
     )
     .default_from("log.roll.ms").null_until_set()
     .broker_doc("Default of segment.ms for topics that do not set it. Takes precedence over log.roll.hours."),
+    Key::works(
+        "storage.mode",
+        STRING,
+        "local",
+        Check::OneOf(&["local", "hybrid", "diskless"]),
+        "Where records are stored. <code>local</code>: on the replicas' disks. <code>hybrid</code>: the same as remote.storage.enable=true. <code>diskless</code>: in the bucket before they are acknowledged, without replication; it can be chosen only at creation, and cannot be changed. Not a Kafka configuration.",
+    ).without_broker_default(),
     Key::works(
         "unclean.leader.election.enable",
         BOOLEAN,

@@ -3,10 +3,10 @@
 use super::cluster::check_per_broker_keys;
 use super::{Controller, Decision, reject_duplicates, split_duplicates};
 use crate::MetadataError;
-use crate::cluster::{METADATA_FORMAT_FEATURE, RESOURCE_CONFIGS_LEVEL};
+use crate::cluster::RESOURCE_CONFIGS_LEVEL;
 use crate::config::{
     Alteration, BUCKET_CONFLICT_CONFIG, BrokerScope, ConfigChange, ConfigResource, MIN_ISR_CONFIG,
-    REPLICATED_MARKER, ResourceKind,
+    REPLICATED_MARKER, ResourceKind, tiering,
 };
 use crate::image::Topic;
 use crate::limits::{BROKER_CONFIGS, RESOURCE_CONFIGS, SUBSCRIPTIONS_MAX, config_usage};
@@ -43,6 +43,7 @@ impl Controller {
             }
             let outcome = self.check_alteration(change).map(|record| {
                 if let Some(record) = record.filter(|_| !validate_only) {
+                    self.prepare_link_change(&record, &mut records);
                     self.apply(&record);
                     records.push(record);
                 }
@@ -68,9 +69,14 @@ impl Controller {
         match resource.kind {
             ResourceKind::Topic => {
                 let topic = self.topic_to_alter(&resource.name)?;
-                topic.check_writable()?;
-                let overrides = change.alteration.of_topic(&topic.overrides, settings)?;
+                let mut overrides = change.alteration.of_topic(&topic.overrides, settings)?;
+                // Clients cannot remove the hidden overrides of links.
+                let current = topic.overrides.clone().into_iter();
+                overrides.extend(current.filter(|(name, _)| name.starts_with("link.")));
+                super::mirrors::check_alterable(topic, &overrides)?;
+                tiering::check_mode_change(&topic.overrides, &overrides)?;
                 self.check_tiering(&topic.name, &topic.overrides, &overrides)?;
+                self.check_leader_rack(&overrides)?;
                 self.check_topic_config_size(&topic.overrides, &overrides)?;
                 let changed = overrides != topic.overrides;
                 Ok(changed.then_some(MetadataRecord::SetTopicOverrides {
@@ -104,6 +110,7 @@ impl Controller {
                     values.insert(REPLICATED_MARKER.to_owned(), marker.clone());
                 }
                 check_per_broker_keys(&values)?;
+                self.check_balancer_keys(scope, &values)?;
                 self.check_tiering_defaults(scope, &values)?;
                 if self.is_clustered()
                     && current.contains_key(MIN_ISR_CONFIG)
@@ -120,6 +127,10 @@ impl Controller {
             ResourceKind::GROUP | ResourceKind::CLIENT_METRICS => {
                 self.check_resource_alteration(change)
             }
+            ResourceKind::LINK => {
+                self.check_link_alteration(change)?;
+                self.check_resource_alteration(change)
+            }
             ResourceKind::Other(number) => Err(unknown_resource(number)),
         }
     }
@@ -129,11 +140,7 @@ impl Controller {
         change: &ConfigChange,
     ) -> Result<Option<MetadataRecord>, MetadataError> {
         let (resource, image) = (change.resource.clone(), self.state.image());
-        if !image.has_feature(METADATA_FORMAT_FEATURE, RESOURCE_CONFIGS_LEVEL) {
-            return Err(MetadataError::InvalidConfig(format!(
-                "This needs a newer metadata format. Upgrade all nodes, then run `kafka-features upgrade --feature {METADATA_FORMAT_FEATURE}={RESOURCE_CONFIGS_LEVEL}`."
-            )));
-        }
+        self.require_level(RESOURCE_CONFIGS_LEVEL, "This configuration")?;
         let (current, values) = (
             image.resource_overrides(&resource),
             change.alteration.of_resource(&resource, image)?,

@@ -1,11 +1,12 @@
 //! CreateTopics.
 
+use super::cluster::diskless::with_one_replica;
 use super::{
     Controller, Decision, REQUEST_PARTITIONS_MAX, reject_duplicates, split_duplicates,
     too_many_partitions,
 };
 use crate::MetadataError;
-use crate::config::{Overrides, topic_overrides};
+use crate::config::{Overrides, tiering, topic_overrides};
 use crate::record::MetadataRecord;
 use crate::request::ItemResults;
 use crate::topic_name::{can_collide, check_topic_name, collision_key};
@@ -58,13 +59,18 @@ impl Controller {
         self.check_name(&topic.name, existing)?;
         let mut overrides = topic_overrides(&topic.configs, self.state.image().settings())?;
         self.check_tiering(&topic.name, &Overrides::new(), &overrides)?;
+        self.check_leader_rack(&overrides)?;
+        let diskless = tiering::is_diskless(&overrides)
+            .then(|| with_one_replica(topic))
+            .transpose()?;
+        let topic = diskless.as_ref().unwrap_or(topic);
         let partitions = self.check_layout(topic)?;
         self.check_partition_limits(partitions, partitions)?;
         self.check_topic_config_size(&Overrides::new(), &overrides)?;
         let partitions = i32::try_from(partitions).expect("partition count is limited per request");
         let mut states = Vec::new();
         if self.is_clustered() {
-            states = self.place_topic(topic, id, partitions)?;
+            states = self.place_topic(topic, id, partitions, &overrides)?;
             self.set_transaction_min_isr(topic, &mut overrides);
         }
         let replicas = states.first().map_or(1, |(_, state)| state.replicas.len());

@@ -3,7 +3,7 @@
 use uuid::Uuid;
 
 use super::Controller;
-use crate::cluster::{RECOVERY_LEVEL, RESOURCE_CONFIGS_LEVEL, TIERED_STORAGE_LEVEL};
+use crate::cluster::{RECOVERY_LEVEL, REGIONS_LEVEL, RESOURCE_CONFIGS_LEVEL, TIERED_STORAGE_LEVEL};
 use crate::cluster_request::{QuorumDescription, QuorumMember, UpdateFeaturesRequest};
 use crate::{
     KAFKA_METADATA_VERSION, METADATA_FORMAT_FEATURE, MetadataError, MetadataRecord,
@@ -12,6 +12,19 @@ use crate::{
 use tailwater_shards_api::ShardId;
 
 impl Controller {
+    /// Checks that the cluster has finalized `level` of [`METADATA_FORMAT_FEATURE`]. A standalone broker always has.
+    /// `subject` begins the error message, such as "Remote log storage".
+    pub(super) fn require_level(&self, level: i16, subject: &str) -> Result<(), MetadataError> {
+        let image = self.state.image();
+        if image.has_feature(METADATA_FORMAT_FEATURE, level) {
+            return Ok(());
+        }
+        Err(MetadataError::InvalidConfig(format!(
+            "{subject} requires a newer metadata format. Upgrade all nodes, then run \
+             `kafka-features upgrade --feature {METADATA_FORMAT_FEATURE}={level}`."
+        )))
+    }
+
     /// Changes finalized feature levels, either all or none. A standalone broker always uses its highest levels.
     pub(super) fn update_features(
         &mut self,
@@ -93,6 +106,21 @@ impl Controller {
             && self.state.image().configured_resources().len() > 0
         {
             return Err("The cluster has configurations of groups or client metrics.".to_owned());
+        }
+        if name == METADATA_FORMAT_FEATURE
+            && level < current.min(REGIONS_LEVEL)
+            && self.uses_balancing()
+        {
+            return Err("The cluster uses the balancer or leader.rack.".to_owned());
+        }
+        if name == METADATA_FORMAT_FEATURE
+            && level < crate::cluster::REGIONS_LEVEL
+            && self.uses_links()
+        {
+            return Err("The cluster has links or mirror topics.".to_owned());
+        }
+        if name == METADATA_FORMAT_FEATURE && level < REGIONS_LEVEL && self.uses_storage_modes() {
+            return Err("A topic sets storage.mode.".to_owned());
         }
         Ok(current)
     }

@@ -10,10 +10,11 @@ mod delete;
 mod features;
 #[cfg(test)]
 mod limit_tests;
+mod links;
+mod mirrors;
 mod partitions;
 mod read_only;
 mod security;
-mod shadow;
 #[cfg(test)]
 mod tests;
 mod tiering;
@@ -26,8 +27,8 @@ use crate::nodes::Nodes;
 use crate::{ControllerRequest, ControllerResponse, MetadataError};
 pub use cluster::ControllerConfig;
 pub use configs::{broker_scope, unexpected_broker_id, unknown_resource};
+pub use mirrors::{SourceEpoch, SourceTopic};
 pub use security::{AlteredCredentials, QuotaAlteration, SecurityError, SecurityResult, Upsertion};
-pub use shadow::{SourceEpoch, SourceTopic};
 use std::collections::BTreeSet;
 use tailwater_mutant::{self as mutant, Mutant};
 pub use tiering::REMOTE_DELETIONS_MAX;
@@ -153,28 +154,9 @@ impl Controller {
                     this.remove_expired_tokens(request.now_ms, changes)
                 })
                 .map(Response::RemoveExpiredTokens),
-            Request::SyncShadow(request) => {
-                match self.sync_shadow(request.source, request.new_topic_id) {
-                    Ok(records) => self.apply_all(Response::SyncShadow(Ok(())), records),
-                    Err(error) => self.apply_all(Response::SyncShadow(Err(error)), Vec::new()),
-                }
-            }
-            Request::DeleteShadow(request) => {
-                let records = self.delete_shadow(request.topic_id);
-                self.apply_all(Response::DeleteShadow(()), records)
-            }
-            Request::RaiseEpochs(request) => {
-                let records = self.raise_epochs(&request.epochs);
-                self.apply_all(Response::RaiseEpochs(()), records)
-            }
-            Request::BeginPromotion(request) => {
-                let records = self.begin_promotion(request.topic_id);
-                self.apply_all(Response::BeginPromotion(()), records)
-            }
-            Request::EndPromotion(request) => {
-                let record = self.end_promotion(request.topic_id, request.handovers);
-                self.apply_all(Response::EndPromotion(()), Vec::from_iter(record))
-            }
+            Request::Mirror(request) => self
+                .decide(|this, records| this.change_mirrors(request, records))
+                .map(Response::Mirror),
             Request::RegisterBroker(request) => self
                 .decide_in_cluster(|this, records| this.register_broker(request, records))
                 .map(Response::RegisterBroker),

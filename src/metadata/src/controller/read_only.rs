@@ -30,7 +30,7 @@ impl Controller {
         {
             let (id, origin) = (origin.topic_id, Arc::new(origin));
             let Some(current) = image.topic_by_id(id) else {
-                records.push(MetadataRecord::CreateShadow {
+                records.push(MetadataRecord::CreateMirror {
                     id,
                     name,
                     overrides,

@@ -512,7 +512,7 @@ fn invalid_config_operations_get_kafka_error_messages() {
     let bad_name = world.alter(of_topic("a b"), &[]).unwrap_err();
     assert_eq!(bad_name.code(), code::INVALID_TOPIC_EXCEPTION);
     let group = ConfigResource {
-        kind: ResourceKind::Other(64),
+        kind: ResourceKind::Other(63),
         name: "g".to_owned(),
     };
     assert_eq!(

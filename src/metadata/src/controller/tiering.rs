@@ -3,8 +3,8 @@
 use uuid::Uuid;
 
 use super::Controller;
-use crate::cluster::TIERED_STORAGE_LEVEL;
-use crate::config::{BrokerScope, Overrides, TopicConfig, tiering};
+use crate::cluster::{REGIONS_LEVEL, TIERED_STORAGE_LEVEL};
+use crate::config::{BrokerScope, Overrides, STORAGE_MODE_CONFIG, TopicConfig, tiering};
 use crate::{
     METADATA_FORMAT_FEATURE, MetadataError, MetadataRecord, OFFSETS_TOPIC, TRANSACTIONS_TOPIC,
     Topic,
@@ -23,6 +23,9 @@ impl Controller {
         new: &Overrides,
     ) -> Result<(), MetadataError> {
         tiering::check_topic(old, new, self.state.image().settings())?;
+        if new.contains_key(STORAGE_MODE_CONFIG) {
+            self.require_level(REGIONS_LEVEL, STORAGE_MODE_CONFIG)?;
+        }
         if !tiering::is_tiered(new) {
             return Ok(());
         }
@@ -31,13 +34,7 @@ impl Controller {
                 "Remote log storage does not support the internal topic {name}."
             )));
         }
-        if !self.has_tiering_format() {
-            return Err(MetadataError::InvalidConfig(format!(
-                "Remote log storage requires a newer metadata format. Upgrade all nodes, then run \
-                 `kafka-features upgrade --feature {METADATA_FORMAT_FEATURE}={TIERED_STORAGE_LEVEL}`."
-            )));
-        }
-        Ok(())
+        self.require_level(TIERED_STORAGE_LEVEL, "Remote log storage")
     }
 
     /// Checks that new dynamic broker `values` are valid defaults for tiered topics.
@@ -81,6 +78,12 @@ impl Controller {
     pub(super) fn uses_tiering_format(&self) -> bool {
         let image = self.state.image();
         image.remote_deletions().len() > 0 || image.tiered_topics().next().is_some()
+    }
+
+    /// Returns whether a topic sets `storage.mode`, which needs [`REGIONS_LEVEL`].
+    pub(super) fn uses_storage_modes(&self) -> bool {
+        let mut topics = self.state.image().topics();
+        topics.any(|topic| topic.overrides.contains_key(STORAGE_MODE_CONFIG))
     }
 
     /// Records that the objects of `topic`, which is about to be deleted, must be removed from the bucket. Any topic may

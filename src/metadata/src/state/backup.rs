@@ -35,10 +35,23 @@ fn cluster_defaults(settings: &BrokerSettings) -> Overrides {
 
 impl MetadataImage {
     /// Returns the topics that a backup names. A restore aborts all transactions, so it needs no transaction state, and
-    /// shadow topics are mirrored again from their source.
+    /// mirrors that are not tiered are mirrored again from their source.
     pub fn backup_topics(&self) -> impl Iterator<Item = &Arc<Topic>> {
-        self.topics()
-            .filter(|topic| &*topic.name != TRANSACTIONS_TOPIC && topic.shadow().is_none())
+        self.topics().filter(|topic| {
+            &*topic.name != TRANSACTIONS_TOPIC
+                && (topic.mirror().is_none() || topic.config.remote_storage_enable)
+        })
+    }
+
+    /// Returns a topic's overrides with its inherited retention and cleanup policy, so that a copy in a cluster with
+    /// other defaults keeps the same records.
+    pub fn overrides_with_retention(&self, topic: &Topic) -> Overrides {
+        let inherited = RETENTION_KEYS
+            .into_iter()
+            .filter_map(|(key, _)| Some((key.to_owned(), self.settings().topic_value(key)?)));
+        let mut values: Overrides = inherited.collect();
+        values.extend(topic.overrides.clone());
+        values
     }
 
     /// Returns the records that recreate the topics, dynamic configuration and security metadata on a standalone broker.

@@ -24,7 +24,7 @@ impl MetadataState {
     /// The partitions have no leader until the node has registered and is unfenced.
     ///
     /// # Errors
-    /// `Shadowed` if a topic is still a shadow, and `InvalidRequest` if the state already belongs to a cluster.
+    /// `ReadOnlyBroker` for a view of a bucket, and `InvalidRequest` if the state already belongs to a cluster.
     pub fn into_cluster(
         mut self,
         cluster_id: Uuid,
@@ -39,7 +39,9 @@ impl MetadataState {
         }
         let topics: Vec<_> = self.image.topics().cloned().collect();
         for topic in topics {
-            topic.check_writable()?;
+            if topic.is_bucket_view() {
+                topic.check_writable()?;
+            }
             let state = |partition| converted_state(&topic, partition, generation, node_id);
             let mut overrides = topic.overrides.clone();
             if &*topic.name == TRANSACTIONS_TOPIC {
@@ -91,21 +93,19 @@ impl MetadataState {
         let mut grown = Vec::new();
         for record in records {
             match record {
-                MetadataRecord::CreateTopic { id, overrides, .. } => {
+                MetadataRecord::CreateTopic { id, overrides, .. }
+                | MetadataRecord::CreateMirror { id, overrides, .. } => {
                     check_stored_topic(overrides)?;
                     grown.push(*id);
                 }
-                MetadataRecord::SetPartitions { id, .. } => grown.push(*id),
+                MetadataRecord::SetPartitions { id, .. } | MetadataRecord::SetOrigin { id, .. } => {
+                    grown.push(*id)
+                }
                 MetadataRecord::SetTopicOverrides { overrides, .. } => {
                     check_stored_topic(overrides)?
                 }
                 MetadataRecord::SetBrokerValues { values, .. }
                 | MetadataRecord::SetBrokerConfigs { values, .. } => check_stored_broker(values)?,
-                MetadataRecord::CreateShadow { .. } | MetadataRecord::SetOrigin { .. } => {
-                    return Err(MetadataError::StoredMetadata(
-                        "a shadow topic in a cluster".to_owned(),
-                    ));
-                }
                 _ => {}
             }
             self.apply(record)?;

@@ -20,7 +20,7 @@ use uuid::Uuid;
 /// The flag in a snapshot's version that says that it ends with remote deletions. It is set only if there are any, so
 /// a broker without a bucket writes snapshots that older releases can read.
 const HAS_REMOTE_DELETIONS: u8 = 0x80;
-/// The flag that says that the cluster's part includes log resets and recovered quorums. It too is set only if needed.
+/// The flag that says that the cluster's part includes partition flags and recovered quorums. It too is set only if needed.
 const HAS_RECOVERIES: u8 = 0x40;
 /// Set if the configurations of groups and subscriptions come last.
 const HAS_RESOURCES: u8 = 0x20;
@@ -28,7 +28,7 @@ const HAS_RESOURCES: u8 = 0x20;
 const WITH_CLUSTER: u8 = 4;
 /// The snapshot format version of a standalone broker.
 const SNAPSHOT_VERSION: u8 = 3;
-/// The last snapshot version without shadow topics.
+/// The last snapshot version without mirror topics.
 const WITHOUT_ORIGINS: u8 = 2;
 /// The last snapshot version without security metadata.
 const WITHOUT_SECURITY: u8 = 1;
@@ -132,7 +132,7 @@ impl MetadataState {
                 self.image.set_resource(resource.clone(), values.clone())?
             }
             MetadataRecord::Secure(change) => self.image.secure(change),
-            MetadataRecord::CreateShadow {
+            MetadataRecord::CreateMirror {
                 id,
                 name,
                 overrides,
@@ -225,7 +225,7 @@ impl MetadataState {
         let mut out = Writer::default();
         let cluster = self.image.cluster();
         let deletions = self.image.remote_deletions();
-        let with_recoveries = self.has_recoveries();
+        let with_recoveries = self.has_recoveries() || crate::balancer::has_moves(&self.image);
         let flag = |is_set, flag| if is_set { flag } else { 0 };
         let resources = self.image.configured_resources();
         let flags = flag(resources.len() > 0, HAS_RESOURCES)

@@ -1,10 +1,14 @@
-//! The metadata with which one node continues after the quorum is lost.
+//! The metadata with which one node continues after the quorum is lost, or after a restore from the bucket.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use smallvec::smallvec;
 use uuid::Uuid;
 
 use super::MetadataState;
 use crate::cluster::{PRODUCER_ID_GAP, RECOVERY_LEVEL};
+use crate::config::{BrokerScope, REPLICATED_MARKER, REPLICATING_VOTERS_MIN};
 use crate::{
     BrokerIds, LEADER_EPOCH_GAP, LogReset, METADATA_FORMAT_FEATURE, MetadataError, PartitionState,
     Topic,
@@ -59,6 +63,48 @@ impl MetadataState {
                 .saturating_add(PRODUCER_ID_GAP),
         );
         self.image.set_version(self.version() + VERSION_GAP);
+        Ok(self)
+    }
+
+    /// Gives the partitions of a [converted](Self::into_cluster) restore empty replicas on `others`, the further
+    /// voters, up to each topic's replication factor in `factors`. They count toward `min.insync.replicas` at once, so
+    /// the restored node does not acknowledge records alone. `quorum_id` keeps the nodes of the old cluster out.
+    ///
+    /// # Errors
+    /// `StoredMetadata` if the state is not that of a cluster.
+    pub fn into_restored_cluster(
+        mut self,
+        others: &[i32],
+        factors: &BTreeMap<Uuid, u16>,
+        quorum_id: Uuid,
+    ) -> Result<Self, MetadataError> {
+        self.image.cluster_mut()?.recovered_quorums.push(quorum_id);
+        if others.len() + 1 >= REPLICATING_VOTERS_MIN {
+            // A topic that is created before the others have joined must not default to one replica.
+            let (settings, scope) = (self.image.settings(), BrokerScope::AllBrokers);
+            let mut defaults = settings.dynamic(scope).clone();
+            defaults.insert(REPLICATED_MARKER.to_owned(), "true".to_owned());
+            let settings = settings.with_dynamic(scope, defaults);
+            self.image.set_settings(Arc::new(settings));
+        }
+        let (mut followers, mut placed) = (others.iter().copied().cycle(), 0);
+        let topics: Vec<_> = self.image.topics().cloned().collect();
+        for topic in topics {
+            let factor = factors.get(&topic.id).copied().unwrap_or(1);
+            let factor = usize::from(factor).clamp(1, others.len() + 1);
+            let states = topic.states.iter().cloned().map(|mut state| {
+                state.lost_replicas = followers.by_ref().take(factor - 1).collect();
+                state.replicas.extend_from_slice(&state.lost_replicas);
+                // This spreads the preferred leaders.
+                state.replicas.rotate_left(placed % factor);
+                placed += 1;
+                state
+            });
+            self.image.insert(Topic {
+                states: states.collect(),
+                ..Topic::clone(&topic)
+            });
+        }
         Ok(self)
     }
 }

@@ -26,7 +26,6 @@ use tailwater_server::{
     ConnectionLimits, Engine, FirstUser, PollMode, SecurityConfig, SeriesLimits, ServerConfig,
 };
 use tailwater_settings::secrets::first_line;
-use tailwater_shadow::ShadowConfig;
 use tailwater_shards::{IoLimits, IoResource};
 use tailwater_storage::STAGING_DIR_NAME;
 
@@ -193,7 +192,9 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
             .parse("memory", |text| at_least(text, MEMORY_BYTES_MIN))?
             .unwrap_or_else(|| machine::memory_bytes_default(shards)),
         encryption,
-        shadow: None,
+        link_secrets: settings
+            .parse("link-secrets-dir", directory)?
+            .map(|path| std::sync::Arc::new(crate::link_secrets::SecretsDirectory(path)) as _),
         remote: remote::remote_config(settings)?,
         limits,
         series_limits: series_limits(settings)?,
@@ -524,18 +525,6 @@ fn reason_only(message: &str) -> String {
         .and_then(|rest| rest.split_once(" for configuration "))
         .and_then(|(_, rest)| rest.split_once(": "));
     reason.map_or(message, |(_, reason)| reason).to_owned()
-}
-
-/// Configures shadowing, the copying of topics from another cluster. Automatic topic creation then defaults to off,
-/// because an early consumer could create a local topic with the name of a topic that has yet to be copied.
-pub(crate) fn follow(config: &mut ServerConfig, shadow: Option<ShadowConfig>) {
-    if shadow.is_some() {
-        config
-            .broker
-            .entry("auto.create.topics.enable".to_owned())
-            .or_insert_with(|| "false".to_owned());
-    }
-    config.shadow = shadow;
 }
 
 #[cfg(test)]

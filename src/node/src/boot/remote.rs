@@ -80,6 +80,7 @@ fn apply_intervals(settings: &Settings, config: &mut RemoteConfig) -> Result<(),
     for (name, interval_ms) in [
         ("remote-task-interval", &mut config.task_interval_ms),
         ("remote-roll-interval", &mut config.roll_ms),
+        ("remote-journal-interval", &mut config.journal_interval_ms),
         ("remote-backup-interval", &mut config.backup_interval_ms),
         ("remote-sweep-interval", &mut config.sweep_interval_ms),
     ] {

@@ -143,10 +143,7 @@ pub(crate) fn exclude_secrets_from_core_dump(
         .listeners
         .iter()
         .any(|own| own.tls.is_some() || own.sasl.is_some())
-        || config
-            .shadow
-            .as_ref()
-            .is_some_and(|own| own.source.tls.is_some() || own.source.sasl.is_some())
+        || config.link_secrets.is_some()
         || config.security.cluster_secret.is_some()
         || config.encryption.is_some()
         || config

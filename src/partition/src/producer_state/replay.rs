@@ -1,4 +1,4 @@
-//! Rebuilds producer state from batches that were already validated, by an earlier run or by a shadow topic's source.
+//! Rebuilds producer state from batches that were already validated, by an earlier run or by a mirror topic's source.
 
 use tailwater_metadata::PRODUCER_IDS_PER_GENERATION;
 use tailwater_record::{EndTxnMarker, TxnMarker};

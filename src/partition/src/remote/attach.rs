@@ -55,12 +55,13 @@ impl Partition {
     /// lost with a former leader's log, and no coordinator will write them again.
     pub(crate) fn abort_lost_transactions(&self) -> Result<(), PartitionError> {
         let summary = self.remote_summary();
-        let Some(summary) =
-            summary.filter(|remote| remote.segments > 0 && remote.end_offset > self.log_start())
-        else {
+        let remote_end = summary
+            .filter(|remote| remote.segments > 0 && remote.end_offset > self.log_start())
+            .map(|remote| remote.end_offset);
+        let Some(end) = remote_end.max(self.adopted_journal_end()) else {
             return Ok(());
         };
-        let aborts = self.producers().aborts_below(summary.end_offset);
+        let aborts = self.producers().aborts_below(end);
         for marker in aborts
             .iter()
             .filter(|_| !mutant::is(Mutant::UploadAboveStableOffset))
@@ -69,6 +70,16 @@ impl Partition {
             tracing::warn!(partition = %self.name(), producer_id = marker.producer_id, "aborted a transaction whose marker was lost");
         }
         Ok(())
+    }
+
+    /// Returns the offset below which a diskless partition's records are those of another copy of the cluster, or from
+    /// before a recovery of the quorum. Their coordinators are gone.
+    fn adopted_journal_end(&self) -> Option<i64> {
+        let reset = self.replica()?.state.reset;
+        let reset = reset.filter(|reset| reset.adopts_bucket && self.is_diskless())?;
+        let last_epoch = reset.leader_epoch.saturating_sub(1);
+        let (_, end) = self.log().epoch_end(last_epoch, self.log_end())?;
+        Some(end).filter(|end| *end > self.log_start())
     }
 
     fn is_extended_by(&self, manifest: &Manifest) -> bool {

@@ -34,6 +34,7 @@ impl Partition {
         let (state, image, topic) = (&replica.state, replica.context.image(), self.topic());
         let (conflict, is_alone) = (image.settings().bucket_conflict, state.isr.len() == 1);
         if state.leader_epoch <= replica.bucket_checked_epoch
+            || self.is_diskless()
             || conflict == BucketConflict::Detached
             || mutant::is(Mutant::EmptyLeaderIgnoresBucket)
         {

@@ -10,7 +10,7 @@ use tailwater_tiered::{Bucket, Manifest, RemoteError, SegmentReader};
 use super::TieringError;
 use super::batch_headers::BatchHeaders;
 use super::reconcile::common_end;
-use crate::Partition;
+use crate::{Partition, PartitionError};
 
 impl Partition {
     /// Keeps compaction from removing the batches that would show a fork, while the result lives.
@@ -82,16 +82,26 @@ impl Partition {
             }
             Err(error) => return Err(error.into()),
         };
-        let offset = remote.next_offset().min(end) - 1;
+        Ok(self
+            .differs_from(&remote, remote.next_offset().min(end) - 1)
+            .await?)
+    }
+
+    /// Returns whether the local log has a different batch than `other` at `offset`, which `other` contains.
+    ///
+    /// # Errors
+    /// Fails if the read does.
+    pub async fn differs_from(
+        &self,
+        other: &BatchHeader,
+        offset: i64,
+    ) -> Result<bool, PartitionError> {
         if offset < self.local_log_start() {
             return Ok(false);
         }
         let read = self.log().read_uncached(offset, self.log_end(), 1).await?;
         let local = BatchHeaders::new(&read).next().map(|(header, _)| header);
-        Ok(
-            local
-                .is_some_and(|local| local.base_offset <= offset && are_different(&local, &remote)),
-        )
+        Ok(local.is_some_and(|local| local.base_offset <= offset && are_different(&local, other)))
     }
 }
 

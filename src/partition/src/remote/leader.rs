@@ -87,7 +87,7 @@ impl LeaderTiering {
         }
         // The fence must not wait for the high watermark: below `min.insync.replicas`, that waits for followers which may
         // need this epoch's manifest to catch up.
-        if !may_write || partition.log_end() == 0 {
+        if !may_write || partition.may_restart_lower() || partition.log_end() == 0 {
             return Ok(());
         }
         let Some(mut writer) = self.take_writer(mode).await? else {
@@ -163,6 +163,12 @@ impl LeaderTiering {
         if writer.is_some() || self.is_purged {
             return Ok(writer);
         }
+        if let Some(stream) = self.partition.journal_stream() {
+            self.partition.check_version(self.version)?;
+            let writer = Box::pin(self.partition.diskless_writer(&stream, self.version)).await?;
+            (self.is_reconciled, self.first_segment) = (true, None);
+            return Ok(Some(writer));
+        }
         let latest = self.bucket.load_manifest(self.partition.tp()).await?;
         self.partition.check_version(self.version)?;
         if mode == TieringMode::Delete
@@ -231,7 +237,11 @@ impl LeaderTiering {
         let (partition, tp) = (&self.partition, self.partition.tp());
         let (deletes, retention_ms, retention_bytes) = {
             let config = &partition.topic().config;
-            (config.delete, config.retention_ms, config.retention_bytes)
+            (
+                config.delete && partition.topic().mirror().is_none(),
+                config.retention_ms,
+                config.retention_bytes,
+            )
         };
         let total_bytes = manifest.bytes() + partition.log().bytes_from(manifest.end_offset());
         let excess_bytes =

@@ -2,6 +2,7 @@
 //!
 //! - `leader` uploads segments, applies retention and maintains the manifest; `reconcile` runs first in each session.
 //! - `election` checks, before a replica leads, that the bucket is not ahead of its log.
+//! - `takeover` replaces `reconcile` and `election` for a diskless partition, whose log is only a cache.
 //! - `follower` deletes the local segments that the leader has uploaded.
 //! - `upload` copies a range of the log to the bucket, and `attach` replaces the log by the remote records.
 //! - `producers` loads the producer state that both need.
@@ -20,6 +21,7 @@ mod fork;
 mod leader;
 mod producers;
 mod reconcile;
+mod takeover;
 mod upload;
 
 use tailwater_shards::wall_clock_ms;
@@ -28,6 +30,7 @@ use tailwater_tiered::{Bucket, Manifest, RemoteError};
 
 pub use self::follower::FollowerTiering;
 pub use self::leader::LeaderTiering;
+pub use self::takeover::take_over;
 use crate::{Partition, PartitionError};
 
 /// The reason why a step of tiering failed. No records are lost, and the step can be repeated.
@@ -193,7 +196,11 @@ impl Partition {
     /// Closes the active segment of a tiered partition if it is old enough to be uploaded. Does not use the bucket.
     pub fn roll_for_upload(&self, bucket: &Bucket) {
         if self.tiering_mode() == TieringMode::Copy {
-            let roll_ms = i64::try_from(bucket.config().roll_ms).unwrap_or(i64::MAX);
+            let roll_ms = match self.is_diskless() {
+                true => bucket.config().diskless_roll_ms(),
+                false => bucket.config().roll_ms,
+            };
+            let roll_ms = i64::try_from(roll_ms).unwrap_or(i64::MAX);
             self.log()
                 .roll_for_upload(roll_ms, self.local_retention(), wall_clock_ms());
         }

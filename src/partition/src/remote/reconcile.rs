@@ -98,13 +98,16 @@ impl Partition {
     }
 
     /// Durably records a manifest that matches the log.
-    async fn record_manifest(
+    pub(super) async fn record_manifest(
         &self,
         manifest: &Manifest,
         version: ReplicaVersion,
     ) -> Result<(), TieringError> {
         self.check_version(version)?;
         self.log().set_remote(summary_of(manifest));
+        if let Some(diskless) = &self.diskless {
+            diskless.set_manifest_log_start(manifest.log_start);
+        }
         self.log().sync_remote().await?;
         Ok(self.check_version(version)?)
     }
@@ -208,6 +211,9 @@ impl Reconciliation<'_> {
         let recorded = self.partition.remote_summary();
         // A fence that seemed to fail may have taken effect, but then nothing was committed in its session.
         let is_other_session = ![*self.session, latest.number].contains(&latest.session);
+        // A standalone mirror keeps its leader epoch over a restart.
+        let is_other_session =
+            is_other_session && !(is_standalone && self.partition.is_mirroring());
         if latest.leader_epoch > epoch {
             foreign("its leader epoch is higher than this broker's")
         } else if latest.kind == ManifestKind::Snapshot {

@@ -30,6 +30,19 @@ impl Partition {
         Box::pin(self.upload_segment(writer, from, upto, i64::MAX)).await
     }
 
+    /// Uploads and commits all records after the manifest's segments. No transaction may be open.
+    ///
+    /// # Errors
+    /// Fails like [`Self::upload_range`], or if the commit does.
+    pub async fn upload_to_end(&self, writer: &mut ManifestWriter) -> Result<(), TieringError> {
+        let (from, version) = (writer.manifest().end_offset(), self.version());
+        if from >= self.log_end() {
+            return Ok(());
+        }
+        let segment = self.upload_range(writer, from, self.log_end()).await?;
+        Box::pin(self.commit_manifest(writer, version, None, vec![segment])).await
+    }
+
     /// Like [`Self::upload_range`], with `producer.id.expiration.ms` for the producer state.
     pub(super) async fn upload_segment(
         &self,

@@ -36,9 +36,6 @@ impl ServerConfig {
                     .to_owned(),
             );
         }
-        if self.shadow.is_some() {
-            return Err("a cluster node cannot shadow another cluster; shadow on a standalone broker, promote the topics, and then restart it with --convert-to-cluster".to_owned());
-        }
         let audit = self.security.audit_log.as_deref().map(AuditSink::parse);
         if let Some(AuditSink::Topic(topic)) = audit {
             return Err(format!(

@@ -14,9 +14,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tailwater_cluster::ClusterConfig;
+use tailwater_link::LinkSecrets;
 use tailwater_metadata::config::REMOTE_STORAGE_SYSTEM_CONFIG;
 use tailwater_security::tls::ServerTls;
-use tailwater_shadow::ShadowConfig;
 use tailwater_shards::{Engine, PollMode};
 use tailwater_tiered::RemoteConfig;
 
@@ -181,8 +181,8 @@ pub struct ServerConfig {
     /// Kafka broker configs (`num.partitions`, `log.retention.ms`, ...) as text. The `broker` crate parses and
     /// validates them.
     pub broker: BTreeMap<String, String>,
-    /// The topics to mirror from another cluster, if any.
-    pub shadow: Option<ShadowConfig>,
+    /// The credentials that links can name, if any.
+    pub link_secrets: Option<std::sync::Arc<dyn LinkSecrets>>,
     /// The node's place in a cluster, or `None` for a standalone broker.
     pub cluster: Option<ClusterConfig>,
     /// The bucket for tiered storage, if any. Its memory is capped at a share of `memory_bytes`, and its master keys
@@ -261,7 +261,7 @@ impl ServerConfig {
     pub(crate) fn memory_plan(&self) -> MemoryPlan {
         let plan = match self.cluster {
             Some(_) => MemoryPlan::for_cluster_node(self.memory_bytes, self.cpus.len()),
-            None => MemoryPlan::new(self.memory_bytes, self.cpus.len(), self.shadow.is_some()),
+            None => MemoryPlan::new(self.memory_bytes, self.cpus.len()),
         };
         match self.remote {
             Some(_) => plan.with_remote_storage(self.memory_bytes),
@@ -315,7 +315,7 @@ pub(crate) mod tests {
 
     pub(crate) fn config(memory_bytes: u64, requested: Option<usize>) -> ServerConfig {
         let mut config = ServerConfig {
-            shadow: None,
+            link_secrets: None,
             remote: None,
             cluster: None,
             listeners: vec![ListenerConfig::plaintext(([127, 0, 0, 1], 0).into())],

@@ -138,6 +138,14 @@ pub(super) fn authorize_config(
         {
             Some(BrokerError::ClusterDenied)
         }
+        // A link can import ACLs and make any topic read-only, so changing one takes the permission to change ACLs too.
+        ResourceKind::LINK
+            if !authorizer.authorize_cluster(operation)
+                || operation == Operation::AlterConfigs
+                    && !authorizer.authorize_cluster(Operation::Alter) =>
+        {
+            Some(BrokerError::ClusterDenied)
+        }
         // Other resource types are rejected later as unsupported.
         _ => None,
     }

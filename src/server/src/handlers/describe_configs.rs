@@ -1,14 +1,15 @@
 //! DescribeConfigs.
 
 use tailwater_broker::{BrokerError, ResponseBudget};
-use tailwater_client::AdminListener;
+use tailwater_client::{AdminListener, split_config_value};
+use tailwater_metadata::balancer::BalancerStatus;
 use tailwater_metadata::config::{
     BrokerProblem, ConfigEntry, ConfigQuery, ConfigResource, ConfigSource, ConfigType,
     OPTIMIZED_CONFIG, ResourceKind,
 };
+use tailwater_metadata::link::STATUS_CONFIG;
 use tailwater_metadata::{MetadataError, error_code};
 use tailwater_security::Operation;
-use tailwater_shadow::{STATUS_CONFIG, status_of};
 use tailwater_shards::YieldBudget;
 use tailwater_wire::messages::describe_configs_request::DescribeConfigsResource;
 use tailwater_wire::messages::describe_configs_response::{
@@ -21,9 +22,6 @@ use super::broker_loggers;
 use super::common::{authorize_config, config_resource, text};
 use crate::request::RequestContext;
 use crate::shard::Shard;
-
-/// The first version that allows values longer than 32 KiB.
-const LONG_VALUES_FROM: i16 = 4;
 
 /// The work of selecting the requested keys of one resource, in units of a [`YieldBudget`].
 const KEYS_PER_RESOURCE: usize = 8;
@@ -53,12 +51,14 @@ pub(crate) async fn handle(
         }
         let query = translate(resource);
         let outcomes =
-            match authorize_config(&authorizer, Operation::DescribeConfigs, &query.resource) {
+            match authorize_config(&authorizer, required_operation(&query), &query.resource) {
                 Some(error) => vec![(query.resource, Err(error))],
-                None if requests_only(&query, ResourceKind::Broker, STATUS_CONFIG)
-                    && context.header.version >= LONG_VALUES_FROM =>
-                {
-                    vec![(query.resource, Ok(vec![shadow_status(shard)]))]
+                None if requests_only(&query, ResourceKind::LINK, STATUS_CONFIG) => {
+                    let entries = Box::pin(link_status(shard, &query.resource.name)).await;
+                    vec![(query.resource, entries)]
+                }
+                None if requests_only(&query, ResourceKind::Broker, BalancerStatus::CONFIG) => {
+                    vec![(query.resource, Ok(Box::pin(balancer_status(shard)).await))]
                 }
                 None if requests_only(&query, ResourceKind::Topic, ENCRYPTED_CONFIG) => {
                     let entry = read_only(ENCRYPTED_CONFIG, shard.is_encrypted.to_string());
@@ -109,12 +109,30 @@ fn requests_only(query: &ConfigQuery, kind: ResourceKind, name: &str) -> bool {
             .is_some_and(|names| names.iter().eq([name]))
 }
 
-/// Returns the status of shadow topics (those mirrored from another cluster) as a config entry, so that reading the
-/// status needs no separate port or permission.
-fn shadow_status(shard: &Shard) -> ConfigEntry {
-    let status = status_of(&shard.broker.image(), shard.shadow.as_deref());
+/// Returns the permission that a query needs. Any consumer may learn where a topic's offsets come from.
+fn required_operation(query: &ConfigQuery) -> Operation {
+    let is_about_origin = query
+        .names
+        .as_ref()
+        .is_some_and(|names| names.iter().all(|it| it.starts_with("link.")));
+    match query.resource.kind {
+        ResourceKind::Topic if is_about_origin => Operation::Describe,
+        _ => Operation::DescribeConfigs,
+    }
+}
+
+/// Returns the status of a link as a config entry, so that reading it needs no separate port or permission.
+async fn link_status(shard: &Shard, link: &str) -> Result<Vec<ConfigEntry>, BrokerError> {
+    let status = shard.broker.link_status(link).await?;
     let json = serde_json::to_string(&status).expect("it is plain data");
-    read_only(STATUS_CONFIG, json)
+    Ok(vec![read_only(STATUS_CONFIG, json)])
+}
+
+/// Returns the balancer's status if this node is the active controller, and otherwise no entry.
+async fn balancer_status(shard: &Shard) -> Vec<ConfigEntry> {
+    let status = shard.broker.balancer_status().await;
+    let json = status.map(|it| serde_json::to_string(&*it).expect("it is plain data"));
+    Vec::from_iter(json.map(|json| read_only(BalancerStatus::CONFIG, json)))
 }
 
 async fn broker_problems(shard: &Shard) -> ConfigEntry {
@@ -181,7 +199,7 @@ fn response(
     match outcome {
         Ok(entries) => result
             .with_error_code(error_code::NONE)
-            .with_configs(entries.into_iter().map(entry).collect()),
+            .with_configs(entries.into_iter().flat_map(split).map(entry).collect()),
         // Kafka sends no error message for an unknown topic.
         Err(error @ BrokerError::Metadata(MetadataError::UnknownTopicOrPartition)) => {
             result.with_error_code(error.code())
@@ -190,6 +208,21 @@ fn response(
             .with_error_code(error.code())
             .with_error_message(Some(text(error.to_string()))),
     }
+}
+
+/// Returns one entry, or several if the value is too long for one string.
+fn split(mut entry: ConfigEntry) -> Vec<ConfigEntry> {
+    let Some(value) = entry.value.take_if(|it| it.len() > i16::MAX as usize) else {
+        return vec![entry];
+    };
+    let with_part = |part: &str| ConfigEntry {
+        value: Some(part.to_owned()),
+        ..entry.clone()
+    };
+    split_config_value(&value)
+        .into_iter()
+        .map(with_part)
+        .collect()
 }
 
 fn entry(entry: ConfigEntry) -> DescribeConfigsResourceResult {

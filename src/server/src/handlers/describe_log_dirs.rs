@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tailwater_broker::BrokerError;
 use tailwater_broker::offsets::LogDir;
 use tailwater_metadata::config::CORDON_CONFIG;
 use tailwater_metadata::error_code;
@@ -13,6 +14,7 @@ use tailwater_wire::messages::describe_log_dirs_response::{
 };
 use tailwater_wire::messages::{DescribeLogDirsRequest, DescribeLogDirsResponse};
 use tailwater_wire::newest::CORDONED_TAG;
+use tailwater_wire::partition_traffic::PartitionTraffic;
 use tailwater_wire::remote_status::RemoteStatus;
 
 use super::common::{text, topic_name};
@@ -32,28 +34,58 @@ pub(crate) async fn handle(
         let denied = response.with_error_code(error_code::CLUSTER_AUTHORIZATION_FAILED);
         return Response::DescribeLogDirs(denied);
     }
+    let described = Box::pin(describe(shard, request)).await;
+    Response::DescribeLogDirs(
+        described.unwrap_or_else(|error| response.with_error_code(error.code())),
+    )
+}
+
+async fn describe(
+    shard: &Shard,
+    request: DescribeLogDirsRequest,
+) -> Result<DescribeLogDirsResponse, BrokerError> {
+    let wants_traffic = PartitionTraffic::is_requested(&request);
     let query = request.topics.map(|topics| {
         let topics = topics.into_iter();
         topics
             .map(|topic| (Arc::from(&**topic.topic), topic.partitions))
             .collect()
     });
-    Response::DescribeLogDirs(match shard.broker.describe_log_dirs(query).await {
-        Ok(dir)
-            if shard
-                .broker
-                .image()
-                .settings()
-                .value(CORDON_CONFIG)
-                .is_some_and(|it| !it.is_empty()) =>
-        {
-            response.with_results(vec![
-                reply(dir).with_unknown_tagged_field(CORDONED_TAG, Default::default()),
-            ])
+    let dir = shard.broker.describe_log_dirs(query).await?;
+    let mut response = DescribeLogDirsResponse::default();
+    if wants_traffic {
+        response = PartitionTraffic::add_to(response, &traffic(shard, &dir).await?);
+    }
+    let (image, mut result) = (shard.broker.image(), reply(dir));
+    if image
+        .settings()
+        .value(CORDON_CONFIG)
+        .is_some_and(|it| !it.is_empty())
+    {
+        result = result.with_unknown_tagged_field(CORDONED_TAG, Default::default());
+    }
+    Ok(response.with_results(vec![result]))
+}
+
+/// Returns the traffic of each partition of `dir`, in order.
+async fn traffic(shard: &Shard, dir: &LogDir) -> Result<Vec<PartitionTraffic>, BrokerError> {
+    let (rates, image) = (
+        shard.broker.partition_traffic().await?,
+        shard.broker.image(),
+    );
+    let mut all = Vec::new();
+    for (name, partitions) in &dir.topics {
+        let of_topic = image.topic(name).and_then(|topic| rates.get(&topic.id));
+        for (index, _) in partitions {
+            let rates = of_topic.and_then(|it| it.get(index));
+            let (in_bytes_per_s, out_bytes_per_s) = rates.copied().unwrap_or_default();
+            all.push(PartitionTraffic {
+                in_bytes_per_s,
+                out_bytes_per_s,
+            });
         }
-        Ok(dir) => response.with_results(vec![reply(dir)]),
-        Err(error) => response.with_error_code(error.code()),
-    })
+    }
+    Ok(all)
 }
 
 fn remote_status(stats: &RemoteStats) -> RemoteStatus {

@@ -35,7 +35,10 @@ pub(crate) async fn handle(
         );
     }
     let types = request.resource_types;
-    if !types.iter().all(|it| KINDS.contains(&(*it).into())) {
+    if !types
+        .iter()
+        .all(|it| KINDS.contains(&(*it).into()) || *it == ResourceKind::LINK.number())
+    {
         return Response::ListConfigResources(response.with_error_code(UNSUPPORTED_VERSION));
     }
     let mut wanted = KINDS[..if context.header.version == 0 {
@@ -45,6 +48,8 @@ pub(crate) async fn handle(
     }]
         .to_vec();
     wanted.retain(|it| types.is_empty() || types.contains(&it.number()));
+    // Kafka's clients do not know links, so those are listed only on request.
+    wanted.extend(Some(ResourceKind::LINK).filter(|it| types.contains(&it.number())));
     let (image, brokers) = (
         authorizer.image(),
         Vec::from_iter(

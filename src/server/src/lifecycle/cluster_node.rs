@@ -17,8 +17,9 @@ use std::sync::{Arc, OnceLock};
 use futures_util::future::{Either, FutureExt, join, select, select_all};
 use tailwater_broker::Broker;
 use tailwater_cluster::{
-    ClusterConfig, LagClient, Node, NodeParams, StorageSettings, connect_schema_log_client,
-    connect_share_channel, connect_transaction_channel, run_replica_fetchers,
+    ClusterConfig, LagClient, Node, NodeParams, StorageSettings, connect_link_client,
+    connect_schema_log_client, connect_share_channel, connect_transaction_channel,
+    run_replica_fetchers,
 };
 use tailwater_metadata::Endpoint;
 use tailwater_shards::{Accepted, Listener, Mesh, ShardId, Task, shard, sleep, spawn};
@@ -102,6 +103,7 @@ impl ClusterShard {
         let (broker, peers) = (&clients.broker, &context.security.connector);
         connect_transaction_channel(broker, peers.clone());
         connect_share_channel(broker, peers.clone());
+        connect_link_client(broker, peers.clone());
         connect_schema_log_client(broker, peers.clone());
         let server = Rc::new(clients.for_peers(Arc::clone(&context.security.listener), memory));
         let fetchers = run_replica_fetchers(broker.clone(), peers.clone(), memory.fetchers_bytes);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use tailwater_cluster::Voter;
-use tailwater_shadow::Shadow;
+use tailwater_link::Links;
 use tailwater_shards::{
     BootError, Counters, Engine, Failure, PollMode, RunConfig, Running, ShardMetrics, Shutdown,
     TmpfsQuota,
@@ -77,7 +77,7 @@ impl Server {
         let shard_queries = context.shard_queries.clone();
         let metrics_collector =
             MetricsCollector::new(&context.config, context.metrics_queries.clone());
-        let shadow = context.shadow.clone();
+        let links = context.links.clone();
         let node_status = context.node_status();
         let main = move |me| Arc::clone(&context).run(me);
         let running = tailwater_shards::run(run, main)
@@ -90,7 +90,7 @@ impl Server {
                     shutdown,
                     shard_queries,
                     metrics_collector,
-                    shadow,
+                    links,
                     node_status,
                     running,
                 })
@@ -286,7 +286,7 @@ pub struct RunningServer {
     shutdown: Shutdown,
     shard_queries: ShardQueries,
     metrics_collector: MetricsCollector,
-    shadow: Option<Arc<Shadow>>,
+    links: Arc<Links>,
     node_status: Option<Arc<NodeStatus>>,
     running: Running,
 }
@@ -330,9 +330,9 @@ impl RunningServer {
         self.metrics_collector.clone()
     }
 
-    /// Returns the mirroring of another cluster's topics, if configured.
-    pub fn shadow(&self) -> Option<Arc<Shadow>> {
-        self.shadow.clone()
+    /// Returns the state of the links to other clusters.
+    pub fn links(&self) -> Arc<Links> {
+        self.links.clone()
     }
 
     /// Returns the status of a cluster node, or `None` for a standalone broker.

@@ -6,9 +6,9 @@ use std::sync::{Arc, OnceLock};
 
 use futures_util::future::LocalBoxFuture;
 use tailwater_broker::{Broker, BrokerMeshEnds};
+use tailwater_link::Links;
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_security::Buckets;
-use tailwater_shadow::Shadow;
 use tailwater_shards::{ShardId, Shutdown, UnattachedMesh};
 
 use super::barrier::Barrier;
@@ -55,8 +55,8 @@ pub struct ServerContext {
     pub(super) buckets: Arc<Buckets>,
     /// The audit log's destination, if configured.
     pub(super) audit: Option<Arc<AuditSink>>,
-    /// The mirroring of another cluster's topics, if configured.
-    pub(super) shadow: Option<Arc<Shadow>>,
+    /// The state of the links to other clusters.
+    pub(super) links: Arc<Links>,
     /// The state of a cluster node; `None` on a standalone broker.
     pub(super) cluster: Option<ClusterContext>,
     /// Called on each shard when its broker has started.
@@ -99,12 +99,9 @@ impl ServerContext {
         let shutdown = Shutdown::new();
         let (sender, receiver) = sync_channel(1);
         let audit = config.security.audit_log.as_deref().map(AuditSink::parse);
-        let fetched_bytes = config.memory_plan().shadow_bytes;
+        let fetched_bytes = config.memory_plan().links_bytes;
         let context = Self {
-            shadow: config
-                .shadow
-                .clone()
-                .map(|shadow| Shadow::new(shadow, shards, fetched_bytes)),
+            links: Links::new(config.link_secrets.clone(), shards, fetched_bytes),
             buckets: Arc::default(),
             audit: audit.map(Arc::new),
             config,

@@ -15,13 +15,13 @@ use std::time::Duration;
 use futures_util::future::{FutureExt, LocalBoxFuture, join, join_all, select};
 use tailwater_broker::{Broker, BrokerMesh};
 use tailwater_metadata::MetadataImage;
-use tailwater_shadow::Shadow;
 use tailwater_shards::{
     Accepted, BUFFER_CACHE_BYTES_DEFAULT, Listener, Mesh, ShardId, set_buffer_cache_limit, spawn,
     timeout,
 };
 
 use crate::config::ConnectionLimits;
+use crate::config::advertised_brokers::kafka_uuid;
 use crate::constants::{DRAIN_BARRIER_MAX, DRAIN_MAX, STORAGE_SHUTDOWN_MAX};
 use crate::error::StartError;
 use crate::lifecycle::acceptor::{Acceptor, bind, listen_at_shards};
@@ -113,10 +113,7 @@ impl ShardMain {
             let accepting = Rc::clone(&this).accept_direct(mesh.clone());
             spawn("own port", accepting).detach();
         }
-        let shadow_task = context
-            .shadow
-            .clone()
-            .map(|shadow| spawn("shadow", Rc::clone(&this).run_shadow(shadow)));
+        let links_task = spawn("links", Rc::clone(&this).run_links());
         let metrics_task = spawn("metrics", Rc::clone(&this).serve_metrics(me));
         let mut node = None;
         if me == ShardId(0) && context.cluster.is_some() {
@@ -130,7 +127,7 @@ impl ShardMain {
             select(accepting, context.shutdown.triggered().boxed_local()).await;
         }
         context.stopping.triggered().await;
-        drop((shadow_task, metrics_task));
+        drop((links_task, metrics_task));
         this.stop(node).await;
         mesh.close();
     }
@@ -168,12 +165,14 @@ impl ShardMain {
         }
     }
 
-    /// Runs this shard's shadow tasks, which mirror topics from another cluster, from when all shards have started
-    /// until the future is dropped.
-    async fn run_shadow(self: Rc<Self>, shadow: Arc<Shadow>) {
+    /// Runs this shard's part of the links, from when all shards have started until the future is dropped.
+    async fn run_links(self: Rc<Self>) {
         self.context.opened.triggered().await;
         if let Some(broker) = self.broker() {
-            join_all(shadow.start(&broker)).await;
+            let cluster_id = kafka_uuid(broker.cluster_id());
+            Arc::clone(&self.context.links)
+                .run(broker, cluster_id)
+                .await;
         }
     }
 
@@ -450,8 +449,7 @@ impl ShardMain {
             Arc::clone(&self.context.buckets),
             self.context.audit.clone(),
         );
-        let shadow = self.context.shadow.clone();
-        let shard = Shard::new(broker, first, security, shadow, config, limits);
+        let shard = Shard::new(broker, first, security, config, limits);
         shard.spawn_background_tasks(self.context.shard_queries.clone());
         let servers = |endpoint: ShardListener| Servers {
             direct: Rc::new(shard.at(endpoint.clone()).direct()),

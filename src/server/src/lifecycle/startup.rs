@@ -6,8 +6,9 @@ use tailwater_broker::{Broker, BrokerConfig, BrokerMesh, RecoveredMetadata, reco
 use tailwater_metadata::MetadataState;
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_storage::{
-    Generation, MetadataReplay, RecoveredShard, RecoveryReport, Storage, StorageConfig,
-    StorageError, is_standalone_directory, recover as recover_storage, recover_cluster_node,
+    ClusterPlan, Generation, MetadataReplay, RecoveredShard, RecoveryReport, Storage,
+    StorageConfig, StorageError, is_standalone_directory, recover as recover_storage,
+    recover_cluster_node,
 };
 use uuid::Uuid;
 
@@ -50,10 +51,7 @@ pub(crate) struct Booted {
 pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartError> {
     let config = storage_config(&context.config, &context.settings);
     let failed = |error: StorageError| StartError::Storage(error.to_string());
-    let is_standalone = match &context.config.cluster {
-        None => true,
-        Some(cluster) => cluster.convert && needs_conversion(&config).await?,
-    };
+    let is_standalone = recovers_as_standalone(&context.config, &config).await?;
     let (node_id, shards) = (context.config.node_id, context.shards);
     let settings = context.settings.clone();
     let mut state: Option<MetadataState> = None;
@@ -104,6 +102,24 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
         summary,
         shard_states: shard_states.collect(),
     })
+}
+
+/// Returns whether the server is standalone, or has a standalone data directory that it is to convert.
+async fn recovers_as_standalone(
+    server: &ServerConfig,
+    config: &StorageConfig,
+) -> Result<bool, StartError> {
+    // Recovery has the better message for a directory that cannot be read.
+    let is_restored_cluster = matches!(ClusterPlan::load(&config.data_dir).await, Ok(Some(_)));
+    match &server.cluster {
+        None if is_restored_cluster => Err(StartError::Config(format!(
+            "{} was restored with --cluster; pass --voters to start it",
+            config.data_dir.display()
+        ))),
+        None => Ok(true),
+        Some(cluster) if cluster.convert || is_restored_cluster => needs_conversion(config).await,
+        Some(_) => Ok(false),
+    }
 }
 
 /// Returns whether the data directory is a standalone one, rather than one that has been converted already.

@@ -31,8 +31,8 @@ pub struct MemoryPlan {
     /// Memory for fetch sessions, and for large responses until they are sent. It is always large enough for two
     /// ordinary fetch responses.
     pub(crate) replies_bytes: u64,
-    /// Memory for the data that topic mirroring (the shadow) fetches from the source cluster at a time.
-    pub(crate) shadow_bytes: u64,
+    /// The limit on the data that links fetch at a time. Most brokers have none, so it is not taken from the other parts.
+    pub(crate) links_bytes: u64,
     /// Memory for uploads to remote storage, and for the cache of downloads. Zero without a bucket.
     pub(crate) remote_bytes: u64,
     /// Memory for traffic between the nodes of a cluster. All zero on a standalone broker.
@@ -55,23 +55,22 @@ pub(crate) struct ClusterMemory {
 
 impl MemoryPlan {
     /// Divides `total_bytes` evenly among the shards, and then into each shard's budgets.
-    pub(crate) fn new(total_bytes: u64, shards: usize, has_shadow: bool) -> Self {
+    pub(crate) fn new(total_bytes: u64, shards: usize) -> Self {
         let shards = shards.max(1) as u64;
         let each = total_bytes / shards;
-        let shadow = if has_shadow { each / 16 } else { 0 };
         let freed_buffers_bytes = (each / 16)
             .saturating_sub(BUFFER_CACHE_BYTES_DEFAULT as u64)
             .min(FREED_BUFFERS_BYTES_MAX);
         Self {
             shards,
-            caches_bytes: each * 3 / 8 - shadow - freed_buffers_bytes,
+            caches_bytes: each * 3 / 8 - freed_buffers_bytes,
             freed_buffers_bytes,
             working_bytes: each / 32,
             response_build_bytes: each / 16,
             coordinators_bytes: (each / 8).max(MIB),
             requests_bytes: (each / 4).max(4 * MIB),
             replies_bytes: (each / 4).max(4 * MIB),
-            shadow_bytes: shadow,
+            links_bytes: each / 16,
             remote_bytes: 0,
             cluster: ClusterMemory::default(),
         }
@@ -79,7 +78,7 @@ impl MemoryPlan {
 
     /// Divides `total_bytes` like [`Self::new`], for a cluster node.
     pub(crate) fn for_cluster_node(total_bytes: u64, shards: usize) -> Self {
-        let standalone = Self::new(total_bytes, shards, false);
+        let standalone = Self::new(total_bytes, shards);
         let each = total_bytes / standalone.shards;
         Self {
             caches_bytes: standalone.caches_bytes - each / 32,
@@ -114,25 +113,20 @@ impl fmt::Display for MemoryPlan {
             self.caches_bytes + self.freed_buffers_bytes,
             self.requests_bytes + self.working_bytes,
             self.replies_bytes + self.response_build_bytes * 3 / 2,
-            self.shadow_bytes,
             self.remote_bytes,
             cluster.requests_bytes
                 + cluster.working_bytes
                 + cluster.replies_bytes
                 + cluster.fetchers_bytes,
         ];
-        let [caches, requests, replies, shadow, remote, replication] =
+        let [caches, requests, replies, remote, replication] =
             parts.map(|each| (each * self.shards + MIB / 2) / MIB);
-        let sum = caches + requests + replies + shadow + remote + replication;
+        let sum = caches + requests + replies + remote + replication;
         write!(
             f,
             "{sum} MiB = {caches} caches and groups + {requests} requests + {replies} responses"
         )?;
-        for (mib, name) in [
-            (shadow, "shadow"),
-            (remote, "remote storage"),
-            (replication, "replication"),
-        ] {
+        for (mib, name) in [(remote, "remote storage"), (replication, "replication")] {
             if mib > 0 {
                 write!(f, " + {mib} {name}")?;
             }
@@ -147,7 +141,7 @@ mod tests {
 
     #[test]
     fn remote_storage_takes_its_memory_from_the_same_total() {
-        let plan = MemoryPlan::new(1024 * MIB, 2, false).with_remote_storage(1024 * MIB);
+        let plan = MemoryPlan::new(1024 * MIB, 2).with_remote_storage(1024 * MIB);
         let summary =
             "1024 MiB = 320 caches and groups + 288 requests + 288 responses + 128 remote storage";
         assert_eq!(plan.to_string(), summary);
@@ -156,9 +150,9 @@ mod tests {
     #[test]
     fn total_is_configured_memory_or_per_shard_minimum() {
         let summary = "64 MiB = 24 caches and groups + 18 requests + 22 responses";
-        assert_eq!(MemoryPlan::new(64 * MIB, 2, false).to_string(), summary);
+        assert_eq!(MemoryPlan::new(64 * MIB, 2).to_string(), summary);
         let summary = "96 MiB = 24 caches and groups + 34 requests + 38 responses";
-        assert_eq!(MemoryPlan::new(64 * MIB, 8, false).to_string(), summary);
+        assert_eq!(MemoryPlan::new(64 * MIB, 8).to_string(), summary);
     }
 
     #[test]

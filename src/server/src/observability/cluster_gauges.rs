@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tailwater_broker::Broker;
 use tailwater_cluster::Node;
+use tailwater_metadata::balancer::BalancerState;
 use tailwater_metadata::{MetadataImage, NO_LEADER};
 use tailwater_partition::ReplicationStats;
 use tailwater_shards::{ShardId, sleep};
@@ -67,6 +68,10 @@ pub struct ControllerGauges {
     pub fenced_brokers: usize,
     /// The number of partitions without a leader.
     pub offline_partitions: usize,
+    /// On the active controller, the number of the balancer's moves in progress.
+    pub balancer_moves: usize,
+    /// On the active controller, whether the balancer needs an operator.
+    pub is_balancer_blocked: bool,
 }
 
 impl ControllerGauges {
@@ -128,6 +133,9 @@ pub(crate) async fn publish_controller(status: &NodeStatus, broker: &Broker, nod
         }
         gauges.is_active_controller = node.is_active_controller();
         gauges.raft_term = node.raft_term();
+        let balancer = node.balancer_status();
+        gauges.balancer_moves = balancer.as_ref().map_or(0, |it| it.moves.len());
+        gauges.is_balancer_blocked = balancer.is_some_and(|it| it.state == BalancerState::Blocked);
         if let Ok(mut published) = status.gauges.controller.try_lock() {
             *published = gauges;
         }

@@ -81,6 +81,10 @@ pub struct BrokerTotals {
     pub remote_conflicts: usize,
     /// The longest time for which the snapshot of a compacted partition has been due.
     pub snapshot_lag: Duration,
+    /// The size of the batches that wait for the journals.
+    pub journal_pending_bytes: usize,
+    /// The number of diskless partitions that wait for their takeover.
+    pub recovering_partitions: usize,
 }
 
 /// The lag of the groups that this broker coordinates.
@@ -167,6 +171,8 @@ impl MetricsCollector {
                         .insert(client.instance.clone(), Arc::clone(client));
                 }
             }
+            totals.journal_pending_bytes += report.topics.journal_pending_bytes;
+            totals.recovering_partitions += report.topics.recovering_partitions;
             totals.snapshot_lag = totals.snapshot_lag.max(report.topics.snapshot_lag);
             for (pool, bytes) in report.memory {
                 *totals.memory.entry(pool).or_default() += bytes;

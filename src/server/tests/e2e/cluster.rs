@@ -49,7 +49,7 @@ pub(crate) fn config(shards: usize) -> ServerConfig {
         series_limits: tailwater_server::SeriesLimits::default(),
         process: tailwater_server::ProcessHandles::default(),
         broker: BTreeMap::new(),
-        shadow: None,
+        link_secrets: None,
         remote: None,
     }
 }

@@ -3,6 +3,7 @@
 use axum::http::StatusCode;
 use tailwater_analytics_api::AnalyticsError;
 use tailwater_client::kafka_protocol::error::ResponseError;
+use tailwater_fleet::FleetError;
 use tailwater_schema::RegistryError;
 
 pub(crate) type Result<T> = std::result::Result<T, ConsoleError>;
@@ -39,6 +40,16 @@ pub(crate) enum ConsoleError {
 impl From<tailwater_client::Error> for ConsoleError {
     fn from(error: tailwater_client::Error) -> Self {
         Self::Kafka(Box::new(error))
+    }
+}
+
+impl From<FleetError> for ConsoleError {
+    fn from(error: FleetError) -> Self {
+        match error {
+            FleetError::Invalid(message) | FleetError::Conflict(message) => Self::Invalid(message),
+            FleetError::NotFound(message) => Self::NotFound(message),
+            FleetError::Kafka(error) => Self::from(*error),
+        }
     }
 }
 

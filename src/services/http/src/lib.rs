@@ -11,6 +11,7 @@
 //! # }
 //! ```
 
+mod fleet;
 mod groups;
 mod idempotency;
 mod keys;

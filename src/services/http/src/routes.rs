@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::http::Method;
-use axum::routing::{get, post, put};
+use axum::routing::{delete, get, post, put};
 use tailwater_feed::api::error::{ApiError, METHOD_NOT_ALLOWED, UNKNOWN_PATH};
 
 use crate::state::HttpState;
 use crate::stream::{sse, websocket};
-use crate::{groups, openapi, produce, read, topics};
+use crate::{fleet, groups, openapi, produce, read, topics};
 
 pub(crate) fn router(state: Arc<HttpState>) -> Router {
     let topics = get(topics::list_topics).post(topics::create_topic);
@@ -20,6 +20,10 @@ pub(crate) fn router(state: Arc<HttpState>) -> Router {
     let batch = post(produce::produce_batch);
     let websocket = get(websocket::stream_websocket);
     let group = get(groups::describe_group).delete(groups::delete_group);
+    let sites = get(fleet::list_sites)
+        .post(fleet::enroll_site)
+        .patch(fleet::configure_sites);
+    let site = get(fleet::describe_site).patch(fleet::configure_site);
     Router::new()
         .route(openapi::PATH, get(openapi::document))
         .route("/v1/topics", topics)
@@ -31,6 +35,9 @@ pub(crate) fn router(state: Arc<HttpState>) -> Router {
         .route("/v1/groups", get(groups::list_groups))
         .route("/v1/groups/{group}", group)
         .route("/v1/groups/{group}/offsets", put(groups::set_group_offsets))
+        .route("/v1/sites", sites)
+        .route("/v1/sites/{site}", site)
+        .route("/v1/sites/{site}/credentials", delete(fleet::revoke_site))
         .method_not_allowed_fallback(method_not_allowed)
         .with_state(state)
 }

@@ -123,6 +123,8 @@ pub struct JobContext {
     pub is_one_of_several: bool,
     /// The source topic.
     pub topic: TopicSnapshot,
+    /// The source topic's history, if the job is a sink and the broker supports links.
+    pub history: Option<crate::TopicHistory>,
     /// The client configuration, with the owner's credentials.
     pub kafka: Config,
     /// The schema registry, with the owner's credentials.

@@ -22,6 +22,7 @@ mod dead_letters;
 mod directory;
 mod error;
 mod instance;
+mod history;
 mod job_type;
 mod lineage;
 mod log;
@@ -47,6 +48,7 @@ mod worker;
 pub use dead_letters::DeadLetterOrigin;
 pub use directory::{JobDirectory, PlacedJob};
 pub use error::JobError;
+pub use history::{Ancestor, TopicHistory};
 pub use job_type::{Interruption, JobContext, JobType, JobWriter, Rejection};
 pub use peers::Peers;
 pub use processing::{

@@ -24,6 +24,7 @@ pub struct SchemaTranslator {
     target: RegistryClient,
     /// The target's IDs, by its subject and the source's ID.
     ids: BTreeMap<(String, i32), i32>,
+    reference_prefix: String,
 }
 
 /// Returns the position of the header with the schema ID, if the ID is not a prefix.
@@ -83,7 +84,15 @@ impl SchemaTranslator {
             source,
             target,
             ids: BTreeMap::new(),
+            reference_prefix: String::new(),
         }
+    }
+
+    /// Puts `prefix` before the subjects of referenced schemas in the target.
+    #[must_use]
+    pub fn with_reference_prefix(mut self, prefix: String) -> Self {
+        self.reference_prefix = prefix;
+        self
     }
 
     /// Returns the record with the IDs that its schemas have in the target's subjects `TOPIC-key` and `TOPIC-value`.
@@ -140,6 +149,7 @@ impl SchemaTranslator {
     ) -> Result<(i32, i32), RegistryError> {
         for reference in &mut schema.references {
             let key = (reference.subject.clone(), reference.version);
+            reference.subject.insert_str(0, &self.reference_prefix);
             if !copied.contains_key(&key) {
                 // Counting it first also limits the recursion.
                 copied.insert(key.clone(), 0);
@@ -149,7 +159,7 @@ impl SchemaTranslator {
                     DEPENDENCIES_MAX,
                 )?;
                 let referenced = self.source.version(&key.0, Some(key.1))?.source;
-                let (_, version) = self.copy(&key.0, referenced, copied)?;
+                let (_, version) = self.copy(&reference.subject, referenced, copied)?;
                 copied.insert(key.clone(), version);
             }
             reference.version = copied[&key];

@@ -18,7 +18,7 @@ use crate::login::OwnerLogin;
 use crate::runner::Runner;
 use crate::time_order::TimeOrder;
 use crate::topics;
-use crate::{JobContext, JobError, JobWriter, Rejection, now_ms, shorten};
+use crate::{JobContext, JobError, JobWriter, Rejection, TopicHistory, now_ms, shorten};
 
 const POLL_WAIT: Duration = Duration::from_millis(200);
 /// The time between requests for the topic's partitions and offsets.
@@ -83,6 +83,10 @@ impl<'a> Session<'a> {
         let start = job.definition.start_in(topic.id);
         set_end_offsets(&mut lock(&runner.status), spec, &topic, &start);
         let registry = runtime.config.registry.as_ref();
+        let history = match spec.output {
+            JobOutput::Sink(_) => TopicHistory::load(&mut login.client, name).await?,
+            _ => None,
+        };
         let context = JobContext {
             id: job.id,
             spec: JobSpec {
@@ -91,6 +95,7 @@ impl<'a> Session<'a> {
             },
             is_one_of_several,
             topic,
+            history,
             registry: registry.map(|registry| registry.with_credentials(login.kafka.sasl.as_ref())),
             kafka: login.kafka,
             secrets: runtime.config.secrets.clone(),
@@ -340,12 +345,31 @@ impl<'a> Session<'a> {
         self.commit().await.and(Err(error))
     }
 
+    /// Ends the session after a failover, because later records must be committed under the topic's new history.
+    async fn check_history(&mut self) -> Result<(), JobError> {
+        let JobContext {
+            topic,
+            history: Some(history),
+            ..
+        } = &self.context
+        else {
+            return Ok(());
+        };
+        match TopicHistory::load(self.reader.client(), &topic.name).await {
+            Ok(Some(current)) if current.ancestors.iter().any(|it| it.id == history.id) => Err(
+                JobError::Conflict(format!("topic {} has failed over", topic.name)),
+            ),
+            other => other.map(drop),
+        }
+    }
+
     async fn commit(&mut self) -> Result<(), JobError> {
         let mut offsets = self.committed.clone();
         offsets.extend(&self.positions);
         if offsets == self.committed {
             return Ok(());
         }
+        self.check_history().await?;
         let id = CommitId::new(self.context.topic.id, &offsets);
         self.counts.overflowed = self.writer.take_overflowed();
         self.runner

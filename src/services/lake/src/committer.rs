@@ -113,7 +113,7 @@ pub(crate) trait Committer: Send + Sync {
 /// The settings that all committers need.
 #[derive(Debug, Clone)]
 pub(crate) struct TableOptions {
-    /// The key of the offsets in the table, `TOPIC.TOPIC_ID`. It does not name the job, so a new job continues them.
+    /// The key of the offsets in the table, `TOPIC.HISTORY_ID`. It does not name the job, so a new job continues them.
     pub source: String,
     pub partitioning: Vec<PartitionField>,
     /// Whether [`Committer::files`] may be called.

@@ -169,20 +169,42 @@ impl JobType for Sinks {
     async fn open(&self, context: JobContext) -> Result<Box<dyn JobWriter>> {
         let (spec, mut rows) = settings(&context.spec)?;
         // The name is shortened so that the key is a valid file name.
-        let source = format!("{:.200}.{}", context.topic.name, context.topic.id);
-        let options = TableOptions {
-            source,
+        let options = |history_id| TableOptions {
+            source: format!("{:.200}.{history_id}", context.topic.name),
             partitioning: rows.partitioning.clone(),
             removes_files: spec.removes_files(),
             overwriting_job: (spec.mode == SinkMode::Overwrite).then_some(context.id),
         };
-        let mut committer = self.destination(spec).await?.open(options).await?;
-        let warning = match spec.mode {
-            SinkMode::Merge if committer.offsets().is_empty() => {
-                check_first_merge(&mut *committer, &context).await?
-            }
-            _ => None,
+        let (history_id, ancestors) = match &context.history {
+            Some(history) => (history.id, history.ancestors.as_slice()),
+            None => (context.topic.id, &[][..]),
         };
+        let mut committer = self
+            .destination(spec)
+            .await?
+            .open(options(history_id))
+            .await?;
+        let (mut start, mut warning) = (committer.offsets(), None);
+        for ancestor in ancestors {
+            if start.is_empty() {
+                let stored = self
+                    .destination(spec)
+                    .await?
+                    .open(options(ancestor.id))
+                    .await?
+                    .offsets();
+                start = ancestor.shared(&stored);
+                warning = (start != stored).then(|| {
+                    format!(
+                        "the table has rows that {} lost in a failover, so `_offset` repeats",
+                        context.topic.name
+                    )
+                });
+            }
+        }
+        if spec.mode == SinkMode::Merge && start.is_empty() {
+            warning = check_first_merge(&mut *committer, &context).await?;
+        }
         let sample = match committer.schema() {
             Some(_) => Vec::new(),
             None => {
@@ -197,6 +219,7 @@ impl JobType for Sinks {
         let mut decoder = RowDecoder::new(rows, sample);
         decoder.warning = warning;
         let mut writer = SinkWriter::new(spec, committer, decoder)?;
+        writer.start = start;
         if spec.mode == SinkMode::Merge {
             writer.history = Some(DeleteHistory::new(context, writer.committed()));
         }

@@ -22,6 +22,8 @@ const VERIFICATIONS: u8 = 2;
 
 /// The writer of one sink.
 pub(crate) struct SinkWriter {
+    /// The offsets that apply until the table has its own for the topic's history.
+    pub(crate) start: Offsets,
     output: TableOutput,
     decoder: Arc<Mutex<RowDecoder>>,
     merger: Option<Arc<Mutex<Merger>>>,
@@ -42,6 +44,7 @@ impl SinkWriter {
     ) -> Result<Self> {
         let (options, merges) = (&decoder.options, spec.mode == SinkMode::Merge);
         let writer = Self {
+            start: Offsets::new(),
             output: TableOutput::new(spec, committer, Arc::clone(options)),
             merger: merges.then(|| Arc::new(Mutex::new(Merger::new(Arc::clone(options))))),
             decoder: Arc::new(Mutex::new(decoder)),
@@ -116,9 +119,10 @@ impl SinkWriter {
 #[async_trait]
 impl JobWriter for SinkWriter {
     fn committed(&self) -> Offsets {
-        match self.output.committer.must_overwrite() {
-            true => Offsets::new(),
-            false => self.output.committer.offsets(),
+        match self.output.committer.offsets() {
+            _ if self.output.committer.must_overwrite() => Offsets::new(),
+            stored if stored.is_empty() => self.start.clone(),
+            stored => stored,
         }
     }
 

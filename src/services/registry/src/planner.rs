@@ -18,6 +18,8 @@ use crate::subject::GLOBAL;
 
 /// The size of the state at which only deletions are accepted.
 pub(crate) const STATE_BYTES_MAX: usize = 1 << 30;
+/// The same for the subjects `sites.SITE.*` of one edge site, which may exceed it by a batch.
+const SITE_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of versions of a subject, including soft-deleted ones.
 pub(crate) const VERSIONS_MAX: usize = 10_000;
 /// The maximum size of a record, which is below Kafka's default `max.message.bytes`.
@@ -160,6 +162,7 @@ impl Batch {
             return Ok(Decision::Stale);
         }
         check_capacity(state.bytes() + self.bytes)?;
+        check_site_capacity(state, &new.subject)?;
         let (number, id) = (new.version_number(state)?, self.id_for(state, new)?);
         let version = Version {
             number,
@@ -293,6 +296,21 @@ pub(crate) fn check_capacity(bytes: usize) -> Result<(), ApiError> {
         false => Err(ApiError::NotPermitted(format!(
             "The registry has reached its limit of {STATE_BYTES_MAX} bytes. Delete schemas permanently"
         ))),
+    }
+}
+
+/// Checks that an edge site's subjects may grow, so that a stolen site cannot fill the registry.
+fn check_site_capacity(state: &State, subject: &str) -> Result<(), ApiError> {
+    match subject
+        .strip_prefix("sites.")
+        .and_then(|rest| rest.split_once('.'))
+    {
+        Some((site, _)) if state.bytes_with_prefix(&format!("sites.{site}.")) >= SITE_BYTES_MAX => {
+            Err(ApiError::NotPermitted(format!(
+                "The subjects of site '{site}' have reached their limit of {SITE_BYTES_MAX} bytes. Delete schemas permanently"
+            )))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -349,6 +349,20 @@ impl State {
         self.bytes
     }
 
+    /// Returns the estimated memory use of the subjects that begin with `prefix`.
+    pub(crate) fn bytes_with_prefix(&self, prefix: &str) -> usize {
+        self.subjects
+            .range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
+            .take_while(|(name, _)| name.starts_with(prefix))
+            .flat_map(|(name, subject)| {
+                subject
+                    .versions
+                    .values()
+                    .map(move |it| version_bytes(name, it))
+            })
+            .sum()
+    }
+
     pub(crate) fn schema_count(&self) -> usize {
         self.schemas.len()
     }

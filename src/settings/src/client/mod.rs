@@ -5,4 +5,4 @@ pub mod credentials;
 pub mod profiles;
 mod target;
 
-pub use target::{BlockingClient, Target, client_config};
+pub use target::{BlockingClient, Target, client_config, client_config_from_secret};

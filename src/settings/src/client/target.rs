@@ -5,6 +5,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use clap::Args;
+use tailwater_client::security::tls::Keystore;
 use tailwater_client::{Address, Client, Config, Thread, block_on};
 use tailwater_terminal::{Usage, notice};
 
@@ -147,6 +148,20 @@ impl Target {
         client_config(&bootstrap, &settings)
     }
 
+    /// Returns the CAs that the settings name, or `None` for the system's.
+    pub fn truststore(&self) -> anyhow::Result<Option<Keystore>> {
+        let mut credentials = Credentials::default();
+        for (key, value) in self
+            .resolved()?
+            .1
+            .iter()
+            .filter_map(|it| it.split_once('='))
+        {
+            credentials.take(key, value);
+        }
+        Ok(credentials.tls()?.trust)
+    }
+
     /// Connects to the cluster.
     pub fn connect(&self) -> anyhow::Result<BlockingClient> {
         let config = self.config()?;
@@ -185,6 +200,26 @@ pub fn client_config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Con
     }
     credentials.apply(&mut config)?;
     Ok(config)
+}
+
+/// Builds a client configuration for `bootstrap` from a properties file alone, without profiles or the environment.
+///
+/// # Errors
+/// Fails like [`client_config`], if the file has a security setting that is not supported, or if it names other servers,
+/// which must not get its credentials.
+pub fn client_config_from_secret(path: &Path, bootstrap: &str) -> anyhow::Result<Config> {
+    let file = client_file::read(path, is_supported)?;
+    if let Some(key) = file.ignored_security_keys.first() {
+        anyhow::bail!("unsupported client property `{}`", key.escape_debug());
+    }
+    let mut settings = Vec::new();
+    for (key, value) in file.settings {
+        match key.as_str() {
+            "bootstrap.servers" | "metadata.broker.list" => anyhow::ensure!(value.trim() == bootstrap, "its {key} is not {bootstrap}"),
+            _ => settings.push(format!("{key}={value}")),
+        }
+    }
+    client_config(bootstrap, &settings)
 }
 
 /// Returns whether this client supports the setting `key`, regardless of whether `value` is valid.

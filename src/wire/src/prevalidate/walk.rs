@@ -5,6 +5,7 @@ use tailwater_codec::{DecodeError, MalformedReason};
 
 use super::schema::{Array, Schema, Struct};
 use crate::forwarding::FORWARDING_TAG;
+use crate::partition_traffic::TRAFFIC_TAG;
 use crate::remote_status::REMOTE_STATUS_TAG;
 use crate::token_owner::TOKEN_OWNER_TAG;
 
@@ -95,9 +96,14 @@ fn struct_is_canonical(fields: &Struct, reader: &mut Reader<'_>) -> Result<bool,
             let Some((_, schema)) = known.iter().find(|(known, _)| *known == tag) else {
                 // `kafka-protocol` keeps a private field as bytes, in a node of a `BTreeMap`.
                 const MAP_NODE_BYTES: usize = 512;
-                match [REMOTE_STATUS_TAG, TOKEN_OWNER_TAG, FORWARDING_TAG]
-                    .map(u32::from)
-                    .contains(&tag)
+                match [
+                    REMOTE_STATUS_TAG,
+                    TRAFFIC_TAG,
+                    TOKEN_OWNER_TAG,
+                    FORWARDING_TAG,
+                ]
+                .map(u32::from)
+                .contains(&tag)
                 {
                     true => reader.charge(MAP_NODE_BYTES)?,
                     false => canonical = false,

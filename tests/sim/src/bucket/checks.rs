@@ -188,6 +188,10 @@ impl SimBucket {
     /// # Errors
     /// The violation.
     pub fn check_clean(&self, image: &MetadataImage) -> Result<(), String> {
+        let is_journal = |name: &&String| name.contains("/journals/") && name.contains("/data/");
+        if let Some(name) = self.store.names().iter().find(is_journal) {
+            return Err(format!("no orphans: {name} has not been swept"));
+        }
         let mut clusters = BTreeSet::new();
         for (cluster, tp) in self.partitions() {
             if image.topics().all(|topic| topic.id != tp.topic) {

@@ -97,6 +97,7 @@ impl SimBucket {
             read_bytes: 2 << 10,
             page_segments: 3,
             task_interval_ms,
+            journal_interval_ms: task_interval_ms / 5,
             roll_ms: 6 * task_interval_ms,
             backup_interval_ms: 20 * task_interval_ms,
             sweep_interval_ms: 40 * task_interval_ms,

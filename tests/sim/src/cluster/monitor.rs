@@ -110,6 +110,8 @@ impl Monitor {
             newest, committed, ..
         } = &self.partitions[&replica.tp];
         let is_member = newest.isr.contains(&replica.node) || newest.elr.contains(&replica.node);
+        // A diskless partition can leave a node and return before the node learns of either move.
+        let is_member = is_member && (!replica.is_diskless || replica.state == *newest);
         let may_lose = self.lossy_topics.contains(&*replica.topic)
             || replica.write_caching && self.has_lost_power;
         if is_member && replica.is_online && !may_lose && replica.stored_end < *committed {

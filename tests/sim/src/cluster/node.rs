@@ -113,7 +113,7 @@ impl Node {
             series_limits: Default::default(),
             process: Default::default(),
             broker: BTreeMap::new(),
-            shadow: None,
+            link_secrets: None,
             remote: None,
             cluster: (!voters.is_empty())
                 .then(|| ClusterConfig::new(voters, listen, cluster_address(&machine))),

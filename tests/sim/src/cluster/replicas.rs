@@ -28,10 +28,12 @@ pub struct ReplicaView {
     pub state: PartitionState,
     /// Whether the replica acts as the leader.
     pub is_leader: bool,
-    /// Whether the replica is open and not corrupt.
+    /// Whether the replica is open, not corrupt, and not waiting for a diskless takeover.
     pub is_online: bool,
     /// Whether the topic has `write.caching`.
     pub write_caching: bool,
+    /// Whether the topic is diskless.
+    pub is_diskless: bool,
     /// The log start offset.
     pub log_start: i64,
     /// The first offset on the local disk.
@@ -99,8 +101,9 @@ pub(super) fn replicas_of(broker: &Broker, node: i32) -> Vec<ReplicaView> {
                 partition,
                 state,
                 is_leader: replica.is_leader(),
-                is_online: replica.check_online().is_ok(),
+                is_online: replica.check_online().is_ok() && !replica.is_recovering(),
                 write_caching: replica.write_caching(),
+                is_diskless: replica.is_diskless(),
                 log_start: replica.log_start(),
                 local_log_start: replica.local_log_start(),
                 last_stable_offset: replica.last_stable_offset().0,

@@ -59,6 +59,8 @@ pub struct FetchFrom {
     pub bytes_max: i32,
     /// How long the broker may wait for records.
     pub wait_ms: i32,
+    /// The consumer's rack. Unless it is empty, a follower may serve the fetch.
+    pub rack: &'static str,
 }
 
 impl FetchFrom {
@@ -70,6 +72,7 @@ impl FetchFrom {
             isolation,
             bytes_max: 1 << 20,
             wait_ms: 0,
+            rack: "",
         }
     }
 }
@@ -170,6 +173,7 @@ impl KafkaClient {
             .with_partitions(vec![wanted]);
         let request = m::FetchRequest::default()
             .with_max_wait_ms(from.wait_ms)
+            .with_rack_id(text(from.rack))
             .with_min_bytes(1)
             .with_isolation_level(isolation_level(from.isolation))
             .with_topics(vec![topic]);

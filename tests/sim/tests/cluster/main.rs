@@ -6,6 +6,7 @@
 )]
 
 mod availability;
+mod balancing;
 mod coordinators;
 mod damaged_nodes;
 mod failures;

@@ -1,24 +1,14 @@
-//! A promoted shadow of another Tailwater broker that grows into a cluster.
+//! A promoted mirror of another Tailwater broker that grows into a cluster.
 
-use tailwater_client::{Address, Client, Config, ConfigChange};
-use tailwater_client_shards::OnShard;
-use tailwater_metadata::{PRODUCER_IDS_PER_GENERATION, SOURCE_CONFIG};
-use tailwater_shadow::ShadowConfig;
+use tailwater_metadata::PRODUCER_IDS_PER_GENERATION;
+use tailwater_metadata::config::ResourceKind;
 use tailwater_sim::cluster::{CLIENT_PORT, ClusterSpec, ProducerSession, SimCluster, build_batch};
 
 use crate::scenario::*;
 
-const SHADOW: i32 = 1;
+const MIRROR: i32 = 1;
 /// The machine of the source, and later of the second replica.
 const OTHER: i32 = 2;
-
-fn client_config(cluster: &SimCluster, node: i32) -> Config {
-    let host = cluster.machine(node).ip().to_string();
-    Config::new(vec![Address {
-        host,
-        port: CLIENT_PORT,
-    }])
-}
 
 /// Sends the first batch of a producer whose ID any Tailwater broker can allocate. Returns its offset.
 fn send_first_batch(
@@ -43,24 +33,26 @@ fn send_first_batch(
 }
 
 fn mirror_and_promote(cluster: &mut SimCluster) {
-    cluster.config_mut(SHADOW).shadow = Some(ShadowConfig {
-        source: client_config(cluster, OTHER),
-        topics: TOPIC.parse().unwrap(),
-        groups: None,
-        bytes_per_s: None,
-        refresh: ms(1000),
+    let source = format!("{}:{CLIENT_PORT}", cluster.machine(OTHER).ip());
+    let link = (ResourceKind::LINK, "link");
+    cluster.start(MIRROR);
+    cluster.retry("create the link", async move |client| {
+        client
+            .alter_configs(
+                MIRROR,
+                link,
+                &[("bootstrap.servers", &source), ("topics", TOPIC)],
+            )
+            .await
     });
-    cluster.start(SHADOW);
     cluster.run_for(ms(5000));
-    let config = client_config(cluster, SHADOW);
-    let promoted = cluster.run(async |_| {
-        let promote = [ConfigChange::Reset(SOURCE_CONFIG.to_owned())];
-        let mut client = Client::connect(OnShard, config).await?;
-        client.alter_configs(TOPIC, &promote, false).await
+    let promote = format!(r#"{{"promote": ["{TOPIC}"]}}"#);
+    cluster.retry("promote", async move |client| {
+        client
+            .alter_configs(MIRROR, link, &[("action", &promote)])
+            .await
     });
-    promoted.unwrap();
-    cluster.kill(SHADOW);
-    cluster.config_mut(SHADOW).shadow = None;
+    cluster.kill(MIRROR);
 }
 
 #[test]
@@ -71,7 +63,7 @@ fn new_leader_does_not_mistake_local_producers_for_those_of_the_source() {
     };
     let mut cluster = SimCluster::new(seed(), spec.with("min.insync.replicas", "1"));
     let configs =
-        [SHADOW, OTHER].map(|node| (node, cluster.config_mut(node).cluster.take().unwrap()));
+        [MIRROR, OTHER].map(|node| (node, cluster.config_mut(node).cluster.take().unwrap()));
     cluster.start(OTHER);
     cluster.retry("create the topic", async |client| {
         client.create_topic(OTHER, TOPIC, &[&[OTHER]], &[]).await
@@ -82,15 +74,15 @@ fn new_leader_does_not_mistake_local_producers_for_those_of_the_source() {
 
     cluster.wipe(OTHER);
     for (node, mut config) in configs {
-        config.convert = node == SHADOW;
+        config.convert = node == MIRROR;
         cluster.config_mut(node).cluster = Some(config);
     }
     cluster.start_all();
     cluster.wait_until_ready();
-    cluster.reassign(TOPIC, 0, &[SHADOW, OTHER]);
+    cluster.reassign(TOPIC, 0, &[MIRROR, OTHER]);
     cluster.wait_until_in_sync();
     // The second round is a retry, which must still be recognized.
-    for leader in [OTHER, SHADOW] {
+    for leader in [OTHER, MIRROR] {
         cluster.move_leader(TOPIC, 0, leader);
         assert_eq!(send_first_batch(&mut cluster, leader, (0, 0), "local"), 2);
         assert_eq!(send_first_batch(&mut cluster, leader, (1, 0), "local"), 3);

@@ -10,6 +10,7 @@ fn tiered(seed: u64) -> Features {
     Features {
         is_tiered: true,
         is_encrypted: seed.is_multiple_of(3),
+        is_diskless: false,
     }
 }
 
@@ -42,8 +43,8 @@ fn all_properties_hold_in_tiered_standalone_histories() {
 #[test]
 fn all_properties_hold_in_encrypted_standalone_histories() {
     let features = Features {
-        is_tiered: false,
         is_encrypted: true,
+        ..Features::default()
     };
     for seed in 0..STANDALONE_HISTORIES {
         run_standalone(seed, features);
@@ -61,6 +62,15 @@ fn all_properties_hold_in_tiered_cluster_histories() {
     }
     assert_covered(sum, CLUSTER_HISTORIES);
     assert!(sum.attaches > 0, "{sum:?}");
+}
+
+#[test]
+fn all_properties_hold_in_a_diskless_cluster_history() {
+    let features = Features {
+        is_diskless: true,
+        ..tiered(0)
+    };
+    run_history(0, features, None).unwrap_or_else(|report| panic!("{report}"));
 }
 
 #[test]

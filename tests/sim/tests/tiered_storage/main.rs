@@ -4,6 +4,7 @@
 mod bucket_failures;
 mod crashes;
 mod disaster_recovery;
+mod diskless;
 mod fixture;
 mod histories;
 mod log_capture;

@@ -5,9 +5,11 @@ use std::panic::catch_unwind;
 use tailwater_shards::mutant::{self, Mutant};
 
 use crate::disaster_recovery::backups;
+use crate::diskless::{journals, takeovers};
 use crate::{crashes, replication, topic_deletion};
 
 const OBJECTS_EXIST: &str = "the newest manifest names only existing objects";
+const HOLDS_COMMITTED: &str = "hold all committed records";
 const STAY_LOCAL: &str = "records stay local until they are uploaded";
 
 /// Requires that a scenario, which passes as a test of its own, fails with `message` when `bug` is injected.
@@ -100,5 +102,72 @@ fn attaching() {
         Mutant::EmptyLeaderIgnoresBucket,
         replication::only_replica_recovers_the_remote_records_after_losing_its_disk,
         "an empty leader waits for the bucket",
+    );
+}
+
+#[test]
+fn diskless_commit_rule() {
+    assert_caught(
+        Mutant::JournalNotAwaited,
+        takeovers::put_that_lands_after_a_takeover_is_void,
+        HOLDS_COMMITTED,
+    );
+    assert_caught(
+        Mutant::AckOneBeforeJournal,
+        takeovers::put_that_lands_after_a_takeover_is_void,
+        "a late put is not acknowledged",
+    );
+    assert_caught(
+        Mutant::FencesReadBeforePut,
+        takeovers::put_that_lands_after_a_takeover_is_void,
+        HOLDS_COMMITTED,
+    );
+    assert_caught(
+        Mutant::JournalCommittedOutOfOrder,
+        takeovers::replay_ends_at_a_put_that_never_landed,
+        "a gap stops acknowledgements",
+    );
+    assert_caught(
+        Mutant::WalOrderTrustedWithJournal,
+        journals::marker_waits_for_its_decision,
+        "the marker waits",
+    );
+}
+
+#[test]
+fn diskless_takeover_order() {
+    assert_caught(
+        Mutant::JournalListedBeforeFence,
+        takeovers::put_just_before_the_fence_is_replayed,
+        HOLDS_COMMITTED,
+    );
+    assert_caught(
+        Mutant::JournalEndIgnored,
+        takeovers::put_that_lands_after_a_takeover_is_void,
+        "the log differs",
+    );
+    assert_caught(
+        Mutant::JournalUsedWithoutManifest,
+        takeovers::leader_serves_only_after_its_manifest,
+        "serving waits for the manifest",
+    );
+    assert_caught(
+        Mutant::TransactionsAbortedBeforeReplay,
+        takeovers::transaction_ends_with_its_marker_in_the_journal,
+        "the takeover succeeds",
+    );
+}
+
+#[test]
+fn diskless_deletion() {
+    assert_caught(
+        Mutant::JournalSweptForOnePartition,
+        journals::shared_object_stays_until_no_partition_needs_it,
+        "the log differs",
+    );
+    assert_caught(
+        Mutant::LogStartAckedBeforeManifest,
+        journals::deleted_records_stay_deleted,
+        "DeleteRecords waits",
     );
 }

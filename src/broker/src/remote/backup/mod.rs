@@ -20,7 +20,8 @@ use tailwater_metadata::config::BucketConflict;
 use tailwater_metadata::{MetadataImage, NO_LEADER};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{
-    Counter, Instant, ShardId, count, now, random_uuid, sleep, spawn, spawn_blocking, wall_clock_ms,
+    Counter, Instant, ShardId, count, now, random_uuid, sleep, spawn, spawn_blocking, timeout,
+    wall_clock_ms,
 };
 use tailwater_storage::TopicPartition;
 use tailwater_tiered::Bucket;
@@ -64,6 +65,13 @@ pub(crate) fn is_deletion_backed_up(broker: &BrokerShard, topic: Uuid) -> bool {
     }
     let backup = broker.backup.borrow();
     backup.as_ref().is_some_and(|backup| backup.deletes(topic))
+}
+
+/// Makes the backup task check the metadata now, because a diskless partition waits for it. Call it on shard 0.
+pub(super) fn request(broker: &BrokerShard) {
+    if let Some(remote) = &broker.remote {
+        remote.backup_due.notify_all();
+    }
 }
 
 /// Starts the backup task if this is shard 0. `interval` is the time between two checks for metadata changes.
@@ -143,7 +151,14 @@ impl BackupTask {
             {
                 self.broker.record_node_conflict().await;
             }
-            sleep(self.interval).await;
+            self.pause(self.interval).await;
+        }
+    }
+
+    /// Sleeps for `duration`, or until a backup is [requested](request).
+    async fn pause(&self, duration: Duration) {
+        if let Some(remote) = &self.broker.remote {
+            _ = timeout(duration, remote.backup_due.notified()).await;
         }
     }
 
@@ -198,7 +213,7 @@ impl BackupTask {
         let capture = move || Arc::new(BackupContents::capture(&image, provenance.generation));
         let contents = spawn_blocking(capture).await;
         if self.needs_backup(provenance, &contents).await? {
-            sleep(deferral).await;
+            self.pause(deferral).await;
             self.refresh(&bucket).await?;
             if self.needs_backup(provenance, &contents).await? {
                 return self.write(&bucket, provenance, contents).await;

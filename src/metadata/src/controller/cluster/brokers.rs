@@ -1,8 +1,10 @@
 //! The brokers that may lead partitions, and how suitable each is.
 
+use rpds::RedBlackTreeMapSync;
+
+use super::diskless::DisklessPlacer;
 use super::sessions::Sessions;
-use crate::MetadataImage;
-use crate::config::MAINTENANCE_CONFIG;
+use crate::{BrokerRegistration, MetadataImage};
 
 /// The condition of an active broker. Elections choose the lowest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -14,20 +16,24 @@ pub(super) enum Health {
     Degraded,
 }
 
-/// The brokers that are neither fenced nor shutting down, sorted by ID.
-pub(super) struct ActiveBrokers(Vec<(i32, Health)>);
+/// The brokers that are neither fenced nor shutting down.
+#[derive(Default)]
+pub(super) struct ActiveBrokers {
+    /// Sorted by ID.
+    active: Vec<(i32, Health)>,
+    registered: RedBlackTreeMapSync<i32, BrokerRegistration>,
+    pub(super) diskless: DisklessPlacer,
+}
 
 impl ActiveBrokers {
     pub(super) fn new(image: &MetadataImage, sessions: &Sessions) -> Self {
         let Some(cluster) = image.cluster() else {
-            return Self(Vec::new());
+            return Self::default();
         };
         let health = |id| {
-            let configs = cluster.broker_configs(id);
-            let maintenance = configs.and_then(|configs| configs.get(MAINTENANCE_CONFIG));
             if sessions.is_degraded(id) {
                 Health::Degraded
-            } else if maintenance.is_some_and(|value| value == "true") {
+            } else if cluster.is_in_maintenance(id) {
                 Health::InMaintenance
             } else {
                 Health::Healthy
@@ -35,13 +41,30 @@ impl ActiveBrokers {
         };
         let active = cluster.brokers().filter(|broker| broker.is_active());
         let ids = active.map(|broker| broker.identity.id);
-        Self(ids.map(|id| (id, health(id))).collect())
+        Self {
+            active: ids.map(|id| (id, health(id))).collect(),
+            registered: cluster.brokers.clone(),
+            diskless: DisklessPlacer::new(image, sessions.starting()),
+        }
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (i32, Health)> {
+        self.active.iter().copied()
     }
 
     /// Returns a broker's health, or `None` if it is not active.
     pub(super) fn health(&self, id: i32) -> Option<Health> {
-        let index = self.0.binary_search_by_key(&id, |(id, _)| *id).ok()?;
-        Some(self.0[index].1)
+        let index = self.active.binary_search_by_key(&id, |(id, _)| *id).ok()?;
+        Some(self.active[index].1)
+    }
+
+    /// Returns whether there is a `rack`, and the broker is registered in it. The broker need not be active.
+    pub(super) fn is_in_rack(&self, id: i32, rack: Option<&str>) -> bool {
+        rack.is_some()
+            && self
+                .registered
+                .get(&id)
+                .is_some_and(|it| it.identity.rack.as_deref() == rack)
     }
 
     /// Returns the first of the healthiest active brokers among `candidates`.

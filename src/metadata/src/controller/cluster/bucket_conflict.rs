@@ -8,8 +8,8 @@ use crate::cluster::{PRODUCER_ID_GAP, RECOVERY_LEVEL};
 use crate::cluster_request::ReportBucketConflictRequest;
 use crate::config::{BUCKET_CONFLICT_CONFIG, BrokerScope, BucketConflict, Overrides};
 use crate::{
-    ClusterImage, Controller, LEADER_EPOCH_GAP, LogReset, METADATA_FORMAT_FEATURE, MetadataError,
-    MetadataImage, MetadataRecord, NO_LEADER, PartitionState, Topic,
+    ClusterImage, Controller, LEADER_EPOCH_GAP, LogReset, MetadataError, MetadataImage,
+    MetadataRecord, NO_LEADER, PartitionState, Topic,
 };
 
 /// The operator's choice.
@@ -119,13 +119,10 @@ impl Controller {
         if !self.is_clustered() {
             return BucketConflict::of(Some(value)).map(drop);
         }
+        self.require_level(RECOVERY_LEVEL, BUCKET_CONFLICT_CONFIG)?;
         let adopts = Resolution::requested(image, values) == Some(Resolution::Adopt);
         let problem = if scope != BrokerScope::AllBrokers {
             format!("{BUCKET_CONFLICT_CONFIG} can be set only for all brokers.")
-        } else if !self.has_recovery_format() {
-            format!(
-                "{BUCKET_CONFLICT_CONFIG} requires a newer metadata format. Upgrade all nodes, then run `kafka-features upgrade --feature {METADATA_FORMAT_FEATURE}={RECOVERY_LEVEL}`."
-            )
         } else if adopts && image.settings().bucket_conflict != BucketConflict::Detected {
             "The bucket's records can be adopted only while a conflict is detected and unresolved."
                 .to_owned()

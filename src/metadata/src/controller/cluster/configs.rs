@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use super::{REPLICATING_VOTERS_MIN, Records};
+use super::Records;
 use crate::config::{
     Alteration, BrokerScope, MIN_ISR_CONFIG, Overrides, PER_BROKER_CONFIGS, REPLICATED_MARKER,
+    REPLICATING_VOTERS_MIN,
 };
 use crate::limits::{BROKER_CONFIGS, config_usage};
-use crate::{Controller, MetadataError, MetadataImage, MetadataRecord, NO_LEADER};
+use crate::{Controller, MetadataError, MetadataImage, MetadataRecord, NO_LEADER, Topic};
 
 /// Rejects the keys that can be set only for one broker of a cluster.
 pub(in crate::controller) fn check_per_broker_keys(
@@ -46,6 +47,7 @@ impl Controller {
                 "Broker-level {MIN_ISR_CONFIG} cannot be altered while ELR is enabled."
             )));
         }
+        self.check_balancer_keys(BrokerScope::ThisBroker, &values)?;
         self.check_tiering_defaults(BrokerScope::ThisBroker, &values)?;
         BROKER_CONFIGS.check(config_usage(&current), config_usage(&values))?;
         Ok((values != current).then_some(MetadataRecord::SetBrokerConfigs { id, values }))
@@ -108,6 +110,18 @@ impl Controller {
                 records,
             );
         }
+        let has_new_rack = |topic: &Topic| {
+            let rack = &topic.config.leader_rack;
+            rack.is_some()
+                && before
+                    .topic_by_id(topic.id)
+                    .is_some_and(|old| old.config.leader_rack != *rack)
+        };
+        self.change_partitions(
+            |topic, _| has_new_rack(topic),
+            |change| change.prefer_leader_rack(),
+            records,
+        );
         // A broker may have entered or left maintenance, and unclean elections may have been enabled.
         let has_broker_changes = before.cluster() != self.state.image().cluster();
         self.change_partitions(

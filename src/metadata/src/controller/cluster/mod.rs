@@ -6,9 +6,11 @@
 //!   its minimum size, at which the high watermark does not advance.
 
 mod alter_partition;
+mod balancing;
 mod brokers;
 mod bucket_conflict;
 mod configs;
+pub(super) mod diskless;
 mod elections;
 mod partition_change;
 mod placement;
@@ -41,8 +43,6 @@ const REPLICAS_MAX: usize = 32;
 /// The most partition states in one record. A record must fit in one Raft entry, and a state takes up to about 1 KiB.
 /// The states of new partitions must be in a single record.
 const RECORD_STATES_MAX: usize = REQUEST_PARTITIONS_MAX;
-/// The number of voters from which topics are replicated by default.
-const REPLICATING_VOTERS_MIN: usize = 3;
 
 /// The timing of a cluster's controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -42,10 +42,6 @@ pub(super) fn without(ids: &[i32], excluded: &[i32]) -> BrokerIds {
         .collect()
 }
 
-pub(super) fn is_reassigning(state: &PartitionState) -> bool {
-    !state.adding_replicas.is_empty() || !state.removing_replicas.is_empty()
-}
-
 /// Returns whether the reassignment only adds the replicas that were lost with the quorum.
 pub(super) fn is_recovering(state: &PartitionState) -> bool {
     state.reset.is_some()
@@ -92,16 +88,23 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
+    /// Makes a replica in `leader.rack` the preferred leader, if there is one that is not being removed.
+    pub(super) fn prefer_leader_rack(&mut self) {
+        let (state, rack) = (&mut self.target, self.config.leader_rack.as_deref());
+        let is_wanted =
+            |id: &i32| self.brokers.is_in_rack(*id, rack) && !state.removing_replicas.contains(id);
+        if let Some(position) = state.replicas.iter().position(is_wanted) {
+            state.replicas[..=position].rotate_right(1);
+        }
+    }
+
     /// Returns the new state, or `None` if nothing changes.
     pub(super) fn build(mut self) -> Option<PartitionState> {
-        self.complete_reassignment();
-        self.remove_degraded();
-        self.update_elr();
-        self.update_last_known_leader();
-        let leader = self.clean_leader().or_else(|| self.unclean_leader());
-        if let Some(leader) = leader.filter(|leader| !self.target.isr.contains(leader)) {
-            self.restart_isr(leader);
-        }
+        let (brokers, rack) = (self.brokers, self.config.leader_rack.as_deref());
+        let leader = match self.config.is_diskless {
+            true => brokers.diskless.place(&mut self.target, brokers, rack),
+            false => self.elect(),
+        };
         let (old, mut new) = (self.old, self.target);
         new.leader = leader.unwrap_or(NO_LEADER);
         if leader.is_some() {
@@ -109,6 +112,7 @@ impl<'a> PartitionChange<'a> {
         }
         new.lost_replicas
             .retain(|id| new.replicas.contains(id) && !new.isr.contains(id));
+        new.is_balancing &= new.is_reassigning();
         if new == *old && !self.must_raise_epoch && !self.must_raise_leader_epoch {
             return None;
         }
@@ -119,6 +123,19 @@ impl<'a> PartitionChange<'a> {
         new.leader_epoch = old.leader_epoch.saturating_add(is_new_epoch.into());
         new.partition_epoch = old.partition_epoch.saturating_add(1);
         Some(new)
+    }
+
+    /// Updates the replica lists, and returns the leader.
+    fn elect(&mut self) -> Option<i32> {
+        self.complete_reassignment();
+        self.remove_degraded();
+        self.update_elr();
+        self.update_last_known_leader();
+        let leader = self.clean_leader().or_else(|| self.unclean_leader());
+        if let Some(leader) = leader.filter(|leader| !self.target.isr.contains(leader)) {
+            self.restart_isr(leader);
+        }
+        leader
     }
 
     fn min_isr(&self) -> usize {
@@ -133,7 +150,7 @@ impl<'a> PartitionChange<'a> {
         if is_recovering(state) {
             state.adding_replicas = without(&state.adding_replicas, &state.isr);
         }
-        if !is_reassigning(state) {
+        if !state.is_reassigning() {
             return;
         }
         let replicas = without(&state.replicas, &state.removing_replicas);
@@ -205,10 +222,14 @@ impl<'a> PartitionChange<'a> {
             (true, true) => &last_known,
         };
         let health = |id| self.brokers.health(id).filter(|_| candidates.contains(&id));
-        let replicas = state.replicas.iter().copied();
+        let mut replicas = state.replicas.clone();
+        if self.election != Election::Preferred {
+            let rack = self.config.leader_rack.as_deref();
+            replicas.sort_by_key(|id| !self.brokers.is_in_rack(*id, rack));
+        }
         let best = self
             .brokers
-            .best(replicas.filter(|id| candidates.contains(id)))?;
+            .best(replicas.into_iter().filter(|id| candidates.contains(id)))?;
         let is_best_healthy = health(best) == Some(Health::Healthy);
         let is_preferred =
             self.election == Election::Preferred && state.replicas.first() == Some(&best);
@@ -229,14 +250,17 @@ impl<'a> PartitionChange<'a> {
             return None;
         }
         let state = &self.target;
+        // The balancer's unfinished copy must not turn a short outage into a loss, so only an operator can elect it.
+        let is_candidate =
+            |id: &i32| self.election == Election::Unclean || !state.is_balancing_to(*id);
         let intact = without(&state.replicas, &state.lost_replicas);
-        let best = self.brokers.best(intact.into_iter());
+        let best = self.brokers.best(intact.into_iter().filter(is_candidate));
         let others = state
             .replicas
             .iter()
             .copied()
             .filter(|id| Some(*id) != self.incomplete);
-        best.or_else(|| self.brokers.best(others))
+        best.or_else(|| self.brokers.best(others.filter(is_candidate)))
     }
 
     /// Makes a leader from outside the ISR its only member.

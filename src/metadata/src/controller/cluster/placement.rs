@@ -7,7 +7,7 @@ use uuid::Uuid;
 use super::REPLICAS_MAX;
 use super::brokers::Health;
 use super::partition_change::without;
-use crate::config::{CORDON_CONFIG, MIN_ISR_CONFIG, Overrides};
+use crate::config::{LEADER_RACK_CONFIG, MIN_ISR_CONFIG, Overrides};
 use crate::{
     BrokerIds, Controller, CreateTopic, MetadataError, OFFSETS_TOPIC, PartitionState,
     TRANSACTIONS_TOPIC, Topic,
@@ -30,7 +30,7 @@ struct Candidate {
 /// each partition over racks.
 struct Placer {
     candidates: Vec<Candidate>,
-    /// The indexes of the healthiest candidates.
+    /// The indexes of the healthiest candidates; only those in `leader.rack` if it has any.
     leaders: Vec<usize>,
     /// The position in `leaders` of partition 0's leader.
     first_leader: usize,
@@ -83,6 +83,7 @@ impl Controller {
         topic: &CreateTopic,
         id: Uuid,
         partitions: i32,
+        overrides: &Overrides,
     ) -> Result<NewStates, MetadataError> {
         if !topic.assignments.is_empty() {
             let assignments = topic
@@ -93,7 +94,8 @@ impl Controller {
         }
         let factor = usize::try_from(topic.replication_factor);
         let factor = factor.unwrap_or_else(|_| self.default_replication_factor(&topic.name));
-        self.placed_states(id, 0..partitions, factor)
+        let leader_rack = overrides.get(LEADER_RACK_CONFIG).map(String::as_str);
+        self.placed_states(id, 0..partitions, factor, leader_rack)
     }
 
     /// Returns the states of the partitions that raise a topic's partition count to `count`.
@@ -108,7 +110,12 @@ impl Controller {
             Some(lists) => {
                 self.assigned_states(indexes.zip(lists.iter().map(Vec::as_slice)).collect())
             }
-            None => self.placed_states(topic.id, indexes, Self::replication_factor(topic)),
+            None => self.placed_states(
+                topic.id,
+                indexes,
+                Self::replication_factor(topic),
+                topic.config.leader_rack.as_deref(),
+            ),
         }
     }
 
@@ -163,19 +170,27 @@ impl Controller {
         topic_id: Uuid,
         indexes: std::ops::Range<i32>,
         factor: usize,
+        leader_rack: Option<&str>,
     ) -> Result<NewStates, MetadataError> {
-        let mut placer = self.placer(topic_id, factor).map_err(|reason| {
-            MetadataError::InvalidReplicationFactor(format!(
-                "Unable to replicate the partition {factor} time(s): {reason}"
-            ))
-        })?;
+        let mut placer = self
+            .placer(topic_id, factor, leader_rack)
+            .map_err(|reason| {
+                MetadataError::InvalidReplicationFactor(format!(
+                    "Unable to replicate the partition {factor} time(s): {reason}"
+                ))
+            })?;
         let placed =
             indexes.map(|index| (index, placer.place(index.unsigned_abs() as usize, factor)));
         self.initial_states(placed.collect())
     }
 
     /// Creates a placer for `factor` replicas, or returns the reason why they cannot be placed.
-    fn placer(&self, topic_id: Uuid, factor: usize) -> Result<Placer, String> {
+    fn placer(
+        &self,
+        topic_id: Uuid,
+        factor: usize,
+        leader_rack: Option<&str>,
+    ) -> Result<Placer, String> {
         let active = self.active_brokers();
         let (mut candidates, mut racks, mut shards) = (Vec::new(), BTreeMap::new(), 1);
         for broker in self
@@ -208,9 +223,13 @@ impl Controller {
         if factor > REPLICAS_MAX {
             return Err(format!("A partition has at most {REPLICAS_MAX} replicas."));
         }
-        let leaders: Vec<usize> = (0..candidates.len())
+        let mut leaders: Vec<usize> = (0..candidates.len())
             .filter(|index| health(&candidates[*index]) == best)
             .collect();
+        let is_in_rack = |index: &usize| active.is_in_rack(candidates[*index].id, leader_rack);
+        if leaders.iter().any(is_in_rack) {
+            leaders.retain(is_in_rack);
+        }
         Ok(Placer {
             first_leader: (topic_id.as_u128() % leaders.len() as u128) as usize,
             period: least_common_multiple(leaders.len(), shards),
@@ -258,14 +277,8 @@ impl Controller {
     }
 
     fn is_cordoned(&self, id: i32) -> bool {
-        let configs = self
-            .state
-            .image()
-            .cluster()
-            .and_then(|cluster| cluster.broker_configs(id));
-        configs
-            .and_then(|configs| configs.get(CORDON_CONFIG))
-            .is_some_and(|dirs| !dirs.is_empty())
+        let cluster = self.state.image().cluster();
+        cluster.is_some_and(|cluster| cluster.is_cordoned(id))
     }
 
     pub(super) fn check_not_cordoned(&self, brokers: &[i32]) -> Result<(), MetadataError> {

@@ -1,8 +1,8 @@
 //! Starting and cancelling reassignments (KIP-455). [`PartitionChange`] completes them.
 
 use super::brokers::ActiveBrokers;
-use super::partition_change::{PartitionChange, is_reassigning, is_recovering, without};
-use super::{PendingStates, REPLICAS_MAX, Records};
+use super::partition_change::{PartitionChange, is_recovering, without};
+use super::{PendingStates, REPLICAS_MAX, Records, diskless};
 use crate::cluster_request::AlterReassignmentsRequest;
 use crate::{BrokerIds, Controller, MetadataError, PartitionState, Topic};
 
@@ -30,6 +30,9 @@ impl Controller {
             let mut change = PartitionChange::new(state, &topic.config, brokers);
             match target {
                 Some(target) => {
+                    if topic.config.is_diskless && *target != state.replicas {
+                        diskless::check_target(target, brokers)?;
+                    }
                     self.check_not_cordoned(&without(target, &state.replicas))?;
                     start(
                         &mut change.target,
@@ -51,7 +54,7 @@ impl Controller {
 }
 
 /// Starts a reassignment, or replaces the target of the ongoing one.
-fn start(
+pub(super) fn start(
     state: &mut PartitionState,
     target: &BrokerIds,
     may_change_factor: bool,
@@ -72,12 +75,13 @@ fn start(
     state.adding_replicas = without(target, &without(&state.replicas, &state.adding_replicas));
     state.replicas = target.iter().chain(&removing).copied().collect();
     state.removing_replicas = removing;
+    state.is_balancing = false;
     Ok(())
 }
 
 /// Drops the replicas that the reassignment was adding, unless only they are known to have all committed records.
 fn cancel(state: &mut PartitionState, topic: &Topic, index: i32) -> Result<(), MetadataError> {
-    if !is_reassigning(state) {
+    if !state.is_reassigning() {
         return Err(MetadataError::NoReassignmentInProgress);
     }
     if is_recovering(state) {

@@ -63,7 +63,7 @@ impl Controller {
         self.write(MetadataRecord::SetBroker(registration), records);
         let sessions = &mut self.control_mut().sessions;
         sessions.remove(id);
-        sessions.renew(id);
+        sessions.renew(id).registered_at = Some(sessions.now());
         if is_lost {
             self.remove_lost_broker(id, records);
             return Ok(epoch);

@@ -12,6 +12,8 @@ const FENCE_TIME_MIN: Duration = Duration::from_millis(500);
 const FENCE_TIME_MAX: Duration = Duration::from_secs(16);
 /// The longest that a controlled shutdown waits for the brokers to apply its leader changes.
 const SHUTDOWN_WAIT_MAX: Duration = Duration::from_secs(2);
+/// The time after its registration in which a broker normally claims the bucket.
+const STARTUP_TIME: Duration = Duration::from_secs(40);
 
 /// What the controller knows about one incarnation of a broker.
 #[derive(Clone, Debug, Default)]
@@ -21,6 +23,8 @@ pub(super) struct Session {
     /// The metadata version in the last heartbeat.
     pub(super) metadata_version: u64,
     pub(super) is_degraded: bool,
+    /// The time of the registration, if this controller handled it.
+    pub(super) registered_at: Option<Duration>,
     /// The metadata version that a controlled shutdown waits for, and the end of that wait.
     shutdown: Option<(u64, Duration)>,
     /// The time of the last failure, and how long the broker stays fenced after it.
@@ -110,6 +114,14 @@ impl Sessions {
             .iter()
             .filter(|(_, session)| session.metadata_version > 0);
         confirmed.map(|(id, _)| *id).collect()
+    }
+
+    /// Returns the brokers that have only just registered.
+    pub(super) fn starting(&self) -> Vec<i32> {
+        let is_recent = |at| self.now < at + STARTUP_TIME;
+        let starting =
+            (self.by_broker.iter()).filter(|(_, it)| it.registered_at.is_some_and(is_recent));
+        starting.map(|(id, _)| *id).collect()
     }
 
     pub(super) fn is_degraded(&self, id: i32) -> bool {

@@ -92,6 +92,7 @@ pub(super) async fn apply(
                 .analytics(session, |service| job.apply(service))
                 .await?;
         }
+        Change::Site(site) => Box::pin(site.apply(client)).await?,
         Change::CreateAcl(acl) => client.add_acls(from_ref(acl)).await?,
         Change::DeleteAcl(acl) => client.remove_acls(from_ref(acl)).await?,
         Change::SetQuota { entity, key, value } => {

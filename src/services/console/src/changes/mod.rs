@@ -7,6 +7,7 @@ mod apply;
 mod connector;
 mod job;
 mod parse;
+mod site;
 
 use std::sync::Arc;
 
@@ -18,6 +19,7 @@ use tailwater_service::Peer;
 
 use self::connector::ConnectorChange;
 use self::job::JobChange;
+use self::site::SiteChange;
 use crate::context::{Console, Context};
 use crate::error::{ConsoleError, Result};
 use crate::location::Location;
@@ -64,6 +66,7 @@ pub(crate) enum Change {
     DeleteAcl(Acl),
     Job(JobChange),
     Connector(ConnectorChange),
+    Site(Box<SiteChange>),
     SetQuota {
         entity: QuotaEntity,
         key: String,
@@ -100,6 +103,7 @@ impl Change {
         match self {
             Self::Job(job) => job.describe(),
             Self::Connector(connector) => connector.describe(),
+            Self::Site(site) => site.describe(),
             Self::CreateTopic(topic) => ("Create", "Created", format!("topic `{}`", topic.name)),
             Self::DeleteTopic(topic) => ("Delete", "Deleted", format!("topic `{topic}`")),
             Self::AddPartitions { topic, total } => (
@@ -181,6 +185,7 @@ impl Change {
             Self::DeleteAcl(_) => "This changes the access of connected clients at once.",
             Self::Job(job) => job.warning()?,
             Self::Connector(connector) => connector.warning()?,
+            Self::Site(site) => site.warning()?,
             _ => return None,
         })
     }
@@ -267,6 +272,7 @@ impl Change {
             Self::SetQuota { .. } => security("quotas"),
             Self::Job(job) => job.destination(),
             Self::Connector(connector) => connector.destination(),
+            Self::Site(_) => Location::new("/fleet"),
         }
     }
 }
@@ -285,6 +291,7 @@ pub(crate) async fn plan(
         form.card.confirm #result method="post" action="/confirm" data-change {
             h2 { (verb) " " (prose(&object)) "?" }
             @if let Some(warning) = change.warning() { p.banner.warning { (warning) } }
+            @if let Change::Site(site) = &change { (site.preview()) }
             @if !details.is_empty() {
                 dl { @for (label, value) in details.iter().take(DETAILS_MAX) { dt { (label) } dd { (value) } } }
                 @if details.len() > DETAILS_MAX { p.muted { "And " (details.len() - DETAILS_MAX) " more." } }

@@ -9,7 +9,7 @@ use tailwater_client::{
 use tailwater_security::tls::Secret;
 use tailwater_security::{Acl, NamePattern, Operation, Permission, ResourceType};
 
-use super::{Change, ConnectorChange, JobChange};
+use super::{Change, ConnectorChange, JobChange, SiteChange};
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
 use crate::kafka::{self, Kafka};
@@ -88,6 +88,9 @@ pub(super) async fn change(cx: &mut Context, kind: &str, fields: &Location) -> R
         },
         _ if kind.ends_with("-connector") => {
             Change::Connector(ConnectorChange::parse(cx, kind, fields).await?)
+        }
+        _ if SiteChange::FORMS.contains(&kind) => {
+            Change::Site(Box::new(SiteChange::parse(cx, kind, fields).await?))
         }
         _ if JobChange::FORMS.contains(&kind) => Change::Job(JobChange::parse(kind, fields)?),
         _ => {

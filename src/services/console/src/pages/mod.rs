@@ -2,16 +2,19 @@
 
 mod brokers;
 mod connectors;
+mod fleet;
 mod gateways;
 mod groups;
 mod jobs;
 mod latency;
 mod lineage;
+mod links;
 mod messages;
 mod overview;
 pub(crate) mod query;
 mod schemas;
 mod security;
+mod topic_load;
 mod topics;
 
 use std::sync::Arc;
@@ -92,7 +95,11 @@ async fn content(cx: &mut Context) -> Result<Page> {
         "/schema" => Box::pin(schemas::detail(cx)).await,
         "/groups" => Box::pin(groups::list(cx)).await,
         "/group" => Box::pin(groups::detail(cx)).await,
+        "/fleet" => Box::pin(fleet::list(cx)).await,
+        "/site" => Box::pin(fleet::detail(cx)).await,
         "/gateways" => Box::pin(gateways::page(cx)).await,
+        "/links" => Box::pin(links::list(cx)).await,
+        "/link" => Box::pin(links::detail(cx)).await,
         "/brokers" => Box::pin(brokers::list(cx)).await,
         "/broker" => Box::pin(brokers::detail(cx)).await,
         "/latency" => Box::pin(latency::page(cx)).await,

@@ -7,6 +7,7 @@ use tailwater_client::{Cluster, ConfigEntry, OffsetQuery, Position, RemoteStatus
 
 use super::groups::GroupLags;
 use super::overview::throughput_charts;
+use super::topic_load;
 use crate::context::Context;
 use crate::error::Result;
 use crate::history::Rate;
@@ -182,7 +183,11 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
                 .map(|lags| lags.of_topic(&topic.name, &cx.location)),
         ),
         "configs" => or_problem(configs(cx, &name).await),
-        _ => partitions(cx, &topic, &logs),
+        "load" => topic_load::tab(cx, &topic).await,
+        _ => {
+            let advice = topic_load::advice(cx, &topic).await;
+            html! { (advice) (partitions(cx, &topic, &logs)) }
+        }
     };
     let mut summary = vec![
         ("Partitions", format::count(topic.partitions.len())),
@@ -199,6 +204,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let size = format::or_unknown(logs.bytes(&topic), format::bytes);
     match logs.remote_bytes(&topic) {
         Some((remote, lag)) => summary.extend([
+            ("Storage mode", storage_mode(cx, &name).await),
             ("Local size", size),
             ("Remote size", format::bytes(remote)),
             ("Upload lag", format::bytes(lag)),
@@ -213,12 +219,16 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let fields = html! { (form::hidden("topic", &name)) (form::required("New total number of partitions", "total", &(topic.partitions.len() + 1).to_string())) };
     let body = html! {
         (stats(&summary))
-        (tabs(&Location::topic(&name), &[("partitions", "Partitions"), ("consumers", "Consumers"), ("configs", "Configuration")], &tab))
+        (tabs(&Location::topic(&name), &[("partitions", "Partitions"), ("load", "Load"), ("consumers", "Consumers"), ("configs", "Configuration")], &tab))
         @if has_charts { div.grid { (throughput_charts(points, period, "No traffic was recorded in this period.")) } }
         section.card { (content) }
         (form::dialog(&cx.session, "add-partitions", "Add partitions", &fields))
     };
-    Ok(Page::new(&name, body).with_actions(html! {
+    let page = match cx.location.get("keys") {
+        Some(_) => Page::new(&name, body).without_refresh(),
+        None => Page::new(&name, body),
+    };
+    Ok(page.with_actions(html! {
         @if has_charts { (period.selector(&cx.location)) }
         (form::open_button("add-partitions", "Add partitions", "", &[]))
         (form::change_button("delete-topic", "Delete", "danger", &[("topic", &name)]))
@@ -294,6 +304,15 @@ pub(super) fn config_value(entry: &ConfigEntry) -> Cell {
         value,
         html! { span.mono { (value) } @if let Some(readable) = readable { " " span.muted { "(" (readable) ")" } } },
     )
+}
+
+/// Returns a topic's `storage.mode`, if the user may read it.
+async fn storage_mode(cx: &mut Context, topic: &str) -> String {
+    let entries = cx.client.configs(topic).await.unwrap_or_default();
+    let entry = entries.into_iter().find(|it| it.name == "storage.mode");
+    entry
+        .and_then(|it| it.value)
+        .unwrap_or_else(|| format::UNKNOWN.to_owned())
 }
 
 async fn configs(cx: &mut Context, topic: &str) -> Result<Markup> {

@@ -55,7 +55,7 @@ fn hex(bytes: &[u8], limit: usize) -> String {
     out
 }
 
-fn summary(bytes: Option<&Bytes>, limit: usize) -> Markup {
+pub(crate) fn summary(bytes: Option<&Bytes>, limit: usize) -> Markup {
     html! {
         @match bytes {
             None => { i.muted { "null" } }

@@ -11,7 +11,7 @@ use crate::location::Location;
 use crate::session::Session;
 
 /// The label, paths and icon outline of each navigation entry. The first path is the link's target.
-const SECTIONS: [(&str, &[&str], &str); 17] = [
+const SECTIONS: [(&str, &[&str], &str); 19] = [
     (
         "Overview",
         &["/"],
@@ -69,6 +69,16 @@ const SECTIONS: [(&str, &[&str], &str); 17] = [
         "Gateways",
         &["/gateways"],
         "M3 5h4l5 6-5 6H3M3 11h16M16 8l3 3-3 3",
+    ),
+    (
+        "Links",
+        &["/links", "/link"],
+        "M3 7h16M16 4l3 3-3 3M19 15H3M6 12l-3 3 3 3",
+    ),
+    (
+        "Fleet",
+        &["/fleet", "/site"],
+        "M8 3h6v5H8zM3 14h5v5H3zM14 14h5v5h-5zM11 8v3M5.5 14v-3h11v3",
     ),
     (
         "Brokers",

@@ -108,6 +108,14 @@ impl Run {
         if features.is_tiered {
             cluster.use_bucket(&SimBucket::new(features.is_encrypted));
         }
+        if features.is_diskless {
+            // With late uploads, a partition's records span the journals of several leaders.
+            let roll_ms = rng.pick(&[300, 3_000]);
+            for node in cluster.node_ids() {
+                let remote = cluster.config_mut(node).remote.as_mut();
+                remote.expect("a diskless history is tiered").roll_ms = roll_ms;
+            }
+        }
         Self {
             features,
             cluster,
@@ -121,8 +129,13 @@ impl Run {
     fn run(mut self) -> HistoryStats {
         self.cluster.start_all();
         self.cluster.wait_until_ready();
-        topics::create(&mut self.cluster, &mut self.rng);
-        workload::spawn_all(&mut self.cluster, &mut self.rng, &self.ledger);
+        topics::create(&mut self.cluster, &mut self.rng, self.features);
+        workload::spawn_all(
+            &mut self.cluster,
+            &mut self.rng,
+            &self.ledger,
+            self.features,
+        );
         let ledger = Rc::clone(&self.ledger);
         if !self.wait(WAIT_MAX, |_| ledger.borrow().operations >= OPERATIONS_MIN) {
             self.cluster.fail(&format!(

@@ -1,5 +1,6 @@
 //! The topics of every history.
 
+use crate::Features;
 use crate::choices::Rng;
 use crate::cluster::{PartitionName, SimCluster};
 
@@ -39,6 +40,19 @@ pub(super) fn tiered_configs(
     ]
 }
 
+/// The configuration that [diskless topics](is_diskless) have in addition to [`tiered_configs`].
+pub(super) const DISKLESS: (&str, &str) = ("storage.mode", "diskless");
+/// The topic that is repeatedly created and deleted.
+pub(super) const SCRATCH: &str = "scratch";
+
+pub(super) fn is_diskless(features: Features, topic: &str) -> bool {
+    features.is_diskless && [PLAIN.0, TRANSACTIONAL[0].0, SCRATCH].contains(&topic)
+}
+
+pub(super) fn replication_factor(features: Features, topic: &str) -> usize {
+    if is_diskless(features, topic) { 1 } else { 3 }
+}
+
 /// Returns three different nodes in random order.
 pub(super) fn pick_replicas(rng: &mut Rng, nodes: &[i32]) -> [i32; 3] {
     let mut left = nodes.to_vec();
@@ -49,7 +63,7 @@ pub(super) fn pick_replicas(rng: &mut Rng, nodes: &[i32]) -> [i32; 3] {
     })
 }
 
-pub(super) fn create(cluster: &mut SimCluster, rng: &mut Rng) {
+pub(super) fn create(cluster: &mut SimCluster, rng: &mut Rng, features: Features) {
     let nodes: Vec<i32> = cluster.node_ids().collect();
     let rolling = ("segment.ms", "1000");
     let compacting = [
@@ -67,11 +81,15 @@ pub(super) fn create(cluster: &mut SimCluster, rng: &mut Rng) {
     for (topic, configs) in topics {
         let partitions = ALL.iter().filter(|tp| tp.0 == topic);
         let assignment: Vec<_> = partitions.map(|_| pick_replicas(rng, &nodes)).collect();
-        let assignment: Vec<&[i32]> = assignment.iter().map(|replicas| &replicas[..]).collect();
+        let assignment: Vec<&[i32]> = assignment
+            .iter()
+            .map(|replicas| &replicas[..replication_factor(features, topic)])
+            .collect();
         let mut configs = configs.to_vec();
         if topic != COMPACTED.0 {
             configs.extend(tiered_configs(cluster, rng));
         }
+        configs.extend(is_diskless(features, topic).then_some(DISKLESS));
         cluster.create_topic(topic, &assignment, &configs);
     }
     cluster.create_topic(DEAD_LETTERS.0, &[&pick_replicas(rng, &nodes)], &[]);

@@ -1,8 +1,11 @@
 //! Metadata backups, snapshots of compacted topics, and restores from the bucket alone.
 
 pub(crate) mod backups;
+mod clusters;
 mod disk_snapshots;
+mod journals;
 mod restores;
+mod single_topics;
 mod snapshots;
 
 use tailwater_broker::restore::{
@@ -10,7 +13,7 @@ use tailwater_broker::restore::{
 };
 use tailwater_record::{BatchBuilder, NewRecord};
 use tailwater_shards::wall_clock_ms;
-use tailwater_sim::cluster::{CoordinatorKey, Isolation, PartitionName, Record};
+use tailwater_sim::cluster::{CoordinatorKey, Isolation, PartitionName, ProducerSession, Record};
 use tailwater_storage::{StorageConfig, TopicPartition};
 
 use crate::fixture::*;
@@ -40,6 +43,9 @@ fn restore_config(tiered: &Tiered, node_id: i32) -> RestoreConfig {
         remote,
         node_id,
         cluster_id: None,
+        topic: None,
+        is_cluster: false,
+        accepts_journal_loss: false,
         is_dry_run: false,
     }
 }
@@ -76,6 +82,12 @@ fn restored<'a>(report: &'a RestoreReport, topic: &str) -> &'a RestoredPartition
         .iter()
         .find(|of| of.topic == topic)
         .unwrap()
+}
+
+fn end_transaction(tiered: &mut Tiered, session: ProducerSession, commits: bool) {
+    tiered.retry("end the transaction", async move |client| {
+        client.end_txn(BROKER, &session, commits).await
+    });
 }
 
 /// Writes a value or a tombstone to [`TABLE`].

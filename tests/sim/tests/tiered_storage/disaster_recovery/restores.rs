@@ -22,14 +22,14 @@ use super::*;
 /// The cluster-wide `log.retention.ms` that [`set_default_retention`] sets.
 const RETENTION_MS: i64 = 987_654_321;
 
-fn cluster_id(tiered: &Tiered, node: i32) -> Uuid {
+pub(super) fn cluster_id(tiered: &Tiered, node: i32) -> Uuid {
     let mut id = Uuid::nil();
     tiered.for_each_broker(node, |broker| id = broker.cluster_id());
     id
 }
 
 /// Returns the leader epoch of [`PARTITION`] and a new producer ID.
-fn epoch_and_producer_id(tiered: &mut Tiered) -> (i32, i64) {
+pub(super) fn epoch_and_producer_id(tiered: &mut Tiered) -> (i32, i64) {
     tiered.retry("get a producer ID", async |client| {
         let leader = client.find_leader(TOPIC, 0).await?;
         Ok((

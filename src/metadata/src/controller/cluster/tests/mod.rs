@@ -1,7 +1,9 @@
 //! Tests of the cluster controller, and their harness.
 
 mod admin;
+mod balancing;
 mod brokers;
+mod diskless;
 mod limits;
 mod partitions;
 mod random;

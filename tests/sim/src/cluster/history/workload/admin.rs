@@ -5,10 +5,9 @@ use std::time::Duration;
 use tailwater_shards::sleep;
 
 use super::{Context, Outcome, Workload};
-use crate::cluster::history::topics::{ALL, TRIMMED, pick_replicas};
+use crate::cluster::history::topics::{ALL, SCRATCH, TRIMMED, pick_replicas, replication_factor};
 use crate::cluster::{Election, Isolation, RequestError, ResponseError};
 
-pub(super) const SCRATCH: &str = "scratch";
 const INTERNAL: [&str; 2] = ["__consumer_offsets", "__transaction_state"];
 
 pub(super) struct Admin {
@@ -50,19 +49,29 @@ impl Workload for Admin {
             true => (context.rng.pick(&INTERNAL), context.rng.pick(&[0, 1])),
             false => context.rng.pick(&ALL),
         };
+        let features = context.features;
+        let replicas_of = |topic| &replicas[..replication_factor(features, topic)];
         let result = match context.rng.below(8) {
             0 => delete_records(context).await,
             1 => {
                 context
                     .client
-                    .create_topic(node, SCRATCH, &[&replicas], &self.scratch_configs)
+                    .create_topic(
+                        node,
+                        SCRATCH,
+                        &[replicas_of(SCRATCH)],
+                        &self.scratch_configs,
+                    )
                     .await
             }
             2 => context.client.delete_topic(node, SCRATCH).await,
             3 => context.client.reassign(node, tp, None).await,
             4 => context.client.elect(node, tp, Election::Preferred).await,
             _ => {
-                context.client.reassign(node, tp, Some(&replicas)).await?;
+                context
+                    .client
+                    .reassign(node, tp, Some(replicas_of(tp.0)))
+                    .await?;
                 context.client.elect(node, tp, Election::Preferred).await
             }
         };

@@ -21,8 +21,9 @@ use self::producers::{IdempotentProducer, PlainProducer, TransactionalProducer};
 use self::tiering::{RestartingConsumer, ScratchProducer, TieringAdmin};
 use super::ledger::{Ledger, RecordId};
 use super::topics::{
-    ALL, CACHED, COMPACTED, PLAIN, TOGGLED, TRANSACTIONAL, TRIMMED, Tp, tiered_configs,
+    ALL, CACHED, COMPACTED, DISKLESS, PLAIN, TOGGLED, TRANSACTIONAL, TRIMMED, Tp, tiered_configs,
 };
+use crate::Features;
 use crate::choices::Rng;
 use crate::cluster::client::RETRY_BACKOFF;
 use crate::cluster::{
@@ -44,6 +45,7 @@ trait Workload: 'static {
 /// What every client has: connections, cached metadata, randomness and the ledger.
 struct Context {
     client: KafkaClient,
+    features: Features,
     rng: Rng,
     ledger: Rc<RefCell<Ledger>>,
     next_record: RecordId,
@@ -128,6 +130,7 @@ struct Spawner<'a> {
     cluster: &'a mut SimCluster,
     rng: &'a mut Rng,
     ledger: &'a Rc<RefCell<Ledger>>,
+    features: Features,
     count: u32,
 }
 
@@ -136,6 +139,7 @@ impl Spawner<'_> {
         let name = format!("{} ({kind})", self.count);
         let mut context = Context {
             client: self.cluster.client(),
+            features: self.features,
             rng: Rng::new(self.rng.next()),
             ledger: Rc::clone(self.ledger),
             next_record: RecordId {
@@ -156,13 +160,21 @@ impl Spawner<'_> {
 }
 
 /// Starts all clients.
-pub(super) fn spawn_all(cluster: &mut SimCluster, rng: &mut Rng, ledger: &Rc<RefCell<Ledger>>) {
+pub(super) fn spawn_all(
+    cluster: &mut SimCluster,
+    rng: &mut Rng,
+    ledger: &Rc<RefCell<Ledger>>,
+    features: Features,
+) {
     share_groups::configure(cluster);
-    let admin = Admin::new(cluster.node_ids().collect(), tiered_configs(cluster, rng));
+    let mut scratch_configs = tiered_configs(cluster, rng);
+    scratch_configs.extend(features.is_diskless.then_some(DISKLESS));
+    let admin = Admin::new(cluster.node_ids().collect(), scratch_configs);
     let mut clients = Spawner {
         cluster,
         rng,
         ledger,
+        features,
         count: 0,
     };
     for (tp, acks) in [

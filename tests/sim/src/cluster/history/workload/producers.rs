@@ -9,7 +9,7 @@ use tailwater_shards::now;
 
 use super::{Context, Outcome, Workload};
 use crate::cluster::history::ledger::{Decision, RecordId, Transaction};
-use crate::cluster::history::topics::{PLAIN, TRANSACTIONAL, Tp};
+use crate::cluster::history::topics::{PLAIN, TRANSACTIONAL, Tp, is_diskless};
 use crate::cluster::{CoordinatorKey, ProducerSession, RequestError, ResponseError, build_batch};
 
 /// How long a transactional producer retries one request before it starts a new session.
@@ -50,7 +50,7 @@ impl Pending {
             .client
             .produce(node, tp, acks, producer, self.bytes.clone())
             .await?;
-        if acks == -1 {
+        if acks == -1 || is_diskless(context.features, tp.0) {
             for (offset, id) in (base_offset..).zip(&self.ids) {
                 context.ledger().confirm(tp, offset, *id);
             }

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use tailwater_shards::sleep;
 
-use super::admin::SCRATCH;
 use super::consumers::Consumer;
 use super::{Context, Outcome, Workload};
-use crate::cluster::history::topics::{PLAIN, TOGGLED, Tp};
+use crate::cluster::history::topics::{PLAIN, SCRATCH, TOGGLED, Tp};
 use crate::cluster::{Isolation, RequestError, ResponseError, build_batch};
 
 /// A consumer that often starts again at offset 0, and so reads remote records.
@@ -35,6 +34,7 @@ impl Workload for TieringAdmin {
     async fn step(&mut self, context: &mut Context) -> Outcome {
         sleep(Duration::from_millis(context.rng.pick(&[0, 300, 1_000]))).await;
         let (topic, configs): (_, &[_]) = match context.rng.below(8) {
+            0..4 if context.features.is_diskless => return Ok(()),
             0 => (
                 PLAIN.0,
                 &[

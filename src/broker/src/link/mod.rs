@@ -1,0 +1,164 @@
+//! The broker's side of links: writing to mirrors, collecting a link's status from all nodes, and the steps of a
+//! switchover. It must not depend on how the source is fetched. See docs/decisions/links.md.
+
+mod action;
+mod partition;
+mod query;
+mod status;
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+
+use futures_util::future::LocalBoxFuture;
+use tailwater_metadata::Topic;
+use tailwater_metadata::config::{
+    ConfigEntry, ConfigSource, ConfigType, Listing, SET, alter_topic,
+};
+use tailwater_metadata::link::{HISTORY_CONFIG, SOURCE_CONFIG, history_of, is_local_config};
+use tailwater_metadata::request::MirrorRequest;
+use tailwater_shards::sync::{Notify, Semaphore};
+
+pub(crate) use self::action::action_of;
+pub use self::partition::{LogEnd, MirrorPartition};
+pub use self::query::LinkQuery;
+pub use self::status::{LinkReport, PartitionReport};
+use crate::{Broker, BrokerError};
+
+/// The most queries of each kind that a shard has in flight. Further ones wait.
+const QUERIES_MAX: u64 = 2;
+
+/// The tasks that run the links on one shard.
+pub trait LinkService {
+    /// Adds what this shard knows about the source to a report of its partitions.
+    fn complete_report(&self, link: &str, report: &mut LinkReport);
+
+    /// Syncs the topics and then the group offsets. The next report has any errors. Called on shard 0.
+    fn sync<'a>(&'a self, link: &'a str) -> LocalBoxFuture<'a, ()>;
+
+    /// Returns whether a link has selected a source topic with this name.
+    fn will_mirror(&self, topic: &str) -> bool;
+}
+
+/// A shard's connections to the other nodes of its cluster.
+pub trait LinkPeers {
+    /// Calls [`Broker::handle_link_query`] on a node. The error is a message for operators.
+    fn query(
+        &self,
+        node_id: i32,
+        query: LinkQuery,
+    ) -> LocalBoxFuture<'_, Result<LinkReport, String>>;
+}
+
+/// A shard's state for links.
+pub(crate) struct Links {
+    /// Weak, because the service owns a handle to the broker.
+    service: OnceCell<Weak<dyn LinkService>>,
+    peers: OnceCell<Box<dyn LinkPeers>>,
+    pub(crate) metadata_applied: Notify,
+    status_queries: Semaphore,
+    /// Separate, because a sync waits for status queries.
+    sync_queries: Semaphore,
+}
+
+impl Links {
+    pub(crate) fn new() -> Self {
+        Self {
+            service: OnceCell::new(),
+            peers: OnceCell::new(),
+            metadata_applied: Notify::new(),
+            status_queries: Semaphore::new(QUERIES_MAX),
+            sync_queries: Semaphore::new(QUERIES_MAX),
+        }
+    }
+
+    fn service(&self) -> Option<Rc<dyn LinkService>> {
+        self.service.get()?.upgrade()
+    }
+
+    /// Returns whether a topic must not be auto-created, because it would take the name of a mirror.
+    pub(crate) fn will_mirror(&self, topic: &str) -> bool {
+        self.service()
+            .is_some_and(|service| service.will_mirror(topic))
+    }
+}
+
+/// Returns the entries that DescribeConfigs adds for a topic that is or was a mirror.
+pub(crate) fn origin_entries(topic: &Topic, listing: Listing<'_>) -> Vec<ConfigEntry> {
+    let origin = topic.origin.as_ref().filter(|_| !topic.is_bucket_view());
+    let origin = origin.filter(|_| topic.mirror().is_some() || listing.names.is_some());
+    let mut values = Vec::from_iter(
+        origin.map(|it| (SOURCE_CONFIG, format!("{}/{}", it.cluster_id, it.topic_id))),
+    );
+    if topic.overrides.contains_key(HISTORY_CONFIG) || listing.names.is_some() {
+        values.push((HISTORY_CONFIG, history_of(topic)));
+    }
+    let wanted = values.into_iter().filter(|(name, _)| listing.wants(name));
+    let entries = wanted.map(|(name, value)| ConfigEntry {
+        name: name.to_owned(),
+        value: Some(value),
+        read_only: true,
+        source: ConfigSource::Default,
+        sensitive: false,
+        synonyms: Vec::new(),
+        kind: ConfigType::String,
+        documentation: None,
+    });
+    entries.collect()
+}
+
+impl Broker {
+    /// Connects this shard to the tasks that run its links. Later calls have no effect.
+    pub fn set_link_service(&self, service: Weak<dyn LinkService>) {
+        self.inner.links.service.get_or_init(|| service);
+    }
+
+    /// Connects this shard to the other nodes. Later calls have no effect.
+    pub fn set_link_peers(&self, peers: Box<dyn LinkPeers>) {
+        self.inner.links.peers.get_or_init(|| peers);
+    }
+
+    /// Waits until this shard has applied its next metadata change.
+    pub async fn next_metadata(&self) {
+        self.inner.links.metadata_applied.notified().await;
+    }
+
+    /// Returns whether this node does the work that links need once per cluster. That is the active broker with the
+    /// lowest ID. It is safe for two nodes to believe so.
+    pub fn manages_links(&self) -> bool {
+        self.image().cluster().is_none_or(|cluster| {
+            let first = cluster.brokers().find(|it| it.is_active());
+            first.is_some_and(|it| self.has_broker_id(it.identity.id))
+        })
+    }
+
+    /// Changes the metadata of mirrors. Returns once the change is durable.
+    ///
+    /// # Errors
+    /// The controller rejects the request or does not respond.
+    pub async fn change_mirrors(&self, request: MirrorRequest) -> Result<(), BrokerError> {
+        Ok(self.inner.send_to_controller(request).await??)
+    }
+
+    /// Returns the source topic's configs that this broker supports, and a note on each config that is dropped
+    /// (`NAME=VALUE`) or clamped.
+    pub fn usable_overrides(
+        &self,
+        configs: &[(String, String)],
+    ) -> (BTreeMap<String, String>, Vec<String>) {
+        let settings = self.inner.settings();
+        let (mut overrides, mut left_out) = (BTreeMap::new(), Vec::new());
+        for (name, value) in configs.iter().filter(|(name, _)| !is_local_config(name)) {
+            let set = (name.clone(), SET, Some(value.clone()));
+            match alter_topic(&overrides, &[set], &settings) {
+                Ok(more) => overrides = more,
+                Err(_) => left_out.push(format!("{name}={value}")),
+            }
+        }
+        let limit = settings.batch_bytes_max;
+        left_out.extend(settings.clamped(&overrides).map(|(name, value)| {
+            format!("{name}={value} (clamped to {limit}; raise --memory for larger batches)")
+        }));
+        (overrides, left_out)
+    }
+}

@@ -1,0 +1,202 @@
+//! The handle through which a link's fetcher writes to a partition.
+
+use std::ops::Deref;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tailwater_metadata::SourceEpoch;
+use tailwater_metadata::request::MirrorRequest;
+use tailwater_partition::{Partition, Truncation};
+use tailwater_record::BatchHeader;
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::sleep;
+use tailwater_storage::TopicPartition;
+
+use crate::metrics::Traffic;
+use crate::{Broker, BrokerError};
+
+/// The pause between two requests for the leader epoch that follows a truncation.
+const EPOCH_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The end of a mirror's log, on which a fetch from the source is based.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogEnd {
+    /// The log end offset.
+    pub offset: i64,
+    /// The leader epoch of the last batch, or -1 if the log is empty.
+    pub epoch: i32,
+}
+
+/// A partition that mirrors another cluster, on its owning shard. Only one task at a time may modify it.
+///
+/// The replica can lose and regain its leadership during any await, so each change names the [`LogEnd`] that it expects.
+pub struct MirrorPartition {
+    broker: Broker,
+    partition: Rc<Partition>,
+}
+
+impl Deref for MirrorPartition {
+    type Target = Rc<Partition>;
+
+    fn deref(&self) -> &Rc<Partition> {
+        &self.partition
+    }
+}
+
+impl Broker {
+    /// Returns the partition if this shard leads it and its topic is mirroring a source.
+    pub fn mirror_partition(&self, tp: TopicPartition) -> Option<MirrorPartition> {
+        let partition = self.replica(tp).filter(|it| it.is_mirroring())?;
+        Some(MirrorPartition {
+            broker: self.clone(),
+            partition,
+        })
+    }
+}
+
+impl MirrorPartition {
+    /// Returns whether the replica is available, leads, and still mirrors its source.
+    pub fn follows(&self) -> bool {
+        self.is_mirroring() && self.check_available().is_ok()
+    }
+
+    /// Returns whether the partition has no records.
+    pub fn is_empty(&self) -> bool {
+        self.log_start() == self.log_end()
+    }
+
+    /// Returns the end of the log.
+    pub fn end(&self) -> LogEnd {
+        LogEnd {
+            offset: self.log_end(),
+            epoch: if self.is_empty() {
+                -1
+            } else {
+                self.last_fetched_epoch()
+            },
+        }
+    }
+
+    /// Returns the highest leader epoch of the source that the metadata has recorded.
+    pub fn source_epoch(&self) -> i32 {
+        self.topic()
+            .followed()
+            .map_or(-1, |origin| origin.epoch(self.tp().partition))
+    }
+
+    /// Returns the entry of [`MirrorRequest::RaiseEpochs`] that records the source's `leader_epoch`.
+    pub fn epoch_change(&self, leader_epoch: i32) -> SourceEpoch {
+        let tp = self.tp();
+        SourceEpoch {
+            topic_id: tp.topic,
+            partition: tp.partition,
+            leader_epoch,
+            truncated_in: None,
+        }
+    }
+
+    /// Checks that the replica may be changed by a fetch from `expected`. The result holds until the next await.
+    ///
+    /// # Errors
+    /// `NotLeaderOrFollower`.
+    pub fn check_at(&self, expected: LogEnd) -> Result<(), BrokerError> {
+        let is_same =
+            self.log_end() == expected.offset && (self.is_empty() || self.end() == expected);
+        (is_same && self.follows())
+            .then_some(())
+            .ok_or(BrokerError::NotLeaderOrFollower)
+    }
+
+    /// Appends a batch unchanged, after queueing for WAL space behind earlier appends. `remaining_bytes` is the size of
+    /// this batch and the fetched ones after it.
+    ///
+    /// # Errors
+    /// Fails if the disk is full, the batch is too large or out of order, or its epoch has not been recorded yet.
+    pub async fn append(
+        &self,
+        at: LogEnd,
+        batch: Bytes,
+        header: &BatchHeader,
+        remaining_bytes: usize,
+    ) -> Result<(), BrokerError> {
+        let (got, current) = (header.partition_leader_epoch, self.source_epoch());
+        if got > current {
+            return Err(BrokerError::UnknownLeaderEpoch { got, current });
+        }
+        if self.last_epoch() > Some(got) {
+            // The topic led an epoch without records before a switchover made it a mirror.
+            Box::pin(self.truncate(at, Truncation::TruncateTo(at.offset), current)).await?;
+        }
+        let broker = &self.broker.inner;
+        broker
+            .append_queue
+            .push([self.tp()], batch.len())
+            .admitted(&broker.storage)
+            .await;
+        self.check_at(at)?;
+        let expiration_ms = broker.image.borrow().settings().producer_id_expiration_ms;
+        self.expect_appends(remaining_bytes);
+        let traffic = Traffic {
+            bytes_in: batch.len() as u64,
+            records_in: header.record_count.unsigned_abs().into(),
+            ..Traffic::default()
+        };
+        self.append_as_follower(batch, header, expiration_ms)?;
+        broker.count_traffic(self.tp(), traffic);
+        Ok(())
+    }
+
+    /// Durably truncates the log, as directed by the source's leader in `epoch`. Reads get a retriable error meanwhile.
+    /// Not cancellation safe.
+    ///
+    /// # Errors
+    /// Fails if the disk is full or the log is corrupt, leaving the records unchanged.
+    pub async fn truncate(
+        &self,
+        at: LogEnd,
+        truncation: Truncation,
+        epoch: i32,
+    ) -> Result<(), BrokerError> {
+        self.sync().await?;
+        self.check_at(at)?;
+        // Consumers validate their position once per leader epoch, so adopt the source's only with the last step.
+        let epoch = if matches!(truncation, Truncation::StepTo(_)) {
+            -1
+        } else {
+            epoch
+        };
+        let local_epoch = self.leader_epoch();
+        let announce = async {
+            let is_shorter =
+                self.log_end() < at.offset && !mutant::is(Mutant::MirrorTruncatesInSameEpoch);
+            self.announce(SourceEpoch {
+                truncated_in: is_shorter.then_some(local_epoch),
+                ..self.epoch_change(epoch)
+            })
+            .await
+        };
+        Box::pin(self.partition.truncate(truncation, announce)).await
+    }
+
+    /// Records the epochs after a truncation. In a cluster, the leader must not serve again in the same epoch, in which
+    /// its followers have acknowledged the removed records.
+    async fn announce(&self, change: SourceEpoch) -> Result<(), BrokerError> {
+        if change.truncated_in.is_none() && change.leader_epoch <= self.source_epoch() {
+            return Ok(());
+        }
+        loop {
+            let result = self
+                .broker
+                .change_mirrors(MirrorRequest::RaiseEpochs(vec![change]))
+                .await;
+            if !self.broker.is_cluster_node()
+                || !self.is_truncating()
+                || change.truncated_in != Some(self.leader_epoch())
+            {
+                return result;
+            }
+            sleep(EPOCH_RETRY_INTERVAL).await;
+        }
+    }
+}

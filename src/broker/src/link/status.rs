@@ -1,0 +1,173 @@
+//! What shards and nodes report about a link, and the status that follows from it.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use tailwater_metadata::link::{LinkConfig, LinkStatus, PartitionStatus, TopicState, TopicStatus};
+use tailwater_metadata::{Handover, MetadataError, MetadataImage, Phase, Topic};
+use uuid::Uuid;
+
+/// What one or more shards know about a link.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkReport {
+    /// See [`LinkStatus::source_cluster_id`].
+    pub source_cluster_id: Option<String>,
+    /// See [`LinkStatus::problem`].
+    pub problem: Option<String>,
+    /// The number of groups whose offsets are synced.
+    pub groups: usize,
+    /// See [`LinkStatus::groups_problem`].
+    pub groups_problem: Option<String>,
+    /// See [`LinkStatus::notes`].
+    pub notes: Vec<String>,
+    /// The first error of each topic, by name.
+    pub topic_problems: BTreeMap<String, String>,
+    /// A warning for each topic, by name.
+    pub topic_notes: BTreeMap<String, String>,
+    /// The read-only partitions that the shards lead.
+    pub partitions: Vec<PartitionReport>,
+}
+
+/// What a leader knows about its partition.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct PartitionReport {
+    /// The local topic's ID.
+    pub topic_id: Uuid,
+    /// The partition index.
+    pub index: i32,
+    /// The offsets and the lag.
+    pub status: PartitionStatus,
+    /// Where mirroring ended, once the partition has committed its part of a promotion.
+    pub handover: Option<Handover>,
+}
+
+impl LinkReport {
+    pub(super) fn failed(problem: String) -> Self {
+        Self {
+            problem: Some(problem),
+            ..Self::default()
+        }
+    }
+
+    /// Records the error of a partition, unless its topic already has one.
+    pub fn add_problem(&mut self, topic: &str, partition: i32, problem: impl std::fmt::Display) {
+        self.topic_problems
+            .entry(topic.to_owned())
+            .or_insert_with(|| format!("partition {partition}: {problem}"));
+    }
+
+    /// Adds another report. Of two errors with the same subject, this report's is kept.
+    pub fn merge(&mut self, other: Self) {
+        self.source_cluster_id = self.source_cluster_id.take().or(other.source_cluster_id);
+        self.problem = self.problem.take().or(other.problem);
+        self.groups = self.groups.saturating_add(other.groups);
+        self.groups_problem = self.groups_problem.take().or(other.groups_problem);
+        self.notes.extend(other.notes);
+        for (topic, problem) in other.topic_problems {
+            self.topic_problems.entry(topic).or_insert(problem);
+        }
+        self.topic_notes.extend(other.topic_notes);
+        self.partitions.extend(other.partitions);
+    }
+
+    /// Returns each partition's report from its latest leader, by topic ID and index.
+    pub(super) fn by_partition(&self) -> BTreeMap<(Uuid, i32), PartitionReport> {
+        let mut latest = BTreeMap::new();
+        for report in &self.partitions {
+            let known = latest
+                .entry((report.topic_id, report.index))
+                .or_insert(*report);
+            if known.status.leader_epoch < report.status.leader_epoch {
+                *known = *report;
+            }
+        }
+        latest
+    }
+
+    /// Combines the report with the metadata of its link.
+    ///
+    /// # Errors
+    /// `NoSuchLink`.
+    pub fn into_status(
+        mut self,
+        image: &MetadataImage,
+        link: &str,
+    ) -> Result<LinkStatus, MetadataError> {
+        let (config, partitions) = (image.link(link)?, self.by_partition());
+        let mut topics = Vec::new();
+        for topic in image.topics_of_link(link) {
+            let mut status = stored_status(topic, config);
+            let reported = |index| partitions.get(&(topic.id, index)).map(|it| it.status);
+            status.partitions = (0..topic.partitions).map(reported).collect();
+            status.note = self.topic_notes.remove(&*topic.name);
+            let problem = self
+                .topic_problems
+                .remove(&*topic.name)
+                .filter(|_| topic.is_read_only());
+            // The link's own error is the likely cause, and says more than that the source has no known leader.
+            let cause = self
+                .problem
+                .as_ref()
+                .filter(|_| status.state == TopicState::Following);
+            let problem = problem.map(|own| match cause {
+                Some(cause) if !own.contains(cause) => format!("{own} ({cause})"),
+                _ => own,
+            });
+            status.problem = status.problem.or(problem);
+            topics.push(status);
+        }
+        topics.extend(
+            self.topic_problems
+                .into_iter()
+                .map(|(topic, problem)| TopicStatus {
+                    topic,
+                    problem: Some(problem),
+                    ..TopicStatus::default()
+                }),
+        );
+        topics.sort_by(|a, b| a.topic.cmp(&b.topic));
+        Ok(LinkStatus {
+            link: link.to_owned(),
+            source: config.bootstrap.clone(),
+            source_cluster_id: self.source_cluster_id,
+            paused: config.is_paused,
+            problem: self.problem,
+            groups: config.groups.as_ref().map(|_| self.groups),
+            groups_problem: self.groups_problem,
+            notes: self.notes,
+            topics,
+        })
+    }
+}
+
+/// Returns the part of a topic's status that is in the metadata.
+fn stored_status(topic: &Topic, config: &LinkConfig) -> TopicStatus {
+    let mut status = TopicStatus {
+        topic: topic.name.to_string(),
+        topic_id: topic.id,
+        source_topic_id: topic.origin.as_ref().map_or(Uuid::nil(), |it| it.topic_id),
+        state: TopicState::Frozen,
+        ..TopicStatus::default()
+    };
+    let Some(origin) = topic.origin.as_ref().filter(|_| !topic.config.is_frozen) else {
+        return status;
+    };
+    (status.state, status.problem) = match (&origin.phase, &origin.held) {
+        (Phase::Following, Some(reason)) => (TopicState::Held, Some(reason.to_string())),
+        (Phase::Following, None) if config.is_paused => {
+            (TopicState::Paused, Some("the link is paused".to_owned()))
+        }
+        (Phase::Following, None) if !config.selects(&topic.name) => (
+            TopicState::Paused,
+            Some("the link no longer selects the topic".to_owned()),
+        ),
+        (Phase::Following, None) => (TopicState::Following, None),
+        (Phase::Promoting { .. }, _) => (TopicState::Promoting, None),
+        (Phase::Promoted { handovers, .. }, _) => {
+            status.handovers.clone_from(handovers);
+            (TopicState::Promoted, None)
+        }
+    };
+    status
+}

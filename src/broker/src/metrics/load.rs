@@ -1,0 +1,158 @@
+//! The recent client traffic of each partition, and the broker's report to the balancer.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hashbrown::HashMap;
+use rustc_hash::FxBuildHasher;
+use tailwater_metadata::balancer::{BalancerStatus, LoadReport};
+use tailwater_shards::{Instant, ShardId, YieldBudget, dir, now};
+use tailwater_storage::TopicPartition;
+use uuid::Uuid;
+
+use super::Traffic;
+use crate::broker::BrokerShard;
+use crate::cross_shard::CallKind;
+use crate::{Broker, BrokerError};
+
+const WINDOW: Duration = Duration::from_secs(30);
+
+/// The bytes written and read in the current window and in the previous one. Only partitions with traffic take memory,
+/// and an idle shard does no work.
+#[derive(Default)]
+pub(super) struct RecentTraffic {
+    windows: [HashMap<TopicPartition, (u64, u64), FxBuildHasher>; 2],
+    window_end: Option<Instant>,
+}
+
+impl RecentTraffic {
+    #[inline]
+    pub(super) fn add(&mut self, tp: TopicPartition, traffic: Traffic, now: Instant) {
+        self.advance(now);
+        let (written, read) = self.windows[0].entry(tp).or_default();
+        *written += traffic.bytes_in;
+        *read += traffic.bytes_out;
+    }
+
+    /// Starts a new window if the current one has ended. Returns the end of the one that is then current.
+    #[inline]
+    fn advance(&mut self, now: Instant) -> Instant {
+        let start = match self.window_end {
+            Some(end) if now < end => return end,
+            Some(end) if now < end + WINDOW => end,
+            _ => {
+                self.windows[0].clear();
+                now
+            }
+        };
+        self.windows.swap(0, 1);
+        self.windows[0].clear();
+        *self.window_end.insert(start + WINDOW)
+    }
+
+    /// Returns rates in bytes per second. A partition has up to two entries, which add up.
+    fn rates(&mut self, now: Instant) -> Vec<(TopicPartition, u64, u64)> {
+        let seconds = (2 * WINDOW - (self.advance(now) - now)).as_secs_f64();
+        let rate = |bytes: u64| (bytes as f64 / seconds) as u64;
+        let entries = self.windows.iter().flatten();
+        entries
+            .map(|(tp, (written, read))| (*tp, rate(*written), rate(*read)))
+            .collect()
+    }
+}
+
+impl Broker {
+    /// Returns the bytes per second that clients have written and read through this broker in the last 30 to 60 seconds,
+    /// by topic ID and partition index. Partitions without traffic are omitted.
+    ///
+    /// # Errors
+    /// `ShuttingDown` if a shard has stopped.
+    pub async fn partition_traffic(
+        &self,
+    ) -> Result<BTreeMap<Uuid, BTreeMap<i32, (u64, u64)>>, BrokerError> {
+        let mut totals = BTreeMap::<Uuid, BTreeMap<i32, (u64, u64)>>::new();
+        let mut work = YieldBudget::default();
+        // A fetch is counted on the shard of its session, which need not own the partition.
+        for shard in (0..self.inner.shards).map(ShardId) {
+            let rates =
+                async |broker: &Rc<BrokerShard>| broker.traffic.recent.borrow_mut().rates(now());
+            for (tp, written, read) in self.inner.invoke_on(shard, CallKind::Client, rates).await? {
+                let total = totals
+                    .entry(tp.topic)
+                    .or_default()
+                    .entry(tp.partition)
+                    .or_default();
+                *total = (total.0 + written, total.1 + read);
+                work.spend(1).await;
+            }
+        }
+        Ok(totals)
+    }
+
+    /// Measures the disk and all replicas for the balancer. Pauses periodically.
+    ///
+    /// # Errors
+    /// `Storage` if the free space is unknown, and `ShuttingDown` if a shard has stopped.
+    pub async fn load_report(&self) -> Result<LoadReport, BrokerError> {
+        let space = dir::free_bytes(Path::new(self.log_dir())).await;
+        let (free_bytes, total_bytes) = space.map_err(|error| BrokerError::Storage {
+            detail: error.to_string(),
+        })?;
+        let mut report = LoadReport {
+            total_bytes,
+            free_bytes,
+            replicas: BTreeMap::new(),
+            traffic: self.partition_traffic().await?,
+        };
+        let measure = async |broker: &Rc<BrokerShard>| broker.topic_metrics().await.logs;
+        let mut work = YieldBudget::default();
+        for shard in (0..self.inner.shards).map(ShardId) {
+            for log in self
+                .inner
+                .invoke_on(shard, CallKind::Client, measure)
+                .await?
+            {
+                let of_topic = report.replicas.entry(log.tp.topic).or_default();
+                of_topic.insert(log.tp.partition, (log.size_bytes, log.high_watermark));
+                work.spend(1).await;
+            }
+        }
+        Ok(report)
+    }
+
+    /// Returns the balancer's status, or `None` unless this node is the active controller of a cluster.
+    pub async fn balancer_status(&self) -> Option<Arc<BalancerStatus>> {
+        let read = async |broker: &Rc<BrokerShard>| broker.control_plane().ok()?.balancer_status();
+        self.inner
+            .invoke_on(ShardId(0), CallKind::Client, read)
+            .await
+            .ok()?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rate_is_steady_across_windows_and_expires() {
+        let at = |seconds: u64| Instant::from_nanos(seconds * 1_000_000_000);
+        let (mut recent, tp) = (
+            RecentTraffic::default(),
+            TopicPartition::new(Uuid::nil(), 0),
+        );
+        let traffic = Traffic {
+            bytes_in: 1000,
+            ..Traffic::default()
+        };
+        for second in 0..100 {
+            let rate: u64 = recent.rates(at(second)).iter().map(|it| it.1).sum();
+            assert!(second < 30 || (999..=1000).contains(&rate), "{rate}");
+            recent.add(tp, traffic, at(second));
+        }
+        assert_eq!(recent.rates(at(160)), []);
+    }
+}

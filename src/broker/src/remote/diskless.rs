@@ -1,0 +1,208 @@
+//! A shard's tasks for diskless topics: its journal, and the takeovers of its partitions. They start with the first such
+//! partition.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::{join3, select};
+use tailwater_partition::{Partition, PartitionError, PartitionQueue, TieringError, take_over};
+use tailwater_shards::sync::{Permit, Semaphore};
+use tailwater_shards::{Counter, Instant, ShardId, count, now, sleep, spawn};
+use tailwater_storage::TopicPartition;
+use tailwater_tiered::{Journal, RemoteError};
+
+use super::{backup, journal_sweep, task_interval};
+use crate::broker::BrokerShard;
+use crate::cross_shard::CallKind;
+
+/// The most groups of partitions that a shard takes over at a time, so that a long replay does not delay all others.
+const GROUPS_MAX: u64 = 4;
+const GROUP_PARTITIONS_MAX: usize = 2048;
+/// The time for which partitions are collected for a group. One metadata update elects them in several steps.
+const GROUP_DELAY: Duration = Duration::from_millis(5);
+/// The longest pause after a failure that is expected to pass. After any other, the pause is one task interval.
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(250);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The state that other modules share with the tasks.
+#[derive(Default)]
+pub(super) struct DisklessState {
+    queue: OnceCell<Rc<PartitionQueue>>,
+    journal: OnceCell<Rc<Journal>>,
+}
+
+impl BrokerShard {
+    /// Arranges the takeovers of a partition, if it is diskless.
+    pub(crate) fn register_diskless(self: &Rc<Self>, partition: &Partition) {
+        let Some(remote) = self.remote.as_ref().filter(|_| partition.is_diskless()) else {
+            return;
+        };
+        partition.set_takeover_queue(remote.diskless.queue.get_or_init(|| {
+            let queue = Rc::default();
+            spawn(
+                "diskless",
+                Box::pin(run(Rc::clone(self), Rc::clone(&queue))),
+            )
+            .detach();
+            queue
+        }));
+    }
+
+    /// Returns the size of the batches that wait for this shard's journal.
+    pub(crate) fn journal_pending_bytes(&self) -> usize {
+        self.journal().map_or(0, |journal| journal.pending_bytes())
+    }
+
+    /// Returns this shard's journal, once it has had a diskless partition.
+    pub(crate) fn journal(&self) -> Option<&Rc<Journal>> {
+        self.remote.as_ref()?.diskless.journal.get()
+    }
+}
+
+async fn run(broker: Rc<BrokerShard>, queue: Rc<PartitionQueue>) {
+    // A cluster node opens its first partitions just before it learns the cluster ID.
+    while broker.bucket().is_none() && !broker.is_stopping() {
+        sleep(GROUP_DELAY).await;
+    }
+    let (Some(remote), Some(bucket), false) =
+        (&broker.remote, broker.bucket(), broker.is_stopping())
+    else {
+        return;
+    };
+    let journal = remote.diskless.journal.get_or_init(|| Journal::new(bucket));
+    let takeovers = Rc::new(Takeovers {
+        broker: Rc::clone(&broker),
+        journal: Rc::clone(journal),
+        queue,
+        busy: RefCell::default(),
+        next_warning: Cell::new(now()),
+    });
+    let sweeps = Box::pin(journal_sweep::sweep_own(&broker, journal));
+    let tasks = Box::pin(join3(journal.run(), takeovers.run(), sweeps));
+    select(tasks, pin!(broker.stopping.notified())).await;
+}
+
+struct Takeovers {
+    broker: Rc<BrokerShard>,
+    journal: Rc<Journal>,
+    queue: Rc<PartitionQueue>,
+    /// The partitions that are in a takeover, or in the pause after one. They then join the queue again.
+    busy: RefCell<BTreeSet<TopicPartition>>,
+    next_warning: Cell<Instant>,
+}
+
+impl Takeovers {
+    async fn run(self: Rc<Self>) {
+        let groups = Semaphore::new(GROUPS_MAX);
+        loop {
+            self.queue.wait().await;
+            sleep(GROUP_DELAY).await;
+            let permit = groups.acquire(1).await;
+            let tps = self.queue.take(GROUP_PARTITIONS_MAX).await;
+            self.broker.replace_offline_replicas(&tps);
+            let open = tps
+                .iter()
+                .filter_map(|tp| self.broker.partitions.borrow().find(*tp).ok());
+            let due =
+                open.filter(|it| it.needs_takeover() && self.busy.borrow_mut().insert(it.tp()));
+            let (ready, waiting): (Vec<_>, Vec<_>) = due.partition(|it| self.may_write(it));
+            if !ready.is_empty() {
+                spawn(
+                    "takeover",
+                    Box::pin(Rc::clone(&self).take_over_group(ready, permit)),
+                )
+                .detach();
+            }
+            if !waiting.is_empty() {
+                self.release_after(
+                    self.retry_delay(),
+                    waiting.iter().map(|it| it.tp()).collect(),
+                );
+                let request = async |broker: &Rc<BrokerShard>| backup::request(broker);
+                // This fails only if the shard has stopped.
+                _ = self
+                    .broker
+                    .invoke_on(ShardId(0), CallKind::Internal, request)
+                    .await;
+            }
+        }
+    }
+
+    /// Returns whether a restore would find the partition, and this process is not known or suspected to be a copy.
+    fn may_write(&self, partition: &Partition) -> bool {
+        !self.broker.is_remote_halted()
+            && backup::is_backed_up(&self.broker, partition.tp(), partition.leader_epoch())
+    }
+
+    async fn take_over_group(self: Rc<Self>, partitions: Vec<Rc<Partition>>, permit: Permit) {
+        let failed = Box::pin(take_over(&self.journal, &self.broker.storage, &partitions)).await;
+        drop(permit);
+        if let Some(remote) = &self.broker.remote {
+            remote.tiering_scan_due.notify_one();
+        }
+        let mut others: BTreeSet<_> = partitions.iter().map(|it| it.tp()).collect();
+        let (mut transient, mut lasting) = (Vec::new(), Vec::new());
+        for (partition, error) in &failed {
+            others.remove(&partition.tp());
+            match error {
+                TieringError::Remote(
+                    RemoteError::Unavailable { .. } | RemoteError::Conflict { .. },
+                )
+                | TieringError::BucketConflict { .. } => transient.push(partition.tp()),
+                _ if is_role_change(error) => transient.push(partition.tp()),
+                _ => lasting.push(partition.tp()),
+            }
+        }
+        self.release_after(Duration::ZERO, others.into_iter().collect());
+        for (partition, error) in failed.iter().filter(|(_, error)| !is_role_change(error)) {
+            Box::pin(self.report(partition, error)).await;
+        }
+        self.release_after(self.retry_delay(), transient);
+        self.release_after(task_interval(self.journal.bucket().config()), lasting);
+    }
+
+    async fn report(&self, partition: &Partition, error: &TieringError) {
+        count(Counter::DisklessTakeoverErrors);
+        if now() >= self.next_warning.get() {
+            self.next_warning.set(now() + LOG_INTERVAL);
+            tracing::warn!(partition = %partition.name(), %error, help = "docs/diskless.md", "diskless takeover failed; the partition is unavailable until a retry succeeds");
+        }
+        match error {
+            TieringError::ForeignManifest { .. } => {
+                self.broker.report_foreign_manifest(partition, error).await
+            }
+            _ => self.broker.report_bucket_conflict(partition, error).await,
+        }
+    }
+
+    fn retry_delay(&self) -> Duration {
+        task_interval(self.journal.bucket().config()).min(RETRY_DELAY_MAX)
+    }
+
+    fn release_after(self: &Rc<Self>, delay: Duration, tps: Vec<TopicPartition>) {
+        if tps.is_empty() {
+            return;
+        }
+        let this = Rc::clone(self);
+        let release = async move {
+            sleep(delay).await;
+            for tp in tps {
+                this.busy.borrow_mut().remove(&tp);
+                this.queue.push(tp);
+            }
+        };
+        spawn("takeover retry", release).detach();
+    }
+}
+
+fn is_role_change(error: &TieringError) -> bool {
+    matches!(
+        error,
+        TieringError::Partition(
+            PartitionError::WrongRole | PartitionError::NotFound | PartitionError::ShuttingDown
+        )
+    )
+}

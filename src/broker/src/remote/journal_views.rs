@@ -1,0 +1,141 @@
+//! The diskless partitions of a read-only broker. Their segments are attached, and their journals are copied to the
+//! local log.
+//!
+//! Attaching newer segments empties that log. The partition is then unreadable until it is back at its earlier end
+//! offset, or consumers there would reset their position.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use futures_util::stream::{self, StreamExt};
+use tailwater_partition::{Partition, TieringError};
+use tailwater_storage::{Storage, TopicPartition};
+use tailwater_tiered::{Bucket, JournalAccess, JournalCache, JournalReader, Manifest};
+
+use super::read_only::{CONCURRENT_PARTITIONS_MAX, ReadOnlyError, check_not_rolled_back};
+
+/// A shard's diskless partitions.
+#[derive(Default)]
+pub(crate) struct JournalViews {
+    views: BTreeMap<TopicPartition, JournalView>,
+    cache: JournalCache,
+}
+
+struct JournalView {
+    partition: Rc<Partition>,
+    /// The newest manifest that has been loaded.
+    manifest: Option<Rc<Manifest>>,
+    /// The log end offset before the segments were last attached.
+    served_end: i64,
+    /// Whether the last read of the journals reached their end.
+    is_caught_up: bool,
+}
+
+impl JournalViews {
+    /// Brings `partitions` up to date, and forgets all others. Returns the first error.
+    pub(super) async fn refresh(
+        &mut self,
+        bucket: &Bucket,
+        storage: &Storage,
+        partitions: Vec<Rc<Partition>>,
+    ) -> Result<(), ReadOnlyError> {
+        let mut known = std::mem::take(&mut self.views);
+        for partition in partitions {
+            let tp = partition.tp();
+            let view = known
+                .remove(&tp)
+                .filter(|it| Rc::ptr_eq(&it.partition, &partition));
+            let new = JournalView {
+                partition,
+                manifest: None,
+                served_end: 0,
+                is_caught_up: false,
+            };
+            self.views.insert(tp, view.unwrap_or(new));
+        }
+        let loads = stream::iter(self.views.values_mut()).map(|view| view.refresh_manifest(bucket));
+        let loads = loads.buffer_unordered(CONCURRENT_PARTITIONS_MAX);
+        let loaded = loads
+            .fold(Ok(()), async |first, next| first.and(next))
+            .await;
+        let result = loaded.and(Box::pin(self.replay(bucket, storage)).await);
+        for view in self.views.values().filter(|view| view.is_caught_up) {
+            let partition = &view.partition;
+            // The high watermark follows the durable offset.
+            if partition.high_watermark().0 < partition.log_end() {
+                storage.sync().await?;
+            }
+            if partition.high_watermark().0 >= view.served_end {
+                partition.set_readable(true);
+            }
+        }
+        result
+    }
+
+    /// Copies the journals' new batches to the logs.
+    async fn replay(&mut self, bucket: &Bucket, storage: &Storage) -> Result<(), ReadOnlyError> {
+        let views = self.views.iter();
+        let manifests =
+            Vec::from_iter(views.filter_map(|(tp, view)| Some((*tp, view.manifest.clone()?))));
+        let mut reader = JournalReader::new(bucket, JournalAccess::Committed, manifests.clone())
+            .with_cache(&self.cache);
+        for (tp, _) in manifests {
+            let view = self.views.get_mut(&tp).expect("the view was listed");
+            reader.skip_to(tp, view.partition.log_end());
+            view.is_caught_up = true;
+        }
+        let mut result = Ok(());
+        while let Some((tp, read)) = reader.next().await {
+            // After an error, further batches would leave a gap.
+            let Some(view) = self.views.get_mut(&tp).filter(|view| view.is_caught_up) else {
+                continue;
+            };
+            storage.wait_for_capacity().await;
+            let replay =
+                async { Ok::<_, TieringError>(view.partition.replay_journal(&read?).await?) };
+            if let Err(error) = replay.await {
+                view.is_caught_up = false;
+                result = result.and(Err(ReadOnlyError::Partition(view.partition.name(), error)));
+            }
+        }
+        result
+    }
+}
+
+impl JournalView {
+    async fn refresh_manifest(&mut self, bucket: &Bucket) -> Result<(), ReadOnlyError> {
+        let found = Box::pin(self.load_manifest(bucket)).await;
+        let found =
+            found.map_err(|error| ReadOnlyError::Partition(self.partition.name(), error))?;
+        check_not_rolled_back(&self.partition, found)
+    }
+
+    /// Loads the newest manifest, and attaches its segments if they have changed. Returns its number, or 0.
+    async fn load_manifest(&mut self, bucket: &Bucket) -> Result<u64, TieringError> {
+        let (partition, attached) = (&self.partition, self.partition.remote_summary());
+        let Some(number) = bucket.latest_manifest_number(partition.tp()).await? else {
+            if attached.is_none() {
+                partition.set_readable(true);
+            }
+            return Ok(0);
+        };
+        if self.manifest.as_ref().is_some_and(|it| it.number >= number)
+            || attached.is_some_and(|it| it.manifest > number)
+        {
+            return Ok(number);
+        }
+        let manifest = bucket.load_manifest_number(partition.tp(), number).await?;
+        // A manifest with a higher epoch than the advertised one waits for the backup that preceded it.
+        if manifest.leader_epoch > partition.leader_epoch() {
+            return Ok(number);
+        }
+        let range = attached.map(|it| partition.log_start()..it.end_offset);
+        if range != Some(manifest.log_start..manifest.end_offset()) {
+            partition.set_readable(false);
+            self.served_end = partition.log_end();
+            partition.attach_remote(bucket, &manifest).await?;
+        }
+        self.manifest = Some(manifest);
+        Ok(number)
+    }
+}

@@ -1,0 +1,149 @@
+//! The section `links`. Mirrors belong to their link, so the section `topics` neither exports nor prunes them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tailwater_client::{ConfigChange, Error, block_on};
+use tailwater_metadata::link::{ACTION_CONFIG, LinkStatus};
+use tailwater_settings::client::BlockingClient;
+
+use super::change::{Action, Change};
+use super::file::{LinkEntries, Scalar, Values};
+use super::plan::{Plan, is_same_value, transition};
+use super::spec::{Problem, to_path};
+
+/// The key that `links pause` and `links failover` set. It is neither exported nor pruned.
+const PAUSED: &str = "paused";
+
+/// One request about a link.
+#[derive(Debug)]
+pub(super) struct LinkChange {
+    pub(super) name: String,
+    pub(super) verb: &'static str,
+    pub(super) changes: Vec<ConfigChange>,
+}
+
+impl LinkChange {
+    pub(super) fn why_destructive(&self) -> Option<&'static str> {
+        let follows = ConfigChange::Set("on.source.loss".to_owned(), "follow".to_owned());
+        match self.verb {
+            "delete" => Some("this forgets its settings"),
+            "update" if self.changes.contains(&follows) => {
+                Some("this deletes the records that the source has lost")
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Returns the links, or `None` if the cluster does not support any.
+fn read(client: &mut BlockingClient) -> Result<Option<LinkEntries>, Error> {
+    let Some(names) = block_on(client.links())? else {
+        return Ok(None);
+    };
+    let mut links = BTreeMap::new();
+    for name in names {
+        let configs = block_on(client.link_configs(&name))?.into_iter();
+        links.insert(
+            name,
+            configs.map(|(key, value)| (key, Scalar(value))).collect(),
+        );
+    }
+    Ok(Some(links))
+}
+
+/// Returns the names of the mirrored topics, or none if the user may not describe links.
+pub(super) fn mirrors(client: &mut BlockingClient) -> anyhow::Result<BTreeSet<String>> {
+    let links = match block_on(client.links()) {
+        Err(error) if error.is_unauthorized() => None,
+        links => links?,
+    };
+    let mut mirrors = BTreeSet::new();
+    for link in links.iter().flatten() {
+        let status: LinkStatus = serde_json::from_str(&block_on(client.link_status(link))?)?;
+        mirrors.extend(status.mirrors().map(|it| it.topic.clone()));
+    }
+    Ok(mirrors)
+}
+
+/// Returns the section, if there are links.
+pub(super) fn export(client: &mut BlockingClient) -> Result<Option<LinkEntries>, Error> {
+    let mut links = read(client)?.unwrap_or_default();
+    for values in links.values_mut() {
+        values.remove(PAUSED);
+    }
+    Ok((!links.is_empty()).then_some(links))
+}
+
+/// Adds the changes that make the links match `desired`.
+pub(super) fn plan(
+    client: &mut BlockingClient,
+    desired: &LinkEntries,
+    prunes: bool,
+    plan: &mut Plan,
+) -> Result<(), Error> {
+    let Some(current) = read(client)? else {
+        let message = "the cluster does not support links: remove `links` from the file";
+        plan.problems
+            .push(Problem::new(&["links"], message.to_owned()));
+        return Ok(());
+    };
+    let (mut changes, none) = (Vec::new(), Values::new());
+    for (name, old) in current
+        .iter()
+        .filter(|it| prunes && !desired.contains_key(it.0))
+    {
+        changes.extend(difference(name, "delete", old, &none));
+    }
+    for (name, values) in desired {
+        if !values.contains_key("bootstrap.servers")
+            || !values.contains_key("topics")
+            || values.contains_key(ACTION_CONFIG)
+        {
+            let message = format!(
+                "link {name} needs `bootstrap.servers` and `topics`, and cannot have an `{ACTION_CONFIG}`"
+            );
+            plan.problems.push(Problem::new(&["links", name], message));
+            continue;
+        }
+        let (verb, old) = current
+            .get(name)
+            .map_or(("create", &none), |old| ("update", old));
+        let mut new = old.clone();
+        new.retain(|key, _| !prunes || key == PAUSED);
+        new.extend(values.clone());
+        changes.extend(difference(name, verb, old, &new));
+    }
+    // After the brokers' defaults, which mirrors inherit, and before ACLs that may take away a permission.
+    let changes_acls = |it: &Change| matches!(it.action, Action::AddAcl(_) | Action::RemoveAcl(_));
+    let index = plan
+        .changes
+        .iter()
+        .position(changes_acls)
+        .unwrap_or(plan.changes.len());
+    plan.changes.splice(index..index, changes);
+    Ok(())
+}
+
+fn difference(name: &str, verb: &'static str, old: &Values, new: &Values) -> Option<Change> {
+    let (mut changes, mut details) = (Vec::new(), Vec::new());
+    for key in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
+        let [before, after] = [old, new].map(|values| values.get(key).map(|it| it.0.as_str()));
+        if before
+            .zip(after)
+            .is_some_and(|(before, after)| is_same_value(before, after))
+        {
+            continue;
+        }
+        details.push(transition(key, before, after));
+        changes.push(match after {
+            Some(value) => ConfigChange::Set(key.clone(), value.to_owned()),
+            None => ConfigChange::Reset(key.clone()),
+        });
+    }
+    let action = Action::Link(LinkChange {
+        name: name.to_owned(),
+        verb,
+        changes,
+    });
+    (!details.is_empty()).then(|| Change::new(action, details, to_path(&["links", name])))
+}

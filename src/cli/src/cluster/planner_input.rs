@@ -1,0 +1,121 @@
+//! Reads what the planner needs to know about a cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tailwater_client::{BrokerUsage, Position, block_on};
+use tailwater_metadata::config::{LEADER_RACK_CONFIG, STORAGE_MODE_CONFIG};
+use tailwater_metadata::planner::{
+    self, Assignment, Goal, PlannedBroker, PlannedDisk, PlannedPartition, Unplaced,
+};
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::notice;
+
+use super::snapshot::{CORDONED, MAINTENANCE, Snapshot};
+
+const DISK_LIMIT: &str = "balancer.disk.max.percent";
+/// The limit for brokers that lack [`DISK_LIMIT`].
+const DISK_PERCENT_MAX: f64 = 85.0;
+
+/// The brokers and partitions of a cluster, as they are once the ongoing reassignments are complete.
+#[derive(Default)]
+pub(super) struct PlannerInput {
+    brokers: BTreeMap<i32, PlannedBroker>,
+    pub(super) partitions: BTreeMap<Position, PlannedPartition>,
+    pub(super) in_maintenance: BTreeSet<i32>,
+}
+
+impl PlannerInput {
+    pub(super) fn read(
+        client: &mut BlockingClient,
+        snapshot: &Snapshot,
+        goal: Goal<'_>,
+    ) -> anyhow::Result<Self> {
+        let mut input = Self::default();
+        let names = Vec::from_iter(snapshot.cluster.topics.keys().map(|name| &**name));
+        let racks = block_on(client.topic_config_values(&names, LEADER_RACK_CONFIG))?;
+        let modes = block_on(client.topic_config_values(&names, STORAGE_MODE_CONFIG))?;
+        for (name, replicas) in snapshot.assignment() {
+            let rack = racks.get(&*name.0).filter(|rack| !rack.is_empty());
+            let partition = PlannedPartition {
+                replicas,
+                leader_rack: rack.map(|rack| Arc::from(&**rack)),
+                has_fixed_factor: modes.get(&*name.0).is_some_and(|it| it == "diskless"),
+                ..PlannedPartition::default()
+            };
+            input.partitions.insert(name, partition);
+        }
+        for (&id, broker) in snapshot.brokers() {
+            let mut planned = PlannedBroker {
+                rack: broker.rack.clone(),
+                is_usable: false,
+                disk: None,
+            };
+            if snapshot.cluster.brokers.contains_key(&id) {
+                let configs =
+                    block_on(client.broker_configs(id, &[CORDONED, MAINTENANCE, DISK_LIMIT]))?;
+                planned.is_usable = configs.get(CORDONED).is_none_or(|dirs| dirs != "*");
+                if configs.get(MAINTENANCE).is_some_and(|it| it == "true") {
+                    input.in_maintenance.insert(id);
+                    // The controller would reject a diskless partition, whose only replica must lead.
+                    planned.is_usable &= !modes.values().any(|it| it == "diskless");
+                }
+                let usage = block_on(client.broker_usage(id, None))?;
+                let percent_max = configs.get(DISK_LIMIT).and_then(|it| it.parse().ok());
+                planned.disk = disk(&usage, goal, percent_max.unwrap_or(DISK_PERCENT_MAX));
+                if matches!(goal, Goal::Load(_)) && usage.replicas.values().any(|it| it.1.is_none())
+                {
+                    notice!(
+                        "warning: broker {id} does not report traffic, so only its sizes count"
+                    );
+                }
+                input.add_loads(&usage);
+            }
+            input.brokers.insert(id, planned);
+        }
+        Ok(input)
+    }
+
+    fn add_loads(&mut self, usage: &BrokerUsage) {
+        for (name, (size_bytes, traffic)) in &usage.replicas {
+            let Some(partition) = self.partitions.get_mut(name) else {
+                continue;
+            };
+            let (load, traffic) = (&mut partition.load, traffic.unwrap_or_default());
+            load.in_bytes_per_s += traffic.in_bytes_per_s as f64;
+            load.out_bytes_per_s += traffic.out_bytes_per_s as f64;
+            // A diskless partition moves without its data.
+            if !partition.has_fixed_factor {
+                load.size_bytes = load.size_bytes.max(*size_bytes as f64);
+            }
+        }
+    }
+
+    /// Returns the new replicas of the partitions that must change, or the first partition that cannot be placed.
+    pub(super) fn plan(&self, goal: Goal<'_>) -> Result<Assignment, Unplaced> {
+        let plan = planner::plan(&self.brokers, &self.partitions, goal);
+        for id in plan.overloaded {
+            notice!(
+                "warning: broker {id} keeps more than its share, because of racks, disks, the throttle or a large or hot partition"
+            );
+        }
+        plan.unplaced
+            .into_iter()
+            .next()
+            .map_or(Ok(plan.changed), Err)
+    }
+}
+
+/// Returns a broker's disk, if it reports one. Balancing by load stays within `percent_max`. The other goals may be
+/// urgent, and only need the free space.
+fn disk(usage: &BrokerUsage, goal: Goal<'_>, percent_max: f64) -> Option<PlannedDisk> {
+    let (total, free) = (usage.total_bytes as f64, usage.free_bytes as f64);
+    let (used_bytes, limit_bytes) = match goal {
+        Goal::Load(_) => (total - free, total * percent_max / 100.0),
+        _ => (0.0, free),
+    };
+    (usage.total_bytes > 0).then_some(PlannedDisk {
+        used_bytes,
+        limit_bytes,
+    })
+}

@@ -1,0 +1,219 @@
+//! `links create` and `links alter`.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use serde_json::json;
+use tailwater_client::{LinkConfigs, block_on};
+use tailwater_metadata::link::{LinkConfig, Pattern};
+use tailwater_settings::client::BlockingClient;
+use tailwater_settings::{interval, size};
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{Usage, counted, notice};
+
+use super::link::Link;
+use super::source::{self, SourceProperties};
+use super::{LinkArgs, STATUS_COLUMNS, status_rows};
+use crate::dry_run::report_change;
+
+#[derive(Debug, Args)]
+#[command(mut_arg("from", |it| it.required(true)), mut_arg("topics", |it| it.required(true)))]
+pub(crate) struct Create {
+    #[command(flatten)]
+    settings: Settings,
+    /// Only validate the link, and list the topics that it would mirror
+    #[arg(long)]
+    dry_run: bool,
+    /// Maximum time to wait for the first synchronization with the source
+    #[arg(long, value_name = "TIME", default_value = "15s", value_parser = interval)]
+    timeout: Duration,
+    #[command(flatten)]
+    source: SourceProperties,
+    #[command(flatten)]
+    args: LinkArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Alter {
+    #[command(flatten)]
+    settings: Settings,
+    /// Only validate the change
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    args: LinkArgs,
+}
+
+#[derive(Debug, Args)]
+struct Settings {
+    /// Bootstrap servers of the source cluster
+    #[arg(long, value_name = "HOST:PORT,...")]
+    from: Option<String>,
+    /// Topics to mirror: comma-separated names, or a regular expression that matches whole names
+    #[arg(long, value_name = "REGEX")]
+    topics: Option<Pattern>,
+    /// Groups whose offsets in those topics are mirrored, or '' for none [default: all]
+    #[arg(long, value_name = "REGEX")]
+    groups: Option<String>,
+    /// Name of the client properties file for the source, in every broker's --link-secrets-dir
+    #[arg(long, value_name = "NAME")]
+    secret: Option<String>,
+    /// Mirror the schema registry's topic [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    schemas: Option<bool>,
+    /// Mirror the ACLs of the topics and groups [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    acls: Option<bool>,
+    /// Mirror the client quotas [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    quotas: Option<bool>,
+    /// Give new mirrors tiered storage, unless they are compacted [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    tiered: Option<bool>,
+    /// Maximum bytes that each broker fetches per second, such as 50MiB [default: 0, unlimited]
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| size(text.trim_end_matches("/s")))]
+    rate: Option<u64>,
+    /// Interval for synchronizing topics, configurations and group offsets [default: 5s]
+    #[arg(long, value_name = "TIME", value_parser = interval)]
+    refresh: Option<Duration>,
+    /// If the source deletes a topic or loses mirrored records: keep them and stop, or delete them too [default: hold]
+    #[arg(long, value_name = "ACTION", value_parser = ["hold", "follow"])]
+    on_source_loss: Option<String>,
+}
+
+const PLAN_COLUMNS: [Column; 4] = [
+    Column("topic", "topic name"),
+    Column("partitions", "partition count"),
+    Column("offsets", "number of offsets to copy"),
+    Column("message", "reason why the topic cannot be mirrored now"),
+];
+
+impl Settings {
+    fn values(&self) -> LinkConfigs {
+        let values = [
+            ("bootstrap.servers", self.from.clone()),
+            (
+                "topics",
+                self.topics.as_ref().map(|it| it.text().to_owned()),
+            ),
+            ("groups", self.groups.clone()),
+            ("secret", self.secret.clone()),
+            ("sync.schemas", self.schemas.map(|it| it.to_string())),
+            ("sync.acls", self.acls.map(|it| it.to_string())),
+            ("sync.quotas", self.quotas.map(|it| it.to_string())),
+            (
+                "remote.storage.enable",
+                self.tiered.map(|it| it.to_string()),
+            ),
+            ("bytes.per.second", self.rate.map(|it| it.to_string())),
+            (
+                "refresh.ms",
+                self.refresh.map(|it| it.as_millis().to_string()),
+            ),
+            ("on.source.loss", self.on_source_loss.clone()),
+        ];
+        values
+            .into_iter()
+            .filter_map(|(key, value)| Some((key.to_owned(), value?)))
+            .collect()
+    }
+}
+
+impl Create {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        if self.source.is_given() && self.settings.secret.is_none() {
+            let message = "only --dry-run uses --from-config and --from-setting: the brokers need the properties as --secret NAME";
+            return Err(Usage(message.to_owned()).into());
+        }
+        let name = &self.args.link;
+        let columns: &[Column] = if self.dry_run {
+            &PLAN_COLUMNS
+        } else {
+            &STATUS_COLUMNS
+        };
+        self.args.cluster_args.show(columns, |client| {
+            let mut link = Link { client, name };
+            ensure!(!link.exists()?, "link {name} already exists: change it with `tailwater links alter`");
+            link.set(self.settings.values(), self.dry_run)?;
+            if self.dry_run {
+                return self.plan(link.client);
+            }
+            notice!("created link {name}");
+            link.sync(Instant::now() + self.timeout)
+                .context("the link does not work yet, and keeps retrying; correct it with `tailwater links alter`")?;
+            Ok(status_rows(&link.status()?))
+        })
+    }
+
+    /// Lists the source's topics that the link would select.
+    fn plan(&self, destination: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
+        let config = LinkConfig::parse(&self.settings.values())?;
+        let mut source = source::connect(&self.source.target(&config.bootstrap))?;
+        let (remote, local) = (
+            block_on(source.describe(None))?,
+            block_on(destination.describe(None))?,
+        );
+        ensure!(
+            remote.id != local.id,
+            "the source has the same cluster ID as this cluster"
+        );
+        let mut rows = Vec::new();
+        for (name, topic) in &remote.topics {
+            if topic.is_internal || !config.selects(name) {
+                continue;
+            }
+            let bounds = block_on(source.bounds(topic))?;
+            let lengths = bounds
+                .values()
+                .map(|(start, end)| end.saturating_sub(*start));
+            let offsets = (bounds.len() == topic.partitions.len())
+                .then(|| lengths.fold(0, i64::saturating_add));
+            let message = match local.topics.contains_key(name) {
+                true => Some("this cluster already has a topic with this name"),
+                false => offsets.is_none().then_some("a partition has no leader"),
+            };
+            rows.push(vec![
+                json!(**name),
+                json!(topic.partitions.len()),
+                json!(offsets),
+                json!(message),
+            ]);
+        }
+        for name in config
+            .topics
+            .names()
+            .filter(|it| !remote.topics.contains_key(*it))
+        {
+            notice!(
+                "warning: topic {name} does not exist on the source, or this user may not describe it"
+            );
+        }
+        report_change(
+            true,
+            &format!(
+                "created link {}, which selects {}",
+                self.args.link,
+                counted(rows.len(), "topic")
+            ),
+        );
+        Ok(rows)
+    }
+}
+
+impl Alter {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        self.args.change(|link| {
+            let values = self.settings.values();
+            ensure!(
+                !values.is_empty(),
+                Usage("nothing to change: see --help for the settings".to_owned())
+            );
+            link.set(values, self.dry_run)?;
+            Ok(report_change(
+                self.dry_run,
+                &format!("changed link {}", link.name),
+            ))
+        })
+    }
+}

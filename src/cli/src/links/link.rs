@@ -1,0 +1,197 @@
+//! Requests about one link on one cluster.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use tailwater_client::{ConfigChange, Error, LinkConfigs, block_on, split_config_value};
+use tailwater_metadata::link::{ACTION_CONFIG, LinkAction, LinkStatus, TopicState, TopicStatus};
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::Progress;
+
+use crate::NoResponse;
+
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
+/// How long an action is retried, which outlasts the election of a controller or a leader.
+const ACTION_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// A link, and a client of the cluster that has it.
+pub(super) struct Link<'a> {
+    pub(super) client: &'a mut BlockingClient,
+    pub(super) name: &'a str,
+}
+
+/// A result, or the reason why there is none yet.
+pub(super) type Attempt<T> = Result<T, String>;
+
+pub(super) fn link_names(client: &mut BlockingClient) -> anyhow::Result<Vec<String>> {
+    block_on(client.links())?.context("this cluster does not support links: -b must name the Tailwater cluster that mirrors, not its source")
+}
+
+/// Returns the names of the topics that have one of `states`.
+pub(super) fn names_in(topics: &[TopicStatus], states: &[TopicState]) -> Vec<String> {
+    let found = topics.iter().filter(|it| states.contains(&it.state));
+    found.map(|it| it.topic.clone()).collect()
+}
+
+/// Repeats `attempt` until it has a result or fails. After `deadline`, fails with the last reason.
+pub(super) fn wait_until<T>(
+    what: &str,
+    deadline: Instant,
+    mut attempt: impl FnMut() -> anyhow::Result<Attempt<T>>,
+) -> anyhow::Result<T> {
+    let (progress, began) = (Progress::waiting(what), Instant::now());
+    loop {
+        let reason = match attempt()? {
+            Ok(result) => return Ok(result),
+            Err(reason) => reason,
+        };
+        if Instant::now() >= deadline {
+            return Err(NoResponse(format!("timed out {what}: {reason}")).into());
+        }
+        progress.set_status(&reason);
+        sleep((began.elapsed() / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
+    }
+}
+
+impl<'a> Link<'a> {
+    /// Fails if the cluster has no such link.
+    pub(super) fn existing(client: &'a mut BlockingClient, name: &'a str) -> anyhow::Result<Self> {
+        let mut link = Self { client, name };
+        ensure!(
+            link.exists()?,
+            "link {name} does not exist: see `tailwater links list`"
+        );
+        Ok(link)
+    }
+
+    pub(super) fn exists(&mut self) -> anyhow::Result<bool> {
+        Ok(link_names(self.client)?.iter().any(|it| it == self.name))
+    }
+
+    pub(super) fn configs(&mut self) -> Result<LinkConfigs, Error> {
+        block_on(self.client.link_configs(self.name))
+    }
+
+    pub(super) fn status(&mut self) -> anyhow::Result<LinkStatus> {
+        let json = block_on(self.client.link_status(self.name))?;
+        serde_json::from_str(&json).context("invalid link status")
+    }
+
+    /// Sets values, and creates the link unless it exists.
+    pub(super) fn set(&mut self, values: LinkConfigs, only_validate: bool) -> Result<(), Error> {
+        let changes: Vec<_> = values
+            .into_iter()
+            .map(|(key, value)| ConfigChange::Set(key, value))
+            .collect();
+        self.alter(&changes, only_validate)
+    }
+
+    fn alter(&mut self, changes: &[ConfigChange], only_validate: bool) -> Result<(), Error> {
+        block_on(self.client.alter_link(self.name, changes, only_validate))
+    }
+
+    pub(super) fn delete(&mut self, only_validate: bool) -> Result<(), Error> {
+        let resets: Vec<_> = self
+            .configs()?
+            .into_keys()
+            .map(ConfigChange::Reset)
+            .collect();
+        self.alter(&resets, only_validate)
+    }
+
+    /// Sends an action once.
+    pub(super) fn send(&mut self, action: &LinkAction) -> Result<(), Error> {
+        let json = serde_json::to_string(action).expect("an action is serializable");
+        let set = |part: &str| ConfigChange::Set(ACTION_CONFIG.to_owned(), part.to_owned());
+        self.alter(
+            &Vec::from_iter(split_config_value(&json).into_iter().map(set)),
+            false,
+        )
+    }
+
+    /// Sends an action until it succeeds or is rejected.
+    pub(super) fn perform(&mut self, action: &LinkAction) -> anyhow::Result<()> {
+        wait_until(
+            "changing the topics",
+            Instant::now() + ACTION_TIMEOUT,
+            || match self.send(action) {
+                Err(error) if error.is_retriable() || error.is_connection_failure() => {
+                    Ok(Err(error.to_string()))
+                }
+                result => Ok(Ok(result?)),
+            },
+        )
+    }
+
+    /// Waits until the link has copied the source's current topics, configurations and group offsets.
+    pub(super) fn sync(&mut self, deadline: Instant) -> anyhow::Result<()> {
+        wait_until(
+            "synchronizing topics and group offsets",
+            deadline,
+            || match self.send(&LinkAction::Sync) {
+                Err(error) if error.is_unauthorized() => Err(error.into()),
+                result => Ok(result.map_err(|error| error.to_string())),
+            },
+        )
+    }
+
+    /// Waits until `check` accepts all of `topics` in the same status. Returns its results in their order.
+    pub(super) fn wait_for_topics<T>(
+        &mut self,
+        what: &str,
+        topics: &[String],
+        deadline: Instant,
+        check: impl Fn(&TopicStatus) -> Attempt<T>,
+    ) -> anyhow::Result<Vec<T>> {
+        wait_until(what, deadline, || {
+            let status = self.status()?;
+            let results = topics.iter().map(|name| {
+                let topic = status
+                    .topic(name)
+                    .ok_or_else(|| format!("{name} is not in the link"))?;
+                check(topic).map_err(|reason| {
+                    match topic.problem.as_ref().or(status.problem.as_ref()) {
+                        Some(problem) => format!("{name} {reason} ({problem})"),
+                        None => format!("{name} {reason}"),
+                    }
+                })
+            });
+            Ok(results.collect())
+        })
+    }
+
+    /// Promotes `topics` with `action`, and returns their status once they are writable.
+    pub(super) fn promote(
+        &mut self,
+        action: fn(Vec<String>) -> LinkAction,
+        topics: &[String],
+    ) -> anyhow::Result<Vec<TopicStatus>> {
+        self.perform(&action(topics.to_vec()))?;
+        self.wait_for_topics(
+            "promoting",
+            topics,
+            Instant::now() + ACTION_TIMEOUT,
+            |topic| require_state(topic, TopicState::Promoted).map(|()| topic.clone()),
+        )
+    }
+}
+
+pub(super) fn require_state(topic: &TopicStatus, state: TopicState) -> Attempt<()> {
+    match topic.state == state {
+        true => Ok(()),
+        false => Err(format!("is {}", topic.state.name())),
+    }
+}
+
+/// Checks that a mirror has committed exactly the records below the source's `ends`.
+pub(super) fn require_ends(mirror: &TopicStatus, ends: &[i64]) -> Attempt<()> {
+    require_state(mirror, TopicState::Following)?;
+    // Equal offsets mean equal records only once the leaders have checked their logs against the source.
+    let is_checked = mirror.problem.is_none() && mirror.lag_records().is_some();
+    match is_checked && mirror.settled_ends().as_deref() == Some(ends) {
+        true => Ok(()),
+        false => Err("has not reached the source's end offsets".to_owned()),
+    }
+}

@@ -1,0 +1,283 @@
+//! `links`: the commands that mirror another cluster, and move its applications to this one.
+
+mod create;
+mod failover;
+mod link;
+mod one_way;
+mod reversal;
+mod source;
+mod switchover;
+mod verify;
+
+use anyhow::ensure;
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use tailwater_client::block_on;
+use tailwater_metadata::link::{
+    LinkAction, LinkConfig, LinkStatus, Pattern, TopicState, TopicStatus,
+};
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{counted, notice};
+
+use self::link::{Link, link_names, names_in};
+use crate::dry_run::Execute;
+use crate::output::ClusterArgs;
+
+/// The `links` subcommands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Links {
+    /// Start mirroring topics and group offsets from an Apache Kafka or Tailwater cluster
+    Create(create::Create),
+    /// List the links with their lag and errors
+    #[command(alias = "ls")]
+    List(ClusterArgs),
+    /// Show the settings of a link
+    Describe(LinkArgs),
+    /// Show the state, lag and errors of each topic of a link
+    Status(LinkArgs),
+    /// Change the settings of a link
+    Alter(create::Alter),
+    /// Stop mirroring until `resume`. The mirrors stay read-only
+    Pause(LinkArgs),
+    /// Continue mirroring
+    Resume(LinkArgs),
+    /// Compare the mirrors with their source, batch by batch
+    Verify(verify::Verify),
+    /// Make the mirrors writable without losing records. A Tailwater source then mirrors this cluster
+    Switchover(switchover::Switchover),
+    /// Make the mirrors writable without the source, and report what may be missing
+    Failover(failover::Failover),
+    /// Make a source writable again after its destination was lost in a switchover
+    Unfreeze {
+        #[command(flatten)]
+        link: LinkArgs,
+        #[command(flatten)]
+        execute: Execute,
+    },
+    /// Delete a link that has no mirrors left. Promoted topics are kept
+    Delete {
+        #[command(flatten)]
+        link: LinkArgs,
+        #[command(flatten)]
+        execute: Execute,
+    },
+}
+
+/// A link and the cluster that has it.
+#[derive(Debug, Args)]
+pub(crate) struct LinkArgs {
+    /// Link name
+    #[arg(value_name = "LINK")]
+    link: String,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+/// The option that limits a command to some topics of a link.
+#[derive(Debug, Args)]
+struct TopicSelection {
+    /// Only these topics: comma-separated names, or a regular expression that matches whole names [default: all]
+    #[arg(long, value_name = "REGEX")]
+    topics: Option<Pattern>,
+}
+
+const LIST_COLUMNS: [Column; 6] = [
+    Column("link", "link name"),
+    Column("source", "bootstrap servers of the source cluster"),
+    Column(
+        "state",
+        "mirroring, idle (it has no mirrors), switching, paused or failing",
+    ),
+    Column("mirrors", "number of topics that are read-only copies"),
+    Column("lag", "number of offsets not yet copied, if known"),
+    Column("message", "the first error"),
+];
+
+const SETTING_COLUMNS: [Column; 2] = [
+    Column("config", "key, as in a file for `apply`"),
+    Column("value", "its value"),
+];
+
+const STATUS_COLUMNS: [Column; 6] = [
+    Column("topic", "topic name; none in a row about the whole link"),
+    Column(
+        "state",
+        "following, paused, held, rejected, promoting, promoted or frozen; failing for the whole link",
+    ),
+    Column("partitions", "local partition count"),
+    Column(
+        "lag",
+        "number of offsets not yet copied, as of the source's last response",
+    ),
+    Column(
+        "lag_ms",
+        "age of the newest copied record while lagging, or time since the source last responded",
+    ),
+    Column(
+        "message",
+        "error that prevents copying, or a warning about what was not copied",
+    ),
+];
+
+impl Links {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        match self {
+            Self::Create(create) => create.run(),
+            Self::List(cluster_args) => cluster_args.show(&LIST_COLUMNS, list_rows),
+            Self::Describe(args) => args.show(&SETTING_COLUMNS, |link| {
+                let configs = link.configs()?.into_iter();
+                Ok(configs
+                    .map(|(key, value)| vec![json!(key), json!(value)])
+                    .collect())
+            }),
+            Self::Status(args) => {
+                args.show(&STATUS_COLUMNS, |link| Ok(status_rows(&link.status()?)))
+            }
+            Self::Alter(alter) => alter.run(),
+            Self::Pause(args) => args.change(|link| set_paused(link, true)),
+            Self::Resume(args) => args.change(|link| set_paused(link, false)),
+            Self::Verify(verify) => verify.run(),
+            Self::Switchover(switchover) => switchover.run(),
+            Self::Failover(failover) => failover.run(),
+            Self::Unfreeze { link, execute } => link.change(|link| unfreeze(link, *execute)),
+            Self::Delete { link, execute } => link.change(|link| delete(link, *execute)),
+        }
+    }
+}
+
+impl LinkArgs {
+    fn show(
+        &self,
+        columns: &[Column],
+        rows: impl FnOnce(&mut Link<'_>) -> anyhow::Result<Vec<Row>>,
+    ) -> anyhow::Result<()> {
+        self.cluster_args.show(columns, |client| {
+            rows(&mut Link::existing(client, &self.link)?)
+        })
+    }
+
+    fn change(
+        &self,
+        change: impl FnOnce(&mut Link<'_>) -> anyhow::Result<bool>,
+    ) -> anyhow::Result<()> {
+        self.cluster_args.change(&self.link, |target| {
+            change(&mut Link::existing(&mut target.connect()?, &self.link)?)
+        })
+    }
+}
+
+impl TopicSelection {
+    /// Returns the selected topics. Fails if there is none, or if one that is named is not in the link.
+    fn of(&self, status: &LinkStatus) -> anyhow::Result<Vec<TopicStatus>> {
+        let (link, mut topics) = (&status.link, status.topics.clone());
+        if let Some(pattern) = &self.topics {
+            topics.retain(|it| pattern.matches(&it.topic));
+            for name in pattern.names() {
+                ensure!(
+                    status.topic(name).is_some(),
+                    "link {link} has no topic {name}"
+                );
+            }
+        }
+        ensure!(
+            !topics.is_empty(),
+            "no topic is selected: see `tailwater links status {link}`"
+        );
+        Ok(topics)
+    }
+}
+
+fn list_rows(client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
+    let mut rows = Vec::new();
+    for name in link_names(client)? {
+        let status: LinkStatus = serde_json::from_str(&block_on(client.link_status(&name))?)?;
+        rows.push(vec![
+            json!(name),
+            json!(status.source),
+            json!(status.summary()),
+            json!(status.mirrors().count()),
+            json!(status.lag_records()),
+            json!(status.first_problem()),
+        ]);
+    }
+    Ok(rows)
+}
+
+fn status_rows(status: &LinkStatus) -> Vec<Row> {
+    match status.groups {
+        _ if status.paused => notice!("source {}; the link is paused", status.source),
+        Some(groups) => notice!("source {}; groups synchronized: {groups}", status.source),
+        None => notice!("source {}", status.source),
+    }
+    print_notes(status);
+    let problems = status.problem.iter().chain(&status.groups_problem);
+    let problems = problems.map(|it| {
+        vec![
+            Value::Null,
+            json!("failing"),
+            Value::Null,
+            Value::Null,
+            Value::Null,
+            json!(it),
+        ]
+    });
+    let topics = status.topics.iter().map(|it| {
+        vec![
+            json!(it.topic),
+            json!(it.state),
+            json!(it.partitions.len()),
+            json!(it.lag_records()),
+            json!(it.lag_ms()),
+            json!(it.problem.as_ref().or(it.note.as_ref())),
+        ]
+    });
+    problems.chain(topics).collect()
+}
+
+/// Prints what the link does not mirror.
+fn print_notes(status: &LinkStatus) {
+    for note in &status.notes {
+        notice!("warning: {note}");
+    }
+}
+
+fn set_paused(link: &mut Link<'_>, is_paused: bool) -> anyhow::Result<bool> {
+    let was_paused = LinkConfig::parse(&link.configs()?)?.is_paused;
+    link.set([("paused".to_owned(), is_paused.to_string())].into(), false)?;
+    notice!(
+        "{} link {}",
+        if is_paused { "paused" } else { "resumed" },
+        link.name
+    );
+    Ok(was_paused != is_paused)
+}
+
+fn unfreeze(link: &mut Link<'_>, execute: Execute) -> anyhow::Result<bool> {
+    let frozen = names_in(&link.status()?.topics, &[TopicState::Frozen]);
+    if frozen.is_empty() {
+        notice!("link {} has no frozen topics", link.name);
+        return Ok(false);
+    }
+    let count = counted(frozen.len(), "topic");
+    notice!(
+        "warning: if the destination has promoted its copies of {count}, both clusters will accept writes; \
+         if it is running, use `tailwater links switchover --cancel` there instead"
+    );
+    if !execute.is_confirmed() {
+        return Ok(false);
+    }
+    link.perform(&LinkAction::Unfreeze(frozen))?;
+    notice!("made {count} writable");
+    Ok(true)
+}
+
+fn delete(link: &mut Link<'_>, execute: Execute) -> anyhow::Result<bool> {
+    link.delete(true)?;
+    if !execute.is_confirmed() {
+        return Ok(false);
+    }
+    link.delete(false)?;
+    notice!("deleted link {}", link.name);
+    Ok(true)
+}

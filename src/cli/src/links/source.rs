@@ -1,0 +1,87 @@
+//! The command's own connection to the source of a link. The link's credentials never leave the brokers.
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use tailwater_client::{Client, Config, Thread, block_on};
+use tailwater_metadata::link::{LinkStatus, TopicStatus};
+use tailwater_settings::client::{BlockingClient, Target};
+
+/// The client properties for the source.
+#[derive(Debug, Args)]
+pub(super) struct SourceProperties {
+    /// Client properties file with which this command connects to the source (-F applies to the destination)
+    #[arg(long, value_name = "FILE")]
+    from_config: Option<PathBuf>,
+    /// Client property with which this command connects to the source (-X applies to the destination)
+    #[arg(long, value_name = "KEY=VALUE")]
+    from_setting: Vec<String>,
+}
+
+/// The address and client properties of an existing link's source.
+#[derive(Debug, Args)]
+pub(super) struct SourceArgs {
+    /// Bootstrap servers at which this command reaches the source [default: the link's]
+    #[arg(long, value_name = "HOST:PORT,...")]
+    from: Option<String>,
+    #[command(flatten)]
+    properties: SourceProperties,
+}
+
+impl SourceProperties {
+    pub(super) fn is_given(&self) -> bool {
+        self.from_config.is_some() || !self.from_setting.is_empty()
+    }
+
+    pub(super) fn target(&self, bootstrap: &str) -> Target {
+        Target::named(bootstrap, self.from_config.as_deref(), &self.from_setting)
+    }
+}
+
+impl SourceArgs {
+    pub(super) fn target(&self, status: &LinkStatus) -> Target {
+        self.properties
+            .target(self.from.as_ref().unwrap_or(&status.source))
+    }
+}
+
+pub(super) const UNREACHABLE: &str =
+    "this command cannot connect to the source (see --from and --from-config)";
+
+/// Connects with the isolation level `read_committed`.
+pub(super) fn connect(source: &Target) -> anyhow::Result<BlockingClient> {
+    let config = Config {
+        reads_uncommitted: false,
+        ..source.config()?
+    };
+    let mut client = block_on(Client::connect(Thread::default(), config)).context(UNREACHABLE)?;
+    block_on(client.describe(Some(&[]))).context(UNREACHABLE)?;
+    Ok(client)
+}
+
+/// Checks that `source` is the cluster that the link reads, and still has the originals of `topics`.
+pub(super) fn check_identity(
+    source: &mut BlockingClient,
+    status: &LinkStatus,
+    topics: &[TopicStatus],
+) -> anyhow::Result<()> {
+    let cluster = block_on(source.describe(None))?;
+    if let (Some(expected), Some(found)) = (&status.source_cluster_id, &cluster.id) {
+        ensure!(
+            expected == found,
+            "the link's source is cluster {expected}, but this command reached cluster {found}: set --from"
+        );
+    }
+    for mirror in topics {
+        let (name, id) = (&*mirror.topic, mirror.source_topic_id);
+        ensure!(
+            cluster
+                .topics
+                .get(name)
+                .is_some_and(|it| it.id == id || id.is_nil()),
+            "the source's topic {name} was deleted or recreated, or this user may not describe it: select the others with --topics"
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,143 @@
+//! `links switchover`: promotes mirrors once they have all records and group offsets of their source.
+//!
+//! The command has no state of its own. It derives the next step from the topics' states on both clusters, so running
+//! it again completes one that was interrupted.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use clap::Args;
+use serde_json::json;
+use tailwater_client::{Error, block_on};
+use tailwater_metadata::link::{TopicState, TopicStatus};
+use tailwater_settings::client::BlockingClient;
+use tailwater_settings::interval;
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{counted, notice};
+
+use super::link::{Link, names_in};
+use super::reversal::{Reversal, ReverseArgs};
+use super::source::{self, SourceArgs};
+use super::{LinkArgs, TopicSelection, one_way, print_notes};
+
+#[derive(Debug, Args)]
+pub(crate) struct Switchover {
+    #[command(flatten)]
+    selection: TopicSelection,
+    /// Change nothing on the source, whose applications you have stopped. Implied if it is Apache Kafka
+    #[arg(long, conflicts_with_all = ["cancel", "ReverseArgs"])]
+    one_way: bool,
+    /// Time for which the source's end offsets must not move in a one-way switchover
+    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = interval)]
+    quiet: Duration,
+    /// Maximum time to catch up, and then to keep the source read-only. On timeout nothing is promoted
+    #[arg(long, value_name = "TIME", default_value = "90s", value_parser = interval)]
+    timeout: Duration,
+    /// Undo an interrupted switchover that has promoted nothing yet
+    #[arg(long)]
+    cancel: bool,
+    #[command(flatten)]
+    reverse: ReverseArgs,
+    #[command(flatten)]
+    source: SourceArgs,
+    #[command(flatten)]
+    args: LinkArgs,
+}
+
+const COLUMNS: [Column; 3] = [
+    Column("topic", "topic name"),
+    Column("partition", "partition number"),
+    Column("offset", "first offset that was not copied from the source"),
+];
+
+impl Switchover {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        match self.cancel {
+            true => self.args.change(|link| self.undo(link)),
+            false => self.args.show(&COLUMNS, |link| self.switch(link)),
+        }
+    }
+
+    fn undo(&self, link: &mut Link<'_>) -> anyhow::Result<bool> {
+        let status = link.status()?;
+        let mut topics = self.selection.of(&status)?;
+        topics.retain(|it| it.state != TopicState::Rejected);
+        let mut source = source::connect(&self.source.target(&status))?;
+        source::check_identity(&mut source, &status, &topics)?;
+        let names: Vec<_> = topics.into_iter().map(|it| it.topic).collect();
+        Reversal::new(link, &mut source, &self.reverse, self.timeout).cancel(&names)
+    }
+
+    fn switch(&self, link: &mut Link<'_>) -> anyhow::Result<Vec<Row>> {
+        let mut status = link.status()?;
+        let mut source = source::connect(&self.source.target(&status))?;
+        // The sync finds the newest topics. After a promotion, groups that have moved here could make it fail.
+        if !status.paused && (status.topics.is_empty() || status.mirrors().next().is_some()) {
+            link.sync(Instant::now() + self.timeout)
+                .context("nothing was promoted")?;
+            status = link.status()?;
+        }
+        print_notes(&status);
+        let topics = self.selection.of(&status)?;
+        topics.iter().try_for_each(check_state)?;
+        source::check_identity(&mut source, &status, &topics)?;
+        let reverses = !self.one_way
+            && block_on(source.links()).context("cannot tell whether the source can reverse the link; for Apache Kafka, add --one-way")?.is_some();
+        let promoted = match reverses {
+            true => Reversal::new(link, &mut source, &self.reverse, self.timeout).run(&topics)?,
+            false => one_way::switch(link, &mut source, &topics, self.quiet, self.timeout)?,
+        };
+        if let Err(error) = warn_of_consumers(&mut source, &promoted) {
+            notice!("warning: cannot check for consumers on the source: {error}");
+        }
+        let remaining = names_in(&link.status()?.topics, &[TopicState::Following]);
+        if let Some(first) = remaining.first() {
+            notice!(
+                "the link still mirrors {}, such as {first}",
+                counted(remaining.len(), "topic")
+            );
+        }
+        let rows = promoted.iter().flat_map(|topic| {
+            let handovers = topic.handovers.iter().enumerate();
+            handovers.map(|(index, it)| vec![json!(topic.topic), json!(index), json!(it.offset)])
+        });
+        Ok(rows.collect())
+    }
+}
+
+/// Rejects a topic that the switchover would leave behind.
+fn check_state(topic: &TopicStatus) -> anyhow::Result<()> {
+    let (name, state) = (&topic.topic, topic.state);
+    ensure!(
+        state != TopicState::Frozen,
+        "{name} is in a switchover to the other cluster: repeat or cancel it there"
+    );
+    if matches!(
+        state,
+        TopicState::Rejected | TopicState::Paused | TopicState::Held
+    ) {
+        let reason = topic.problem.as_deref().unwrap_or("it cannot catch up");
+        bail!(
+            "nothing was promoted, because {name} is {} ({reason}): correct that, or select the other topics with --topics",
+            state.name()
+        );
+    }
+    Ok(())
+}
+
+fn warn_of_consumers(source: &mut BlockingClient, topics: &[TopicStatus]) -> Result<(), Error> {
+    for listed in block_on(source.list_groups())?
+        .iter()
+        .filter(|it| it.state != "Empty")
+    {
+        let group = block_on(source.describe_group(&listed.group))?;
+        let mut assigned = group.members.iter().flat_map(|it| &it.assigned);
+        if assigned.any(|(name, _)| topics.iter().any(|it| *it.topic == **name)) {
+            notice!(
+                "warning: group {} still has members on the source; it may consume here again what they consume from now on",
+                listed.group
+            );
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,305 @@
+//! `links verify`: reads each mirrored topic and its original in the source cluster, and compares every batch by
+//! header and recomputed checksum.
+//!
+//! The two clusters compact independently. If the batches of a compacted topic differ, the last committed record of
+//! each key is compared instead. That comparison keeps all keys of one partition in memory.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use serde_json::json;
+use tailwater_client::{Client, Config, Consumer, OffsetQuery, Record, Thread, block_on};
+use tailwater_metadata::link::{TopicState, TopicStatus};
+use tailwater_record::{BatchHeader, batches, computed_crc};
+use tailwater_settings::client::{BlockingClient, Target};
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{Progress, counted, notice};
+
+use super::link::Link;
+use super::source::{SourceArgs, UNREACHABLE};
+use super::{LinkArgs, TopicSelection};
+
+#[derive(Debug, Args)]
+pub(crate) struct Verify {
+    #[command(flatten)]
+    selection: TopicSelection,
+    #[command(flatten)]
+    source: SourceArgs,
+    #[command(flatten)]
+    args: LinkArgs,
+}
+
+const COLUMNS: [Column; 7] = [
+    Column("topic", "topic name"),
+    Column("partition", "partition number"),
+    Column("from", "first offset that both sides have"),
+    Column("to", "end of the compared range (exclusive)"),
+    Column("batches", "number of leading batches that are equal"),
+    Column("lag", "offsets at the source beyond the compared range"),
+    Column(
+        "status",
+        "equal, equal by key (compacted topics), or the first offset that differs",
+    ),
+];
+
+/// The resolution of the progress bar, on which all partitions have the same length.
+const STEPS_PER_PARTITION: f64 = 100.0;
+
+/// A connection to one side of the comparison: the destination or the source cluster.
+struct Side {
+    topic: Arc<str>,
+    config: Config,
+    client: BlockingClient,
+}
+
+/// For each key, the offset of its last record and that record's hash, or `None` for a tombstone.
+type Keys = BTreeMap<Vec<u8>, (i64, Option<u64>)>;
+
+impl Verify {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        let mut failed = Vec::new();
+        self.args
+            .show(&COLUMNS, |link| self.compare(link, &mut failed))?;
+        ensure!(
+            failed.is_empty(),
+            "not equal to the source: {}",
+            failed.join(", ")
+        );
+        Ok(())
+    }
+
+    /// Compares the selected topics, and adds those that differ or cannot be compared to `failed`.
+    fn compare(&self, link: &mut Link<'_>, failed: &mut Vec<String>) -> anyhow::Result<Vec<Row>> {
+        let (status, mut rows) = (link.status()?, Vec::new());
+        for topic in self.selection.of(&status)? {
+            let mut mirror_side = Side::open(&self.args.cluster_args.target, &topic.topic)?;
+            let mut source_side =
+                Side::open(&self.source.target(&status), &topic.topic).context(UNREACHABLE)?;
+            if let Err(error) = compare_topic(&topic, &mut mirror_side, &mut source_side, &mut rows)
+            {
+                notice!("{}: {error:#}", topic.topic);
+                failed.push(topic.topic);
+            }
+        }
+        Ok(rows)
+    }
+}
+
+/// Adds a row for each partition. Fails unless all are equal.
+fn compare_topic(
+    topic: &TopicStatus,
+    mirror_side: &mut Side,
+    source_side: &mut Side,
+    rows: &mut Vec<Row>,
+) -> anyhow::Result<()> {
+    ensure!(topic.state != TopicState::Rejected, "it is not mirrored");
+    let policy = block_on(
+        mirror_side
+            .client
+            .topic_config_value(&topic.topic, "cleanup.policy"),
+    )?;
+    let is_compacted = policy.is_some_and(|it| it.contains("compact"));
+    let at_source = block_on(source_side.client.topic(&topic.topic))?
+        .partitions
+        .len() as i32;
+    let copied = match topic.state {
+        TopicState::Promoted => topic.handovers.len() as i32,
+        _ => topic.partitions.len() as i32,
+    };
+    let progress = Progress::steps(
+        "comparing",
+        (f64::from(copied) * STEPS_PER_PARTITION) as u64,
+    );
+    let mut differing = 0;
+    for index in 0..copied.min(at_source) {
+        let (mirror, source) = (mirror_side.offsets(index)?, source_side.offsets(index)?);
+        let promoted_at = topic.handovers.get(index as usize).map(|it| it.offset);
+        let mut end = promoted_at.unwrap_or(mirror.end);
+        let both = mirror.start.max(source.start).min(end)..end;
+        progress.set_status(&format!("{}-{index}", topic.topic));
+        let on_offset = |offset: i64| {
+            let share = offset.abs_diff(both.start) as f64 / both.end.abs_diff(both.start) as f64;
+            progress.set_position(((f64::from(index) + share) * STEPS_PER_PARTITION) as u64);
+        };
+        let (equal, mut difference) =
+            compare_batches(mirror_side, source_side, index, both.clone(), on_offset)?;
+        let by_key = difference.is_some() && is_compacted && end <= source.end;
+        if by_key {
+            (end, difference) = compare_keys(mirror_side, source_side, index, both.clone())?;
+        }
+        if promoted_at.is_none() && (mirror.start > source.start || mirror.end < source.start) {
+            difference = Some(source.start.min(mirror.start));
+        }
+        differing += usize::from(difference.is_some());
+        let outcome = match difference {
+            Some(offset) => format!("differs at offset {offset}"),
+            None if by_key => "equal by key".to_owned(),
+            None => "equal".to_owned(),
+        };
+        rows.push(vec![
+            json!(topic.topic),
+            json!(index),
+            json!(both.start),
+            json!(end),
+            json!(equal),
+            json!((source.end - end).max(0)),
+            json!(outcome),
+        ]);
+    }
+    ensure!(
+        copied == at_source,
+        "the source has {}, but the mirror has {copied}",
+        counted(at_source, "partition")
+    );
+    ensure!(
+        differing == 0,
+        "it differs in {}",
+        counted(differing, "partition")
+    );
+    Ok(())
+}
+
+/// Returns the number of leading batches that are equal, and the offset of the first that differs. Calls
+/// `on_offset` before each batch.
+fn compare_batches(
+    mirror_side: &mut Side,
+    source_side: &mut Side,
+    index: i32,
+    mut left: Range<i64>,
+    on_offset: impl Fn(i64),
+) -> anyhow::Result<(u64, Option<i64>)> {
+    let (mut mirror_data, mut source_data, mut equal) = (VecDeque::new(), VecDeque::new(), 0);
+    while !left.is_empty() {
+        on_offset(left.start);
+        if mirror_data.is_empty() {
+            mirror_data = mirror_side.batches(index, left.start)?;
+        }
+        if source_data.is_empty() {
+            source_data = source_side.batches(index, left.start)?;
+        }
+        match (mirror_data.pop_front(), source_data.pop_front()) {
+            (Some(copied), Some(other)) if copied == other => left.start = copied.0.next_offset(),
+            _ => return Ok((equal, Some(left.start))),
+        }
+        equal += 1;
+    }
+    Ok((equal, None))
+}
+
+/// Compares the last committed record of each key. Returns the offset up to which records were compared, and the lowest
+/// offset at which the sides differ.
+fn compare_keys(
+    mirror_side: &Side,
+    source_side: &Side,
+    index: i32,
+    both: Range<i64>,
+) -> anyhow::Result<(i64, Option<i64>)> {
+    let (mirror_data, mirror_end) = mirror_side.keys(index, both.start)?;
+    let (source_data, source_end) = source_side.keys(index, both.start)?;
+    let end = both.end.min(mirror_end).min(source_end);
+    let differs_at = |key: &Vec<u8>| {
+        let lasts = [mirror_data.get(key), source_data.get(key)];
+        // Skip a key whose last record is beyond the compared range: that record may have superseded the one that was
+        // copied.
+        let is_newer = lasts.iter().flatten().any(|(offset, _)| *offset >= end);
+        let [copied, other] = lasts.map(|last| last.filter(|(_, hash)| hash.is_some()));
+        copied
+            .or(other)
+            .filter(|_| !is_newer && copied != other)
+            .map(|(offset, _)| *offset)
+    };
+    // Detect a transaction that has ended in the source cluster but is still open in the mirror, although both
+    // have the same records.
+    let hangs = (mirror_end < source_end && source_end <= both.end).then_some(mirror_end);
+    Ok((
+        end,
+        mirror_data
+            .keys()
+            .chain(source_data.keys())
+            .filter_map(differs_at)
+            .chain(hangs)
+            .min(),
+    ))
+}
+
+impl Side {
+    fn open(target: &Target, topic: &str) -> anyhow::Result<Self> {
+        let config = Config {
+            reads_uncommitted: true,
+            ..target.config()?
+        };
+        let client = block_on(Client::connect(Thread::default(), config.clone()))?;
+        Ok(Self {
+            topic: topic.into(),
+            config,
+            client,
+        })
+    }
+
+    fn offsets(&mut self, index: i32) -> anyhow::Result<Range<i64>> {
+        let mut at = |when| {
+            block_on(
+                self.client
+                    .offsets_or_end(&[(Arc::clone(&self.topic), index, when)]),
+            )
+        };
+        Ok(at(OffsetQuery::Earliest)?[0]..at(OffsetQuery::Latest)?[0])
+    }
+
+    /// Fetches batch headers starting at `offset`, each with its recomputed checksum.
+    fn batches(
+        &mut self,
+        index: i32,
+        offset: i64,
+    ) -> anyhow::Result<VecDeque<(BatchHeader, Option<u32>)>> {
+        let bytes = block_on(self.client.batches(&self.topic, index, offset))?;
+        let found = batches(&bytes)
+            .flatten()
+            .filter(|batch| batch.header.next_offset() > offset);
+        Ok(found
+            .map(|batch| (batch.header, computed_crc(&bytes[batch.range])))
+            .collect())
+    }
+
+    /// Reads the committed records starting at `from`. Returns the last record of each key, and the last stable offset.
+    fn keys(&self, index: i32, from: i64) -> anyhow::Result<(Keys, i64)> {
+        let config = Config {
+            reads_uncommitted: false,
+            ..self.config.clone()
+        };
+        let mut consumer = Consumer::new(block_on(Client::connect(Thread::default(), config))?);
+        let end = block_on(consumer.client().offsets_or_end(&[(
+            Arc::clone(&self.topic),
+            index,
+            OffsetQuery::Latest,
+        )]))?[0];
+        consumer.assign(&self.topic, index, from);
+        let mut keys = Keys::new();
+        while consumer.positions().values().any(|at| *at < end) {
+            for fetched in block_on(consumer.poll(Duration::from_millis(500)))? {
+                keys.extend(fetched.records.iter().filter_map(|record| {
+                    Some((
+                        record.key.as_ref()?.to_vec(),
+                        (record.offset, hash_of(record)),
+                    ))
+                }));
+            }
+        }
+        Ok((keys, end))
+    }
+}
+
+fn hash_of(record: &Record) -> Option<u64> {
+    let mut hasher = DefaultHasher::new();
+    (record.timestamp, record.value.as_ref()?).hash(&mut hasher);
+    record
+        .headers
+        .iter()
+        .for_each(|header| (&header.key, &header.value).hash(&mut hasher));
+    Some(hasher.finish())
+}

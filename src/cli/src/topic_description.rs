@@ -1,0 +1,220 @@
+//! `topics describe`: a topic's partitions, configuration, load or hot keys.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use clap::Args;
+use serde_json::json;
+use tailwater_client::{HotKey, Topic, block_on};
+use tailwater_metadata::config::STORAGE_MODE_CONFIG;
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::notice;
+use tailwater_terminal::table::{Column, Row};
+
+use crate::completions;
+use crate::output::ClusterArgs;
+
+#[derive(Debug, Args)]
+pub(crate) struct Describe {
+    /// Topic name
+    #[arg(add = completions::topics())]
+    topic: String,
+    /// Show the topic's configuration overrides instead of its partitions
+    #[arg(short, long, alias = "print-configs")]
+    configs: bool,
+    /// Show the partitions, which is the default
+    #[arg(short, long, hide = true, conflicts_with = "configs")]
+    print_partitions: bool,
+    /// Include default values
+    #[arg(long, requires = "configs")]
+    all: bool,
+    /// Show each partition's traffic, the hot partitions and a suggested partition count
+    #[arg(long, conflicts_with = "configs")]
+    load: bool,
+    /// Show the most frequent keys among the newest records of the busiest partitions
+    #[arg(long, conflicts_with_all = ["configs", "load"])]
+    hot_keys: bool,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+const PARTITIONS: [Column; 14] = [
+    Column("partition", "partition number"),
+    Column("leader", "leader's broker ID"),
+    Column("leader_epoch", "leader epoch"),
+    Column("replicas", "broker IDs of the replicas"),
+    Column("isr", "broker IDs of the in-sync replicas"),
+    Column("log_start_offset", "first available offset"),
+    Column("log_end_offset", "offset of the next record to be written"),
+    Column("size_bytes", "size on the local disk"),
+    Column("remote_bytes", "if tiered: size in the bucket"),
+    Column("local_start_offset", "if tiered: first offset on disk"),
+    Column("remote_end_offset", "if tiered: next offset to upload"),
+    Column("upload_lag_bytes", "if tiered: closed segments to upload"),
+    Column("upload_lag_ms", "if tiered: age of the oldest of them"),
+    Column("storage_mode", "if tiered: hybrid or diskless"),
+];
+
+const CONFIGS: [Column; 3] = [
+    Column("config", "configuration name"),
+    Column("value", "configuration value"),
+    Column(
+        "overridden",
+        "whether the value is set on the topic instead of being a default",
+    ),
+];
+
+const LOAD: [Column; 7] = [
+    Column("partition", "partition number"),
+    Column("leader", "leader's broker ID"),
+    Column("in_bytes_per_s", "rate of writes in the last 30 to 60 s"),
+    Column("out_bytes_per_s", "rate of consumers' reads in that time"),
+    Column("percent", "share of the topic's traffic"),
+    Column(
+        "hot",
+        "whether it has at least 64 KiB/s, and over twice the mean of the others",
+    ),
+    Column(
+        "suggested_partitions",
+        "partition count for the topic's traffic",
+    ),
+];
+
+const HOT_KEYS: [Column; 5] = [
+    Column("partition", "partition number"),
+    Column("key", "record key, with escapes if it is not UTF-8"),
+    Column("records", "number of sampled records with this key"),
+    Column("sampled", "number of the partition's sampled records"),
+    Column("percent", "share of the sample"),
+];
+
+impl Describe {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
+        let (cluster_args, mut advice) = (&self.cluster_args, None);
+        if self.configs && !self.print_partitions {
+            cluster_args.show(&CONFIGS, |client| self.configs(client))?;
+        } else if self.hot_keys {
+            cluster_args.show(&HOT_KEYS, |client| self.hot_keys(client))?;
+        } else if self.load {
+            cluster_args.show(&LOAD, |client| self.load(client, &mut advice))?;
+        } else {
+            cluster_args.show_present_columns(&PARTITIONS, |client| {
+                let topic = block_on(client.topic(&self.topic))?;
+                let rows = Self::partitions(client, &topic)?;
+                if !cluster_args.has_non_default_format() {
+                    // Not every user may see the traffic; `--load` says why.
+                    let load = block_on(client.topic_load(&topic)).unwrap_or_default();
+                    advice = load.and_then(|load| load.advice());
+                }
+                Ok(rows)
+            })?;
+        }
+        if let Some(advice) = advice {
+            notice!("{advice} Use --hot-keys to see the most frequent keys.");
+        }
+        Ok(())
+    }
+
+    fn load(
+        &self,
+        client: &mut BlockingClient,
+        advice: &mut Option<String>,
+    ) -> anyhow::Result<Vec<Row>> {
+        let topic = block_on(client.topic(&self.topic))?;
+        let load = block_on(client.topic_load(&topic))?
+            .context("these brokers do not report traffic; --hot-keys works without it")?;
+        *advice = load.advice();
+        let rows = topic.partitions.iter().map(|partition| {
+            let (index, traffic) = (partition.index, load.partitions.get(&partition.index));
+            vec![
+                json!(index),
+                json!(partition.leader),
+                json!(traffic.map(|it| it.in_bytes_per_s)),
+                json!(traffic.map(|it| it.out_bytes_per_s)),
+                json!(traffic.map(|_| (100.0 * load.share(index)).round() as u8)),
+                json!(traffic.map(|_| load.is_hot(index))),
+                json!(load.suggested_partitions()),
+            ]
+        });
+        Ok(rows.collect())
+    }
+
+    fn hot_keys(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
+        let topic = block_on(client.topic(&self.topic))?;
+        let load = block_on(client.topic_load(&topic)).unwrap_or_default();
+        let keys = block_on(client.hot_keys(&topic, load.as_ref()))?;
+        if keys.is_empty() {
+            notice!("no key has a tenth of the newest records of a sampled partition");
+        }
+        Ok(keys.iter().map(hot_key_row).collect())
+    }
+
+    fn configs(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
+        // Check that the topic exists, because some brokers return configurations for unknown topics.
+        block_on(client.topic(&self.topic))?;
+        let entries = block_on(client.configs(&self.topic))?.into_iter();
+        let entries = entries.filter(|entry| self.all || entry.is_override);
+        let rows = entries.map(|entry| {
+            vec![
+                json!(entry.name),
+                json!(entry.value),
+                json!(entry.is_override),
+            ]
+        });
+        Ok(rows.collect())
+    }
+
+    /// Returns the topic's `storage.mode`, if the user may read it.
+    fn storage_mode(client: &mut BlockingClient, topic: &Topic) -> Option<String> {
+        let mut entries = block_on(client.configs(&topic.name)).ok()?.into_iter();
+        entries.find(|it| it.name == STORAGE_MODE_CONFIG)?.value
+    }
+
+    fn partitions(client: &mut BlockingClient, topic: &Topic) -> anyhow::Result<Vec<Row>> {
+        let bounds = block_on(client.bounds(topic))?;
+        // Not every broker reports sizes.
+        let sizes = block_on(client.sizes()).unwrap_or_default();
+        let statuses = block_on(client.remote_statuses(topic));
+        let storage_mode = (!statuses.is_empty()).then(|| Self::storage_mode(client, topic));
+        let rows = topic.partitions.iter().map(|partition| {
+            // A partition without a leader has no known offsets.
+            let bounds = bounds.get(&partition.index);
+            let mut row = vec![
+                json!(partition.index),
+                json!(partition.leader),
+                json!(partition.leader_epoch),
+                json!(partition.replicas),
+                json!(partition.isr),
+                json!(bounds.map(|(first, _)| first)),
+                json!(bounds.map(|(_, next)| next)),
+                json!(sizes.get(&(Arc::clone(&topic.name), partition.index))),
+            ];
+            if !statuses.is_empty() {
+                let remote = statuses.get(&partition.index);
+                row.extend([
+                    json!(remote.map(|it| it.size_bytes)),
+                    json!(remote.map(|it| it.local_log_start)),
+                    json!(remote.map(|it| it.end_offset)),
+                    json!(remote.map(|it| it.upload_lag_bytes)),
+                    json!(remote.map(|it| it.upload_lag_ms)),
+                    json!(storage_mode),
+                ]);
+            }
+            row
+        });
+        Ok(rows.collect())
+    }
+}
+
+fn hot_key_row(hot: &HotKey) -> Row {
+    let text = |key: &[u8]| {
+        str::from_utf8(key).map_or_else(|_| key.escape_ascii().to_string(), str::to_owned)
+    };
+    vec![
+        json!(hot.partition),
+        json!(hot.key.as_deref().map(text)),
+        json!(hot.records),
+        json!(hot.sampled),
+        json!(hot.records * 100 / hot.sampled),
+    ]
+}

@@ -1,0 +1,119 @@
+//! Admin operations for Tailwater's cluster links, which are configuration resources of their own type.
+
+use std::collections::BTreeMap;
+
+use kafka_protocol::messages::ListConfigResourcesRequest;
+
+use crate::admin::{TOPIC, alter_request};
+use crate::retry::retry;
+use crate::{Client, ConfigChange, ConfigEntry, Error, ErrorCode, Runtime};
+
+/// The resource type of links.
+const LINK: i8 = 64;
+const LIST_CONFIG_RESOURCES: i16 = 74;
+
+/// The values that are set on a link, by key.
+pub type LinkConfigs = BTreeMap<String, String>;
+
+impl<R: Runtime> Client<R> {
+    /// Returns the sorted names of the links, or `None` if the cluster does not support links, like Apache Kafka.
+    ///
+    /// # Errors
+    /// Fails if no broker responds, or the user lacks DESCRIBE_CONFIGS on the cluster.
+    pub async fn links(&mut self) -> Result<Option<Vec<String>>, Error> {
+        if !self.supports_api(LIST_CONFIG_RESOURCES, 1).await? {
+            return Ok(None);
+        }
+        let request = |_| ListConfigResourcesRequest::default().with_resource_types(vec![LINK]);
+        let response = retry!(self, |client| client.request_any(1, request).await).await?;
+        if response.error_code == ErrorCode::UnsupportedVersion.code() {
+            return Ok(None);
+        }
+        Error::check(response.error_code, None, || "listing links".to_owned())?;
+        let resources = response.config_resources.iter();
+        let mut names: Vec<_> = resources.map(|it| it.resource_name.to_string()).collect();
+        names.sort_unstable();
+        Ok(Some(names))
+    }
+
+    /// Returns the values that are set on a link.
+    ///
+    /// # Errors
+    /// Fails if the link does not exist, or the user is not authorized.
+    pub async fn link_configs(&mut self, link: &str) -> Result<LinkConfigs, Error> {
+        let entries = self.config_entries(LINK, link, None).await?.into_iter();
+        Ok(entries
+            .filter(|it| it.is_set)
+            .filter_map(|it| Some((it.name, it.value?)))
+            .collect())
+    }
+
+    /// Returns a link's status, as the JSON of `tailwater_metadata::link::LinkStatus`.
+    ///
+    /// # Errors
+    /// Fails if the link does not exist, or the user is not authorized.
+    pub async fn link_status(&mut self, link: &str) -> Result<String, Error> {
+        let status = self.config_value(LINK, link, "status").await?;
+        status.ok_or_else(|| self.missing_from_response("link status"))
+    }
+
+    /// Creates or changes a link, or only validates the change. Resetting all its keys deletes it.
+    ///
+    /// # Errors
+    /// Fails if a value is invalid, or the user lacks ALTER or ALTER_CONFIGS on the cluster. Does not retry.
+    pub async fn alter_link(
+        &mut self,
+        link: &str,
+        changes: &[ConfigChange],
+        only_validate: bool,
+    ) -> Result<(), Error> {
+        let request = |_| alter_request(LINK, link, changes).with_validate_only(only_validate);
+        // The broker that also describes the link, so that later calls see the change.
+        let response = self.request_any(1, request).await?;
+        let result = response
+            .responses
+            .first()
+            .ok_or_else(|| self.missing_from_response(link))?;
+        Error::check(result.error_code, result.error_message.as_deref(), || {
+            format!("link {link}")
+        })
+    }
+
+    /// Returns a topic's value for `key`, which may be one that brokers report only when it is requested alone.
+    ///
+    /// # Errors
+    /// Fails if the topic does not exist, or the user is not authorized.
+    pub async fn topic_config_value(
+        &mut self,
+        topic: &str,
+        key: &str,
+    ) -> Result<Option<String>, Error> {
+        self.config_value(TOPIC, topic, key).await
+    }
+
+    async fn config_value(
+        &mut self,
+        kind: i8,
+        name: &str,
+        key: &str,
+    ) -> Result<Option<String>, Error> {
+        let mut entries = self
+            .config_entries(kind, name, Some(key))
+            .await?
+            .into_iter();
+        Ok(entries.find(|it| it.name == key).and_then(|it| it.value))
+    }
+
+    async fn config_entries(
+        &mut self,
+        kind: i8,
+        name: &str,
+        key: Option<&str>,
+    ) -> Result<Vec<ConfigEntry>, Error> {
+        let found = self
+            .describe_configs(kind, &[name], key)
+            .await?
+            .remove(name);
+        found.ok_or_else(|| self.missing_from_response(name))?
+    }
+}

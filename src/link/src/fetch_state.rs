@@ -1,0 +1,300 @@
+//! The fetch state of one mirrored partition: its source leader, next fetch position and lag.
+//!
+//! The leader may change while a fetch waits at the old leader, so two fetchers can request the same records. A
+//! response is used only if its [`Position`] is still current, and its fetcher then has exclusive access to the
+//! partition until the records are durable.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_broker::link::{LinkReport, LogEnd, MirrorPartition};
+use tailwater_metadata::link::PartitionStatus;
+use tailwater_partition::Truncation;
+use tailwater_shards::{Instant, now, wall_clock_ms};
+use uuid::Uuid;
+
+use crate::backoff::Backoff;
+use crate::error::LinkError;
+
+/// If the source has not responded for longer than this, the elapsed time is reported as lag.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// A partition's leader in the source cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Leader {
+    pub(crate) node: i32,
+    /// The leader epoch, or -1 from brokers before Kafka 2.1.
+    pub(crate) epoch: i32,
+}
+
+/// The leader, offset and last fetched epoch of a partition's next fetch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Position {
+    pub(crate) leader: Leader,
+    pub(crate) offset: i64,
+    pub(crate) last_epoch: i32,
+}
+
+impl Position {
+    pub(crate) fn end(self) -> LogEnd {
+        LogEnd {
+            offset: self.offset,
+            epoch: self.last_epoch,
+        }
+    }
+}
+
+/// One partition of a fetch request, with the position that was requested.
+#[derive(Clone)]
+pub(crate) struct PartitionFetch {
+    pub(crate) fetch_state: Rc<MirrorFetchState>,
+    pub(crate) position: Position,
+}
+
+/// The log start offset, last stable offset and high watermark of a source partition.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SourceOffsets {
+    pub(crate) log_start: i64,
+    pub(crate) last_stable_offset: i64,
+    pub(crate) high_watermark: i64,
+}
+
+pub(crate) struct MirrorFetchState {
+    pub(crate) replica: MirrorPartition,
+    pub(crate) topic: Arc<str>,
+    state: RefCell<FetchStateInner>,
+}
+
+#[derive(Default)]
+struct FetchStateInner {
+    leader: Option<Leader>,
+    is_claimed: bool,
+    backoff: Option<Backoff>,
+    /// The source's latest offsets, and when the fetch that returned them was sent.
+    last_response: Option<(SourceOffsets, Instant)>,
+    /// The maximum timestamp of the last mirrored batch.
+    newest_ms: Option<i64>,
+    /// When the partition was last caught up, in Unix milliseconds. `None` while it is being mirrored from the start.
+    caught_up_ms: Option<i64>,
+    /// Whether the source cluster has returned the same offset gap twice. The gap is then accepted as real: the topic
+    /// was once compacted, or the source does not report that it is compacted.
+    has_gaps: bool,
+    /// The last offsets that the source deleted before they were mirrored, as a half-open range.
+    skipped: Option<(i64, i64)>,
+    /// The leader that was confirmed, on the current connection, to continue the local log.
+    verified_leader: Option<Leader>,
+}
+
+/// A guard that gives one fetcher exclusive access to a partition.
+pub(crate) struct Claim<'a>(&'a MirrorFetchState);
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.0.state.borrow_mut().is_claimed = false;
+    }
+}
+
+impl PartitionFetch {
+    /// Returns whether the requested position is still current, so that the response can be used.
+    pub(crate) fn is_current(&self) -> bool {
+        self.fetch_state.position() == Some(self.position)
+    }
+
+    /// Takes exclusive access to the partition, or returns `None` if the response is stale.
+    pub(crate) fn claim(&self) -> Option<Claim<'_>> {
+        self.is_current().then(|| {
+            self.fetch_state.state.borrow_mut().is_claimed = true;
+            Claim(&self.fetch_state)
+        })
+    }
+}
+
+impl MirrorFetchState {
+    pub(crate) fn new(replica: MirrorPartition) -> Self {
+        let topic = Arc::clone(&replica.topic().name);
+        let state = FetchStateInner {
+            caught_up_ms: replica.last_append_ms(),
+            ..FetchStateInner::default()
+        };
+        Self {
+            replica,
+            topic,
+            state: RefCell::new(state),
+        }
+    }
+
+    pub(crate) fn index(&self) -> i32 {
+        self.replica.tp().partition
+    }
+
+    /// Returns the topic ID in the source cluster, which is nil before Kafka 2.8.
+    pub(crate) fn source_id(&self) -> Uuid {
+        self.replica
+            .topic()
+            .origin
+            .as_ref()
+            .map_or(Uuid::nil(), |origin| origin.topic_id)
+    }
+
+    /// Ends all fetches if the replica no longer mirrors, so that a later state for it is the only one. Returns whether it did.
+    pub(crate) fn retire_if_obsolete(&self) -> bool {
+        let is_obsolete = !self.replica.follows() && !self.state.borrow().is_claimed;
+        if is_obsolete {
+            self.route(None);
+        }
+        is_obsolete
+    }
+
+    /// Sets the source leader. A leader change cancels any backoff.
+    pub(crate) fn route(&self, leader: Option<Leader>) {
+        let mut state = self.state.borrow_mut();
+        state.verified_leader.take_if(|_| leader.is_none());
+        if std::mem::replace(&mut state.leader, leader) != leader
+            && let Some(backoff) = &mut state.backoff
+        {
+            backoff.cancel_backoff(now());
+        }
+    }
+
+    /// Returns the next fetch position, or `None` while the partition must not be fetched.
+    pub(crate) fn position(&self) -> Option<Position> {
+        let state = self.state.borrow();
+        let is_backing_off = state
+            .backoff
+            .as_ref()
+            .is_some_and(|backoff| now() < backoff.until);
+        let is_held = self
+            .replica
+            .topic()
+            .followed()
+            .is_some_and(|origin| origin.held.is_some());
+        let may_append = self.replica.follows() && !is_held && !self.replica.is_below_min_isr();
+        let mut leader = state
+            .leader
+            .filter(|_| !is_backing_off && !state.is_claimed && may_append)?;
+        if leader.epoch >= 0 {
+            // The source's metadata may be stale, so send the highest known leader epoch. A deposed leader rejects a
+            // newer epoch, and therefore cannot cause a truncation.
+            leader.epoch = leader.epoch.max(self.replica.source_epoch());
+        }
+        Some(Position {
+            leader,
+            offset: self.replica.log_end(),
+            last_epoch: self.replica.end().epoch,
+        })
+    }
+
+    pub(crate) fn may_have_gaps(&self) -> bool {
+        self.state.borrow().has_gaps || self.replica.topic().config.compact
+    }
+
+    /// Returns the truncation needed to match the source cluster, in which leader epoch `epoch` ends at offset `end`. A
+    /// partition with offset gaps is treated as compacted, because the source's topic configuration may not be
+    /// readable.
+    pub(crate) fn truncation_for(&self, epoch: i32, end: i64) -> Truncation {
+        self.replica
+            .truncation_for(epoch, end, self.may_have_gaps())
+    }
+
+    pub(crate) fn is_verified_against(&self, leader: Leader) -> bool {
+        self.state.borrow().verified_leader == Some(leader)
+    }
+
+    pub(crate) fn set_verified(&self, leader: Option<Leader>) {
+        self.state.borrow_mut().verified_leader = leader;
+    }
+
+    pub(crate) fn record_skipped(&self, from: i64, upto: i64) {
+        self.state.borrow_mut().skipped = Some((from, upto));
+    }
+
+    pub(crate) fn has_failed_with(&self, problem: &LinkError) -> bool {
+        self.state
+            .borrow()
+            .backoff
+            .as_ref()
+            .is_some_and(|it| it.problem == *problem)
+    }
+
+    /// Records a response to the fetch sent at `requested_at`. `ends` is `None` if the source's offsets are unchanged.
+    pub(crate) fn record_response(&self, ends: Option<SourceOffsets>, requested_at: Instant) {
+        let mut state = self.state.borrow_mut();
+        let ends = ends.or(state.last_response.map(|(ends, _)| ends));
+        state.last_response = ends.zip(Some(requested_at));
+        if ends.is_some_and(|ends| ends.high_watermark <= self.replica.log_end()) {
+            state.caught_up_ms = Some(wall_clock_ms());
+        }
+    }
+
+    /// Clears the caught-up time, which does not apply when mirroring restarts from the beginning.
+    pub(crate) fn reset(&self) {
+        self.state.borrow_mut().caught_up_ms = None;
+    }
+
+    /// Returns whether the partition was once caught up and has since lagged for so long that compaction at the source
+    /// may have removed tombstones or transaction markers that were never fetched.
+    pub(crate) fn may_miss_tombstones(&self) -> bool {
+        self.state.borrow().caught_up_ms.is_some_and(|at| {
+            wall_clock_ms() - at > self.replica.topic().config.delete_retention_ms
+        })
+    }
+
+    pub(crate) fn set_newest_timestamp(&self, timestamp: i64) {
+        self.state.borrow_mut().newest_ms = Some(timestamp).filter(|ms| *ms >= 0);
+    }
+
+    pub(crate) fn succeed(&self) {
+        self.state.borrow_mut().backoff = None;
+    }
+
+    /// Records an error and excludes the partition from fetches for a backoff period.
+    pub(crate) fn fail(&self, problem: LinkError) {
+        let mut state = self.state.borrow_mut();
+        let before = state.backoff.take();
+        let is_repeated = before.as_ref().is_some_and(|had| had.problem == problem);
+        state.has_gaps |= is_repeated && matches!(problem, LinkError::Gap { .. });
+        let backoff = state.backoff.insert(Backoff::after(before, problem, now()));
+        if backoff.should_log && self.replica.follows() {
+            let problem = &backoff.problem;
+            tracing::warn!(topic = %self.topic, partition = self.index(), error = %problem, "link: cannot mirror partition");
+        }
+    }
+
+    /// Adds the lag to `status`, and any error or warning to `report`.
+    pub(crate) fn report(&self, status: &mut PartitionStatus, report: &mut LinkReport) {
+        let (state, index) = (self.state.borrow(), self.index());
+        match (state.leader, &state.backoff) {
+            (None, _) => report.add_problem(&self.topic, index, LinkError::NoLeader),
+            (_, Some(backoff)) => report.add_problem(&self.topic, index, &backoff.problem),
+            _ => {}
+        }
+        if let Some((from, upto)) = state.skipped {
+            let note = format!(
+                "partition {index}: the source deleted offsets {from} to {} before they were mirrored",
+                upto - 1
+            );
+            report.topic_notes.insert(self.topic.to_string(), note);
+        }
+        let Some((source, requested_at)) = state.last_response else {
+            return;
+        };
+        let silent = requested_at.elapsed();
+        let silent_ms = silent.as_millis() as u64;
+        let newest_ms = state
+            .newest_ms
+            .filter(|_| source.high_watermark > status.end);
+        let age_ms = newest_ms.map_or(0, |newest_ms| (wall_clock_ms() - newest_ms).max(0) as u64);
+        status.source_end = Some(source.high_watermark.max(status.end));
+        status.silent_ms = status.silent_ms.max(silent_ms);
+        status.lag_ms = age_ms.max(if silent > SILENCE_MAX { silent_ms } else { 0 });
+        let stable_end = self.replica.last_stable_offset().0;
+        if status.end == source.high_watermark
+            && stable_end < source.last_stable_offset
+            && !state.is_claimed
+        {
+            report.add_problem(&self.topic, index, LinkError::MarkerMissed(stable_end));
+        }
+    }
+}

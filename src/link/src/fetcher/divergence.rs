@@ -1,0 +1,197 @@
+//! Handles a source log that does not continue where the local log ends, because the source lost records in a leader
+//! election or deleted records before they were fetched. Follows Kafka's `AbstractFetcherThread`, except for sources
+//! without topic IDs.
+
+use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
+use tailwater_client::kafka_protocol::messages::list_offsets_request::{
+    ListOffsetsPartition, ListOffsetsTopic,
+};
+use tailwater_client::kafka_protocol::messages::offset_for_leader_epoch_request::{
+    OffsetForLeaderPartition, OffsetForLeaderTopic,
+};
+use tailwater_client::kafka_protocol::messages::{
+    BrokerId, ListOffsetsRequest, OffsetForLeaderEpochRequest,
+};
+use tailwater_client::{Connection, Error, topic_name};
+use tailwater_client_shards::ShardStream;
+use tailwater_metadata::error_code;
+use tailwater_partition::Truncation;
+use tailwater_shards::mutant::{self, Mutant};
+
+use crate::error::LinkError;
+use crate::fetch_state::PartitionFetch;
+
+/// The ListOffsets timestamps for the log end and start, and the first version that checks the leader epoch.
+const LATEST: i64 = -1;
+const EARLIEST: i64 = -2;
+const LIST_EPOCHS_FROM: i16 = 4;
+
+/// The first OffsetForLeaderEpoch version that consumers may use (KIP-320).
+const EPOCH_ENDS_FROM: i16 = 3;
+
+/// A result whose outer error applies to the connection and whose inner error applies to one partition.
+type PartitionResult<T> = Result<Result<T, LinkError>, Error>;
+
+/// Returns whether the records of a fetch response, if any, continue the local log.
+pub(super) fn continues(fetch: &PartitionFetch, partition_data: &PartitionData) -> bool {
+    // A new leader may still have records that the old leader had deleted. An empty local log can restart there.
+    let replica = &fetch.fetch_state.replica;
+    let is_empty = replica.is_empty() && !replica.uses_tiering();
+    let begins_late =
+        is_empty && (0..fetch.position.offset).contains(&partition_data.log_start_offset);
+    partition_data.error_code == error_code::NONE
+        && partition_data.diverging_epoch.end_offset < 0
+        && !begins_late
+}
+
+/// Determines how to truncate the local log after a fetch response that does not continue it.
+pub(super) async fn truncation_for(
+    connection: &mut Connection<ShardStream>,
+    fetch: &PartitionFetch,
+    partition_data: &PartitionData,
+) -> PartitionResult<Truncation> {
+    let (fetch_state, diverging) = (&fetch.fetch_state, &partition_data.diverging_epoch);
+    match partition_data.error_code {
+        error_code::NONE if diverging.end_offset >= 0 => Ok(Ok(
+            fetch_state.truncation_for(diverging.epoch, diverging.end_offset)
+        )),
+        error_code::NONE => Ok(Ok(Truncation::RestartAt(partition_data.log_start_offset))),
+        error_code::OFFSET_OUT_OF_RANGE => {
+            let start = list_offset(connection, fetch, EARLIEST).await?;
+            let end = list_offset(connection, fetch, LATEST).await?;
+            // Without topic IDs, a shorter source log may belong to a re-created topic.
+            let may_be_other_topic = fetch_state.source_id().is_nil();
+            Ok(start.and_then(
+                |start| match start > fetch.position.offset || may_be_other_topic {
+                    true => Ok(Truncation::RestartAt(start)),
+                    false => Ok(fetch_state.truncation_for(fetch.position.last_epoch, end?)),
+                },
+            ))
+        }
+        code => Ok(Err(LinkError::of_code(code))),
+    }
+}
+
+/// Queries the source for the end offset of the last local leader epoch, and returns the truncation needed. Returns
+/// `None` if the logs agree or the source cannot be queried.
+pub(super) async fn compare(
+    connection: &mut Connection<ShardStream>,
+    fetch: &PartitionFetch,
+) -> PartitionResult<Option<Truncation>> {
+    let PartitionFetch {
+        fetch_state,
+        position,
+    } = fetch;
+    let is_supported = connection
+        .version::<OffsetForLeaderEpochRequest>(EPOCH_ENDS_FROM)
+        .is_ok_and(|version| version == EPOCH_ENDS_FROM);
+    if position.last_epoch < 0 || !is_supported {
+        return Ok(Ok(None));
+    }
+    let partition = OffsetForLeaderPartition::default()
+        .with_partition(fetch_state.index())
+        .with_current_leader_epoch(position.leader.epoch)
+        .with_leader_epoch(position.last_epoch);
+    let topic = OffsetForLeaderTopic::default()
+        .with_topic(topic_name(&fetch_state.topic))
+        .with_partitions(vec![partition]);
+    let request = OffsetForLeaderEpochRequest::default()
+        .with_replica_id(BrokerId(-1))
+        .with_topics(vec![topic]);
+    let response = connection.call(EPOCH_ENDS_FROM, &request).await?;
+    let mut ends = response.topics.iter().flat_map(|topic| &topic.partitions);
+    let Some(end) = ends.next() else {
+        return Ok(Err(LinkError::Diverged(position.offset)));
+    };
+    Ok(
+        offset_result(fetch, end.error_code, end.end_offset).map(|offset| {
+            let diverges = end.leader_epoch < position.last_epoch || offset < position.offset;
+            diverges.then(|| fetch_state.truncation_for(end.leader_epoch, offset))
+        }),
+    )
+}
+
+/// Fails if a truncation would give up offsets that must be kept. Those of a tiered mirror always must, because its bucket
+/// would conflict with the log.
+pub(super) fn check_loss(
+    fetch: &PartitionFetch,
+    back: Truncation,
+    follows_loss: bool,
+) -> Result<(), LinkError> {
+    let (Truncation::TruncateTo(offset)
+    | Truncation::StepTo(offset)
+    | Truncation::RestartAt(offset)) = back;
+    let replica = &fetch.fetch_state.replica;
+    let is_allowed = (follows_loss || replica.is_empty()) && !replica.uses_tiering();
+    match offset >= replica.log_end() || is_allowed || mutant::is(Mutant::SourceLossFollowed) {
+        true => Ok(()),
+        false => Err(LinkError::SourceLoss(replica.log_end())),
+    }
+}
+
+/// Truncates the local log, and logs a warning if it had any records.
+pub(super) async fn truncate(fetch: &PartitionFetch, back: Truncation) -> Result<(), LinkError> {
+    let PartitionFetch {
+        fetch_state,
+        position,
+    } = fetch;
+    let replica = &fetch_state.replica;
+    let had_records = !replica.is_empty();
+    replica
+        .truncate(position.end(), back, position.leader.epoch)
+        .await?;
+    let (before, after) = (position.offset, replica.log_end());
+    if (after, replica.end().epoch) == (before, position.last_epoch) {
+        return Err(LinkError::Diverged(before));
+    }
+    if after > before && before > 0 {
+        fetch_state.record_skipped(before, after);
+    }
+    if had_records {
+        let reason = if after > before {
+            "source deleted records before they were mirrored"
+        } else {
+            "source log was truncated"
+        };
+        tracing::warn!(topic = %fetch_state.topic, partition = fetch_state.index(), reason, old_end_offset = before, new_end_offset = after, "link: reset the local log to match the source");
+    }
+    Ok(())
+}
+
+async fn list_offset(
+    connection: &mut Connection<ShardStream>,
+    fetch: &PartitionFetch,
+    timestamp: i64,
+) -> PartitionResult<i64> {
+    let version = connection.version::<ListOffsetsRequest>(7)?;
+    let epoch = if version >= LIST_EPOCHS_FROM {
+        fetch.position.leader.epoch
+    } else {
+        -1
+    };
+    let partition = ListOffsetsPartition::default()
+        .with_partition_index(fetch.fetch_state.index())
+        .with_current_leader_epoch(epoch)
+        .with_timestamp(timestamp);
+    let topic = ListOffsetsTopic::default()
+        .with_name(topic_name(&fetch.fetch_state.topic))
+        .with_partitions(vec![partition]);
+    let request = ListOffsetsRequest::default()
+        .with_replica_id(BrokerId(-1))
+        .with_topics(vec![topic]);
+    let response = connection.call(version, &request).await?;
+    let mut all = response.topics.iter().flat_map(|topic| &topic.partitions);
+    Ok(match all.next() {
+        Some(found) => offset_result(fetch, found.error_code, found.offset),
+        None => Err(LinkError::Diverged(fetch.position.offset)),
+    })
+}
+
+/// Converts the error code and offset of a source response into a result.
+fn offset_result(fetch: &PartitionFetch, code: i16, offset: i64) -> Result<i64, LinkError> {
+    match code {
+        error_code::NONE if offset >= 0 => Ok(offset),
+        error_code::NONE => Err(LinkError::Diverged(fetch.position.offset)),
+        code => Err(LinkError::of_code(code)),
+    }
+}

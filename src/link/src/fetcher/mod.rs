@@ -1,0 +1,415 @@
+//! The fetch loop between one shard and one source broker. Each round fetches, appends, and waits until the appends are
+//! durable.
+
+mod divergence;
+mod verify;
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
+use tailwater_client::kafka_protocol::messages::{FetchRequest, FetchResponse};
+use tailwater_client::{Connection, Runtime};
+use tailwater_client_shards::{OnShard, ShardStream};
+use tailwater_metadata::request::MirrorRequest;
+use tailwater_metadata::{SourceEpoch, error_code};
+use tailwater_partition::{Acks, Truncation};
+use tailwater_record::BatchRange;
+use tailwater_shards::{Instant, now, sleep, yield_now};
+use uuid::Uuid;
+
+use crate::error::LinkError;
+use crate::fetch_state::{Claim, MirrorFetchState, PartitionFetch, SourceOffsets};
+use crate::session::{FETCH_MAX_WAIT, IDS_FROM, Session};
+use crate::shard::ShardLink;
+use crate::shared_state::TICK;
+use crate::validate::{self, ValidationState};
+
+/// The number of bytes appended before yielding to other tasks on the shard. Each batch counts as `BATCH_COST_BYTES`
+/// extra.
+const STEP_BYTES: usize = 256 << 10;
+const BATCH_COST_BYTES: usize = 2 << 10;
+
+/// The upper limit on a throttle time requested by the source.
+const THROTTLE_MAX: Duration = Duration::from_secs(60);
+
+/// The longest wait for the followers before the next fetch. It keeps the leader from outrunning them, and a failed
+/// follower from stopping the other partitions.
+const REPLICATION_WAIT_MAX: Duration = Duration::from_secs(1);
+
+struct Fetcher {
+    shard: Rc<ShardLink>,
+    node: i32,
+    session: Session,
+}
+
+/// The fetched records of one partition.
+struct FetchedBatches<'a> {
+    fetch: &'a PartitionFetch,
+    _claim: Claim<'a>,
+    source: SourceOffsets,
+    records: Bytes,
+    /// The batches of `records` whose offsets and epochs are valid.
+    batches: Vec<BatchRange>,
+    /// The reason why the remaining batches were rejected.
+    problem: Option<LinkError>,
+}
+
+/// Fetches from the source broker `node` until it leads none of this shard's partitions, or the link is reconfigured.
+pub(crate) async fn run(shard: Rc<ShardLink>, node: i32) {
+    let mut fetcher = Fetcher {
+        shard,
+        node,
+        session: Session::default(),
+    };
+    let (mut connection, mut last_logged) = (None, None);
+    let config = fetcher.shard.config();
+    while let Some(fetch_states) = fetcher.shard.led_by(node)
+        && fetcher.shard.routes().is_some()
+        && fetcher.shard.config() == config
+    {
+        if connection.is_none() {
+            fetch_states.iter().for_each(|it| it.set_verified(None));
+        }
+        let fetch = |fetch_state: Rc<MirrorFetchState>| {
+            Some(PartitionFetch {
+                position: fetch_state.position()?,
+                fetch_state,
+            })
+        };
+        let fetches: Vec<PartitionFetch> = fetch_states.into_iter().filter_map(fetch).collect();
+        if fetches.is_empty() {
+            fetcher.session.reset();
+            sleep(TICK).await;
+            continue;
+        }
+        let failure = fetcher.round(&mut connection, &fetches).await.err();
+        if let Some(problem) = &failure {
+            if last_logged != failure {
+                tracing::warn!(link = %fetcher.shard.name, broker = node, error = %problem, "link: fetch from source broker failed");
+            }
+            connection = None;
+            fetcher.session.reset();
+            for fetch in fetches.iter().filter(|fetch| fetch.is_current()) {
+                fetcher.fail(fetch, problem.clone()).await;
+            }
+        }
+        last_logged = failure;
+    }
+}
+
+impl Fetcher {
+    /// Runs one fetch round. An error applies to the connection, and therefore to all of its partitions.
+    async fn round(
+        &mut self,
+        cached: &mut Option<Box<Connection<ShardStream>>>,
+        fetches: &[PartitionFetch],
+    ) -> Result<(), LinkError> {
+        let connection = match cached {
+            Some(connection) => connection,
+            None => cached.insert(Box::pin(self.connect()).await?),
+        };
+        connection.reauthenticate_if_due(OnShard.now()).await?;
+        let has_ids = fetches
+            .iter()
+            .all(|fetch| !fetch.fetch_state.source_id().is_nil());
+        let version =
+            connection.version::<FetchRequest>(if has_ids { IDS_FROM } else { IDS_FROM - 1 })?;
+        if !Box::pin(self.verify(connection, fetches, version)).await? {
+            return Ok(());
+        }
+        let request = self
+            .session
+            .request(fetches, version, self.shard.fetch_bytes_max());
+        let requested_at = now();
+        connection.send(version, &request, FETCH_MAX_WAIT).await?;
+        let response = connection.receive::<FetchRequest>().await?;
+        self.session.set_session_id(response.session_id);
+        let throttle =
+            Duration::from_millis(response.throttle_time_ms.max(0) as u64).min(THROTTLE_MAX);
+        if response.error_code != error_code::NONE {
+            self.session.reset();
+            // The source may evict a fetch session at any time.
+            return if self.session.is_incremental() {
+                Ok(())
+            } else {
+                Err(LinkError::of_code(response.error_code))
+            };
+        }
+        let partition_responses = match_responses(fetches, &response, version);
+        let bytes = record_bytes(&partition_responses);
+        // A throttled response may also omit partitions that have new data.
+        let is_complete = self.session.is_incremental() && throttle.is_zero();
+        self.handle_responses(
+            connection,
+            fetches,
+            &partition_responses,
+            is_complete,
+            requested_at,
+        )
+        .await?;
+        drop(response);
+        self.shard.throttle(bytes).await;
+        if !throttle.is_zero() {
+            self.session.reset();
+            sleep(throttle).await;
+        }
+        Ok(())
+    }
+
+    async fn connect(&self) -> Result<Box<Connection<ShardStream>>, LinkError> {
+        let routes = self.shard.routes().ok_or(LinkError::NoMetadata)?;
+        let broker = routes
+            .cluster
+            .brokers
+            .get(&self.node)
+            .ok_or(LinkError::NoLeader)?;
+        Ok(Box::new(
+            Connection::open(&OnShard, &broker.addr, &routes.source.client).await?,
+        ))
+    }
+
+    /// Processes the partitions of a fetch response. If `is_complete`, a partition that is missing from the response is
+    /// unchanged.
+    async fn handle_responses(
+        &mut self,
+        connection: &mut Connection<ShardStream>,
+        fetches: &[PartitionFetch],
+        partition_responses: &[Option<&PartitionData>],
+        is_complete: bool,
+        requested_at: Instant,
+    ) -> Result<(), LinkError> {
+        let (mut fetched_batches, mut others) = (Vec::new(), Vec::new());
+        for (fetch, partition_data) in fetches.iter().zip(partition_responses) {
+            match (fetch.claim(), partition_data) {
+                (None, _) => self.session.reset(),
+                (Some(_), None) if is_complete => {
+                    fetch.fetch_state.record_response(None, requested_at)
+                }
+                (Some(_), None) => {}
+                (Some(claim), Some(partition_data))
+                    if divergence::continues(fetch, partition_data) =>
+                {
+                    fetched_batches.push(FetchedBatches::new(fetch, claim, partition_data))
+                }
+                (Some(_), Some(partition_data)) => others.push((fetch, partition_data)),
+            }
+        }
+        self.append_fetched(fetched_batches, requested_at).await?;
+        for (fetch, partition_data) in others {
+            let back = Box::pin(divergence::truncation_for(
+                connection,
+                fetch,
+                partition_data,
+            ))
+            .await?;
+            self.truncate(fetch, back).await;
+        }
+        Ok(())
+    }
+
+    async fn append_fetched(
+        &mut self,
+        mut fetched_batches: Vec<FetchedBatches<'_>>,
+        requested_at: Instant,
+    ) -> Result<(), LinkError> {
+        let epochs = fetched_batches
+            .iter()
+            .filter_map(FetchedBatches::later_epoch);
+        let epochs = Vec::from_iter(epochs);
+        if !epochs.is_empty() {
+            self.shard
+                .broker
+                .change_mirrors(MirrorRequest::RaiseEpochs(epochs))
+                .await?;
+        }
+        let mut spent = 0;
+        for fetched in &mut fetched_batches {
+            if let Err(problem) = fetched.append(&mut spent).await {
+                fetched.problem = Some(problem);
+            }
+        }
+        let deadline = now() + REPLICATION_WAIT_MAX;
+        for fetched in fetched_batches {
+            let (fetch_state, replica) = (
+                &fetched.fetch.fetch_state,
+                &fetched.fetch.fetch_state.replica,
+            );
+            let synced = replica.sync().await;
+            fetch_state.record_response(Some(fetched.source), requested_at);
+            _ = replica
+                .wait_committed(replica.log_end(), Acks::All)
+                .with_deadline(deadline)
+                .await;
+            match fetched.problem.or(synced.err().map(LinkError::from)) {
+                Some(problem) => self.fail(fetched.fetch, problem).await,
+                None => fetch_state.succeed(),
+            }
+        }
+        Ok(())
+    }
+
+    async fn truncate(&mut self, fetch: &PartitionFetch, back: Result<Truncation, LinkError>) {
+        self.session.reset();
+        let (Some(_claim), Some(config)) = (fetch.claim(), self.shard.config()) else {
+            return;
+        };
+        let truncating = async {
+            let back = back?;
+            divergence::check_loss(fetch, back, config.follows_loss)?;
+            Box::pin(divergence::truncate(fetch, back)).await
+        };
+        // Only a successful fetch resets a partition's backoff.
+        if let Err(problem) = truncating.await {
+            self.fail(fetch, problem).await;
+        }
+    }
+
+    /// Backs off from a partition. Holds its topic if the source's later records could hide the problem.
+    async fn fail(&mut self, fetch: &PartitionFetch, problem: LinkError) {
+        let fetch_state = &fetch.fetch_state;
+        let must_hold = match problem {
+            LinkError::SourceLoss(_) | LinkError::TombstonesMissed => true,
+            // No checksum covers the offset and the epoch, so the source must confirm them.
+            LinkError::Forked { .. } => fetch_state.has_failed_with(&problem),
+            _ => false,
+        };
+        if must_hold {
+            fetch_state.set_verified(None);
+            let reason = format!("partition {}: {problem}", fetch_state.index());
+            // After a failure, the next attempt finds the problem again.
+            _ = self
+                .shard
+                .broker
+                .change_mirrors(MirrorRequest::Hold(fetch_state.replica.tp().topic, reason))
+                .await;
+        }
+        if problem.indicates_stale_metadata() {
+            self.shard.shared.mark_routes_stale();
+        }
+        self.session.reset();
+        fetch_state.fail(problem);
+    }
+}
+
+fn record_bytes(responses: &[Option<&PartitionData>]) -> usize {
+    responses
+        .iter()
+        .flatten()
+        .filter_map(|it| it.records.as_ref())
+        .map(Bytes::len)
+        .sum()
+}
+
+/// Returns the response data, if any, for each partition in `fetches`.
+fn match_responses<'a>(
+    fetches: &[PartitionFetch],
+    response: &'a FetchResponse,
+    version: i16,
+) -> Vec<Option<&'a PartitionData>> {
+    let mut found = BTreeMap::new();
+    for topic in &response.responses {
+        let (id, name) = (topic.topic_id, topic.topic.as_str());
+        for partition_data in &topic.partitions {
+            found.insert((id, name, partition_data.partition_index), partition_data);
+        }
+    }
+    let partition_data = |PartitionFetch { fetch_state, .. }: &PartitionFetch| {
+        let (id, name) = if version >= IDS_FROM {
+            (fetch_state.source_id(), "")
+        } else {
+            (Uuid::nil(), &*fetch_state.topic)
+        };
+        found.get(&(id, name, fetch_state.index())).copied()
+    };
+    fetches.iter().map(partition_data).collect()
+}
+
+impl<'a> FetchedBatches<'a> {
+    fn new(fetch: &'a PartitionFetch, claim: Claim<'a>, partition_data: &PartitionData) -> Self {
+        let PartitionFetch {
+            fetch_state,
+            position,
+        } = fetch;
+        let source = SourceOffsets {
+            log_start: partition_data.log_start_offset,
+            last_stable_offset: partition_data.last_stable_offset,
+            high_watermark: partition_data.high_watermark,
+        };
+        let expected = ValidationState {
+            position: *position,
+            source,
+            is_empty: fetch_state.replica.is_empty(),
+            may_have_gaps: fetch_state.may_have_gaps(),
+        };
+        let records = partition_data.records.clone().unwrap_or_default();
+        let (batches, problem) = validate::valid_prefix(&records, expected);
+        Self {
+            fetch,
+            _claim: claim,
+            source,
+            records,
+            batches,
+            problem,
+        }
+    }
+
+    /// Returns the source's leader epoch if it is newer than the one in the local metadata.
+    fn later_epoch(&self) -> Option<SourceEpoch> {
+        let replica = &self.fetch.fetch_state.replica;
+        let last = self
+            .batches
+            .last()
+            .map_or(-1, |batch| batch.header.partition_leader_epoch);
+        let epoch = self.fetch.position.leader.epoch.max(last);
+        (epoch > replica.source_epoch()).then(|| replica.epoch_change(epoch))
+    }
+
+    /// Appends the validated batches. `spent` counts the bytes appended since the task last yielded.
+    async fn append(&self, spent: &mut usize) -> Result<(), LinkError> {
+        let (fetch_state, replica) = (&self.fetch.fetch_state, &self.fetch.fetch_state.replica);
+        let mut end = self.fetch.position.end();
+        replica.check_at(end)?;
+        // Advance the log start offset first, so that a full disk regains the space freed by the source's retention.
+        replica.follow_log_start(self.source.log_start)?;
+        if replica.is_empty() {
+            fetch_state.reset();
+        } else if fetch_state.may_miss_tombstones()
+            && validate::are_compacted(&self.batches, replica.log_end())
+        {
+            // Followers and the bucket could not tell the new copy from the old one.
+            if replica.state().is_some() || replica.uses_tiering() {
+                return Err(LinkError::TombstonesMissed);
+            }
+            tracing::warn!(topic = %fetch_state.topic, partition = fetch_state.index(), "link: partition lagged for longer than delete.retention.ms; mirroring it again from the start");
+            let restart = Truncation::RestartAt(replica.log_start());
+            let epoch = self.fetch.position.leader.epoch;
+            return Ok(replica.truncate(end, restart, epoch).await?);
+        }
+        for BatchRange { header, range } in &self.batches {
+            let batch = self.records.slice(range.clone());
+            validate::verify_crc(header, &batch).await?;
+            let holds_start = header.base_offset < end.offset;
+            if holds_start {
+                let restart = Truncation::RestartAt(header.base_offset);
+                Box::pin(divergence::truncate(self.fetch, restart)).await?;
+                end.offset = header.base_offset;
+            }
+            let remaining_bytes = self.records.len() - range.start;
+            replica.append(end, batch, header, remaining_bytes).await?;
+            end = replica.end();
+            if holds_start {
+                replica.follow_log_start(self.source.log_start)?;
+            }
+            fetch_state.set_newest_timestamp(header.max_timestamp);
+            *spent += range.len() + BATCH_COST_BYTES;
+            if *spent >= STEP_BYTES {
+                *spent = 0;
+                yield_now().await;
+            }
+        }
+        Ok(())
+    }
+}

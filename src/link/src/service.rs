@@ -1,0 +1,102 @@
+//! Starts and stops a shard's links as the metadata changes, and serves the broker's calls.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+use tailwater_broker::Broker;
+use tailwater_broker::link::{LinkReport, LinkService};
+use tailwater_shards::{Task, spawn};
+
+use crate::Links;
+use crate::shard::{self, ShardLink};
+
+struct RunningLink {
+    link: Rc<ShardLink>,
+    task: Task<()>,
+}
+
+struct Service {
+    links: Arc<Links>,
+    broker: Broker,
+    cluster_id: String,
+    running: RefCell<BTreeMap<String, RunningLink>>,
+}
+
+/// Runs until it is dropped. Without links, only a metadata change wakes it.
+pub(crate) async fn run(links: Arc<Links>, broker: Broker, cluster_id: String) {
+    let service = Rc::new(Service {
+        links,
+        broker,
+        cluster_id,
+        running: RefCell::default(),
+    });
+    service
+        .broker
+        .set_link_service(Rc::<Service>::downgrade(&service));
+    loop {
+        service.reconcile();
+        service.broker.next_metadata().await;
+    }
+}
+
+impl Service {
+    fn reconcile(&self) {
+        let (image, mut running) = (self.broker.image(), self.running.borrow_mut());
+        for (_, deleted) in running.extract_if(.., |name, _| image.link(name).is_err()) {
+            // A fetcher may be in the middle of a truncation, so the task ends by itself.
+            deleted.link.is_deleted.set(true);
+            deleted.task.detach();
+        }
+        for name in image.links() {
+            running.entry(name.to_owned()).or_insert_with(|| {
+                let link = Rc::new(ShardLink::new(
+                    name,
+                    &self.links,
+                    &self.broker,
+                    &self.cluster_id,
+                ));
+                RunningLink {
+                    task: spawn("link", shard::run(Rc::clone(&link))),
+                    link,
+                }
+            });
+        }
+    }
+
+    fn link(&self, name: &str) -> Option<Rc<ShardLink>> {
+        self.reconcile();
+        self.running
+            .borrow()
+            .get(name)
+            .map(|it| Rc::clone(&it.link))
+    }
+}
+
+impl LinkService for Service {
+    fn complete_report(&self, link: &str, report: &mut LinkReport) {
+        match self.link(link) {
+            Some(link) => link.complete_report(report),
+            None => report.problem = Some("the link was deleted".to_owned()),
+        }
+    }
+
+    fn sync<'a>(&'a self, link: &'a str) -> LocalBoxFuture<'a, ()> {
+        Box::pin(async move {
+            if let Some(link) = self.link(link) {
+                link.metadata_rounds.request().await;
+                link.offset_rounds.request().await;
+            }
+        })
+    }
+
+    fn will_mirror(&self, topic: &str) -> bool {
+        let running = self.running.borrow();
+        running
+            .values()
+            .filter_map(|it| it.link.routes())
+            .any(|routes| routes.cluster.topics.contains_key(topic))
+    }
+}

@@ -1,0 +1,149 @@
+//! The client side of a fetch session (KIP-227). An incremental request lists only the partitions whose position
+//! changed, and its response only those with changes. A new session starts when the set of partitions or a leader epoch
+//! changes.
+
+use std::time::Duration;
+
+use tailwater_client::kafka_protocol::messages::FetchRequest;
+use tailwater_client::kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use tailwater_client::topic_name;
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_storage::TopicPartition;
+
+use crate::fetch_state::{PartitionFetch, Position};
+
+/// The `max_wait_ms` of fetch requests to the source.
+pub(crate) const FETCH_MAX_WAIT: Duration = Duration::from_millis(500);
+
+/// The first Fetch versions with, in order: sessions, leader epoch checks, diverging epochs (KIP-595), and topic IDs.
+const SESSIONS_FROM: i16 = 7;
+const EPOCHS_FROM: i16 = 9;
+pub(crate) const DIVERGENCE_FROM: i16 = 12;
+pub(crate) const IDS_FROM: i16 = 13;
+
+#[derive(Default)]
+pub(crate) struct Session {
+    /// The session ID, or 0 if the source has not created a session.
+    id: i32,
+    epoch: i32,
+    /// The partitions and positions last sent to the source.
+    sent_positions: Vec<(TopicPartition, Position)>,
+    /// The index of the first partition in a full request. It rotates because the source fills its response in request
+    /// order.
+    rotation: usize,
+}
+
+impl Session {
+    /// Builds the next fetch request. `fetches` must not be empty.
+    pub(crate) fn request(
+        &mut self,
+        fetches: &[PartitionFetch],
+        version: i16,
+        bytes_max: i32,
+    ) -> FetchRequest {
+        let requested = fetches
+            .iter()
+            .map(|fetch| (fetch.fetch_state.replica.tp(), fetch.position));
+        let before = std::mem::replace(&mut self.sent_positions, requested.collect());
+        let member = |(tp, position): &(TopicPartition, Position)| (*tp, position.leader);
+        let continues = self.id != 0
+            && before
+                .iter()
+                .map(member)
+                .eq(self.sent_positions.iter().map(member));
+        let named: Vec<&PartitionFetch> = if continues {
+            self.epoch = self.epoch.checked_add(1).unwrap_or(1);
+            fetches
+                .iter()
+                .zip(before)
+                .filter(|(fetch, (_, sent_positions))| fetch.position != *sent_positions)
+                .map(|(fetch, _)| fetch)
+                .collect()
+        } else {
+            self.epoch = 0;
+            self.rotation = (self.rotation + 1) % fetches.len();
+            fetches
+                .iter()
+                .cycle()
+                .skip(self.rotation)
+                .take(fetches.len())
+                .collect()
+        };
+        let topics = named.chunk_by(|a, b| a.fetch_state.topic == b.fetch_state.topic);
+        let request = FetchRequest::default()
+            .with_max_wait_ms(FETCH_MAX_WAIT.as_millis() as i32)
+            .with_min_bytes(1)
+            .with_max_bytes(bytes_max)
+            .with_topics(
+                topics
+                    .map(|fetches| topic(fetches, version, bytes_max))
+                    .collect(),
+            );
+        match version >= SESSIONS_FROM {
+            true => request
+                .with_session_id(self.id)
+                .with_session_epoch(self.epoch),
+            false => request,
+        }
+    }
+
+    /// Returns whether the last request was incremental, so that its response omits unchanged partitions.
+    pub(crate) fn is_incremental(&self) -> bool {
+        self.epoch > 0
+    }
+
+    /// Stores the session ID from a fetch response.
+    pub(crate) fn set_session_id(&mut self, id: i32) {
+        self.id = id;
+    }
+
+    /// Makes the next request a full fetch. Needed when response data may have been discarded, because the source would
+    /// not send it again in the same session.
+    pub(crate) fn reset(&mut self) {
+        self.sent_positions.clear();
+    }
+}
+
+/// Builds a request without a session for the batch before each position. It does not wait.
+pub(crate) fn last_batch_request(fetches: &[PartitionFetch], version: i16, bytes_max: i32) -> FetchRequest {
+    const PARTITION_BYTES_MAX: i32 = 1 << 20;
+    let fetches = Vec::from_iter(fetches);
+    let topics = fetches.chunk_by(|a, b| a.fetch_state.topic == b.fetch_state.topic);
+    let mut topics = Vec::from_iter(topics.map(|it| topic(it, version, bytes_max.min(PARTITION_BYTES_MAX))));
+    for partition in topics.iter_mut().flat_map(|it| &mut it.partitions) {
+        partition.fetch_offset -= 1;
+        partition.last_fetched_epoch = -1;
+    }
+    FetchRequest::default().with_max_bytes(bytes_max).with_topics(topics)
+}
+
+fn topic(fetches: &[&PartitionFetch], version: i16, bytes_max: i32) -> FetchTopic {
+    let reports_divergence = version >= DIVERGENCE_FROM;
+    let reports_divergence =
+        mutant::mutate(Mutant::DivergenceIgnored, reports_divergence, |_| false);
+    let partition = |PartitionFetch {
+                         fetch_state,
+                         position,
+                     }: &PartitionFetch| {
+        FetchPartition::default()
+            .with_partition(fetch_state.index())
+            .with_fetch_offset(position.offset)
+            .with_partition_max_bytes(bytes_max)
+            .with_current_leader_epoch(if version >= EPOCHS_FROM {
+                position.leader.epoch
+            } else {
+                -1
+            })
+            .with_last_fetched_epoch(if reports_divergence {
+                position.last_epoch
+            } else {
+                -1
+            })
+    };
+    let topic =
+        FetchTopic::default().with_partitions(fetches.iter().copied().map(partition).collect());
+    match version >= IDS_FROM {
+        true => topic.with_topic_id(fetches[0].fetch_state.source_id()),
+        false => topic.with_topic(topic_name(&fetches[0].fetch_state.topic)),
+    }
+}

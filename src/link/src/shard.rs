@@ -1,0 +1,227 @@
+//! One link on one shard. Keeps the fetch state of each partition that the shard leads, and runs a fetcher for each
+//! source broker that leads one of them.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use tailwater_broker::Broker;
+use tailwater_broker::link::LinkReport;
+use tailwater_metadata::link::LinkConfig;
+use tailwater_shards::{ShardId, Task, YieldBudget, now, shard, sleep, spawn};
+use tailwater_storage::TopicPartition;
+
+use crate::fetch_state::{Leader, MirrorFetchState};
+use crate::rounds::Rounds;
+use crate::shared_state::{Routes, SharedState, TICK};
+use crate::{Links, fetcher, metadata_sync, offsets, rate_limiter};
+
+/// The upper and lower limits on the bytes requested by one fetch.
+const FETCH_BYTES_MAX: u64 = 8 << 20;
+const FETCH_BYTES_MIN: u64 = 16 << 10;
+
+/// The interval for publishing metrics, completing promotions, and finding leaderships that began without a metadata
+/// change.
+const SLOW_TICK: Duration = Duration::from_secs(1);
+
+/// The state that a link's tasks on one shard share.
+pub(crate) struct ShardLink {
+    pub(crate) name: Arc<str>,
+    pub(crate) links: Arc<Links>,
+    pub(crate) shared: Arc<SharedState>,
+    pub(crate) broker: Broker,
+    pub(crate) local_cluster_id: String,
+    pub(crate) is_deleted: Cell<bool>,
+    /// The rounds and last results of the two syncs, which run on shard 0.
+    pub(crate) metadata_rounds: Rounds,
+    pub(crate) metadata_report: RefCell<LinkReport>,
+    pub(crate) offset_rounds: Rounds,
+    pub(crate) offset_report: RefCell<LinkReport>,
+    fetch_states: RefCell<BTreeMap<TopicPartition, Rc<MirrorFetchState>>>,
+    /// The partitions by source leader ID, grouped by topic.
+    led_by: RefCell<BTreeMap<i32, Vec<Rc<MirrorFetchState>>>>,
+}
+
+/// Applies leader changes, starts fetchers and publishes progress until the link is deleted.
+pub(crate) async fn run(link: Rc<ShardLink>) {
+    let syncs = (shard() == ShardId(0)).then(|| {
+        [
+            spawn("link-metadata", metadata_sync::run(Rc::clone(&link))),
+            spawn("link-offsets", offsets::run(Rc::clone(&link))),
+            spawn("link-promotions", end_promotions(Rc::clone(&link))),
+        ]
+    });
+    // Fetchers are never cancelled, because one may be in the middle of a truncation. Each exits when its broker leads
+    // no partition.
+    let mut fetchers: BTreeMap<i32, Task<()>> = BTreeMap::new();
+    let (mut routes, mut version, mut due) = (Arc::default(), 0, now());
+    while !link.is_deleted.get() {
+        let (latest, image) = (link.shared.routes.load(), link.broker.image());
+        if !Arc::ptr_eq(&routes, &latest) || version != image.version() || now() >= due {
+            (routes, version, due) = (latest, image.version(), now() + SLOW_TICK);
+            link.route().await;
+            link.shared
+                .publish(image, link.broker.shard_link_report(&link.name).await);
+        }
+        // Remove the fetchers that have exited.
+        fetchers.retain(|_, task| task.now_or_never().is_none());
+        for node in link.led_by.borrow().keys() {
+            fetchers
+                .entry(*node)
+                .or_insert_with(|| spawn("link-fetcher", fetcher::run(Rc::clone(&link), *node)));
+        }
+        sleep(TICK).await;
+    }
+    drop((syncs, link.led_by.take()));
+    join_all(fetchers.into_values()).await;
+}
+
+/// Completes the promotions whose requests have ended early.
+async fn end_promotions(link: Rc<ShardLink>) {
+    loop {
+        if link.broker.manages_links()
+            && let Err(error) = Box::pin(link.broker.end_promotions(&link.name)).await
+        {
+            tracing::warn!(link = %link.name, %error, "link: cannot complete a promotion");
+        }
+        sleep(SLOW_TICK).await;
+    }
+}
+
+impl ShardLink {
+    pub(crate) fn new(
+        name: &str,
+        links: &Arc<Links>,
+        broker: &Broker,
+        local_cluster_id: &str,
+    ) -> Self {
+        Self {
+            name: name.into(),
+            links: Arc::clone(links),
+            shared: links.shared_state(name),
+            broker: broker.clone(),
+            local_cluster_id: local_cluster_id.to_owned(),
+            is_deleted: Cell::new(false),
+            metadata_rounds: Rounds::default(),
+            metadata_report: RefCell::default(),
+            offset_rounds: Rounds::default(),
+            offset_report: RefCell::default(),
+            fetch_states: RefCell::default(),
+            led_by: RefCell::default(),
+        }
+    }
+
+    /// Returns the configuration, unless the link is paused or deleted.
+    pub(crate) fn config(&self) -> Option<Arc<LinkConfig>> {
+        self.broker
+            .image()
+            .link(&self.name)
+            .ok()
+            .filter(|config| !config.is_paused)
+            .cloned()
+    }
+
+    /// Returns the source's metadata, if it was read with the current [configuration](Self::config).
+    pub(crate) fn routes(&self) -> Option<Arc<Routes>> {
+        let config = self.config()?;
+        Option::clone(&self.shared.routes.load()).filter(|routes| routes.source.link == config)
+    }
+
+    /// Returns this shard's partitions that the source broker `node` leads, or `None` if there are none.
+    pub(crate) fn led_by(&self, node: i32) -> Option<Vec<Rc<MirrorFetchState>>> {
+        self.led_by.borrow().get(&node).cloned()
+    }
+
+    /// Returns one fetcher's byte limit, given the shard's memory budget and the rate limit. The source broker still
+    /// returns a first batch that is larger than this limit.
+    pub(crate) fn fetch_bytes_max(&self) -> i32 {
+        let parts = self.broker.image().links().count() * self.led_by.borrow().len();
+        let part = self.links.shard_bytes_max / parts.max(1) as u64;
+        let rate = self.config().and_then(|config| config.bytes_per_s);
+        part.min(rate_limiter::fetch_bytes_max(rate))
+            .clamp(FETCH_BYTES_MIN, FETCH_BYTES_MAX) as i32
+    }
+
+    /// Charges the records of a fetch response against the rate limit, and waits until the rate allows them.
+    pub(crate) async fn throttle(&self, bytes: usize) {
+        let rate = || self.config().and_then(|config| config.bytes_per_s);
+        let charged = rate();
+        let until = self.shared.rate_limiter.charge(charged, bytes);
+        while now() < until && rate() == charged {
+            sleep((until - now()).min(SLOW_TICK)).await;
+        }
+    }
+
+    async fn route(&self) {
+        self.fetch_states
+            .borrow_mut()
+            .retain(|_, state| !state.retire_if_obsolete());
+        let (image, routes) = (self.broker.image(), self.routes());
+        let (mut led_by, mut work) = (BTreeMap::<_, Vec<_>>::new(), YieldBudget::default());
+        for topic in image
+            .topics_of_link(&self.name)
+            .filter(|topic| topic.followed().is_some())
+        {
+            let at_source = routes.as_ref().and_then(|routes| routes.source_of(topic));
+            let leaders = at_source.iter().flat_map(|it| &it.partitions);
+            let leaders = BTreeMap::from_iter(leaders.filter_map(|it| {
+                Some((
+                    it.index,
+                    Leader {
+                        node: it.leader?,
+                        epoch: it.leader_epoch,
+                    },
+                ))
+            }));
+            for index in 0..topic.partitions {
+                work.spend(1).await;
+                let (tp, leader) = (
+                    TopicPartition::new(topic.id, index),
+                    leaders.get(&index).copied(),
+                );
+                let Some(replica) = self.broker.mirror_partition(tp) else {
+                    continue;
+                };
+                let mut states = self.fetch_states.borrow_mut();
+                let state = states.entry(tp).or_insert_with(|| {
+                    if leader.is_none() && routes.is_some() {
+                        self.shared.mark_routes_stale();
+                    }
+                    Rc::new(MirrorFetchState::new(replica))
+                });
+                state.route(leader);
+                if let Some(leader) = leader {
+                    led_by
+                        .entry(leader.node)
+                        .or_default()
+                        .push(Rc::clone(state));
+                }
+            }
+        }
+        self.led_by.replace(led_by);
+    }
+
+    pub(crate) fn complete_report(&self, report: &mut LinkReport) {
+        report.merge(self.metadata_report.borrow().clone());
+        report.merge(self.offset_report.borrow().clone());
+        let complete_at =
+            Option::as_ref(&self.shared.routes.load()).and_then(|routes| routes.complete_at);
+        let (states, mut partitions) = (
+            self.fetch_states.borrow(),
+            std::mem::take(&mut report.partitions),
+        );
+        for partition in &mut partitions {
+            let state = states.get(&TopicPartition::new(partition.topic_id, partition.index));
+            if let Some(state) = state.filter(|it| it.replica.is_mirroring()) {
+                partition.status.silent_ms =
+                    complete_at.map_or(u64::MAX, |at| at.elapsed().as_millis() as u64);
+                state.report(&mut partition.status, report);
+            }
+        }
+        report.partitions = partitions;
+    }
+}

@@ -1,0 +1,80 @@
+//! The settings with which a link connects to its source.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_client::{Client, Config, Error};
+use tailwater_client_shards::OnShard;
+use tailwater_metadata::link::LinkConfig;
+use tailwater_shards::spawn_blocking_io;
+
+use crate::error::LinkError;
+
+/// How long a request to the source is retried. After that, the failure is reported and the next sync tries again.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A node's store of the credentials that links name.
+pub trait LinkSecrets: Debug + Send + Sync {
+    /// Returns the client configuration for the servers `bootstrap`, with the secret `name`. May block.
+    ///
+    /// # Errors
+    /// A message for the link's status, which must not contain the secret.
+    fn client_config(&self, name: &str, bootstrap: &str) -> Result<Config, String>;
+}
+
+/// A link's configuration, with its secret resolved.
+#[derive(Debug)]
+pub(crate) struct Source {
+    pub(crate) link: Arc<LinkConfig>,
+    pub(crate) client: Config,
+}
+
+impl Source {
+    pub(crate) async fn load(
+        link: Arc<LinkConfig>,
+        secrets: Option<Arc<dyn LinkSecrets>>,
+    ) -> Result<Arc<Self>, LinkError> {
+        let bootstrap = link.bootstrap.clone();
+        let client = match (link.secret.clone(), secrets) {
+            (None, _) => bootstrap
+                .split_terminator(',')
+                .map(|it| it.trim().parse())
+                .collect::<Result<_, String>>()
+                .map(Config::new),
+            (Some(name), Some(secrets)) => {
+                spawn_blocking_io(move || secrets.client_config(&name, &bootstrap)).await
+            }
+            (Some(name), None) => Err(format!(
+                "cannot read secret {name}: a node has no --link-secrets-dir"
+            )),
+        };
+        Ok(Arc::new(Self {
+            link,
+            client: client.map_err(LinkError::Source)?,
+        }))
+    }
+}
+
+/// A client that is kept until its [`Source`] is loaded again.
+#[derive(Default)]
+pub(crate) struct CachedClient(Option<(Arc<Source>, Box<Client<OnShard>>)>);
+
+impl CachedClient {
+    pub(crate) async fn get(
+        &mut self,
+        source: &Arc<Source>,
+    ) -> Result<&mut Client<OnShard>, Error> {
+        let client = match self.0.take() {
+            Some((of, client)) if Arc::ptr_eq(&of, source) => client,
+            _ => {
+                let config = Config {
+                    timeout: RETRY_TIMEOUT,
+                    ..source.client.clone()
+                };
+                Box::new(Client::connect(OnShard, config).await?)
+            }
+        };
+        Ok(&mut self.0.insert((Arc::clone(source), client)).1)
+    }
+}

@@ -1,0 +1,151 @@
+//! What the balancer remembers between rounds. Times are those of the controller's clock.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Observation, PartitionId};
+use crate::planner::PartitionLoad;
+use crate::{BrokerIds, PartitionState};
+
+/// How often a partition's cooldown doubles if it keeps moving. With the default, it reaches 21 hours.
+const DOUBLINGS_MAX: u32 = 7;
+
+/// The history of the brokers and partitions that exist.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    last_round: Option<Duration>,
+    /// The brokers that have replicas and are not active, with the time at which that was first seen.
+    pub(super) down_since: BTreeMap<i32, Duration>,
+    /// The first round since which nothing has prevented optional moves.
+    pub(super) steady_since: Option<Duration>,
+    pub(super) partitions: BTreeMap<PartitionId, PartitionHistory>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct PartitionHistory {
+    /// The last known size, and the exponential moving average of the traffic.
+    pub(super) load: PartitionLoad,
+    replicas: BrokerIds,
+    /// Whether the last round decided a change, which an operator may have reverted since.
+    pub(super) has_change: bool,
+    /// When the replicas last changed, whoever did that, and how often the cooldown has doubled.
+    last_move: Option<(Duration, u32)>,
+    /// The least lag in offsets of the replicas that the balancer adds, and when they reached it.
+    pub(super) progress: Option<(i64, Duration)>,
+}
+
+impl History {
+    pub(super) fn update(&mut self, seen: &Observation) {
+        let (now, cooldown) = (seen.now, seen.image.settings().balancer.cooldown);
+        // The first round has nothing to average with.
+        let smoothing = match self.last_round.replace(now).map(|last| now - last) {
+            Some(elapsed) if elapsed < cooldown => elapsed.div_duration_f64(cooldown),
+            _ => 1.0,
+        };
+        let traffic = total_traffic(seen);
+        let mut partitions = std::mem::take(&mut self.partitions);
+        let down_since = std::mem::take(&mut self.down_since);
+        for topic in seen.image.topics() {
+            for (index, state) in (0..).zip(&topic.states) {
+                for broker in state.replicas.iter().filter(|it| !seen.is_active(**it)) {
+                    self.down_since
+                        .insert(*broker, *down_since.get(broker).unwrap_or(&now));
+                }
+                let id = (topic.id, index);
+                let mut partition = partitions.remove(&id).unwrap_or_default();
+                let load = &mut partition.load;
+                let (written, read) = traffic.get(&id).copied().unwrap_or_default();
+                load.in_bytes_per_s += (written - load.in_bytes_per_s) * smoothing;
+                load.out_bytes_per_s += (read - load.out_bytes_per_s) * smoothing;
+                // A diskless partition's local log is a cache, which a move does not copy.
+                if !topic.config.is_diskless
+                    && let Some((size_bytes, _)) = seen.replica(state.leader, id)
+                {
+                    load.size_bytes = size_bytes as f64;
+                }
+                partition.track_moves(state, now, cooldown);
+                partition.track_progress(seen, id, state);
+                self.partitions.insert(id, partition);
+            }
+        }
+    }
+}
+
+/// Sums each partition's traffic over the brokers, so that a change of leader does not lower it.
+fn total_traffic(seen: &Observation) -> BTreeMap<PartitionId, (f64, f64)> {
+    let mut totals = BTreeMap::<_, (f64, f64)>::new();
+    for (topic, partitions) in seen.reports.values().flat_map(|report| &report.traffic) {
+        for (index, (written, read)) in partitions {
+            let total = totals.entry((*topic, *index)).or_default();
+            *total = (total.0 + *written as f64, total.1 + *read as f64);
+        }
+    }
+    totals
+}
+
+impl PartitionHistory {
+    /// Returns whether the partition has moved too recently for an optional move.
+    pub(super) fn is_cooling_down(&self, now: Duration, cooldown: Duration) -> bool {
+        self.last_move
+            .is_some_and(|(at, doublings)| now - at < cooldown * (1 << doublings))
+    }
+
+    fn track_moves(&mut self, state: &PartitionState, now: Duration, cooldown: Duration) {
+        let before = std::mem::replace(&mut self.replicas, state.replicas.clone());
+        if !std::mem::take(&mut self.has_change) && (before.is_empty() || before == state.replicas)
+        {
+            return;
+        }
+        self.progress = None;
+        if !state.is_reassigning() {
+            let recent = self
+                .last_move
+                .filter(|(at, _)| now - *at < cooldown * (2 << DOUBLINGS_MAX));
+            let doublings = recent.map_or(0, |(_, doublings)| DOUBLINGS_MAX.min(doublings + 1));
+            self.last_move = Some((now, doublings));
+        }
+    }
+
+    fn track_progress(&mut self, seen: &Observation, id: PartitionId, state: &PartitionState) {
+        if !state.is_balancing {
+            self.progress = None;
+            return;
+        }
+        let end = |broker| seen.replica(broker, id).map(|(_, offset)| offset);
+        let lag_of = |broker| Some(end(state.leader)?.saturating_sub(end(broker)?));
+        let lags = state
+            .adding_replicas
+            .iter()
+            .map(|it| lag_of(*it).unwrap_or(i64::MAX));
+        let lag = lags.fold(0, i64::saturating_add);
+        if self.progress.is_none_or(|(least, _)| lag < least) {
+            self.progress = Some((lag, seen.now));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cooldown_doubles_with_each_move_up_to_a_limit_and_resets_after_a_long_rest() {
+        const COOLDOWN: Duration = Duration::from_secs(1);
+        let (mut history, mut now) = (PartitionHistory::default(), Duration::ZERO);
+        let mut waits = Vec::new();
+        for (broker, rest) in (1..).zip([0; 10].into_iter().chain([200])) {
+            now += COOLDOWN * rest;
+            let (replicas, moved_at) = (BrokerIds::from_slice(&[broker]), now);
+            history.track_moves(
+                &PartitionState::new(replicas.clone(), replicas, 0),
+                now,
+                COOLDOWN,
+            );
+            while history.is_cooling_down(now, COOLDOWN) {
+                now += COOLDOWN;
+            }
+            waits.push((now - moved_at).as_secs());
+        }
+        assert_eq!(waits, [0, 1, 2, 4, 8, 16, 32, 64, 128, 128, 1]);
+    }
+}

@@ -1,0 +1,117 @@
+//! Decides which replicas the controller moves by itself. `docs/decisions/balancing.md` has the design.
+//!
+//! In each round, the active controller collects a [`LoadReport`] from every broker, passes an [`Observation`] to
+//! [`Balancer::run_round`], and hands the [`Change`]s to [`Controller::apply_balancing`](crate::Controller::apply_balancing).
+
+mod history;
+mod round;
+mod status;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use self::history::History;
+use self::round::Round;
+pub use self::status::{BalancerState, BalancerStatus, BrokerLoad, MoveStatus, Obstacle};
+use crate::cluster::REGIONS_LEVEL;
+use crate::config::BalancerMode;
+use crate::planner::PartitionName;
+use crate::{BrokerIds, METADATA_FORMAT_FEATURE, MetadataImage};
+
+/// A topic ID and a partition index.
+type PartitionId = (Uuid, i32);
+
+/// A broker's measurements. Any values are safe to use.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct LoadReport {
+    /// The size of the data directory's volume.
+    pub total_bytes: u64,
+    /// The free space on it.
+    pub free_bytes: u64,
+    /// The size in bytes and the high watermark of each replica, by topic ID and partition index.
+    pub replicas: BTreeMap<Uuid, BTreeMap<i32, (u64, i64)>>,
+    /// The bytes per second that clients have recently written and read, by topic ID and partition index. It includes
+    /// partitions that have since moved away.
+    pub traffic: BTreeMap<Uuid, BTreeMap<i32, (u64, u64)>>,
+}
+
+impl LoadReport {
+    fn used_bytes(&self) -> f64 {
+        self.total_bytes.saturating_sub(self.free_bytes) as f64
+    }
+}
+
+/// The input of a round, from [`Controller::observe`](crate::Controller::observe).
+#[derive(Debug)]
+pub struct Observation {
+    pub(crate) image: MetadataImage,
+    /// The brokers whose disk is full or stalled.
+    pub(crate) degraded: BTreeSet<i32>,
+    pub(crate) reports: BTreeMap<i32, LoadReport>,
+    pub(crate) now: Duration,
+}
+
+impl Observation {
+    fn is_active(&self, broker: i32) -> bool {
+        let registration = self.image.cluster().and_then(|it| it.broker(broker));
+        registration.is_some_and(|it| it.is_active())
+    }
+
+    /// Returns the size and high watermark that `broker` has reported for a partition.
+    fn replica(&self, broker: i32, (topic, index): PartitionId) -> Option<(u64, i64)> {
+        let of_topic = self.reports.get(&broker)?.replicas.get(&topic)?;
+        of_topic.get(&index).copied()
+    }
+}
+
+/// A decision about one partition. It applies only to the state that it was made for.
+#[derive(Clone, Debug)]
+pub struct Change {
+    pub(crate) topic_id: Uuid,
+    pub(crate) partition_epoch: i32,
+    /// The partition.
+    pub partition: PartitionName,
+    /// What to do.
+    pub action: Action,
+    /// Why, as a phrase for the log.
+    pub reason: &'static str,
+}
+
+/// What a [`Change`] does.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Gives the partition these replicas, of which the first is the preferred leader.
+    Reassign(BrokerIds),
+    /// Stops copying the partition to these brokers, which are in neither its ISR nor its ELR.
+    Abandon(BrokerIds),
+}
+
+/// Returns whether the balancer may ask for reports and start moves.
+pub fn is_enabled(image: &MetadataImage) -> bool {
+    image.settings().balancer.mode != BalancerMode::Off
+        && image.has_feature(METADATA_FORMAT_FEATURE, REGIONS_LEVEL)
+}
+
+/// Returns whether a reassignment that the balancer started is in progress. Visits every partition.
+pub fn has_moves(image: &MetadataImage) -> bool {
+    let mut states = image.topics().flat_map(|topic| &topic.states);
+    states.any(|state| state.is_balancing)
+}
+
+/// The balancer of one active controller. Its successor starts with a new one, which only delays further moves.
+#[derive(Debug, Default)]
+pub struct Balancer {
+    history: History,
+}
+
+impl Balancer {
+    /// Decides the next changes, and describes the situation. Takes time proportional to replicas times brokers, so it
+    /// must not run on a shard.
+    pub fn run_round(&mut self, observation: &Observation) -> (Vec<Change>, BalancerStatus) {
+        self.history.update(observation);
+        Round::new(observation, &mut self.history).run()
+    }
+}

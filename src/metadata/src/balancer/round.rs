@@ -1,0 +1,507 @@
+//! One round of the balancer: reviews its moves, repairs, and only then makes optional moves.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::history::History;
+use super::status::Obstacles;
+use super::{
+    Action, BalancerState, BalancerStatus, BrokerLoad, Change, LoadReport, MoveStatus, Observation,
+    PartitionId,
+};
+use crate::cluster::REGIONS_LEVEL;
+use crate::config::{BalancerConfig, BalancerMode};
+use crate::planner::{
+    self, Assignment, Goal, LoadGoal, PartitionLoad, PartitionName, Plan, PlannedBroker,
+    PlannedDisk, PlannedPartition, Unplaced,
+};
+use crate::{BrokerIds, ClusterImage, METADATA_FORMAT_FEATURE, NO_LEADER, PartitionState, Topic};
+
+/// The time without progress after which a move is reported as stalled.
+const STALL_TIME: Duration = Duration::from_secs(300);
+
+/// A partition of the observed image.
+#[derive(Clone, Copy)]
+struct Partition<'a> {
+    topic: &'a Topic,
+    index: i32,
+    state: &'a PartitionState,
+}
+
+impl Partition<'_> {
+    fn id(self) -> PartitionId {
+        (self.topic.id, self.index)
+    }
+
+    fn name(self) -> PartitionName {
+        (Arc::clone(&self.topic.name), self.index)
+    }
+
+    /// Returns the replicas after the ongoing reassignment.
+    fn target(self) -> Vec<i32> {
+        let replicas = self.state.replicas.iter().copied();
+        replicas
+            .filter(|id| !self.state.removing_replicas.contains(id))
+            .collect()
+    }
+
+    fn is_moved_by_operator(self) -> bool {
+        self.state.is_reassigning() && !self.state.is_balancing
+    }
+}
+
+impl std::fmt::Display for Partition<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}-{}", self.topic.name, self.index)
+    }
+}
+
+fn partitions(seen: &Observation) -> impl Iterator<Item = Partition<'_>> {
+    seen.image.topics().flat_map(|topic| {
+        let states = (0..).zip(&topic.states);
+        states.map(move |(index, state)| Partition {
+            topic,
+            index,
+            state,
+        })
+    })
+}
+
+/// The state of a round.
+pub(super) struct Round<'a> {
+    seen: &'a Observation,
+    cluster: &'a ClusterImage,
+    config: &'a BalancerConfig,
+    history: &'a mut History,
+    /// The brokers whose replicas are to be replaced.
+    dead: Vec<i32>,
+    changes: BTreeMap<PartitionId, Change>,
+    moves: Vec<MoveStatus>,
+    obstacles: Obstacles,
+}
+
+impl<'a> Round<'a> {
+    pub(super) fn new(seen: &'a Observation, history: &'a mut History) -> Self {
+        Self {
+            seen,
+            cluster: seen.image.cluster().expect("only a cluster is observed"),
+            config: &seen.image.settings().balancer,
+            history,
+            dead: Vec::new(),
+            changes: BTreeMap::new(),
+            moves: Vec::new(),
+            obstacles: Obstacles::default(),
+        }
+    }
+
+    pub(super) fn run(mut self) -> (Vec<Change>, BalancerStatus) {
+        let mut brokers = Vec::new();
+        if self.config.mode == BalancerMode::Off {
+            self.review_moves();
+        } else if super::is_enabled(&self.seen.image) {
+            self.find_dead_brokers();
+            self.review_moves();
+            self.repair();
+            if self.check_steady() && self.moves.is_empty() {
+                self.optimize();
+            }
+            brokers = self.broker_loads();
+        } else {
+            let message = format!(
+                "upgrade all nodes, then raise {METADATA_FORMAT_FEATURE} to {REGIONS_LEVEL}"
+            );
+            self.obstacles.block("feature_level", message);
+        }
+        let (moves, obstacles) = (self.moves, self.obstacles.0);
+        let state = if obstacles.iter().any(|it| it.is_blocking) {
+            BalancerState::Blocked
+        } else if !moves.is_empty() || !self.changes.is_empty() {
+            BalancerState::Moving
+        } else if self.config.mode == BalancerMode::Off {
+            BalancerState::Off
+        } else if obstacles.is_empty() {
+            BalancerState::Balanced
+        } else {
+            BalancerState::Waiting
+        };
+        let status = BalancerStatus {
+            state,
+            brokers,
+            moves,
+            obstacles,
+        };
+        (self.changes.into_values().collect(), status)
+    }
+
+    fn load(&self, partition: Partition<'_>) -> PartitionLoad {
+        self.history.partitions[&partition.id()].load
+    }
+
+    /// Returns what the ongoing reassignment has yet to copy to `broker`.
+    fn remaining_bytes(&self, partition: Partition<'_>, broker: i32) -> f64 {
+        let (copied, _) = self
+            .seen
+            .replica(broker, partition.id())
+            .unwrap_or_default();
+        (self.load(partition).size_bytes - copied as f64).max(0.0)
+    }
+
+    fn disk(&self, broker: i32) -> Option<PlannedDisk> {
+        self.seen.reports.get(&broker).map(|report| PlannedDisk {
+            used_bytes: report.used_bytes(),
+            limit_bytes: report.total_bytes as f64 * self.config.disk_ratio_max,
+        })
+    }
+
+    fn is_over_disk_limit(&self, broker: i32) -> bool {
+        self.disk(broker)
+            .is_some_and(|it| it.used_bytes > it.limit_bytes)
+    }
+
+    /// Returns the write rate up to which copies catch up well: half the throttle.
+    fn in_bytes_per_s_max(&self) -> f64 {
+        let own = &self.seen.image.settings().replica_fetch;
+        let [sent, received] = [own.leader_bytes_per_s, own.follower_bytes_per_s]
+            .map(|it| it.unwrap_or(self.config.bytes_per_s));
+        sent.min(received) as f64 / 2.0
+    }
+
+    fn decide(&mut self, partition: Partition<'_>, action: Action, reason: &'static str) {
+        if let Some(history) = self.history.partitions.get_mut(&partition.id()) {
+            history.has_change = true;
+        }
+        let change = Change {
+            topic_id: partition.topic.id,
+            partition_epoch: partition.state.partition_epoch,
+            partition: partition.name(),
+            action,
+            reason,
+        };
+        self.changes.insert(partition.id(), change);
+    }
+
+    fn find_dead_brokers(&mut self) {
+        for (&id, &since) in &self.history.down_since {
+            let left = (since + self.config.dead_broker_timeout).saturating_sub(self.seen.now);
+            if self.cluster.is_in_maintenance(id) {
+                continue;
+            }
+            if left.is_zero() {
+                self.dead.push(id);
+            } else {
+                let seconds = left.as_secs();
+                let message =
+                    format!("broker {id} is down; its replicas are replaced in {seconds} s");
+                self.obstacles.wait("broker_down", message);
+            }
+        }
+    }
+
+    /// Lists the balancer's moves, and abandons the copies that should not continue.
+    fn review_moves(&mut self) {
+        for partition in partitions(self.seen).filter(|it| it.state.is_balancing) {
+            let state = partition.state;
+            let added = state.adding_replicas.iter().copied();
+            let remaining = added.clone().map(|id| self.remaining_bytes(partition, id));
+            let remaining_bytes = remaining.sum::<f64>() as u64;
+            self.moves.push(MoveStatus {
+                topic: partition.topic.name.to_string(),
+                partition: partition.index,
+                from: state.removing_replicas.to_vec(),
+                to: state.adding_replicas.to_vec(),
+                remaining_bytes,
+            });
+            let incomplete = added.filter(|id| !state.isr.contains(id) && !state.elr.contains(id));
+            let (abandoned, reasons): (BrokerIds, Vec<_>) = incomplete
+                .filter_map(|id| Some((id, self.reason_to_abandon(state, id)?)))
+                .unzip();
+            let progress = self.history.partitions[&partition.id()].progress;
+            if let Some(reason) = reasons.first() {
+                self.decide(partition, Action::Abandon(abandoned), reason);
+            }
+            if progress.is_some_and(|(_, at)| self.seen.now - at >= STALL_TIME) {
+                let message = format!(
+                    "the move of {partition} is not catching up; check its brokers, or raise the throttle"
+                );
+                self.obstacles.block("stalled", message);
+            }
+        }
+    }
+
+    fn reason_to_abandon(&self, state: &PartitionState, added: i32) -> Option<&'static str> {
+        let is_repair = state
+            .replicas
+            .iter()
+            .any(|id| self.history.down_since.contains_key(id));
+        if self.config.mode == BalancerMode::Off {
+            Some("the balancer is off")
+        } else if self.dead.contains(&added) {
+            Some("the target is dead")
+        } else if self.cluster.is_cordoned(added) || self.cluster.is_in_maintenance(added) {
+            Some("the target is cordoned or in maintenance")
+        } else if self.is_over_disk_limit(added) {
+            Some("the target's disk is too full")
+        } else if !is_repair && !self.dead.is_empty() {
+            Some("a repair needs the bandwidth")
+        } else {
+            None
+        }
+    }
+
+    /// Replaces the replicas on dead brokers.
+    fn repair(&mut self) {
+        if self.dead.is_empty() {
+            return;
+        }
+        for partition in partitions(self.seen) {
+            if !partition
+                .state
+                .replicas
+                .iter()
+                .any(|id| self.dead.contains(id))
+            {
+                continue;
+            }
+            if partition.state.leader == NO_LEADER {
+                let replicas = &partition.state.replicas;
+                let message = format!(
+                    "{partition} has no leader to copy from; start one of the brokers {replicas:?}"
+                );
+                self.obstacles.block("offline", message);
+            } else if partition.is_moved_by_operator()
+                && partition.target().iter().any(|id| self.dead.contains(id))
+            {
+                let message = format!(
+                    "an operator's reassignment of {partition} includes a dead broker; change or cancel it"
+                );
+                self.obstacles.block("reassignment_to_dead_broker", message);
+            }
+        }
+        let plan = self.plan(Goal::Drain(&self.dead), |it| !it.is_moved_by_operator());
+        for unplaced in plan.unplaced {
+            let kind = match unplaced {
+                Unplaced::TooFewBrokers { .. } => "too_few_brokers",
+                Unplaced::NoSpace { .. } => "no_space",
+            };
+            self.obstacles.block(kind, unplaced.to_string());
+        }
+        self.start(&plan.changed, "a broker is dead");
+    }
+
+    /// Returns whether optional moves may start. Otherwise records why not.
+    fn check_steady(&mut self) -> bool {
+        let known = self.obstacles.0.len();
+        for id in self.cluster.brokers().map(|broker| broker.identity.id) {
+            if self.cluster.is_in_maintenance(id) {
+                let message = format!("broker {id} is in maintenance");
+                self.obstacles.wait("maintenance", message);
+            } else if self.seen.is_active(id) && !self.seen.reports.contains_key(&id) {
+                let message = format!("broker {id} has not reported its load");
+                self.obstacles.wait("no_report", message);
+            }
+        }
+        for partition in partitions(self.seen).filter(|it| it.is_moved_by_operator()) {
+            let message = format!("an operator is reassigning {partition}");
+            self.obstacles.wait("reassignment", message);
+        }
+        for id in &self.dead {
+            let message = format!("broker {id} is dead and still has replicas");
+            self.obstacles.wait("broker_dead", message);
+        }
+        if self.obstacles.0.len() > known || !self.history.down_since.is_empty() {
+            self.history.steady_since = None;
+            return false;
+        }
+        let since = *self.history.steady_since.get_or_insert(self.seen.now);
+        let left = (since + self.config.cooldown).saturating_sub(self.seen.now);
+        if !left.is_zero() {
+            let message = format!("observing the cluster for another {} s", left.as_secs());
+            self.obstacles.wait("observing", message);
+        }
+        left.is_zero()
+    }
+
+    /// Makes the optional moves: for racks first, and then for load.
+    fn optimize(&mut self) {
+        let load = Goal::Load(LoadGoal {
+            tolerance: self.config.tolerance,
+            steps_max: self.config.moves_max,
+            in_bytes_per_s_max: self.in_bytes_per_s_max(),
+        });
+        let mut goals = vec![(Goal::Racks, "rack placement")];
+        goals.extend((self.config.mode == BalancerMode::Full).then_some((load, "uneven load")));
+        let mut unhindered = Plan::default();
+        for (goal, reason) in goals {
+            unhindered = self.plan(goal, |it| !self.is_excluded(it));
+            if unhindered.changed.is_empty() {
+                continue;
+            }
+            let plan = self.plan(goal, |it| !self.is_excluded(it) && self.is_settled(it));
+            if !plan.changed.is_empty() {
+                return self.start(&plan.changed, reason);
+            }
+        }
+        for (topic, index) in unhindered.changed.keys() {
+            let message = format!("{topic}-{index} has moved recently, or is not fully in sync");
+            self.obstacles.wait("cooldown", message);
+        }
+        if unhindered.changed.is_empty() {
+            self.explain_remainder(&unhindered.overloaded);
+        }
+    }
+
+    fn is_excluded(&self, partition: Partition<'_>) -> bool {
+        self.config.excluded_topics.contains(&*partition.topic.name)
+    }
+
+    /// Returns whether a partition is in sync and has not moved recently. A replica on a full disk cannot be in sync.
+    fn is_settled(&self, partition: Partition<'_>) -> bool {
+        let (state, history) = (partition.state, &self.history.partitions[&partition.id()]);
+        let mut replicas = state.replicas.iter();
+        replicas.all(|id| state.isr.contains(id) || self.is_over_disk_limit(*id))
+            && !history.is_cooling_down(self.seen.now, self.config.cooldown)
+    }
+
+    /// Records what is still wrong although no move is left.
+    fn explain_remainder(&mut self, overloaded: &[i32]) {
+        for id in overloaded {
+            let message = format!(
+                "broker {id} has more than its share, but racks, disks, the throttle or a large or hot partition prevent a move"
+            );
+            self.obstacles.wait("uneven", message);
+        }
+        for &id in self.seen.reports.keys() {
+            if self.is_over_disk_limit(id) {
+                let message = format!(
+                    "the disk of broker {id} is above balancer.disk.max.percent; free space or add a broker"
+                );
+                self.obstacles.block("disk_limit", message);
+            }
+        }
+        for partition in partitions(self.seen) {
+            let leader = partition
+                .state
+                .replicas
+                .first()
+                .and_then(|id| self.cluster.broker(*id));
+            if let Some(rack) = partition.topic.config.leader_rack.as_deref()
+                && leader.is_some_and(|it| it.identity.rack.as_deref() != Some(rack))
+                && !self.is_excluded(partition)
+            {
+                let message = format!(
+                    "no broker in the leader.rack of {partition} can take it; check the rack's name"
+                );
+                self.obstacles.wait("leader_rack", message);
+            }
+        }
+    }
+
+    /// Runs the planner. Partitions also stay if their leader has not reported their size, or they already have a change.
+    fn plan(&self, goal: Goal<'_>, may_move: impl Fn(Partition<'_>) -> bool) -> Plan {
+        let mut brokers = BTreeMap::new();
+        for broker in self.cluster.brokers() {
+            let (id, rack) = (broker.identity.id, broker.identity.rack.clone());
+            let disk = self.disk(id);
+            let is_usable = broker.is_active()
+                && disk.is_some()
+                && !self.seen.degraded.contains(&id)
+                && !self.cluster.is_in_maintenance(id)
+                && !self.cluster.is_cordoned(id);
+            brokers.insert(
+                id,
+                PlannedBroker {
+                    rack,
+                    is_usable,
+                    disk,
+                },
+            );
+        }
+        let mut current = BTreeMap::new();
+        for partition in partitions(self.seen) {
+            let (id, state) = (partition.id(), partition.state);
+            for added in &state.adding_replicas {
+                if let Some(disk) = brokers.get_mut(added).and_then(|it| it.disk.as_mut()) {
+                    disk.used_bytes += self.remaining_bytes(partition, *added);
+                }
+            }
+            let is_known = self.seen.replica(state.leader, id).is_some();
+            let planned = PlannedPartition {
+                replicas: partition.target(),
+                load: self.load(partition),
+                leader_rack: partition.topic.config.leader_rack.clone(),
+                has_fixed_factor: true,
+                is_pinned: !is_known || self.changes.contains_key(&id) || !may_move(partition),
+            };
+            current.insert(partition.name(), planned);
+        }
+        planner::plan(&brokers, &current, goal)
+    }
+
+    /// Starts as many of the `planned` moves as the limits allow, those with the fewest in-sync replicas first.
+    ///
+    /// Copies share their brokers' throttles, and none would finish if their partitions together grew faster than that.
+    fn start(&mut self, planned: &Assignment, reason: &'static str) {
+        let mut write_rates = BTreeMap::<i32, f64>::new();
+        for partition in partitions(self.seen).filter(|it| it.state.is_balancing) {
+            for id in partition
+                .state
+                .adding_replicas
+                .iter()
+                .chain([&partition.state.leader])
+            {
+                *write_rates.entry(*id).or_default() += self.load(partition).in_bytes_per_s;
+            }
+        }
+        let moves = partitions(self.seen).filter_map(|it| Some((it, planned.get(&it.name())?)));
+        let mut moves = Vec::from_iter(moves);
+        moves.sort_by_key(|(partition, _)| partition.state.isr.len());
+        let mut slots = self.config.moves_max.saturating_sub(self.moves.len());
+        for (partition, target) in moves {
+            let (state, rate) = (partition.state, self.load(partition).in_bytes_per_s);
+            let added = target.iter().filter(|id| !state.replicas.contains(id));
+            let involved = added.flat_map(|id| [*id, state.leader]);
+            let mut busy = involved.clone().filter_map(|id| write_rates.get(&id));
+            if !state.is_balancing {
+                if slots == 0 || busy.any(|sum| sum + rate > self.in_bytes_per_s_max()) {
+                    continue;
+                }
+                slots -= 1;
+            }
+            involved.for_each(|id| *write_rates.entry(id).or_default() += rate);
+            self.decide(
+                partition,
+                Action::Reassign(BrokerIds::from_slice(target)),
+                reason,
+            );
+        }
+    }
+
+    fn broker_loads(&self) -> Vec<BrokerLoad> {
+        let percent = |it: &LoadReport| (100.0 * it.used_bytes() / it.total_bytes as f64) as u8;
+        let mut loads = BTreeMap::new();
+        for broker in self.cluster.brokers().map(|broker| broker.identity.id) {
+            let disk_percent = self.seen.reports.get(&broker).map(percent);
+            loads.insert(
+                broker,
+                BrokerLoad {
+                    broker,
+                    disk_percent,
+                    ..BrokerLoad::default()
+                },
+            );
+        }
+        for partition in partitions(self.seen) {
+            let (load, replicas) = (self.load(partition), partition.target());
+            for (position, id) in replicas.iter().enumerate() {
+                let traffic = load.replica_traffic(position, replicas.len());
+                loads.entry(*id).and_modify(|total| {
+                    total.replicas += 1;
+                    total.size_bytes = total.size_bytes.saturating_add(load.size_bytes as u64);
+                    total.bytes_per_s = total.bytes_per_s.saturating_add(traffic as u64);
+                });
+            }
+        }
+        loads.into_values().collect()
+    }
+}

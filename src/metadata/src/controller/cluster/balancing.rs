@@ -1,0 +1,138 @@
+//! Validates the balancer's configuration, and applies its decisions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::brokers::{ActiveBrokers, Health};
+use super::partition_change::{Election, PartitionChange, without};
+use super::{PendingStates, reassignment};
+use crate::balancer::{self, Action, Change, LoadReport, Observation};
+use crate::cluster::REGIONS_LEVEL;
+use crate::config::{BalancerMode, BrokerScope, LEADER_RACK_CONFIG, Overrides};
+use crate::{Controller, MetadataError, MetadataRecord, NO_LEADER, PartitionState, Topic};
+
+impl Controller {
+    /// Combines the brokers' `reports`, by broker ID, with the current state into the input of a balancer's round.
+    ///
+    /// # Panics
+    /// Panics on a standalone broker.
+    pub fn observe(&self, reports: BTreeMap<i32, LoadReport>) -> Observation {
+        let sessions = &self.control().sessions;
+        let ids = self.brokers().map(|broker| broker.identity.id);
+        Observation {
+            image: self.state.image().clone(),
+            degraded: BTreeSet::from_iter(ids.filter(|id| sessions.is_degraded(*id))),
+            reports,
+            now: sessions.now(),
+        }
+    }
+
+    /// Applies the balancer's `changes`, and removes from them those that no longer fit the state. The returned records
+    /// have already been applied.
+    ///
+    /// # Panics
+    /// Panics on a standalone broker.
+    pub fn apply_balancing(&mut self, changes: &mut Vec<Change>) -> Vec<MetadataRecord> {
+        let (brokers, mut pending) = (self.active_brokers(), PendingStates::default());
+        changes.retain(|change| {
+            let Some(topic) = self.state.image().topic_by_id(change.topic_id) else {
+                return false;
+            };
+            let Some(state) = self.balanced_state(topic, change, &brokers) else {
+                return false;
+            };
+            pending.set(topic, change.partition.1, state);
+            true
+        });
+        let mut records = Vec::new();
+        self.write_pending(pending, &mut records);
+        records
+    }
+
+    fn balanced_state(
+        &self,
+        topic: &Topic,
+        change: &Change,
+        brokers: &ActiveBrokers,
+    ) -> Option<PartitionState> {
+        let old = topic.state(change.partition.1)?;
+        if old.partition_epoch != change.partition_epoch || old.leader == NO_LEADER {
+            return None;
+        }
+        let mut new = PartitionChange::new(old, &topic.config, brokers);
+        match &change.action {
+            Action::Abandon(added) => abandon(&mut new.target, added),
+            Action::Reassign(target) => {
+                let added = without(target, &old.replicas);
+                let is_healthy = |id: &i32| brokers.health(*id) == Some(Health::Healthy);
+                if !balancer::is_enabled(self.state.image()) || !added.iter().all(is_healthy) {
+                    return None;
+                }
+                self.check_not_cordoned(&added).ok()?;
+                reassignment::start(&mut new.target, target, false).ok()?;
+                new.target.is_balancing = true;
+                if target.first() != old.replicas.first() {
+                    new.election = Election::Preferred;
+                }
+            }
+        }
+        new.build()
+    }
+
+    /// Checks the `balancer.*` keys among new dynamic broker `values`.
+    pub(in crate::controller) fn check_balancer_keys(
+        &self,
+        scope: BrokerScope,
+        values: &Overrides,
+    ) -> Result<(), MetadataError> {
+        let Some(key) = values.keys().find(|key| key.starts_with("balancer.")) else {
+            return Ok(());
+        };
+        if scope != BrokerScope::AllBrokers {
+            let message = format!("{key} can be set only for all brokers.");
+            return Err(MetadataError::InvalidConfig(message));
+        }
+        match values.get("balancer.mode").map(String::as_str) {
+            None | Some("off") => Ok(()),
+            Some(_) => self.require_level(REGIONS_LEVEL, "The balancer"),
+        }
+    }
+
+    /// Checks that every possible controller knows `leader.rack`, if a topic's `overrides` have it.
+    pub(in crate::controller) fn check_leader_rack(
+        &self,
+        overrides: &Overrides,
+    ) -> Result<(), MetadataError> {
+        match overrides.contains_key(LEADER_RACK_CONFIG) {
+            true => self.require_level(REGIONS_LEVEL, LEADER_RACK_CONFIG),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns whether the balancer or a leader rack needs [`REGIONS_LEVEL`].
+    pub(in crate::controller) fn uses_balancing(&self) -> bool {
+        let image = self.state.image();
+        image.settings().balancer.mode != BalancerMode::Off
+            || balancer::has_moves(image)
+            || image
+                .topics()
+                .any(|it| it.overrides.contains_key(LEADER_RACK_CONFIG))
+    }
+}
+
+/// Gives the place of each of the `added` replicas back to one that was being removed, in-sync ones first. Unlike a
+/// cancellation, this keeps the other added replicas, so the ISR and the ELR never shrink.
+fn abandon(state: &mut PartitionState, added: &[i32]) {
+    state
+        .removing_replicas
+        .sort_by_key(|id| (state.isr.contains(id), state.elr.contains(id)));
+    for &dropped in added {
+        let Some(kept) = state.removing_replicas.pop() else {
+            return;
+        };
+        state.adding_replicas.retain(|id| *id != dropped);
+        state.replicas.retain(|id| *id != kept);
+        for id in state.replicas.iter_mut().filter(|id| **id == dropped) {
+            *id = kept;
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! The placement of diskless partitions, and their feature level.
+
+use super::*;
+use crate::config::{MAINTENANCE_CONFIG, REMOTE_STORAGE_SYSTEM_CONFIG, STORAGE_MODE_CONFIG};
+
+fn cluster_with_bucket() -> Cluster {
+    let state = MetadataState::new(settings(&[(REMOTE_STORAGE_SYSTEM_CONFIG, "true")]));
+    let mut cluster = Cluster::from_state(state, 3);
+    (1..=3).for_each(|id| cluster.join(identity(id)));
+    cluster
+}
+
+fn diskless(name: &str, replication_factor: i16) -> CreateTopic {
+    CreateTopic {
+        configs: vec![(STORAGE_MODE_CONFIG.to_owned(), Some("diskless".to_owned()))],
+        ..topic(name, 1, replication_factor)
+    }
+}
+
+#[test]
+fn any_replication_factor_becomes_one() {
+    let mut cluster = cluster_with_bucket();
+    for (name, factor) in [("default", -1), ("five", 5)] {
+        assert_eq!(
+            cluster
+                .create(diskless(name, factor))
+                .unwrap()
+                .replication_factor,
+            1
+        );
+    }
+    cluster.create(diskless("zero", 0)).unwrap_err();
+    cluster.create(diskless(OFFSETS_TOPIC, 1)).unwrap_err();
+}
+
+#[test]
+fn partition_moves_to_the_most_suitable_broker_in_a_new_epoch() {
+    let mut cluster = cluster_with_bucket();
+    cluster.create(diskless("t", 1)).unwrap();
+    cluster.reassign(Some(&[1])).unwrap();
+    let epoch = cluster.state().leader_epoch;
+    cluster.advance(60_000, &[1, 2, 3]);
+    cluster.restart(2, Restart::Clean);
+    cluster.heartbeat(2);
+    cluster.fence(1);
+    cluster.assert_partition(3, &[3], &[]);
+    cluster
+        .configure("3", MAINTENANCE_CONFIG, Some("true"))
+        .unwrap();
+    cluster.assert_partition(2, &[2], &[]);
+    cluster.fence(3);
+    cluster.fence(2);
+    cluster.assert_partition(NO_LEADER, &[], &[]);
+    cluster.restart(1, Restart::EmptyDisk);
+    cluster.heartbeat(1);
+    let state = cluster.state();
+    assert_eq!((state.leader, &state.replicas[..]), (1, &[1][..]));
+    assert_eq!((state.leader_epoch, state.reset), (epoch + 4, None));
+}
+
+#[test]
+fn storage_mode_needs_its_feature_level() {
+    let downgrade = UpdateFeaturesRequest {
+        updates: [(METADATA_FORMAT_FEATURE.to_owned(), (5, true))].into(),
+        validate_only: false,
+    };
+    let (mut new, mut old) = (cluster_with_bucket(), cluster_with_bucket());
+    new.create(diskless("t", 1)).unwrap();
+    new.call(downgrade.clone()).unwrap_err();
+    old.call(downgrade).unwrap();
+    old.create(diskless("t", 1)).unwrap_err();
+}

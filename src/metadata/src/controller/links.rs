@@ -1,0 +1,261 @@
+//! The changes that operators make to links: their configuration, and the steps of a switchover or failover.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tailwater_mutant::{self as mutant, Mutant};
+
+use super::Controller;
+use crate::cluster::REGIONS_LEVEL;
+use crate::config::{ConfigChange, ResourceKind};
+use crate::limits::check_name;
+use crate::link::{FAILOVER_CONFIG, FROZEN_CONFIG, LinkAction, LinkConfig, PromotedTopic};
+use crate::{
+    MetadataError, MetadataRecord, Origin, PartitionState, Phase, Topic, check_topic_name,
+};
+
+/// The most links. Each has connections from every shard to its source.
+const LINKS_MAX: usize = 32;
+
+impl Controller {
+    /// Returns whether links make the metadata need [`REGIONS_LEVEL`].
+    pub(super) fn uses_links(&self) -> bool {
+        let image = self.state.image();
+        image.links().next().is_some()
+            || image
+                .topics()
+                .any(|topic| topic.is_read_only() || topic.link().is_some())
+    }
+
+    pub(super) fn check_link_alteration(&self, change: &ConfigChange) -> Result<(), MetadataError> {
+        self.require_level(REGIONS_LEVEL, "A link")?;
+        let (image, name) = (self.state.image(), &change.resource.name);
+        let reject = |message| Err(MetadataError::InvalidConfig(message));
+        if check_topic_name(name).is_err() {
+            return reject(
+                "The name of a link must have 1 to 249 letters, digits, '.', '_' or '-'."
+                    .to_owned(),
+            );
+        }
+        let values = change.alteration.of_resource(&change.resource, image)?;
+        if values.is_empty() {
+            return match image
+                .topics_of_link(name)
+                .find(|topic| topic.is_read_only())
+            {
+                Some(topic) => reject(format!(
+                    "Link {name} still has the read-only topic {}. Complete a switchover or failover, or pause the link and delete its topics.",
+                    topic.name
+                )),
+                None => Ok(()),
+            };
+        }
+        if LinkConfig::parse(&values)?.is_tiered && !image.settings().has_remote_storage() {
+            return reject("Tiered mirrors need a broker with --remote-storage.".to_owned());
+        }
+        if image.link(name).is_err() && image.links().count() >= LINKS_MAX {
+            return reject(format!("There can be at most {LINKS_MAX} links."));
+        }
+        Ok(())
+    }
+
+    /// Updates the topics that are affected if `record` changes a link. A link adopts the mirrors of its source that have
+    /// none, releases its held topics when it begins to follow losses, and is forgotten by its topics when it is deleted.
+    pub(super) fn prepare_link_change(
+        &mut self,
+        record: &MetadataRecord,
+        records: &mut Vec<MetadataRecord>,
+    ) {
+        let (name, config) = match record {
+            MetadataRecord::SetResourceConfigs { resource, values }
+                if resource.kind == ResourceKind::LINK =>
+            {
+                (&*resource.name, LinkConfig::parse(values).ok())
+            }
+            _ => return,
+        };
+        let image = self.state.image().clone();
+        let was_holding = image.link(name).is_ok_and(|old| !old.follows_loss);
+        for topic in image.topics().filter(|topic| !topic.is_bucket_view()) {
+            let is_orphan = topic.mirror().is_some() && topic.link().is_none();
+            self.edit_origin(topic.id, records, |origin| match &config {
+                Some(new) if is_orphan && *origin.source == new.bootstrap => {
+                    origin.link = name.into()
+                }
+                Some(new) if *origin.link == *name && was_holding && new.follows_loss => {
+                    origin.held = None
+                }
+                None if *origin.link == *name => origin.link = Arc::default(),
+                _ => {}
+            });
+        }
+    }
+
+    /// Validates an action for all of its topics, and then records it.
+    pub(super) fn act(
+        &mut self,
+        link: &str,
+        action: &LinkAction,
+        records: &mut Vec<MetadataRecord>,
+    ) -> Result<(), MetadataError> {
+        let config = Arc::clone(self.state.image().link(link)?);
+        match action {
+            LinkAction::Sync => {}
+            LinkAction::Freeze(names) | LinkAction::Unfreeze(names) => {
+                let topics = self.named_topics(names.iter())?;
+                topics
+                    .iter()
+                    .try_for_each(|topic| check_freezable(topic, link))?;
+                let frozen_by = matches!(action, LinkAction::Freeze(_)).then_some(link);
+                for topic in topics {
+                    self.set_hidden(&topic, FROZEN_CONFIG, frozen_by, records);
+                }
+            }
+            LinkAction::Promote(names) | LinkAction::Failover(names) => {
+                let topics = self.named_topics(names.iter())?;
+                if let Some(other) = topics
+                    .iter()
+                    .find(|it| it.link() != Some(link) || it.config.is_frozen)
+                {
+                    return Err(rejected(other, "is not a mirror of this link"));
+                }
+                for topic in topics.iter().filter(|topic| topic.followed().is_some()) {
+                    let mark = matches!(action, LinkAction::Failover(_)).then_some(link);
+                    self.set_hidden(topic, FAILOVER_CONFIG, mark, records);
+                    self.begin_promotion(topic, records);
+                }
+            }
+            LinkAction::Reverse {
+                cluster_id,
+                topics: copies,
+            } => {
+                check_name("source cluster ID", cluster_id)?;
+                let topics = self.named_topics(copies.iter().map(|copy| &copy.topic))?;
+                topics
+                    .iter()
+                    .zip(copies)
+                    .try_for_each(|(topic, copy)| check_reversible(topic, link, copy))?;
+                for (topic, copy) in topics
+                    .iter()
+                    .zip(copies)
+                    .filter(|(it, _)| it.config.is_frozen)
+                {
+                    let origin = Arc::new(Origin {
+                        link: link.into(),
+                        source: config.bootstrap.as_str().into(),
+                        cluster_id: cluster_id.as_str().into(),
+                        topic_id: copy.topic_id,
+                        epochs: vec![0; copy.ends.len()],
+                        epoch_floor: self.leader_epochs(topic).into_iter().max().unwrap_or(0),
+                        ..Origin::default()
+                    });
+                    // In this order, the topic is not writable even if only the first record becomes durable.
+                    if topic.followed().is_none() {
+                        self.write(
+                            MetadataRecord::SetOrigin {
+                                id: topic.id,
+                                origin,
+                            },
+                            records,
+                        );
+                    }
+                    self.set_hidden(topic, FROZEN_CONFIG, None, records);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn named_topics<'a>(
+        &self,
+        names: impl Iterator<Item = &'a String>,
+    ) -> Result<Vec<Arc<Topic>>, MetadataError> {
+        let mut seen = BTreeSet::new();
+        let topics = names.map(|name| match self.state.image().topic(name) {
+            Some(topic) if seen.insert(topic.id) => Ok(Arc::clone(topic)),
+            Some(topic) => Err(rejected(topic, "is named twice")),
+            None => Err(MetadataError::NoSuchTopic(name.clone())),
+        });
+        topics.collect()
+    }
+
+    /// Sets a hidden override to the name of a link, or removes it.
+    fn set_hidden(
+        &mut self,
+        topic: &Topic,
+        key: &str,
+        link: Option<&str>,
+        records: &mut Vec<MetadataRecord>,
+    ) {
+        let mut overrides = topic.overrides.clone();
+        overrides.remove(key);
+        overrides.extend(link.map(|link| (key.to_owned(), link.to_owned())));
+        if overrides != topic.overrides {
+            self.write(
+                MetadataRecord::SetTopicOverrides {
+                    id: topic.id,
+                    overrides,
+                },
+                records,
+            );
+        }
+    }
+
+    fn leader_epochs(&self, topic: &Topic) -> Vec<i32> {
+        let epoch = |index| match topic.state(index) {
+            Some(state) => state.leader_epoch,
+            None => PartitionState::unreplicated(topic, index, self.generation, 0).leader_epoch,
+        };
+        (0..topic.partitions).map(epoch).collect()
+    }
+
+    /// Stops mirroring, in leader epochs above those of all mirrored batches.
+    fn begin_promotion(&mut self, topic: &Topic, records: &mut Vec<MetadataRecord>) {
+        let (epochs, generation) = (self.leader_epochs(topic), self.generation);
+        if !mutant::is(Mutant::PromotionKeepsEpoch) {
+            let next = (0..).zip(epochs.iter().map(|epoch| epoch.saturating_add(1)));
+            self.raise_leader_epochs(topic, next, records);
+        }
+        self.edit_origin(topic.id, records, |origin| {
+            (origin.epochs, origin.epoch_floor, origin.held) = (epochs, 0, None);
+            origin.phase = Phase::Promoting { generation };
+        });
+    }
+}
+
+fn check_freezable(topic: &Topic, link: &str) -> Result<(), MetadataError> {
+    if topic.is_internal() {
+        Err(rejected(topic, "is internal"))
+    } else if topic.config.is_diskless {
+        Err(rejected(
+            topic,
+            "is diskless and cannot become a mirror. Stop its producers, and fail over once there is no lag",
+        ))
+    } else if topic.mirror().is_none() && topic.link() == Some(link) {
+        Ok(())
+    } else {
+        topic.check_writable()
+    }
+}
+
+fn check_reversible(topic: &Topic, link: &str, copy: &PromotedTopic) -> Result<(), MetadataError> {
+    let is_reversed = topic
+        .followed()
+        .is_some_and(|origin| origin.topic_id == copy.topic_id);
+    if topic.link() != Some(link) || !(is_reversed || topic.config.is_frozen) {
+        Err(rejected(topic, "is not frozen for this link"))
+    } else if copy.source_topic_id != topic.id
+        || copy.topic_id == topic.id
+        || copy.topic_id.is_nil()
+    {
+        Err(rejected(topic, "is not the source of the promoted topic"))
+    } else if !is_reversed && i32::try_from(copy.ends.len()) != Ok(topic.partitions) {
+        Err(rejected(topic, "has partitions that were not mirrored"))
+    } else {
+        Ok(())
+    }
+}
+
+fn rejected(topic: &Topic, why: &str) -> MetadataError {
+    MetadataError::InvalidRequest(format!("Topic {} {why}.", topic.name))
+}

@@ -1,0 +1,383 @@
+//! Metadata changes for mirror topics, which mirror topics of another cluster. Until it is promoted, a mirror topic is
+//! created, altered and deleted along with its source topic.
+//!
+//! Invariant: no change in the source cluster affects a topic that has left [`Phase::Following`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tailwater_mutant::{self as mutant, Mutant};
+use uuid::Uuid;
+
+use super::{Controller, REQUEST_PARTITIONS_MAX, too_many_partitions};
+use crate::cluster::REGIONS_LEVEL;
+use crate::config::{Overrides, REMOTE_STORAGE_CONFIG, TopicConfig, check_stored_topic};
+use crate::limits::check_name;
+use crate::link::{
+    FAILOVER_CONFIG, FROZEN_CONFIG, HISTORY_CONFIG, LinkConfig, history_after_failover,
+    is_local_config,
+};
+use crate::record::MetadataRecord;
+use crate::request::MirrorRequest;
+use crate::{
+    CreateTopic, Handover, MetadataError, Origin, PartitionState, Phase, Topic, check_topic_name,
+};
+
+/// The highest source leader epoch that is accepted, which leaves room for local ones.
+const SOURCE_EPOCH_MAX: i32 = i32::MAX / 2;
+
+/// A topic's metadata in the source cluster.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SourceTopic {
+    /// The topic's name, which is the same in both clusters.
+    pub name: Arc<str>,
+    /// The source topic's identity, with one leader epoch per partition. The epochs of partitions that already exist
+    /// locally are ignored.
+    pub origin: Origin,
+    /// The topic's configuration overrides, which must already be valid for this broker.
+    pub overrides: BTreeMap<String, String>,
+}
+
+/// The leader epoch of a mirror partition's source.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct SourceEpoch {
+    /// The mirror topic's ID in this cluster.
+    pub topic_id: Uuid,
+    /// The partition index.
+    pub partition: i32,
+    /// The leader epoch in the source cluster.
+    pub leader_epoch: i32,
+    /// The local leader epoch in which the leader has truncated the log, if it has. That epoch must end.
+    pub truncated_in: Option<i32>,
+}
+
+impl Controller {
+    pub(super) fn change_mirrors(
+        &mut self,
+        request: MirrorRequest,
+        records: &mut Vec<MetadataRecord>,
+    ) -> Result<(), MetadataError> {
+        self.require_level(REGIONS_LEVEL, "A link")?;
+        match request {
+            MirrorRequest::Sync {
+                source,
+                new_topic_id,
+            } => self.sync_mirror(*source, new_topic_id, records)?,
+            MirrorRequest::Delete(id) => {
+                if let Some(topic) = self.followed(id)
+                    && self
+                        .state
+                        .image()
+                        .link(topic.link().unwrap_or_default())?
+                        .follows_loss
+                {
+                    self.begin_remote_deletion(&topic, records)?;
+                    self.cancel_elections(&topic);
+                    self.write(MetadataRecord::DeleteTopic { id }, records);
+                }
+            }
+            MirrorRequest::Hold(id, reason) => {
+                check_name("reason", &reason)?;
+                if !reason.is_empty() && self.followed(id).is_some() {
+                    self.edit_origin(id, records, |origin| {
+                        _ = origin.held.get_or_insert(reason.into())
+                    });
+                }
+            }
+            MirrorRequest::RaiseEpochs(mut epochs) => {
+                epochs.retain(|it| it.leader_epoch <= SOURCE_EPOCH_MAX);
+                epochs.sort_by_key(|it| (it.topic_id, it.partition));
+                epochs.dedup_by_key(|it| (it.topic_id, it.partition));
+                for epochs in epochs.chunk_by(|a, b| a.topic_id == b.topic_id) {
+                    self.raise_source_epochs(epochs, records);
+                }
+            }
+            MirrorRequest::Act { link, action } => self.act(&link, &action, records)?,
+            MirrorRequest::EndPromotions(topics) => {
+                for (id, handovers) in topics {
+                    self.end_promotion(id, handovers, records);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a topic if a link mirrors it and its promotion has not started.
+    fn followed(&self, id: Uuid) -> Option<Arc<Topic>> {
+        let topic = self.state.image().topic_by_id(id);
+        topic
+            .filter(|it| it.followed().is_some() && it.link().is_some())
+            .cloned()
+    }
+
+    /// Records the changes that `edit` makes to a topic's origin, if it has one.
+    pub(super) fn edit_origin(
+        &mut self,
+        id: Uuid,
+        records: &mut Vec<MetadataRecord>,
+        edit: impl FnOnce(&mut Origin),
+    ) {
+        let Some(old) = self
+            .state
+            .image()
+            .topic_by_id(id)
+            .and_then(|it| it.origin.as_deref())
+        else {
+            return;
+        };
+        let mut new = old.clone();
+        edit(&mut new);
+        if new != *old {
+            self.write(
+                MetadataRecord::SetOrigin {
+                    id,
+                    origin: Arc::new(new),
+                },
+                records,
+            );
+        }
+    }
+
+    fn sync_mirror(
+        &mut self,
+        mut source: SourceTopic,
+        new_topic_id: Uuid,
+        records: &mut Vec<MetadataRecord>,
+    ) -> Result<(), MetadataError> {
+        let (image, origin) = (self.state.image(), &mut source.origin);
+        let link = Arc::clone(image.link(&origin.link)?);
+        check_topic_name(&source.name)?;
+        check_name("source cluster ID", &origin.cluster_id)?;
+        check_stored_topic(&source.overrides)?;
+        if link.is_paused || !link.selects(&source.name) {
+            return Ok(());
+        }
+        if origin.epochs.is_empty()
+            || origin
+                .epochs
+                .iter()
+                .any(|it| !(0..=SOURCE_EPOCH_MAX).contains(it))
+        {
+            return Err(MetadataError::InvalidRequest(
+                "The source topic has invalid leader epochs.".to_owned(),
+            ));
+        }
+        (origin.phase, origin.held, origin.epoch_floor) = (Phase::Following, None, 0);
+        origin.source = link.bootstrap.as_str().into();
+        source.overrides.retain(|name, _| !is_local_config(name));
+        let topic = image.topic(&source.name).cloned();
+        let added = origin
+            .epochs
+            .len()
+            .saturating_sub(topic.as_ref().map_or(0, |it| it.partitions as usize));
+        self.check_partition_limits(origin.epochs.len(), added)?;
+        if self.is_clustered() && added > REQUEST_PARTITIONS_MAX {
+            return Err(too_many_partitions());
+        }
+        match topic {
+            Some(topic) => self.update_mirror(&topic, source, records),
+            None => self.create_mirror(new_topic_id, source, &link, records),
+        }
+    }
+
+    fn create_mirror(
+        &mut self,
+        id: Uuid,
+        source: SourceTopic,
+        link: &LinkConfig,
+        records: &mut Vec<MetadataRecord>,
+    ) -> Result<(), MetadataError> {
+        let SourceTopic {
+            name,
+            origin,
+            mut overrides,
+        } = source;
+        let image = self.state.image();
+        if id.is_nil() || id == origin.topic_id || image.topic_by_id(id).is_some() {
+            return Err(MetadataError::InvalidRequest(format!(
+                "The topic ID {id} is reserved or in use."
+            )));
+        }
+        if link.is_tiered && !TopicConfig::resolve(image.settings(), &overrides).compact {
+            overrides.insert(REMOTE_STORAGE_CONFIG.to_owned(), "true".to_owned());
+        }
+        self.check_tiering(&name, &Overrides::new(), &overrides)?;
+        self.check_topic_config_size(&Overrides::new(), &overrides)?;
+        let mut states = Vec::new();
+        if self.is_clustered() {
+            let layout = CreateTopic {
+                name: name.to_string(),
+                num_partitions: partition_count(&origin),
+                replication_factor: -1,
+                assignments: Vec::new(),
+                configs: Vec::new(),
+            };
+            states = in_source_epochs(
+                self.place_topic(&layout, id, layout.num_partitions, &overrides)?,
+                &origin,
+            );
+        }
+        self.write(
+            MetadataRecord::CreateMirror {
+                id,
+                name,
+                overrides,
+                origin: Arc::new(origin),
+            },
+            records,
+        );
+        self.write_new_states(id, states, records);
+        Ok(())
+    }
+
+    fn update_mirror(
+        &mut self,
+        topic: &Topic,
+        source: SourceTopic,
+        records: &mut Vec<MetadataRecord>,
+    ) -> Result<(), MetadataError> {
+        let SourceTopic {
+            name,
+            origin,
+            mut overrides,
+        } = source;
+        let is_same = topic
+            .followed()
+            .is_some_and(|it| it.cluster_id == origin.cluster_id && it.is_topic(origin.topic_id));
+        if !is_same || topic.link().is_some_and(|link| *link != *origin.link) {
+            return Err(MetadataError::TopicAlreadyExists(name.to_string()));
+        }
+        let local = topic.overrides.clone().into_iter();
+        // A power loss can interrupt a reversal before the topic is unfrozen.
+        overrides.extend(local.filter(|(name, _)| is_local_config(name) && name != FROZEN_CONFIG));
+        self.check_tiering(&name, &topic.overrides, &overrides)?;
+        self.check_topic_config_size(&topic.overrides, &overrides)?;
+        let (id, partitions) = (topic.id, partition_count(&origin));
+        if self.is_clustered() && partitions > topic.partitions {
+            let states = self.place_added_partitions(topic, partitions, None)?;
+            self.write(MetadataRecord::SetPartitions { id, partitions }, records);
+            self.write_new_states(id, in_source_epochs(states, &origin), records);
+        }
+        self.edit_origin(id, records, |current| {
+            current
+                .epochs
+                .extend(origin.epochs.iter().skip(current.epochs.len()));
+            (current.link, current.source) = (origin.link, origin.source);
+            if !origin.topic_id.is_nil() && origin.topic_id != id {
+                current.topic_id = origin.topic_id;
+            }
+        });
+        if overrides != topic.overrides {
+            let before = self.state.image().clone();
+            self.write(MetadataRecord::SetTopicOverrides { id, overrides }, records);
+            if self.is_clustered() {
+                self.apply_config_changes(&before, records);
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the source's epochs for partitions of one topic, after raising the local epochs to at least those.
+    fn raise_source_epochs(&mut self, epochs: &[SourceEpoch], records: &mut Vec<MetadataRecord>) {
+        let Some(topic) = epochs.first().and_then(|it| self.followed(it.topic_id)) else {
+            return;
+        };
+        let next_local = |it: &SourceEpoch| {
+            it.truncated_in
+                .map_or(0, |epoch| epoch.min(SOURCE_EPOCH_MAX) + 1)
+        };
+        if !mutant::is(Mutant::MirrorEpochNotRaised) {
+            let local = epochs
+                .iter()
+                .map(|it| (it.partition, it.leader_epoch.max(next_local(it))));
+            self.raise_leader_epochs(&topic, local, records);
+        }
+        self.edit_origin(topic.id, records, |origin| {
+            for source in epochs {
+                if let Some(known) = origin.epochs.get_mut(source.partition as usize) {
+                    *known = (*known).max(source.leader_epoch);
+                }
+                if origin.epoch_floor > 0 {
+                    origin.epoch_floor = origin.epoch_floor.max(next_local(source));
+                }
+            }
+        });
+    }
+
+    /// Raises the leader epochs of a cluster's partitions to at least the given ones, by ascending partition index.
+    pub(super) fn raise_leader_epochs(
+        &mut self,
+        topic: &Topic,
+        epochs: impl Iterator<Item = (i32, i32)>,
+        records: &mut Vec<MetadataRecord>,
+    ) {
+        let states = epochs.filter_map(|(index, leader_epoch)| {
+            let old = topic
+                .state(index)
+                .filter(|old| old.leader_epoch < leader_epoch)?;
+            let partition_epoch = old.partition_epoch.saturating_add(1);
+            Some((
+                index,
+                PartitionState {
+                    leader_epoch,
+                    partition_epoch,
+                    ..old.clone()
+                },
+            ))
+        });
+        self.write_new_states(topic.id, states.collect(), records);
+    }
+
+    fn end_promotion(
+        &mut self,
+        id: Uuid,
+        handovers: Vec<Handover>,
+        records: &mut Vec<MetadataRecord>,
+    ) {
+        let Some(topic) = self.state.image().topic_by_id(id).cloned() else {
+            return;
+        };
+        if let Some(origin) = &topic.origin
+            && let Phase::Promoting { generation } = origin.phase
+            && handovers.len() == origin.epochs.len()
+        {
+            let mut overrides = topic.overrides.clone();
+            if overrides.remove(FAILOVER_CONFIG).is_some() {
+                let history = history_after_failover(&topic, &origin.epochs, &handovers);
+                overrides.insert(HISTORY_CONFIG.to_owned(), history);
+                self.write(MetadataRecord::SetTopicOverrides { id, overrides }, records);
+            }
+            self.edit_origin(id, records, |origin| {
+                origin.phase = Phase::Promoted {
+                    generation,
+                    handovers,
+                }
+            });
+        }
+    }
+}
+
+/// Checks that a client may replace the overrides of `topic` by `new`. On a mirror, only local keys may change.
+pub(super) fn check_alterable(topic: &Topic, new: &Overrides) -> Result<(), MetadataError> {
+    let [old_copied, new_copied] =
+        [&topic.overrides, new].map(|all| all.iter().filter(|(name, _)| !is_local_config(name)));
+    match old_copied.eq(new_copied) && !topic.config.is_frozen {
+        true => Ok(()),
+        false => topic.check_writable(),
+    }
+}
+
+fn partition_count(origin: &Origin) -> i32 {
+    i32::try_from(origin.epochs.len()).expect("partition count is limited")
+}
+
+fn in_source_epochs(
+    mut states: Vec<(i32, PartitionState)>,
+    origin: &Origin,
+) -> Vec<(i32, PartitionState)> {
+    for (index, state) in &mut states {
+        state.leader_epoch = origin.epoch(*index);
+    }
+    states
+}

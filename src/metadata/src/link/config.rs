@@ -1,0 +1,114 @@
+//! The configuration of a link.
+
+use std::fmt::Display;
+use std::num::NonZeroU64;
+use std::str::FromStr;
+use std::time::Duration;
+
+use super::Pattern;
+use crate::config::{Overrides, REMOTE_STORAGE_CONFIG, link_default};
+use crate::{MetadataError, OFFSETS_TOPIC, TRANSACTIONS_TOPIC, check_topic_name};
+
+/// The validated configuration of a link.
+#[derive(Debug, Clone, PartialEq)]
+pub struct LinkConfig {
+    /// The source's bootstrap servers, as `HOST:PORT,...`.
+    pub bootstrap: String,
+    /// The name of the client properties file, which has no path separator.
+    pub secret: Option<String>,
+    /// The topic pattern. [`Self::selects`] has the exceptions.
+    pub topics: Pattern,
+    /// The groups whose committed offsets are synced, if any.
+    pub groups: Option<Pattern>,
+    /// Each node's fetch rate limit in bytes per second.
+    pub bytes_per_s: Option<NonZeroU64>,
+    /// The interval for syncing topics, configurations and committed offsets.
+    pub refresh: Duration,
+    /// `paused`.
+    pub is_paused: bool,
+    /// Whether mirrors are truncated and deleted with their source.
+    pub follows_loss: bool,
+    /// `remote.storage.enable`.
+    pub is_tiered: bool,
+    /// `sync.schemas`.
+    pub syncs_schemas: bool,
+    /// `sync.acls`.
+    pub syncs_acls: bool,
+    /// `sync.quotas`.
+    pub syncs_quotas: bool,
+}
+
+impl LinkConfig {
+    /// Parses the values of a link's keys.
+    ///
+    /// # Errors
+    /// `InvalidConfig`, naming a key that is invalid or missing.
+    pub fn parse(values: &Overrides) -> Result<Self, MetadataError> {
+        let (bootstrap, secret): (String, String) = (
+            value(values, "bootstrap.servers")?,
+            value(values, "secret")?,
+        );
+        if bootstrap.is_empty() {
+            return Err(invalid("bootstrap.servers", "expected HOST:PORT,..."));
+        }
+        if !secret.is_empty() && check_topic_name(&secret).is_err() {
+            return Err(invalid(
+                "secret",
+                "expected the name of a file in --link-secrets-dir",
+            ));
+        }
+        Ok(Self {
+            bootstrap,
+            secret: Some(secret).filter(|name| !name.is_empty()),
+            topics: value(values, "topics")?,
+            groups: Some(value::<Pattern>(values, "groups")?).filter(|it| !it.text().is_empty()),
+            bytes_per_s: NonZeroU64::new(value(values, "bytes.per.second")?),
+            refresh: Duration::from_millis(value(values, "refresh.ms")?),
+            is_paused: value(values, "paused")?,
+            follows_loss: value::<String>(values, "on.source.loss")? == "follow",
+            is_tiered: value(values, REMOTE_STORAGE_CONFIG)?,
+            syncs_schemas: value(values, "sync.schemas")?,
+            syncs_acls: value(values, "sync.acls")?,
+            syncs_quotas: value(values, "sync.quotas")?,
+        })
+    }
+
+    /// Returns whether the link mirrors the source topic `name`. The topics of Tailwater's services must be named
+    /// literally, because a second cluster would run the same jobs.
+    pub fn selects(&self, name: &str) -> bool {
+        match name {
+            OFFSETS_TOPIC | TRANSACTIONS_TOPIC => false,
+            "_schemas" => self.syncs_schemas,
+            _ if name.starts_with("_tailwater") => self.topics.names().any(|it| it == name),
+            _ => self.topics.matches(name),
+        }
+    }
+}
+
+/// Returns whether a topic key describes how one cluster stores or places the topic. A link does not copy such a key,
+/// and it can be set on a mirror.
+pub fn is_local_config(name: &str) -> bool {
+    const PREFIXES: [&str; 6] = [
+        "follower.",
+        "leader.",
+        "link.",
+        "local.retention.",
+        "remote.",
+        "storage.",
+    ];
+    name != super::HISTORY_CONFIG && PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+fn value<T: FromStr<Err: Display>>(values: &Overrides, name: &str) -> Result<T, MetadataError> {
+    let text = values
+        .get(name)
+        .map(String::as_str)
+        .or_else(|| link_default(name));
+    text.ok_or_else(|| invalid(name, "it is required"))?
+        .parse()
+        .map_err(|why| invalid(name, why))
+}
+
+fn invalid(name: &str, why: impl Display) -> MetadataError {
+    MetadataError::InvalidConfig(format!("Invalid link configuration {name}: {why}"))
+}

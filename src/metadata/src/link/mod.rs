@@ -1,0 +1,29 @@
+//! Links: named connections to other clusters, whose topics this cluster mirrors. See docs/decisions/links.md.
+//!
+//! A link is a configuration resource of type [`ResourceKind::LINK`](crate::config::ResourceKind::LINK).
+
+mod action;
+mod config;
+mod history;
+mod pattern;
+mod status;
+
+pub use action::{LinkAction, PromotedTopic};
+pub use config::{LinkConfig, is_local_config};
+pub(crate) use history::{FAILOVER_CONFIG, history_after_failover};
+pub use history::{HISTORY_CONFIG, history_of};
+pub use pattern::Pattern;
+pub use status::{LinkStatus, PartitionStatus, TopicState, TopicStatus};
+
+/// The key of a link whose value is its [`LinkStatus`] as JSON. DescribeConfigs returns it only if it is requested alone.
+pub const STATUS_CONFIG: &str = "status";
+
+/// The key of a link that IncrementalAlterConfigs sets to a [`LinkAction`] as JSON, to run it. It is not stored.
+pub const ACTION_CONFIG: &str = "action";
+
+/// The read-only topic key that names the source topic, as `CLUSTER_ID/TOPIC_UUID`. After a promotion, DescribeConfigs
+/// returns it only if it is requested by name.
+pub const SOURCE_CONFIG: &str = "link.source";
+
+/// The hidden topic override that names the link for whose switchover the topic is frozen.
+pub(crate) const FROZEN_CONFIG: &str = "link.frozen";

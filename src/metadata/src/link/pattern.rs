@@ -1,0 +1,68 @@
+//! The selection of topics and groups by name.
+
+use std::str::FromStr;
+
+use regex::bytes::{Regex, RegexBuilder};
+
+use crate::check_topic_name;
+
+/// The limits on an expression's text and compiled size. Without Unicode classes, they also bound the time to compile it.
+const TEXT_BYTES_MAX: usize = 16 << 10;
+const COMPILED_BYTES_MAX: usize = 1 << 20;
+
+/// A regular expression that must match a whole name. Commas also separate alternatives, unless the expression contains
+/// braces.
+#[derive(Debug, Clone)]
+pub struct Pattern {
+    text: String,
+    whole: Regex,
+}
+
+impl PartialEq for Pattern {
+    fn eq(&self, other: &Self) -> bool {
+        self.text == other.text
+    }
+}
+
+impl FromStr for Pattern {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text.len() > TEXT_BYTES_MAX {
+            return Err(format!("the pattern is longer than {TEXT_BYTES_MAX} bytes"));
+        }
+        let text = if text.contains('{') {
+            text.to_owned()
+        } else {
+            text.replace(',', "|")
+        };
+        let compile = |text: &str| {
+            RegexBuilder::new(text)
+                .unicode(false)
+                .size_limit(COMPILED_BYTES_MAX)
+                .build()
+        };
+        let whole = compile(&text).and_then(|_| compile(&format!("^(?:{text})$")));
+        let whole = whole.map_err(|error| format!("{error}\nuse '.*' to match all names"))?;
+        Ok(Self { text, whole })
+    }
+}
+
+impl Pattern {
+    /// Returns whether the whole of `name` matches.
+    pub fn matches(&self, name: &str) -> bool {
+        self.whole.is_match(name.as_bytes())
+    }
+
+    /// Returns the alternatives that are literal topic names.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.text
+            .split('|')
+            .filter(|name| check_topic_name(name).is_ok() && self.matches(name))
+    }
+
+    /// Returns the expression.
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+}

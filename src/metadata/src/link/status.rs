@@ -1,0 +1,201 @@
+//! The status of a link, as a broker reports it to clients and to other nodes.
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::Handover;
+
+/// The status of one link.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkStatus {
+    /// The link's name.
+    pub link: String,
+    /// The source's bootstrap servers.
+    pub source: String,
+    /// The source's cluster ID, once it has responded.
+    pub source_cluster_id: Option<String>,
+    /// Whether the link is paused.
+    pub paused: bool,
+    /// An error that is not specific to a topic or group, such as an unreachable source or node.
+    pub problem: Option<String>,
+    /// The number of groups whose offsets are synced, or `None` if the link syncs none.
+    pub groups: Option<usize>,
+    /// An error that prevents a group's offsets from being synced.
+    pub groups_problem: Option<String>,
+    /// Warnings about groups and ACLs that differ from the source.
+    pub notes: Vec<String>,
+    /// The topics, sorted by name.
+    pub topics: Vec<TopicStatus>,
+}
+
+/// The state of a topic in its link.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TopicState {
+    /// The source topic cannot be mirrored.
+    #[default]
+    Rejected,
+    /// The topic is being mirrored.
+    Following,
+    /// The topic is a mirror, but its link is paused or no longer selects it.
+    Paused,
+    /// Mirroring has stopped, because the mirror has records that the source has lost.
+    Held,
+    /// Promotion has started. The partitions' leaders complete it.
+    Promoting,
+    /// The topic has been promoted, and accepts producers.
+    Promoted,
+    /// The topic is a local one that is read-only for a switchover.
+    Frozen,
+}
+
+/// The status of one topic.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TopicStatus {
+    /// The topic's name.
+    pub topic: String,
+    /// The local topic's ID; nil if the topic is rejected.
+    pub topic_id: Uuid,
+    /// The ID of the topic that this one mirrors or last mirrored; nil if unknown.
+    pub source_topic_id: Uuid,
+    /// The topic's state.
+    pub state: TopicState,
+    /// The partitions by index. `None` if no leader has reported.
+    pub partitions: Vec<Option<PartitionStatus>>,
+    /// Where mirroring ended in each partition of a promoted topic.
+    pub handovers: Vec<Handover>,
+    /// An error that prevents the topic or one of its partitions from being mirrored.
+    pub problem: Option<String>,
+    /// A warning about configurations or records that could not be copied.
+    pub note: Option<String>,
+}
+
+/// The status of one partition on its leader.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PartitionStatus {
+    /// The local leader epoch.
+    pub leader_epoch: i32,
+    /// The local high watermark.
+    pub end: i64,
+    /// Whether every local record is committed and no transaction is open. The `end` of a frozen topic is then final.
+    pub is_settled: bool,
+    /// The last known high watermark of the source. `None` if the source has not responded to this leader.
+    pub source_end: Option<i64>,
+    /// The age of the newest local record while the partition lags, or the time since the source last responded, in
+    /// ms. 0 if it is caught up.
+    pub lag_ms: u64,
+    /// The age in ms of the responses that `source_end` and the partition count are based on.
+    pub silent_ms: u64,
+}
+
+impl LinkStatus {
+    /// Returns the status of one topic.
+    pub fn topic(&self, name: &str) -> Option<&TopicStatus> {
+        let index = self
+            .topics
+            .binary_search_by_key(&name, |it| &it.topic)
+            .ok()?;
+        Some(&self.topics[index])
+    }
+
+    /// Returns the topics that are [mirrors](TopicState::is_mirror).
+    pub fn mirrors(&self) -> impl Iterator<Item = &TopicStatus> {
+        self.topics.iter().filter(|it| it.state.is_mirror())
+    }
+
+    /// Returns the sum of the mirrors' [`TopicStatus::lag_records`], if all are known.
+    pub fn lag_records(&self) -> Option<i64> {
+        self.mirrors()
+            .try_fold(0, |sum, it| Some(it.lag_records()?.saturating_add(sum)))
+    }
+
+    /// Returns the first error of the link, its topics or its groups.
+    pub fn first_problem(&self) -> Option<String> {
+        let of_topic = |it: &TopicStatus| Some(format!("{}: {}", it.topic, it.problem.as_ref()?));
+        let problem = self
+            .problem
+            .clone()
+            .or_else(|| self.topics.iter().find_map(of_topic));
+        problem.or_else(|| self.groups_problem.clone())
+    }
+
+    /// Returns `switching`, `paused`, `failing`, `mirroring` or `idle`, whichever applies first.
+    pub fn summary(&self) -> &'static str {
+        let has = |state| self.topics.iter().any(|it| it.state == state);
+        if has(TopicState::Frozen) || has(TopicState::Promoting) {
+            "switching"
+        } else if self.paused {
+            "paused"
+        } else if self.first_problem().is_some() {
+            "failing"
+        } else if has(TopicState::Following) {
+            "mirroring"
+        } else {
+            "idle"
+        }
+    }
+}
+
+impl TopicState {
+    /// Returns whether the topic is a copy whose promotion has not started.
+    pub fn is_mirror(self) -> bool {
+        matches!(self, Self::Following | Self::Paused | Self::Held)
+    }
+
+    /// Returns the name that the state has in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Rejected => "rejected",
+            Self::Following => "following",
+            Self::Paused => "paused",
+            Self::Held => "held",
+            Self::Promoting => "promoting",
+            Self::Promoted => "promoted",
+            Self::Frozen => "frozen",
+        }
+    }
+}
+
+impl TopicStatus {
+    /// Returns the last known number of source offsets that are not committed locally, if known for every partition.
+    pub fn lag_records(&self) -> Option<i64> {
+        let lags = self
+            .known()?
+            .map(|(it, end)| end.saturating_sub(it.end).max(0));
+        Some(lags.fold(0, i64::saturating_add))
+    }
+
+    /// Returns the largest [`PartitionStatus::lag_ms`], if known for every partition.
+    pub fn lag_ms(&self) -> Option<u64> {
+        self.known()?.map(|(it, _)| it.lag_ms).max()
+    }
+
+    /// Returns the largest [`PartitionStatus::silent_ms`], if known for every partition.
+    pub fn silent_ms(&self) -> Option<u64> {
+        self.known()?.map(|(it, _)| it.silent_ms).max()
+    }
+
+    /// Returns the high watermarks, if every partition is [settled](PartitionStatus::is_settled).
+    pub fn settled_ends(&self) -> Option<Vec<i64>> {
+        let ends = self
+            .partitions
+            .iter()
+            .map(|it| it.filter(|it| it.is_settled).map(|it| it.end));
+        ends.collect::<Option<Vec<_>>>()
+            .filter(|ends| !ends.is_empty())
+    }
+
+    /// Returns the partitions with their source ends, if all have one.
+    fn known(&self) -> Option<impl Iterator<Item = (&PartitionStatus, i64)>> {
+        let known = self
+            .partitions
+            .iter()
+            .flatten()
+            .filter_map(|it| Some((it, it.source_end?)));
+        (!self.partitions.is_empty() && known.clone().count() == self.partitions.len())
+            .then_some(known)
+    }
+}

@@ -1,0 +1,97 @@
+//! Evens out the preferred leaders by reordering replicas, which copies no data.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::CANDIDATES_MAX;
+use super::placement::{Counts, Placement};
+
+/// The preferred leaders, and the ways to change them.
+#[derive(Default)]
+struct Leaders {
+    counts: Counts,
+    /// For each pair of brokers, the partitions that the first leads and the second could lead.
+    handovers: BTreeMap<(i32, i32), BTreeSet<usize>>,
+}
+
+pub(super) fn even_out(placement: &mut Placement<'_>) {
+    let mut leaders = Leaders::default();
+    for (index, partition) in placement.partitions.iter().enumerate() {
+        let Some(&leader) = partition.replicas.first() else {
+            continue;
+        };
+        leaders.counts.add(partition.topic, leader, 1);
+        if placement.may_reorder(index) {
+            leaders.list(index, placement, true);
+        }
+    }
+    while let Some(chain) = leaders.find_chain(&placement.usable) {
+        for (from, to) in chain {
+            leaders.hand_over(placement, from, to);
+        }
+    }
+}
+
+impl Leaders {
+    /// Adds a partition to `handovers`, or removes it.
+    fn list(&mut self, index: usize, placement: &Placement<'_>, is_listed: bool) {
+        let partition = &placement.partitions[index];
+        for follower in &partition.replicas[1..] {
+            let pair = (partition.replicas[0], *follower);
+            let partitions = self.handovers.entry(pair).or_default();
+            match is_listed && placement.may_lead(index, *follower) {
+                true => partitions.insert(index),
+                false => partitions.remove(&index),
+            };
+        }
+    }
+
+    /// Finds handovers that together move one leadership to a broker that has at least two fewer. Several are needed if
+    /// those brokers share no partition. They are returned last to first, so that none affects the next.
+    fn find_chain(&self, usable: &[i32]) -> Option<Vec<(i32, i32)>> {
+        let mut sources = usable.to_vec();
+        sources.sort_by_key(|id| Reverse(self.counts.of(*id)));
+        sources.into_iter().find_map(|source| {
+            let mut reached_from = BTreeMap::from([(source, source)]);
+            let mut queue = VecDeque::from([source]);
+            while let Some(from) = queue.pop_front() {
+                for &to in usable {
+                    let partitions = self.handovers.get(&(from, to));
+                    if partitions.is_some_and(|it| !it.is_empty())
+                        && !reached_from.contains_key(&to)
+                    {
+                        reached_from.insert(to, from);
+                        queue.push_back(to);
+                    }
+                }
+            }
+            let mut to = *reached_from.keys().min_by_key(|id| self.counts.of(**id))?;
+            if self.counts.of(source) - self.counts.of(to) < 2 {
+                return None;
+            }
+            let mut chain = Vec::new();
+            while to != source {
+                chain.push((reached_from[&to], to));
+                to = reached_from[&to];
+            }
+            Some(chain)
+        })
+    }
+
+    fn hand_over(&mut self, placement: &mut Placement<'_>, from: i32, to: i32) {
+        let candidates = self.handovers[&(from, to)].iter().copied();
+        let best = candidates.take(CANDIDATES_MAX).max_by_key(|&index| {
+            let partition = &placement.partitions[index];
+            let count = |broker| self.counts.of_topic(partition.topic, broker);
+            let is_changed = partition.replicas != partition.original;
+            (count(from) - count(to), is_changed)
+        });
+        let index = best.expect("a chain has only pairs with a partition");
+        self.list(index, placement, false);
+        let partition = &mut placement.partitions[index];
+        partition.replicas.sort_by_key(|id| *id != to);
+        self.counts.add(partition.topic, from, -1);
+        self.counts.add(partition.topic, to, 1);
+        self.list(index, placement, true);
+    }
+}

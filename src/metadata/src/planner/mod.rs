@@ -1,0 +1,184 @@
+//! Chooses new replicas for partitions, for both the [balancer](crate::balancer) and the `cluster` commands.
+//!
+//! In order of priority, a plan keeps disks within their limits, spreads each partition's replicas over racks, puts its
+//! preferred leader into its leader rack, and evens out the brokers. It changes nothing that its goal does not require.
+
+mod leaders;
+mod placement;
+#[cfg(test)]
+mod tests;
+mod weights;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use self::placement::Placement;
+
+/// The most partitions that are compared to choose one move, which keeps planning fast in large clusters.
+const CANDIDATES_MAX: usize = 256;
+
+/// A topic name and a partition index.
+pub type PartitionName = (Arc<str>, i32);
+
+/// The replicas of each partition. The first is the preferred leader.
+pub type Assignment = BTreeMap<PartitionName, Vec<i32>>;
+
+/// A registered broker.
+#[derive(Clone, Debug)]
+pub struct PlannedBroker {
+    /// `broker.rack`.
+    pub rack: Option<String>,
+    /// Whether the broker can take new replicas.
+    pub is_usable: bool,
+    /// Its disk, or `None` to assume that every replica fits.
+    pub disk: Option<PlannedDisk>,
+}
+
+/// The space on a broker's disk.
+#[derive(Clone, Copy, Debug)]
+pub struct PlannedDisk {
+    /// The space in use once the ongoing reassignments have copied their data.
+    pub used_bytes: f64,
+    /// The most that a plan may use.
+    pub limit_bytes: f64,
+}
+
+/// A partition before the plan.
+#[derive(Clone, Debug, Default)]
+pub struct PlannedPartition {
+    /// Its replicas once an ongoing reassignment is complete.
+    pub replicas: Vec<i32>,
+    /// Its size and traffic.
+    pub load: PartitionLoad,
+    /// The topic's `leader.rack`.
+    pub leader_rack: Option<Arc<str>>,
+    /// Whether it keeps its number of replicas whatever the goal, as a diskless partition does.
+    pub has_fixed_factor: bool,
+    /// Whether the plan must leave it as it is. Its load still counts.
+    pub is_pinned: bool,
+}
+
+/// The size and client traffic of a partition.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PartitionLoad {
+    /// The local size of one replica.
+    pub size_bytes: f64,
+    /// What producers write.
+    pub in_bytes_per_s: f64,
+    /// What consumers read.
+    pub out_bytes_per_s: f64,
+}
+
+impl PartitionLoad {
+    /// Returns the bytes per second that the replica at `position` among `replicas` receives and sends. The first also
+    /// sends to the consumers and the followers.
+    pub(crate) fn replica_traffic(&self, position: usize, replicas: usize) -> f64 {
+        match position {
+            0 => self.in_bytes_per_s * replicas as f64 + self.out_bytes_per_s,
+            _ => self.in_bytes_per_s,
+        }
+    }
+}
+
+/// What a plan is for.
+#[derive(Clone, Copy, Debug)]
+pub enum Goal<'a> {
+    /// Satisfy the racks, and even out the usable brokers' numbers of replicas and preferred leaders.
+    Rebalance {
+        /// The number of replicas that every partition gets, or `None` to keep it.
+        replication_factor: Option<usize>,
+    },
+    /// Move all replicas off these brokers, and no others.
+    Drain(&'a [i32]),
+    /// Only satisfy the racks.
+    Racks,
+    /// Satisfy the racks, free disks that are over their limit, and even out size and traffic as well as the numbers.
+    Load(LoadGoal),
+}
+
+/// The parameters of [`Goal::Load`].
+#[derive(Clone, Copy, Debug)]
+pub struct LoadGoal {
+    /// The difference between two brokers that is left alone, as a fraction of the mean. It must be positive.
+    pub tolerance: f64,
+    /// The most steps, each of which moves one replica or leadership.
+    pub steps_max: usize,
+    /// The write rate above which a partition is not copied, because a throttled copy would not catch up.
+    pub in_bytes_per_s_max: f64,
+}
+
+/// A partition with a replica for which there is no broker.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unplaced {
+    /// Every usable broker has a replica already.
+    #[error("too few brokers: {}-{} needs {needed} replicas, and only {available} can be placed; add a broker first", partition.0, partition.1)]
+    TooFewBrokers {
+        /// The partition.
+        partition: PartitionName,
+        /// Its replication factor.
+        needed: usize,
+        /// The replicas that have a broker.
+        available: usize,
+    },
+    /// The other brokers' disks are too full.
+    #[error("no broker has the disk space for a replica of {}-{}; free space or add a broker first", partition.0, partition.1)]
+    NoSpace {
+        /// The partition.
+        partition: PartitionName,
+    },
+}
+
+/// The result of [`plan`].
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// The new replicas of the partitions that must change.
+    pub changed: Assignment,
+    /// The partitions for which the goal is not reached.
+    pub unplaced: Vec<Unplaced>,
+    /// With [`Goal::Load`], the brokers whose size or traffic stays more than twice the tolerance above the mean.
+    pub overloaded: Vec<i32>,
+}
+
+/// Plans as much of `goal` as is possible. `brokers` are listed by ID. The result depends only on the arguments.
+pub fn plan(
+    brokers: &BTreeMap<i32, PlannedBroker>,
+    current: &BTreeMap<PartitionName, PlannedPartition>,
+    goal: Goal<'_>,
+) -> Plan {
+    let (mut placement, mut plan) = (Placement::new(brokers, current, goal), Plan::default());
+    let all = 0..placement.partitions.len();
+    let movable = Vec::from_iter(all.filter(|it| !placement.partitions[*it].input.is_pinned));
+    for &partition in &movable {
+        let placed = match goal {
+            Goal::Drain(drained) => placement.drain(partition, drained),
+            Goal::Rebalance {
+                replication_factor: Some(factor),
+            } if !placement.partitions[partition].input.has_fixed_factor => {
+                placement.resize(partition, factor)
+            }
+            _ => Ok(()),
+        };
+        plan.unplaced.extend(placed.err());
+    }
+    if !matches!(goal, Goal::Drain(_)) {
+        for &partition in &movable {
+            placement.spread_over_racks(partition);
+        }
+    }
+    match goal {
+        Goal::Rebalance { .. } | Goal::Drain(_) => {
+            while placement.even_out_replicas() {}
+            placement.prefer_leader_racks();
+            leaders::even_out(&mut placement);
+        }
+        Goal::Racks => placement.prefer_leader_racks(),
+        Goal::Load(goal) => {
+            placement.prefer_leader_racks();
+            plan.overloaded = weights::even_out(&mut placement, movable, goal);
+        }
+    }
+    let changed = placement.partitions.into_iter();
+    let changed = changed.filter(|partition| partition.replicas != partition.original);
+    plan.changed = changed.map(|it| (it.name.clone(), it.replicas)).collect();
+    plan
+}

@@ -1,0 +1,322 @@
+//! A plan in progress, and the steps that count replicas.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{CANDIDATES_MAX, Goal, PartitionName, PlannedBroker, PlannedPartition, Unplaced};
+
+/// The part of a disk's limit up to which optional moves fill it. The rest keeps growth from undoing them.
+const OPTIONAL_FILL: f64 = 0.95;
+
+pub(super) struct PlacedPartition<'a> {
+    pub(super) name: &'a PartitionName,
+    /// A number that identifies the topic.
+    pub(super) topic: usize,
+    pub(super) original: &'a [i32],
+    pub(super) input: &'a PlannedPartition,
+    pub(super) replicas: Vec<i32>,
+}
+
+/// A count per broker, in total and for each topic.
+#[derive(Default)]
+pub(super) struct Counts {
+    total: BTreeMap<i32, i64>,
+    by_topic: BTreeMap<(usize, i32), i64>,
+}
+
+impl Counts {
+    pub(super) fn add(&mut self, topic: usize, broker: i32, count: i64) {
+        *self.total.entry(broker).or_default() += count;
+        *self.by_topic.entry((topic, broker)).or_default() += count;
+    }
+
+    pub(super) fn of(&self, broker: i32) -> i64 {
+        self.total.get(&broker).copied().unwrap_or(0)
+    }
+
+    pub(super) fn of_topic(&self, topic: usize, broker: i32) -> i64 {
+        self.by_topic.get(&(topic, broker)).copied().unwrap_or(0)
+    }
+}
+
+/// A plan in progress. Partitions are identified by their index in `partitions`.
+pub(super) struct Placement<'a> {
+    pub(super) brokers: &'a BTreeMap<i32, PlannedBroker>,
+    pub(super) goal: Goal<'a>,
+    /// The brokers that may gain replicas.
+    pub(super) usable: Vec<i32>,
+    /// Sorted by partition index and then by topic, so that any run of them covers many topics.
+    pub(super) partitions: Vec<PlacedPartition<'a>>,
+    counts: Counts,
+    /// Each broker's replicas, as whether it had the replica before the plan, and the partition. New replicas sort first,
+    /// because placing them elsewhere copies no more data.
+    hosted: BTreeMap<i32, BTreeSet<(bool, usize)>>,
+    /// The bytes that the plan copies to each broker. Those that it removes are free only afterwards, and do not count.
+    incoming_bytes: BTreeMap<i32, f64>,
+}
+
+impl<'a> Placement<'a> {
+    pub(super) fn new(
+        brokers: &'a BTreeMap<i32, PlannedBroker>,
+        current: &'a BTreeMap<PartitionName, PlannedPartition>,
+        goal: Goal<'a>,
+    ) -> Self {
+        let mut topics = BTreeMap::new();
+        let partitions = current.iter().map(|(name, input)| {
+            let next = topics.len();
+            PlacedPartition {
+                name,
+                topic: *topics.entry(&name.0).or_insert(next),
+                original: &input.replicas,
+                input,
+                replicas: input.replicas.clone(),
+            }
+        });
+        let mut partitions: Vec<_> = partitions.collect();
+        partitions.sort_by_key(|partition| partition.name.1);
+        let usable = brokers.iter().filter(|(_, broker)| broker.is_usable);
+        let usable = usable.map(|(id, _)| *id);
+        let mut placement = Self {
+            brokers,
+            goal,
+            usable: usable
+                .filter(|id| !matches!(goal, Goal::Drain(drained) if drained.contains(id)))
+                .collect(),
+            partitions,
+            counts: Counts::default(),
+            hosted: BTreeMap::new(),
+            incoming_bytes: BTreeMap::new(),
+        };
+        for partition in 0..placement.partitions.len() {
+            for broker in placement.partitions[partition].original {
+                placement.count(partition, *broker, true);
+            }
+        }
+        placement
+    }
+
+    /// Records that `broker` gains or loses a replica.
+    fn count(&mut self, partition: usize, broker: i32, is_hosted: bool) {
+        let placed = &self.partitions[partition];
+        let entry = (placed.original.contains(&broker), partition);
+        let hosted = self.hosted.entry(broker).or_default();
+        match is_hosted {
+            true => hosted.insert(entry),
+            false => hosted.remove(&entry),
+        };
+        let change = if is_hosted { 1 } else { -1 };
+        self.counts.add(placed.topic, broker, change);
+        if !placed.original.contains(&broker) {
+            *self.incoming_bytes.entry(broker).or_default() +=
+                change as f64 * placed.input.load.size_bytes;
+        }
+    }
+
+    pub(super) fn replace(&mut self, partition: usize, from: i32, to: i32) {
+        let replicas = self.partitions[partition].replicas.iter_mut();
+        replicas.filter(|id| **id == from).for_each(|id| *id = to);
+        self.count(partition, from, false);
+        self.count(partition, to, true);
+    }
+
+    fn rack(&self, broker: i32) -> Option<&str> {
+        self.brokers.get(&broker)?.rack.as_deref()
+    }
+
+    /// Returns whether `broker` is in the partition's leader rack, or the partition has none.
+    fn is_in_leader_rack(&self, partition: usize, broker: i32) -> bool {
+        let wanted = self.partitions[partition].input.leader_rack.as_deref();
+        wanted.is_none() || wanted == self.rack(broker)
+    }
+
+    /// Returns whether `broker` can become the preferred leader without taking that role out of the leader rack.
+    pub(super) fn may_lead(&self, partition: usize, broker: i32) -> bool {
+        let leader = self.partitions[partition].replicas[0];
+        self.is_in_leader_rack(partition, broker) || !self.is_in_leader_rack(partition, leader)
+    }
+
+    /// Rates a replica on `broker` beside the partition's others, except for the one on `ignored`. Lower is better.
+    /// Returns the number of others in its rack, and whether the leader rack is left without a replica. A broker without
+    /// a rack shares it with no other.
+    fn rack_cost(&self, partition: usize, broker: i32, ignored: i32) -> (usize, bool) {
+        let replicas = self.partitions[partition].replicas.iter().copied();
+        let (others, rack) = (replicas.filter(|id| *id != ignored), self.rack(broker));
+        let in_rack = others
+            .clone()
+            .filter(|id| rack.is_some() && self.rack(*id) == rack);
+        let mut all = others.chain([broker]);
+        (
+            in_rack.count(),
+            !all.any(|id| self.is_in_leader_rack(partition, id)),
+        )
+    }
+
+    /// Returns whether `broker` lacks a replica of the partition, and stays within `fill` of its disk limit with one.
+    fn can_host(&self, partition: usize, broker: i32, fill: f64) -> bool {
+        let placed = &self.partitions[partition];
+        let incoming =
+            self.incoming_bytes.get(&broker).unwrap_or(&0.0) + placed.input.load.size_bytes;
+        let disk = self.brokers[&broker].disk;
+        !placed.replicas.contains(&broker)
+            && disk.is_none_or(|disk| disk.used_bytes + incoming <= disk.limit_bytes * fill)
+    }
+
+    /// Returns whether an optional move fits on the disk of `to`, and leaves the racks no worse.
+    pub(super) fn may_move(&self, partition: usize, from: i32, to: i32) -> bool {
+        !self.partitions[partition].input.is_pinned
+            && self.can_host(partition, to, OPTIONAL_FILL)
+            && self.rack_cost(partition, to, from) <= self.rack_cost(partition, from, from)
+    }
+
+    /// Returns the best broker for a further replica, or for the one that is now on `replaced`.
+    fn best_broker(&self, partition: usize, replaced: Option<i32>, fill: f64) -> Option<i32> {
+        let placed = &self.partitions[partition];
+        let free = self.usable.iter().copied();
+        let free = free.filter(|id| self.can_host(partition, *id, fill));
+        free.min_by_key(|&id| {
+            (
+                self.rack_cost(partition, id, replaced.unwrap_or(id)),
+                self.counts.of(id),
+                self.counts.of_topic(placed.topic, id),
+            )
+        })
+    }
+
+    /// Returns the replica that is best to give up: one in the most crowded rack, on the fullest broker.
+    fn worst_replica(&self, partition: usize) -> Option<i32> {
+        let placed = &self.partitions[partition];
+        placed.replicas.iter().copied().max_by_key(|&id| {
+            (
+                self.rack_cost(partition, id, id),
+                !self.usable.contains(&id),
+                !self.is_in_leader_rack(partition, id),
+                self.counts.of(id),
+                self.counts.of_topic(placed.topic, id),
+            )
+        })
+    }
+
+    /// Explains why only `available` of a partition's `needed` replicas have a broker.
+    fn unplaced(&self, partition: usize, needed: usize, available: usize) -> Unplaced {
+        let placed = &self.partitions[partition];
+        let partition = placed.name.clone();
+        match self.usable.iter().all(|id| placed.replicas.contains(id)) {
+            true => Unplaced::TooFewBrokers {
+                partition,
+                needed,
+                available,
+            },
+            false => Unplaced::NoSpace { partition },
+        }
+    }
+
+    /// Replaces as many of the replicas on the `drained` brokers as possible.
+    pub(super) fn drain(&mut self, partition: usize, drained: &[i32]) -> Result<(), Unplaced> {
+        let original = self.partitions[partition].original;
+        let mut available = original.len();
+        for &from in original.iter().filter(|id| drained.contains(id)) {
+            match self.best_broker(partition, Some(from), 1.0) {
+                Some(to) => self.replace(partition, from, to),
+                None => available -= 1,
+            }
+        }
+        match available == original.len() {
+            true => Ok(()),
+            false => Err(self.unplaced(partition, original.len(), available)),
+        }
+    }
+
+    /// Adds or removes replicas to reach the replication factor `needed`.
+    pub(super) fn resize(&mut self, partition: usize, needed: usize) -> Result<(), Unplaced> {
+        for available in self.partitions[partition].replicas.len()..needed {
+            let added = self.best_broker(partition, None, 1.0);
+            let added = added.ok_or_else(|| self.unplaced(partition, needed, available))?;
+            self.partitions[partition].replicas.push(added);
+            self.count(partition, added, true);
+        }
+        while self.partitions[partition].replicas.len() > needed
+            && let Some(removed) = self.worst_replica(partition)
+        {
+            let replicas = &mut self.partitions[partition].replicas;
+            replicas.retain(|id| *id != removed);
+            self.count(partition, removed, false);
+        }
+        Ok(())
+    }
+
+    /// Moves replicas out of crowded racks, and one into the leader rack.
+    pub(super) fn spread_over_racks(&mut self, partition: usize) {
+        while let Some(from) = self.worst_replica(partition)
+            && let cost = self.rack_cost(partition, from, from)
+            && cost > (0, false)
+            && let Some(to) = self.best_broker(partition, Some(from), OPTIONAL_FILL)
+            && self.rack_cost(partition, to, from) < cost
+        {
+            self.replace(partition, from, to);
+        }
+    }
+
+    /// Returns whether the goal allows another order of the partition's replicas.
+    pub(super) fn may_reorder(&self, partition: usize) -> bool {
+        let placed = &self.partitions[partition];
+        match self.goal {
+            Goal::Drain(_) => placed.replicas != placed.original,
+            _ => !placed.input.is_pinned,
+        }
+    }
+
+    /// Makes a replica in the leader rack the preferred leader, wherever there is one.
+    pub(super) fn prefer_leader_racks(&mut self) {
+        for partition in 0..self.partitions.len() {
+            let mut replicas = self.partitions[partition].replicas.iter();
+            let found = replicas.position(|id| self.is_in_leader_rack(partition, *id));
+            if let Some(position) = found.filter(|_| self.may_reorder(partition)) {
+                self.partitions[partition].replicas[..=position].rotate_right(1);
+            }
+        }
+    }
+
+    /// Moves replicas from fuller to emptier brokers, largest difference first. Returns whether it moved any, in which
+    /// case further moves may have become possible.
+    pub(super) fn even_out_replicas(&mut self) -> bool {
+        let usable = &self.usable;
+        let pairs = usable
+            .iter()
+            .flat_map(|from| usable.iter().map(move |to| (*from, *to)));
+        let (mut pairs, mut has_moved): (Vec<_>, _) = (pairs.collect(), false);
+        loop {
+            let differences = pairs
+                .iter()
+                .map(|(from, to)| self.counts.of(*from) - self.counts.of(*to));
+            let widest = differences.enumerate().max_by_key(|(_, gap)| *gap);
+            let Some((at, 2..)) = widest else {
+                return has_moved;
+            };
+            let (from, to) = pairs[at];
+            match self.best_move(from, to) {
+                Some(partition) => {
+                    self.replace(partition, from, to);
+                    has_moved = true;
+                }
+                None => drop(pairs.swap_remove(at)),
+            }
+        }
+    }
+
+    /// Returns the best partition to move between two brokers without crowding a rack.
+    fn best_move(&self, from: i32, to: i32) -> Option<usize> {
+        let is_rebalance = matches!(self.goal, Goal::Rebalance { .. });
+        let hosted = self.hosted.get(&from)?.iter().copied();
+        let movable = hosted.take_while(|(is_original, _)| is_rebalance || !is_original);
+        let possible = movable.filter(|&(_, partition)| self.may_move(partition, from, to));
+        let best = possible
+            .take(CANDIDATES_MAX)
+            .min_by_key(|&(is_original, partition)| {
+                let placed = &self.partitions[partition];
+                let count = |broker| self.counts.of_topic(placed.topic, broker);
+                let is_copied = is_original && !placed.original.contains(&to);
+                (is_copied, Reverse(count(from) - count(to)))
+            });
+        best.map(|(_, partition)| partition)
+    }
+}

@@ -1,0 +1,203 @@
+//! Evens out the brokers by size, traffic, replicas and leaders together.
+//!
+//! A replica or a leadership moves only if its broker, even without it, exceeds the other broker by the tolerance,
+//! measured in the direction of the moved weight. Each such step lowers the sum of the brokers' squared weights, so steps
+//! cannot form a cycle. Reversing one takes a change in load of twice the tolerance.
+
+use std::array::from_fn;
+use std::collections::BTreeMap;
+
+use super::LoadGoal;
+use super::placement::{PlacedPartition, Placement};
+
+/// Size, traffic, replicas and leaders.
+type Weight = [f64; 4];
+
+/// The least unit of each dimension, so that a nearly empty or idle cluster is not balanced by noise: 64 MiB, 1 MiB/s,
+/// and eight replicas or leaders.
+const UNIT_MIN: Weight = [(64 << 20) as f64, (1 << 20) as f64, 8.0, 8.0];
+/// The most passes over the partitions.
+const PASSES_MAX: usize = 16;
+
+fn dot(a: Weight, b: Weight) -> f64 {
+    a.iter().zip(b).map(|(a, b)| a * b).sum()
+}
+
+fn plus(a: Weight, b: Weight) -> Weight {
+    from_fn(|at| a[at] + b[at])
+}
+
+fn minus(a: Weight, b: Weight) -> Weight {
+    from_fn(|at| a[at] - b[at])
+}
+
+/// Returns the weight of the replica at `position`, in multiples of `unit`.
+fn weigh(partition: &PlacedPartition<'_>, position: usize, unit: Weight) -> Weight {
+    let load = &partition.input.load;
+    let traffic = load.replica_traffic(position, partition.replicas.len());
+    let weight = [load.size_bytes, traffic, 1.0, f64::from(position == 0)];
+    from_fn(|at| weight[at] / unit[at])
+}
+
+/// A move of a replica or a leadership.
+#[derive(Clone, Copy)]
+struct Step {
+    from: i32,
+    to: i32,
+    weight: Weight,
+}
+
+/// The weights of the usable brokers.
+struct BrokerWeights {
+    goal: LoadGoal,
+    /// The mean weight of a broker, but at least [`UNIT_MIN`].
+    unit: Weight,
+    /// In multiples of `unit`.
+    by_broker: BTreeMap<i32, Weight>,
+    steps: usize,
+}
+
+/// Changes some of the `movable` partitions, and returns the brokers that remain overloaded.
+pub(super) fn even_out(
+    placement: &mut Placement<'_>,
+    mut movable: Vec<usize>,
+    goal: LoadGoal,
+) -> Vec<i32> {
+    let mut weights = BrokerWeights::new(placement, goal);
+    let magnitude = |partition: &usize| {
+        let weight = weigh(&placement.partitions[*partition], 0, weights.unit);
+        dot(weight, weight)
+    };
+    movable.sort_by(|a, b| magnitude(b).total_cmp(&magnitude(a)));
+    weights.free_full_disks(placement, &movable);
+    for _ in 0..PASSES_MAX {
+        let steps_before = weights.steps;
+        // Leaderships come first, because moving them copies no data.
+        for find in [BrokerWeights::best_handover, BrokerWeights::best_move] {
+            for &partition in &movable {
+                if weights.steps < goal.steps_max
+                    && let Some(step) = find(&weights, placement, partition)
+                    && weights.margin(&step) > goal.tolerance
+                {
+                    weights.take(placement, partition, step);
+                }
+            }
+        }
+        if weights.steps == steps_before {
+            break;
+        }
+    }
+    let all = weights.by_broker.into_iter();
+    let overloaded =
+        all.filter(|(_, [size, traffic, ..])| size.max(*traffic) > 1.0 + 2.0 * goal.tolerance);
+    overloaded.map(|(id, _)| id).collect()
+}
+
+impl BrokerWeights {
+    fn new(placement: &Placement<'_>, goal: LoadGoal) -> Self {
+        let mut by_broker = BTreeMap::from_iter(placement.usable.iter().map(|id| (*id, [0.0; 4])));
+        for partition in &placement.partitions {
+            for (position, id) in partition.replicas.iter().enumerate() {
+                let weight = weigh(partition, position, [1.0; 4]);
+                by_broker
+                    .entry(*id)
+                    .and_modify(|it| *it = plus(*it, weight));
+            }
+        }
+        let total = by_broker.values().copied().fold([0.0; 4], plus);
+        let unit: Weight =
+            from_fn(|at| UNIT_MIN[at].max(total[at] / by_broker.len().max(1) as f64));
+        for weight in by_broker.values_mut() {
+            *weight = from_fn(|at| weight[at] / unit[at]);
+        }
+        Self {
+            goal,
+            unit,
+            by_broker,
+            steps: 0,
+        }
+    }
+
+    /// Returns by how much the source without the step's weight exceeds the target. A source that is not usable counts as
+    /// empty, so its margin is negative.
+    fn margin(&self, step: &Step) -> f64 {
+        let of = |id| self.by_broker.get(&id).copied().unwrap_or_default();
+        let gap = minus(minus(of(step.from), step.weight), of(step.to));
+        dot(gap, step.weight) / dot(step.weight, step.weight).sqrt()
+    }
+
+    fn best(&self, steps: impl Iterator<Item = Step>) -> Option<Step> {
+        let rated = steps.map(|step| (self.margin(&step), step));
+        let best = rated.max_by(|a, b| a.0.total_cmp(&b.0));
+        best.map(|(_, step)| step)
+    }
+
+    fn best_handover(&self, placement: &Placement<'_>, partition: usize) -> Option<Step> {
+        let placed = &placement.partitions[partition];
+        let (&from, followers) = placed.replicas.split_first()?;
+        let weight = minus(weigh(placed, 0, self.unit), weigh(placed, 1, self.unit));
+        let targets = followers.iter().copied();
+        let targets = targets
+            .filter(|to| self.by_broker.contains_key(to) && placement.may_lead(partition, *to));
+        self.best(targets.map(|to| Step { from, to, weight }))
+    }
+
+    fn best_move(&self, placement: &Placement<'_>, partition: usize) -> Option<Step> {
+        let replicas = placement.partitions[partition].replicas.iter();
+        self.best(replicas.filter_map(|from| self.best_move_from(placement, partition, *from)))
+    }
+
+    fn best_move_from(
+        &self,
+        placement: &Placement<'_>,
+        partition: usize,
+        from: i32,
+    ) -> Option<Step> {
+        let placed = &placement.partitions[partition];
+        let position = placed.replicas.iter().position(|id| *id == from)?;
+        let load = &placed.input.load;
+        if load.size_bytes > 0.0 && load.in_bytes_per_s > self.goal.in_bytes_per_s_max {
+            return None;
+        }
+        let weight = weigh(placed, position, self.unit);
+        let targets = placement.usable.iter().copied().filter(|to| {
+            placement.may_move(partition, from, *to)
+                && (position > 0 || placement.may_lead(partition, *to))
+        });
+        self.best(targets.map(|to| Step { from, to, weight }))
+    }
+
+    /// Moves replicas off each disk that is over its limit, until it no longer is.
+    fn free_full_disks(&mut self, placement: &mut Placement<'_>, movable: &[usize]) {
+        for (&from, broker) in placement.brokers {
+            let mut excess_bytes = broker.disk.map_or(0.0, |it| it.used_bytes - it.limit_bytes);
+            for &partition in movable {
+                if excess_bytes <= 0.0 || self.steps >= self.goal.steps_max {
+                    break;
+                }
+                let size_bytes = placement.partitions[partition].input.load.size_bytes;
+                if size_bytes > 0.0
+                    && let Some(step) = self.best_move_from(placement, partition, from)
+                {
+                    self.take(placement, partition, step);
+                    excess_bytes -= size_bytes;
+                }
+            }
+        }
+    }
+
+    fn take(&mut self, placement: &mut Placement<'_>, partition: usize, step: Step) {
+        let Step { from, to, weight } = step;
+        let replicas = &mut placement.partitions[partition].replicas;
+        match replicas.contains(&to) {
+            true => replicas.sort_by_key(|id| *id != to),
+            false => placement.replace(partition, from, to),
+        }
+        let weights = &mut self.by_broker;
+        weights
+            .entry(from)
+            .and_modify(|it| *it = minus(*it, weight));
+        weights.entry(to).and_modify(|it| *it = plus(*it, weight));
+        self.steps += 1;
+    }
+}

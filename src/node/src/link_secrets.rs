@@ -1,0 +1,18 @@
+//! The client properties files in `--link-secrets-dir`.
+
+use std::path::PathBuf;
+
+use tailwater_client::Config;
+use tailwater_link::LinkSecrets;
+use tailwater_settings::client::client_config_from_secret;
+
+/// A directory with one file for each secret.
+#[derive(Debug)]
+pub(crate) struct SecretsDirectory(pub(crate) PathBuf);
+
+impl LinkSecrets for SecretsDirectory {
+    fn client_config(&self, name: &str, bootstrap: &str) -> Result<Config, String> {
+        client_config_from_secret(&self.0.join(name), bootstrap)
+            .map_err(|error| format!("cannot use secret {name}: {error:#}"))
+    }
+}

@@ -1,0 +1,239 @@
+//! `tailwater restore URL --topic NAME -b HOST`: produces one topic's committed records to a running cluster.
+//!
+//! The target sees an ordinary idempotent producer. It therefore authorizes, replicates and encrypts the records as
+//! usual, and none of the old cluster's producer IDs and leader epochs reach it.
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, bail, ensure};
+use tailwater_broker::restore::{BackupRecord, TopicBackup};
+use tailwater_client::{
+    Codec, Compression, ConfigChange, Delivered, ErrorCode, Header, NewTopic, Producer,
+    ProducerConfig, Record, Thread, block_on,
+};
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{counted, notice, shell_word};
+
+pub(crate) const COLUMNS: [Column; 6] = [
+    Column("topic", "name of the new topic"),
+    Column("partition", "partition index"),
+    Column("records", "committed records, which now start at offset 0"),
+    Column("first_offset", "former offset of the first record"),
+    Column("last_offset", "former offset of the last record"),
+    Column("same_offsets", "whether every record has its former offset"),
+];
+
+const TIMESTAMP_TYPE: (&str, &str) = ("message.timestamp.type", "CreateTime");
+const UNLIMITED_MS: &str = "9223372036854775807";
+/// The values with which a topic accepts and keeps old timestamps. They replace its overrides during the copy.
+const COPY_CONFIGS: [(&str, &str); 2] = [
+    TIMESTAMP_TYPE,
+    ("message.timestamp.before.max.ms", UNLIMITED_MS),
+];
+
+/// The records that were read from one partition.
+#[derive(Clone, Copy, Default)]
+struct PartitionProgress {
+    records: i64,
+    first_offset: Option<i64>,
+    last_offset: Option<i64>,
+    /// The number of records that the target has acknowledged.
+    delivered: i64,
+}
+
+/// The copy of one topic.
+struct TopicCopy {
+    name: Arc<str>,
+    /// `None` in a dry run.
+    producer: Option<Producer<Thread>>,
+    partitions: Vec<PartitionProgress>,
+}
+
+/// Copies `backup` to the topic `name`, which must be missing or empty, and returns a row of [`COLUMNS`] for each
+/// partition. The client blocks the shard, which has nothing else to do.
+pub(crate) async fn copy_topic(
+    backup: &TopicBackup,
+    mut client: BlockingClient,
+    name: &str,
+    is_dry_run: bool,
+) -> anyhow::Result<Vec<Row>> {
+    let changes = prepare_topic(&mut client, backup, name, is_dry_run)?;
+    let mut copy = TopicCopy {
+        name: name.into(),
+        producer: (!is_dry_run).then(|| new_producer(client, backup)),
+        partitions: vec![PartitionProgress::default(); usize::try_from(backup.partitions)?],
+    };
+    let mut sink =
+        |record: BackupRecord<'_>| copy.send(&record).map_err(|error| format!("{error:#}"));
+    let read = backup
+        .read_committed(&mut sink)
+        .await
+        .map_err(anyhow::Error::from);
+    let open_transactions = match read.and_then(|open| copy.finish(&changes).map(|()| open)) {
+        Err(error) if !is_dry_run => bail!(
+            "{error:#}; topic {name} is incomplete, so run `tailwater topics delete {}` before you try again",
+            shell_word(name)
+        ),
+        other => other?,
+    };
+    if open_transactions > 0 {
+        notice!(
+            "left out {} without a commit marker in the bucket",
+            counted(open_transactions, "transaction")
+        );
+    }
+    Ok(copy.rows())
+}
+
+/// Creates the topic, or checks an existing one. Returns the changes to its configuration that follow the copy.
+fn prepare_topic(
+    client: &mut BlockingClient,
+    backup: &TopicBackup,
+    name: &str,
+    is_dry_run: bool,
+) -> anyhow::Result<Vec<ConfigChange>> {
+    match block_on(client.topic(name)) {
+        Err(error) if error.code() == Some(ErrorCode::UnknownTopicOrPartition.code()) => {}
+        _ => return check_existing(client, backup, name).map(|()| Vec::new()),
+    }
+    let mut configs = backup.configs.clone();
+    // These name the old cluster's brokers.
+    configs.retain(|key, _| !key.ends_with(".throttled.replicas"));
+    let changes =
+        COPY_CONFIGS.map(
+            |(key, value)| match configs.insert(key.to_owned(), value.to_owned()) {
+                Some(old) => ConfigChange::Set(key.to_owned(), old),
+                None => ConfigChange::Reset(key.to_owned()),
+            },
+        );
+    let topic = NewTopic {
+        name: name.to_owned(),
+        partitions: Some(backup.partitions),
+        replicas: None,
+        configs: configs.into_iter().collect(),
+    };
+    block_on(client.create_topic(&topic, is_dry_run)).with_context(|| {
+        let partitions = counted(backup.partitions, "partition");
+        format!("cannot create {name} with its former configuration; to use another, first create it with {partitions}")
+    })?;
+    Ok(changes.into())
+}
+
+fn check_existing(
+    client: &mut BlockingClient,
+    backup: &TopicBackup,
+    name: &str,
+) -> anyhow::Result<()> {
+    let topic = block_on(client.topic(name))?;
+    let count = topic.partitions.len();
+    ensure!(
+        usize::try_from(backup.partitions) == Ok(count),
+        "topic {name} exists with {} instead of {}; choose another name with --as",
+        counted(count, "partition"),
+        backup.partitions
+    );
+    let bounds = block_on(client.bounds(&topic))?;
+    ensure!(
+        bounds.len() == count,
+        "topic {name} has partitions without a leader"
+    );
+    ensure!(
+        bounds.values().all(|(_, end)| *end == 0),
+        "topic {name} exists and is not empty; choose another name with --as"
+    );
+    let ((key, value), configs) = (TIMESTAMP_TYPE, block_on(client.configs(name))?);
+    ensure!(
+        configs
+            .iter()
+            .all(|it| it.name != key || it.value.as_deref() == Some(value)),
+        "topic {name} would replace the timestamps; set {key}={value} until it is restored"
+    );
+    Ok(())
+}
+
+fn new_producer(client: BlockingClient, backup: &TopicBackup) -> Producer<Thread> {
+    let mut config = ProducerConfig {
+        compression: Compression::of(Codec::Lz4),
+        ..ProducerConfig::default()
+    };
+    if let Some(Ok(limit)) = backup
+        .configs
+        .get("max.message.bytes")
+        .map(|it| it.parse::<usize>())
+    {
+        // This leaves room for the framing.
+        config.batch_bytes_max = config.batch_bytes_max.min(limit / 2);
+    }
+    Producer::new(client, config)
+}
+
+impl TopicCopy {
+    fn send(&mut self, found: &BackupRecord<'_>) -> anyhow::Result<()> {
+        let progress = &mut self.partitions[usize::try_from(found.partition)?];
+        progress.records += 1;
+        progress.first_offset.get_or_insert(found.offset);
+        progress.last_offset = Some(found.offset);
+        let Some(producer) = &mut self.producer else {
+            return Ok(());
+        };
+        let owned = |bytes: &[u8]| bytes.to_vec().into();
+        let headers = found.record.headers.map(|header| Header {
+            key: owned(header.key),
+            value: header.value.map(owned),
+        });
+        let record = Record {
+            offset: found.offset,
+            timestamp: found.timestamp_ms,
+            key: found.record.key.map(owned),
+            value: found.record.value.map(owned),
+            headers: headers.collect(),
+        };
+        let delivered = block_on(producer.send(&self.name, Some(found.partition), &record))?;
+        check_delivered(&mut self.partitions, &delivered)
+    }
+
+    fn finish(&mut self, changes: &[ConfigChange]) -> anyhow::Result<()> {
+        let Some(producer) = &mut self.producer else {
+            return Ok(());
+        };
+        check_delivered(&mut self.partitions, &block_on(producer.flush())?)?;
+        if !changes.is_empty() {
+            block_on(producer.client().alter_configs(&self.name, changes, false))?;
+        }
+        Ok(())
+    }
+
+    fn rows(&self) -> Vec<Row> {
+        let row = |(index, it): (usize, &PartitionProgress)| -> Row {
+            vec![
+                (&*self.name).into(),
+                index.into(),
+                it.records.into(),
+                it.first_offset.into(),
+                it.last_offset.into(),
+                it.last_offset
+                    .is_none_or(|last| last + 1 == it.records)
+                    .into(),
+            ]
+        };
+        self.partitions.iter().enumerate().map(row).collect()
+    }
+}
+
+/// Fails if another producer's records lie among the restored ones, where compaction would replace them by older values.
+fn check_delivered(
+    partitions: &mut [PartitionProgress],
+    batches: &[Delivered],
+) -> anyhow::Result<()> {
+    for batch in batches {
+        let progress = &mut partitions[usize::try_from(batch.partition)?];
+        ensure!(
+            batch.base_offset == progress.delivered,
+            "another producer has written to partition {}; stop it, and save its records",
+            batch.partition
+        );
+        progress.delivered += i64::from(batch.records);
+    }
+    Ok(())
+}

@@ -1,0 +1,139 @@
+//! The leader of a partition in a link: mirroring, the takeover after a promotion, and the freeze before a switchover.
+//!
+//! A mirroring leader is a follower of the source and a leader to everyone else. It begins no epoch in its log and
+//! writes no batch of its own.
+
+use tailwater_metadata::Handover;
+use tailwater_record::{BatchHeader, TxnMarker};
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{now, wall_clock_ms};
+
+use crate::{Partition, PartitionError};
+
+impl Partition {
+    /// Returns whether this replica leads, and gets its records from another cluster.
+    pub fn is_mirroring(&self) -> bool {
+        self.is_leader() && self.topic().followed().is_some()
+    }
+
+    /// Returns whether this is a mirror without records. Its first batch may start below its log start offset, which a
+    /// manifest must therefore not record yet.
+    pub(crate) fn may_restart_lower(&self) -> bool {
+        self.is_mirroring()
+            && self.log_start() == self.log_end()
+            && self.remote_summary().is_none_or(|it| it.segments == 0)
+    }
+
+    /// Returns whether this replica leads, no transaction is open, and every replica that can be elected has exactly
+    /// this log. The high watermark alone does not show that: a follower may have more until it has fetched in this epoch.
+    pub fn is_settled(&self) -> bool {
+        let end = self.log_end();
+        self.check_serves_as_leader().is_ok()
+            && self.last_stable_offset().0 == end
+            && self.producers().aborts().is_empty()
+            && !self.is_below_min_isr()
+            && self
+                .followers()
+                .iter()
+                .all(|it| !it.is_in_sync || it.end_offset == end)
+    }
+
+    /// Makes the leader of a promoted topic abort the source's open transactions and forget its producers. Every leader
+    /// does, because a replica learns of them again by replication, by a replay or from remote storage. Returns where
+    /// mirroring ended, or `None` if this is not such a leader.
+    ///
+    /// # Errors
+    /// Fails if the partition is unavailable, or if storage rejects the epoch or a marker. Another call continues.
+    pub fn take_over_if_promoted(&self) -> Result<Option<Handover>, PartitionError> {
+        let (origin, index) = (self.topic().origin.clone(), self.tp().partition);
+        let origin =
+            origin.filter(|it| it.epoch(index) >= 0 && self.is_leader() && !self.is_mirroring());
+        origin
+            .map(|it| self.take_over(it.epoch(index), self.leader_epoch(), it.handover(index)))
+            .transpose()
+    }
+
+    /// Takes over a restored partition in leader epoch `epoch`. `source_epoch` is the last epoch that was copied. The
+    /// caller makes the changes durable with a checkpoint.
+    ///
+    /// # Errors
+    /// Fails like [`Self::take_over_if_promoted`].
+    pub fn take_over_from_source(
+        &self,
+        source_epoch: i32,
+        epoch: i32,
+    ) -> Result<Handover, PartitionError> {
+        self.take_over(source_epoch, epoch, None)
+    }
+
+    fn take_over(
+        &self,
+        source_epoch: i32,
+        epoch: i32,
+        recorded: Option<Handover>,
+    ) -> Result<Handover, PartitionError> {
+        self.check_available()?;
+        let (log, end) = (self.log(), self.log_end());
+        if self.last_epoch() < Some(epoch) {
+            // After a crash, a later epoch begins instead.
+            drop(log.begin_epoch(epoch)?);
+            self.invalidate_tail_snapshot();
+        }
+        let offset = log
+            .epoch_end(source_epoch, end)
+            .map_or(end, |(_, offset)| offset);
+        // Retention raises the start of the first local epoch, and an unclean election can lower it.
+        let offset = recorded.map_or(offset, |it| it.offset.min(offset));
+        // Their coordinator is in the source cluster, and will never write markers here.
+        let aborts = self.producers().aborts_below(offset);
+        for abort in aborts
+            .iter()
+            .filter(|_| !mutant::is(Mutant::SourceTransactionsKept))
+        {
+            self.write_marker(abort, wall_clock_ms())?;
+        }
+        // Until the handover is recorded, only abort markers follow `offset`.
+        let markers = i32::try_from(self.log_end() - offset).unwrap_or(i32::MAX);
+        let aborted = recorded.map_or(markers, |it| it.aborted);
+        if !mutant::is(Mutant::SourceProducersKept) {
+            self.producers().forget_mirrored(offset, aborted);
+        }
+        Ok(Handover { offset, aborted })
+    }
+
+    /// Like [`Self::take_over_if_promoted`], for callers that cannot fail. A promotion retries until it succeeds.
+    pub(crate) fn try_take_over_from_source(&self) {
+        if self.check_available().is_ok()
+            && let Err(error) = self.take_over_if_promoted()
+        {
+            tracing::error!(partition = %self.name(), %error, "failed to abort the transactions of a promoted topic's source");
+        }
+    }
+
+    /// Checks a new batch for a frozen topic, which accepts only the batches of its open transactions.
+    #[cold]
+    pub(crate) fn check_frozen_append(&self, header: &BatchHeader) -> Result<(), PartitionError> {
+        let topic = self.topic();
+        match self.has_open_transaction(header.producer_id, header.producer_epoch)
+            || mutant::is(Mutant::FrozenTopicWritable)
+        {
+            true => Ok(()),
+            false => Err(PartitionError::Frozen(topic.name.clone())),
+        }
+    }
+
+    /// Returns whether a marker is left out, because it ends no local transaction and would extend a read-only log.
+    pub(crate) fn skips_marker(&self, marker: &TxnMarker) -> bool {
+        let skips = self.topic().mirror().is_some()
+            || self.topic().config.is_frozen
+                && self
+                    .producers()
+                    .aborts()
+                    .iter()
+                    .all(|open| open.producer_id != marker.producer_id);
+        if skips {
+            self.guards_valid_from_ns.set(now().as_nanos() + 1);
+        }
+        skips
+    }
+}

@@ -1,0 +1,92 @@
+//! The tab with a topic's hot partitions and, on request, its hot keys.
+
+use maud::{Markup, html};
+use tailwater_client::{Topic, TopicLoad};
+
+use crate::context::Context;
+use crate::error::Result;
+use crate::location::Location;
+use crate::records::render;
+use crate::view::table::{Cell, Table};
+use crate::view::{Tone, empty, format, or_problem, problem};
+
+const KEY_BYTES_MAX: usize = 200;
+
+pub(super) async fn tab(cx: &mut Context, topic: &Topic) -> Markup {
+    let (load, traffic) = match Box::pin(cx.client.topic_load(topic)).await {
+        Ok(Some(load)) => {
+            let table = partitions(cx, &load);
+            (Some(load), table)
+        }
+        Ok(None) => (None, empty("These brokers do not report traffic.")),
+        Err(error) => (None, problem(&error.into())),
+    };
+    let keys = match cx.location.get("keys").is_some() {
+        true => or_problem(Box::pin(hot_keys(cx, topic, load.as_ref())).await),
+        false => {
+            let link = Location::topic(&topic.name)
+                .with("tab", "load")
+                .with("keys", "sample");
+            html! { header { a.button href=(link) { "Find hot keys" } } }
+        }
+    };
+    html! { (traffic) (keys) }
+}
+
+/// Renders the advice for a topic with hot partitions or too few. The tab explains why the traffic may be unknown.
+pub(super) async fn advice(cx: &mut Context, topic: &Topic) -> Markup {
+    let load = Box::pin(cx.client.topic_load(topic)).await;
+    let advice = load.unwrap_or_default().and_then(|load| load.advice());
+    html! { @if let Some(advice) = advice { p.banner.warning { (advice) } } }
+}
+
+fn partitions(cx: &Context, load: &TopicLoad) -> Markup {
+    let rows = load.partitions.iter().map(|(&index, traffic)| {
+        vec![
+            Cell::id(index.into(), None),
+            Cell::number(Some(traffic.in_bytes_per_s as f64), format::byte_rate),
+            Cell::number(Some(traffic.out_bytes_per_s as f64), format::byte_rate),
+            Cell::number(Some(load.share(index)), format::percent),
+            match load.is_hot(index) {
+                true => Cell::badge("Hot", Tone::Warning),
+                false => Cell::text(""),
+            },
+        ]
+    });
+    let table = Table {
+        id: "load",
+        columns: &["Partition", "In", "Out", "Share", "State"],
+        order: "-Share",
+        if_empty: "No partition has a leader.",
+    };
+    let advice = load.advice();
+    html! {
+        header { (advice.as_deref().unwrap_or("No partition is hot, and the partition count suffices.")) }
+        (table.render(&cx.location, rows.collect()))
+    }
+}
+
+async fn hot_keys(cx: &mut Context, topic: &Topic, load: Option<&TopicLoad>) -> Result<Markup> {
+    let _permits = cx.console.admit_scan(&cx.session).await?;
+    let keys = cx.client.hot_keys(topic, load).await?;
+    let rows = keys.iter().map(|hot| {
+        let key = hot.key.as_deref().unwrap_or_default();
+        let text = String::from_utf8_lossy(&key[..key.len().min(KEY_BYTES_MAX)]);
+        vec![
+            Cell::id(hot.partition.into(), None),
+            Cell::custom(&text, render::summary(hot.key.as_ref(), KEY_BYTES_MAX)),
+            Cell::count(hot.records),
+            Cell::number(
+                Some(hot.records as f64 / hot.sampled as f64),
+                format::percent,
+            ),
+        ]
+    });
+    let table = Table {
+        id: "hot-keys",
+        columns: &["Partition", "Hot key", "Records", "Share of sample"],
+        order: "-Records",
+        if_empty: "No key has a tenth of the newest records of a sampled partition.",
+    };
+    Ok(table.render(&cx.location, rows.collect()))
+}

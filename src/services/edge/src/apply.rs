@@ -1,0 +1,129 @@
+//! Runs `tailwater apply` on the site. As a child process, it takes no memory while the site is idle.
+
+use std::ffi::OsString;
+use std::io::{self, Write as _};
+use std::path::PathBuf;
+use std::process::{Command, Output, Stdio};
+
+use serde_json::{Map, Value};
+use tailwater_client::Config;
+use tailwater_fleet::SiteFile;
+use tailwater_service_host::Peers;
+use tokio::task::spawn_blocking;
+
+use crate::error::{EdgeError, Result};
+
+/// The sections that can keep the service from reading its topics, and that hold no records.
+const ACCESS_SECTIONS: [&str; 3] = ["acls", "brokers", "quotas"];
+
+/// The sections of a file for `apply`.
+pub(crate) type Sections = Map<String, Value>;
+
+pub(crate) struct ApplyCommand {
+    /// The flags that select the site's brokers and services.
+    flags: Vec<OsString>,
+}
+
+impl ApplyCommand {
+    pub(crate) fn new(local: &Config, client_config: Option<PathBuf>, peers: &Peers) -> Self {
+        let brokers: Vec<_> = local.bootstrap.iter().map(ToString::to_string).collect();
+        let flags = [
+            ("--bootstrap", Some(OsString::from(brokers.join(",")))),
+            ("--command-config", client_config.map(OsString::from)),
+            (
+                "--registry-url",
+                peers.registry.as_ref().map(|it| OsString::from(&it.url)),
+            ),
+            (
+                "--analytics-url",
+                peers.analytics.as_ref().map(|it| OsString::from(&it.url)),
+            ),
+        ];
+        Self {
+            flags: flags
+                .into_iter()
+                .filter_map(|(flag, value)| Some([flag.into(), value?]))
+                .flatten()
+                .collect(),
+        }
+    }
+
+    pub(crate) async fn apply(&self, file: &SiteFile) -> Result<()> {
+        self.apply_sections(&file.sections, file.edge.prune, file.edge.allow_destructive)
+            .await
+    }
+
+    /// Returns the current state of those [`ACCESS_SECTIONS`] that `file` can change.
+    pub(crate) async fn export_access(&self, file: &SiteFile) -> Result<Sections> {
+        let is_affected =
+            |name: &str| ACCESS_SECTIONS.contains(&name) && file.sections.contains_key(name);
+        if !ACCESS_SECTIONS.into_iter().any(is_affected) {
+            return Ok(Sections::new());
+        }
+        let text = self.run(&["export"], String::new()).await?;
+        let mut sections: Sections = serde_yaml_ng::from_slice(&text).map_err(io::Error::other)?;
+        sections.retain(|name, _| is_affected(name));
+        Ok(sections)
+    }
+
+    /// Returns to the result of [`Self::export_access`].
+    pub(crate) async fn restore_access(&self, access: &Sections) -> Result<()> {
+        self.apply_sections(access, true, true).await
+    }
+
+    /// Applies an earlier file again, unless that would delete something.
+    pub(crate) async fn reapply(&self, previous: &SiteFile) -> Result<()> {
+        self.apply_sections(&previous.sections, false, false).await
+    }
+
+    async fn apply_sections(
+        &self,
+        sections: &Sections,
+        prunes: bool,
+        is_destructive: bool,
+    ) -> Result<()> {
+        if sections.is_empty() {
+            return Ok(());
+        }
+        let mut words = vec!["--file", "-"];
+        words.extend(prunes.then_some("--prune"));
+        words.extend(is_destructive.then_some("--allow-destructive"));
+        self.run(
+            &words,
+            serde_yaml_ng::to_string(sections).map_err(io::Error::other)?,
+        )
+        .await
+        .map(drop)
+    }
+
+    /// Returns the standard output. The command has a timeout for each of its requests.
+    async fn run(&self, words: &[&str], input: String) -> Result<Vec<u8>> {
+        // Unlike the binary's path, this still works after an upgrade has replaced the file.
+        let mut command = Command::new("/proc/self/exe");
+        command.arg("apply").args(words).args(&self.flags);
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        let output = spawn_blocking(move || -> io::Result<Output> {
+            let mut child = command.spawn()?;
+            // This fails only if the command has exited, and its own message then says why.
+            _ = child
+                .stdin
+                .take()
+                .expect("it is piped")
+                .write_all(input.as_bytes());
+            child.wait_with_output()
+        });
+        let output = output.await??;
+        if output.status.success() {
+            return Ok(output.stdout);
+        }
+        Err(EdgeError::Apply(
+            match String::from_utf8_lossy(&output.stderr).split_once("tailwater: ") {
+                Some((_, error)) => error.trim().replace('\n', " "),
+                None => format!("`tailwater apply` failed with {}", output.status),
+            },
+        ))
+    }
+}

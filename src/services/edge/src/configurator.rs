@@ -1,0 +1,261 @@
+//! Fetches the site's file, tries it, and keeps it or rolls it back.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tailwater_client::{Client, OffsetQuery, Tokio};
+use tailwater_fleet::{EdgeSettings, SiteFile, read_config};
+use tailwater_security::Operation;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::apply::{ApplyCommand, Sections};
+use crate::downloads;
+use crate::error::{EdgeError, Result};
+use crate::site::{Activity, Backoff, Site, connect, describe};
+
+const STATE_FILE: &str = "site.json";
+/// A file that failed is tried again, because the cause may have been temporary.
+const RETRY_DELAY_MAX: Duration = Duration::from_hours(1);
+/// The interval between attempts to fetch the first file.
+const FIRST_FETCH_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct Revision {
+    number: i64,
+    text: String,
+}
+
+/// The contents of [`STATE_FILE`].
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct StoredState {
+    /// The last revision that worked.
+    current: Option<Revision>,
+    /// What a rollback restores. It is stored before a file is tried, so that a crash also ends in a rollback.
+    undo: Option<Sections>,
+}
+
+pub(crate) struct Configurator {
+    site: Arc<Site>,
+    command: ApplyCommand,
+    directory: PathBuf,
+    stored: StoredState,
+    /// The parsed form of `stored.current`.
+    file: SiteFile,
+    wanted: Option<Revision>,
+    /// The connection, and the end of the config topic when `wanted` was read.
+    upstream: Option<(Client<Tokio>, i64)>,
+    backoff: Backoff,
+}
+
+impl Configurator {
+    /// Puts the stored file into effect. If it is unreadable, the site waits for the upstream cluster's copy.
+    pub(crate) fn open(site: Arc<Site>, command: ApplyCommand, directory: PathBuf) -> Self {
+        let load = || -> Result<(StoredState, SiteFile)> {
+            let stored: StoredState = match fs::read(directory.join(STATE_FILE)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => StoredState::default(),
+                bytes => serde_json::from_slice(&bytes?).map_err(io::Error::other)?,
+            };
+            let file = SiteFile::parse(stored.current.as_ref().map_or("", |it| &it.text))?;
+            Ok((stored, file))
+        };
+        let loaded = load().map_err(|error| format!("cannot read {STATE_FILE}: {error}"));
+        let (stored, file) = site.report(Activity::Apply, loaded).unwrap_or_default();
+        let this = Self {
+            site,
+            command,
+            directory,
+            stored,
+            file,
+            wanted: None,
+            upstream: None,
+            backoff: Backoff::default(),
+        };
+        this.publish();
+        this
+    }
+
+    pub(crate) async fn run(mut self) {
+        self.roll_back().await;
+        loop {
+            let fetched = Box::pin(self.fetch()).await;
+            let is_connected = self.site.report(Activity::Fetch, fetched).is_some();
+            if self.backoff.is_due() {
+                if is_connected && let Some(wanted) = self.pending() {
+                    let tried = Box::pin(self.try_revision(wanted.clone())).await;
+                    self.site.report(
+                        Activity::Apply,
+                        tried.map_err(|error| {
+                            format!("rejected revision {}: {error}", wanted.number)
+                        }),
+                    );
+                }
+                self.roll_back().await;
+                self.backoff.record(
+                    self.pending().is_none() && self.stored.undo.is_none(),
+                    RETRY_DELAY_MAX,
+                );
+            }
+            sleep(if self.stored.current.is_some() {
+                self.file.edge.heartbeat
+            } else {
+                FIRST_FETCH_INTERVAL
+            })
+            .await;
+        }
+    }
+
+    fn pending(&self) -> Option<Revision> {
+        self.wanted
+            .as_ref()
+            .filter(|_| self.wanted != self.stored.current)
+            .cloned()
+    }
+
+    fn publish(&self) {
+        let links = downloads::links(&self.file).into_iter();
+        self.site.progress().links = links.map(|(name, _)| name.clone()).collect();
+        self.site.progress().revision = self.stored.current.as_ref().map(|it| it.number);
+        if *self.site.current_settings() != self.file.edge {
+            self.site
+                .settings
+                .send_replace(Arc::new(self.file.edge.clone()));
+        }
+    }
+
+    /// Updates `wanted`. On an open connection, it downloads the file only if the topic's end has moved.
+    async fn fetch(&mut self) -> Result<()> {
+        let name = &self.site.upstream.site;
+        let (mut client, known_end) = match self.upstream.take() {
+            Some((client, end)) => (client, Some(end)),
+            None => (connect(&self.site.upstream.config).await?, None),
+        };
+        let end = client
+            .offsets_or_end(&[(name.config_topic().into(), 0, OffsetQuery::HighWatermark)])
+            .await?[0];
+        if known_end != Some(end) {
+            let (number, config) = read_config(&mut client, name).await?;
+            self.wanted = Some(Revision {
+                number,
+                text: config.file,
+            });
+            self.backoff = Backoff::default();
+        }
+        self.upstream = Some((client, end));
+        Ok(())
+    }
+
+    async fn try_revision(&mut self, revision: Revision) -> Result<()> {
+        let file = SiteFile::parse(&revision.text)?;
+        self.check_upstream(&file.edge).await?;
+        let mut undo = self.command.export_access(&file).await?;
+        // After a rollback that failed, the older state is the one that worked.
+        undo.extend(self.stored.undo.clone().unwrap_or_default());
+        self.store(StoredState {
+            undo: Some(undo),
+            ..self.stored.clone()
+        })
+        .await?;
+        self.command.apply(&file).await?;
+        self.check_local(&file).await?;
+        self.check_upstream(&file.edge).await?;
+        self.store(StoredState {
+            current: Some(revision),
+            undo: None,
+        })
+        .await?;
+        self.file = file;
+        self.publish();
+        Ok(())
+    }
+
+    /// Undoes a trial that has not succeeded, if there is one.
+    async fn roll_back(&mut self) {
+        let outcome = async {
+            let Some(undo) = &self.stored.undo else {
+                return Ok(());
+            };
+            self.command.restore_access(undo).await?;
+            // This can fail for good, as after added partitions, so it is reported but not repeated.
+            let reapplied = self.command.reapply(&self.file).await;
+            self.store(StoredState {
+                undo: None,
+                ..self.stored.clone()
+            })
+            .await?;
+            reapplied
+        };
+        let outcome = outcome.await;
+        self.site.report(Activity::Rollback, outcome);
+    }
+
+    /// Checks on new connections that the upstream topics and the registry can be reached.
+    async fn check_upstream(&self, settings: &EdgeSettings) -> Result<()> {
+        let upstream = &self.site.upstream;
+        let mut client = connect(&upstream.config).await?;
+        for topic in settings.forward.keys() {
+            describe(&mut client, &upstream.site.data_topic(topic)).await?;
+        }
+        if let Some(url) = &settings.registry {
+            if self.site.registry.is_none() {
+                return Err(EdgeError::Schema("`edge.registry` needs a registry at the site: add `registry` to its --services".to_owned()));
+            }
+            let registry = upstream.registry(url)?;
+            spawn_blocking(move || registry.subjects())
+                .await?
+                .map_err(|error| EdgeError::Schema(error.to_string()))?;
+        }
+        Ok(())
+    }
+
+    /// Checks on a new connection that the service may read the forwarded topics, which need not exist yet, and
+    /// that the downloads work.
+    async fn check_local(&self, file: &SiteFile) -> Result<()> {
+        let mut client = connect(&self.site.local).await?;
+        downloads::check_changed(&mut client, file, &self.file).await?;
+        let topics: Vec<_> = file.edge.forward.keys().map(String::as_str).collect();
+        for (topic, allowed) in client.topic_operations(&topics).await? {
+            if !allowed.contains(&Operation::Read) {
+                return Err(EdgeError::Apply(format!(
+                    "the edge service would not be allowed to read topic {topic}"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the stored state atomically and durably.
+    async fn store(&mut self, state: StoredState) -> Result<()> {
+        let (directory, bytes) = (
+            self.directory.clone(),
+            serde_json::to_vec(&state).map_err(io::Error::other)?,
+        );
+        let write = move || {
+            let new = directory.join(STATE_FILE).with_extension("new");
+            fs::create_dir_all(&directory)?;
+            let mut file = File::options()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(&new)?;
+            file.write_all(&bytes)?;
+            file.sync_all()?;
+            fs::rename(new, directory.join(STATE_FILE))?;
+            File::open(directory)?.sync_all()
+        };
+        spawn_blocking(write).await?.map_err(|error| {
+            EdgeError::Apply(format!(
+                "cannot write to {}: {error}",
+                self.directory.display()
+            ))
+        })?;
+        self.stored = state;
+        Ok(())
+    }
+}

@@ -1,0 +1,52 @@
+//! Checks the links in a site's file, which its broker runs.
+
+use std::io;
+
+use serde_json::{Value, json};
+use tailwater_client::{Client, ConfigChange, Tokio};
+use tailwater_fleet::SiteFile;
+use tailwater_metadata::link::{ACTION_CONFIG, LinkAction, LinkStatus};
+
+use crate::error::{EdgeError, Result};
+
+/// Returns the names and settings of the links.
+pub(crate) fn links(file: &SiteFile) -> Vec<(&String, &Value)> {
+    file.sections
+        .get("links")
+        .and_then(Value::as_object)
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+async fn status(client: &mut Client<Tokio>, link: &str) -> Result<LinkStatus> {
+    Ok(serde_json::from_str(&client.link_status(link).await?).map_err(io::Error::other)?)
+}
+
+/// Checks that the links which `file` adds or changes reach their sources. Others must not block a new file.
+pub(crate) async fn check_changed(
+    client: &mut Client<Tokio>,
+    file: &SiteFile,
+    previous: &SiteFile,
+) -> Result<()> {
+    let sync = [ConfigChange::Set(
+        ACTION_CONFIG.to_owned(),
+        json!(LinkAction::Sync).to_string(),
+    )];
+    for link @ (name, _) in links(file) {
+        if !links(previous).contains(&link) && !status(client, name).await?.paused {
+            client.alter_link(name, &sync, false).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails with the first problem of these links.
+pub(crate) async fn check_running(client: &mut Client<Tokio>, links: Vec<String>) -> Result<()> {
+    for link in links {
+        if let Some(problem) = status(client, &link).await?.first_problem() {
+            return Err(EdgeError::Link { link, problem });
+        }
+    }
+    Ok(())
+}

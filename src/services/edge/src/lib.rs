@@ -1,0 +1,33 @@
+//! The edge service, which makes a broker a site of a fleet. See `docs/decisions/edge.md`.
+//!
+//! Three tasks share a `Site`. Each has its own connections, so that a site whose forwarding is stuck can still be
+//! observed and reconfigured:
+//!
+//! - `configurator` fetches the site's file, applies it through `apply`, and rolls it back if it fails.
+//! - `forwarder` reads the local topics (`source`), converts the records (`outgoing`), and commits them with their
+//!   `checkpoint` in an upstream `session`, at the rate that the `pacer` allows.
+//! - `reporter` writes the status, updates the `metrics` and detects clones.
+//!
+//! ```
+//! use tailwater_service_host::Service;
+//!
+//! assert_eq!(tailwater_edge::EdgeService.name(), "edge");
+//! ```
+
+mod apply;
+mod checkpoint;
+mod configurator;
+mod downloads;
+mod error;
+mod forwarder;
+mod keys;
+mod metrics;
+mod outgoing;
+mod pacer;
+mod reporter;
+mod service;
+mod session;
+mod site;
+mod source;
+
+pub use service::EdgeService;

@@ -1,0 +1,86 @@
+//! The metrics of a site.
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use tailwater_fleet::SiteStatus;
+use tailwater_service::ServiceContext;
+
+#[derive(Default)]
+pub(crate) struct EdgeMetrics {
+    pub(crate) connected: Gauge,
+    pub(crate) forwarded_records: Counter,
+    pub(crate) sent_bytes: Counter,
+    errors: Gauge,
+    revision: Gauge,
+    lag: Gauge,
+    lost: Gauge,
+    resets: Gauge,
+    looped: Gauge,
+}
+
+impl EdgeMetrics {
+    pub(crate) fn new(context: &ServiceContext) -> Self {
+        let metrics = Self::default();
+        metrics.update(&SiteStatus::default());
+        for (name, help, gauge) in [
+            (
+                "connected",
+                "1 if the last status reached the upstream cluster",
+                &metrics.connected,
+            ),
+            ("errors", "Current problems", &metrics.errors),
+            (
+                "revision",
+                "Revision of the file in effect, or -1",
+                &metrics.revision,
+            ),
+            (
+                "lag",
+                "Offsets that remain to be forwarded, or -1 if unknown",
+                &metrics.lag,
+            ),
+            (
+                "lost_offsets",
+                "Offsets deleted before they were forwarded, or -1 if unknown",
+                &metrics.lost,
+            ),
+            (
+                "resets",
+                "Logs found replaced or rolled back, or -1 if unknown",
+                &metrics.resets,
+            ),
+            (
+                "looped_records",
+                "Records that had passed this site before, or -1 if unknown",
+                &metrics.looped,
+            ),
+        ] {
+            context.register_metric(name, help, gauge.clone());
+        }
+        context.register_metric(
+            "forwarded_records",
+            "Records committed upstream",
+            metrics.forwarded_records.clone(),
+        );
+        context.register_metric(
+            "sent_bytes",
+            "Bytes counted against the bandwidth limit",
+            metrics.sent_bytes.clone(),
+        );
+        metrics
+    }
+
+    pub(crate) fn update(&self, status: &SiteStatus) {
+        let incidents = status.incidents.as_ref();
+        self.revision.set(status.revision.unwrap_or(-1));
+        for (gauge, value) in [
+            (&self.errors, Some(status.errors.len() as u64)),
+            (&self.lag, status.lag),
+            (&self.lost, incidents.map(|it| it.lost)),
+            (&self.resets, incidents.map(|it| it.resets)),
+            (&self.looped, incidents.map(|it| it.looped)),
+        ] {
+            gauge.set(value.map_or(-1, u64::cast_signed));
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Reports the site's status, and detects other processes that do so too.
+
+use std::sync::Arc;
+
+use tailwater_client::{Client, Codec, Compression, Producer, ProducerConfig, Record, Tokio};
+use tailwater_fleet::{EdgeSettings, SiteStatus};
+use tokio::time::timeout;
+
+use crate::downloads;
+use crate::error::Result;
+use crate::site::{Activity, Site, connect};
+use crate::source::TopicBounds;
+
+const ERRORS_MAX: usize = 16;
+/// The number of consecutive heartbeats after which no other process is assumed to run.
+const QUIET_HEARTBEATS: u32 = 4;
+const CONFLICT: &str = "another process uses this site's credentials, so forwarding is paused; stop it, or enroll it under its own name";
+
+/// Detects clones by the offsets of this process's statuses: a gap means that someone else has written one. That needs
+/// no identity, which a clone would share, and no clock.
+#[derive(Default)]
+pub(crate) struct CloneDetector {
+    /// The highest offset that the next status can get without another writer.
+    expected_max: Option<i64>,
+    quiet_heartbeats: u32,
+    has_seen_clone: bool,
+}
+
+impl CloneDetector {
+    /// Records the offset of a status, or `None` if it may or may not have been written.
+    fn record(&mut self, offset: Option<i64>) {
+        match offset.zip(self.expected_max) {
+            Some((offset, expected)) if offset > expected => {
+                (self.quiet_heartbeats, self.has_seen_clone) = (0, true)
+            }
+            Some(_) => self.quiet_heartbeats = self.quiet_heartbeats.saturating_add(1),
+            None => {}
+        }
+        self.expected_max = offset.or(self.expected_max).map(|it| it.saturating_add(1));
+    }
+
+    pub(crate) fn is_alone(&self) -> bool {
+        self.quiet_heartbeats >= QUIET_HEARTBEATS
+    }
+
+    pub(crate) fn has_conflict(&self) -> bool {
+        self.has_seen_clone && !self.is_alone()
+    }
+}
+
+struct Reporter {
+    site: Arc<Site>,
+    local: Option<Client<Tokio>>,
+    upstream: Option<Producer<Tokio>>,
+}
+
+pub(crate) async fn run(site: Arc<Site>) {
+    let mut changes = site.settings.subscribe();
+    let mut reporter = Reporter {
+        site: Arc::clone(&site),
+        local: None,
+        upstream: None,
+    };
+    loop {
+        let settings = Arc::clone(&changes.borrow_and_update());
+        let status = Box::pin(reporter.status(&settings)).await;
+        site.metrics.update(&status);
+        let sent = Box::pin(reporter.send(&status)).await;
+        let was_connected = site.metrics.connected.set(sent.is_ok().into()) == 1;
+        if was_connected && let Err(error) = &sent {
+            tracing::warn!(%error, "edge site cannot report to its upstream cluster");
+        }
+        _ = timeout(settings.heartbeat, changes.changed()).await;
+    }
+}
+
+impl Reporter {
+    async fn status(&mut self, settings: &EdgeSettings) -> SiteStatus {
+        // Read first, so that the lag is not that of an earlier revision's topics.
+        let revision = self.site.progress().revision;
+        let lag = self.measure_lag(settings).await;
+        let lag = self.site.report(Activity::Measure, lag).flatten();
+        let links = self.site.progress().links.clone();
+        let checked =
+            async { downloads::check_running(self.local_client().await?, links).await }.await;
+        self.site.report(Activity::Download, checked);
+        let has_conflict = self.site.progress().clones.has_conflict();
+        self.site.report(
+            Activity::Identity,
+            if has_conflict { Err(CONFLICT) } else { Ok(()) },
+        );
+        let progress = self.site.progress();
+        SiteStatus {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            heartbeat_ms: settings
+                .heartbeat
+                .as_millis()
+                .try_into()
+                .unwrap_or(u32::MAX),
+            revision,
+            has_conflict,
+            lag,
+            incidents: progress.checkpoint.as_ref().map(|it| it.incidents.clone()),
+            errors: progress.errors.values().take(ERRORS_MAX).cloned().collect(),
+        }
+    }
+
+    async fn local_client(&mut self) -> Result<&mut Client<Tokio>> {
+        Ok(match &mut self.local {
+            Some(client) => client,
+            none => none.insert(connect(&self.site.local).await?),
+        })
+    }
+
+    /// Measures the lag independently of the forwarder, so that it also grows while that is stuck.
+    async fn measure_lag(&mut self, settings: &EdgeSettings) -> Result<Option<u64>> {
+        let Some(checkpoint) = self.site.progress().checkpoint.clone() else {
+            return Ok(None);
+        };
+        let client = self.local_client().await?;
+        let mut lag = 0;
+        for name in settings.forward.keys() {
+            let topic = TopicBounds::load(client, name).await?;
+            for (&partition, &(start, end)) in &topic.bounds {
+                let position = checkpoint
+                    .position(name, partition)
+                    .filter(|it| it.topic_id == topic.id && it.offset <= end);
+                lag += end.abs_diff(position.map_or(start, |it| it.offset.max(start)));
+            }
+        }
+        Ok(Some(lag))
+    }
+
+    async fn send(&mut self, status: &SiteStatus) -> Result<()> {
+        let upstream = &self.site.upstream;
+        let config = ProducerConfig {
+            compression: Compression::of(Codec::Lz4),
+            ..ProducerConfig::default()
+        };
+        let mut producer = match self.upstream.take() {
+            Some(producer) => producer,
+            None => Producer::new(connect(&upstream.config).await?, config),
+        };
+        let record =
+            Record::new(serde_json::to_vec(status).expect("it has no maps")).with_key("status");
+        producer
+            .send(&upstream.site.status_topic().into(), Some(0), &record)
+            .await?;
+        let delivered = producer.flush().await;
+        let offset = delivered
+            .iter()
+            .flatten()
+            .map(|it| it.base_offset)
+            .find(|offset| *offset >= 0);
+        self.site.progress().clones.record(offset);
+        delivered?;
+        self.upstream = Some(producer);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_gaps_that_failed_writes_do_not_explain_are_clones() {
+        let mut detector = CloneDetector::default();
+        for offset in [Some(7), None, Some(9), None, Some(10)] {
+            detector.record(offset);
+            assert!(!detector.has_conflict() && !detector.is_alone());
+        }
+        for offset in 12..16 {
+            detector.record(Some(offset));
+            assert!(detector.has_conflict());
+        }
+        detector.record(Some(16));
+        assert!(!detector.has_conflict() && detector.is_alone());
+    }
+}

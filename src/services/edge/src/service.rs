@@ -1,0 +1,151 @@
+//! The settings and startup of the edge service in the `tailwater` binary.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::Router;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tailwater_client::{Config, SaslCredentials};
+use tailwater_fleet::SiteName;
+use tailwater_service::{ServerOptions, ServiceContext, client_config};
+use tailwater_service_host::{BoxFuture, RunContext, Service, ValidationContext};
+use tailwater_settings::Key;
+use tailwater_settings::client::Target;
+use tailwater_terminal::to_message;
+use tokio::sync::watch;
+
+use crate::apply::ApplyCommand;
+use crate::configurator::Configurator;
+use crate::keys::KEYS;
+use crate::metrics::EdgeMetrics;
+use crate::site::{Site, Upstream};
+use crate::{forwarder, reporter};
+
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(15);
+const UPSTREAM_RESPONSE_BYTES_MAX: usize = 16 << 20;
+const SERVER_OPTIONS: ServerOptions = ServerOptions {
+    connections_max: 64,
+    connections_per_address_max: 16,
+    body_bytes_max: 0,
+    public_paths: &[],
+};
+
+/// The service `edge`.
+#[derive(Debug)]
+pub struct EdgeService;
+
+#[derive(Serialize, Deserialize)]
+struct Paths {
+    upstream: PathBuf,
+    client_config: Option<PathBuf>,
+    directory: PathBuf,
+}
+
+/// Reads `--edge-upstream`. The error is a message for the user.
+fn load_upstream(path: &Path) -> Result<Upstream, String> {
+    let target = Target::of_file(path);
+    let loaded = target
+        .config()
+        .and_then(|config| Ok((config, target.truststore()?)));
+    let (config, trust) = loaded.map_err(|error| format!("edge-upstream: {error:#}"))?;
+    let site = match &config.sasl {
+        Some(SaslCredentials::Scram { user, .. }) => SiteName::of_user(user),
+        _ => None,
+    };
+    Ok(Upstream {
+        site: site.ok_or("edge-upstream: the file has no site's credentials; create it with `tailwater fleet enroll`")?,
+        config: Config {
+            client_id: "tailwater-edge".to_owned(),
+            request_timeout: UPSTREAM_TIMEOUT,
+            timeout: UPSTREAM_TIMEOUT,
+            reads_uncommitted: false,
+            response_bytes_max: UPSTREAM_RESPONSE_BYTES_MAX,
+            ..config
+        },
+        trust,
+    })
+}
+
+impl Service for EdgeService {
+    fn name(&self) -> &'static str {
+        "edge"
+    }
+
+    fn keys(&self) -> &'static [Key] {
+        KEYS
+    }
+
+    fn url_path(&self) -> &'static str {
+        "/metrics"
+    }
+
+    fn is_audited(&self) -> bool {
+        false
+    }
+
+    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
+        let settings = context.settings;
+        let upstream =
+            match settings.path("edge-upstream") {
+                Some(path) => path,
+                None if !settings.is_set("services") => return Ok(None),
+                None => return Err(
+                    "the edge service needs --edge-upstream FILE, from `tailwater fleet enroll`"
+                        .to_owned(),
+                ),
+            };
+        load_upstream(&upstream)?;
+        let client_config = settings.path("edge-client-config");
+        if context.uses_sasl && client_config.is_none() {
+            return Err("the edge service needs --edge-client-config FILE, with a user of this site who may read its topics and apply its file".to_owned());
+        }
+        let directory = settings
+            .path("edge-dir")
+            .or_else(|| Some(context.data_dir?.join(self.name())));
+        let directory =
+            directory.ok_or("without a broker, the edge service needs --edge-dir DIR")?;
+        serde_json::to_value(Paths {
+            upstream,
+            client_config,
+            directory,
+        })
+        .map(Some)
+        .map_err(to_message)
+    }
+
+    fn run(&self, context: RunContext) -> BoxFuture<io::Result<()>> {
+        Box::pin(async move {
+            let paths: Paths = serde_json::from_value(context.settings)?;
+            let server =
+                ServiceContext::new("edge", context.service, context.listener.local_addr()?)?;
+            let local = Config {
+                sasl: context.identity.sasl.clone(),
+                reads_uncommitted: false,
+                ..client_config("edge", context.identity)
+            };
+            let command = ApplyCommand::new(&local, paths.client_config, &context.peers);
+            let site = Arc::new(Site {
+                upstream: load_upstream(&paths.upstream).map_err(io::Error::other)?,
+                registry: context
+                    .registry
+                    .map(|it| it.with_credentials(local.sasl.as_ref())),
+                local,
+                settings: watch::Sender::default(),
+                metrics: EdgeMetrics::new(&server),
+                progress: Mutex::default(),
+            });
+            let configurator = Configurator::open(Arc::clone(&site), command, paths.directory);
+            // The tasks end only if they panic.
+            tokio::select! {
+                ended = tokio::spawn(configurator.run()) => ended?,
+                ended = tokio::spawn(forwarder::run(Arc::clone(&site))) => ended?,
+                ended = tokio::spawn(reporter::run(site)) => ended?,
+                () = server.serve(context.listener, Router::new(), SERVER_OPTIONS, context.shutdown) => {}
+            }
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,152 @@
+//! What the tasks of a site share.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use tailwater_client::{Client, Config, Error, Tokio, Topic};
+use tailwater_fleet::{EdgeSettings, SiteName};
+use tailwater_schema::RegistryClient;
+use tailwater_security::escape::one_line;
+use tailwater_security::random_bytes;
+use tailwater_security::tls::Keystore;
+use tailwater_service::lock;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::checkpoint::Checkpoint;
+use crate::error::{EdgeError, Result};
+use crate::metrics::EdgeMetrics;
+use crate::reporter::CloneDetector;
+
+const ERROR_BYTES_MAX: usize = 600;
+
+/// The contents of `--edge-upstream`.
+pub(crate) struct Upstream {
+    pub(crate) site: SiteName,
+    pub(crate) config: Config,
+    pub(crate) trust: Option<Keystore>,
+}
+
+impl Upstream {
+    pub(crate) fn registry(&self, url: &str) -> Result<RegistryClient> {
+        match RegistryClient::new(url, self.trust.as_ref()) {
+            Ok(client) => Ok(client.with_credentials(self.config.sasl.as_ref())),
+            Err(error) => Err(EdgeError::Schema(error.to_string())),
+        }
+    }
+}
+
+pub(crate) struct Site {
+    pub(crate) upstream: Upstream,
+    pub(crate) local: Config,
+    pub(crate) registry: Option<RegistryClient>,
+    pub(crate) settings: watch::Sender<Arc<EdgeSettings>>,
+    pub(crate) metrics: EdgeMetrics,
+    pub(crate) progress: Mutex<Progress>,
+}
+
+#[derive(Default)]
+pub(crate) struct Progress {
+    pub(crate) revision: Option<i64>,
+    /// The names of the links in that revision.
+    pub(crate) links: Vec<String>,
+    /// The last checkpoint that is known to be committed.
+    pub(crate) checkpoint: Option<Arc<Checkpoint>>,
+    pub(crate) clones: CloneDetector,
+    pub(crate) errors: BTreeMap<Activity, String>,
+}
+
+/// Something that can fail independently, in the order in which the status lists the errors.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub(crate) enum Activity {
+    #[error("site identity")]
+    Identity,
+    #[error("rolling back the file")]
+    Rollback,
+    #[error("applying the file")]
+    Apply,
+    #[error("fetching the file")]
+    Fetch,
+    #[error("connecting")]
+    Connect,
+    #[error("forwarding {0}")]
+    Forward(String),
+    #[error("downloading")]
+    Download,
+    #[error("measuring the lag")]
+    Measure,
+}
+
+impl Site {
+    pub(crate) fn progress(&self) -> MutexGuard<'_, Progress> {
+        lock(&self.progress)
+    }
+
+    pub(crate) fn current_settings(&self) -> Arc<EdgeSettings> {
+        Arc::clone(&self.settings.borrow())
+    }
+
+    /// Sets or clears the error of an activity, and logs a new one.
+    pub(crate) fn report<T>(
+        &self,
+        activity: Activity,
+        outcome: Result<T, impl Display>,
+    ) -> Option<T> {
+        let errors = &mut self.progress().errors;
+        let previous = errors.remove(&activity);
+        if let Err(error) = &outcome {
+            let mut error = one_line(&format!("{activity}: {error}"));
+            error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+            if previous.as_ref() != Some(&error) {
+                tracing::warn!(error, "edge site has a problem");
+            }
+            errors.insert(activity, error);
+        }
+        outcome.ok()
+    }
+}
+
+pub(crate) async fn connect(config: &Config) -> Result<Client<Tokio>> {
+    Ok(Box::pin(Client::connect(Tokio, config.clone())).await?)
+}
+
+/// Requests the metadata of a topic that must exist, bypassing the client's cache.
+pub(crate) async fn describe(client: &mut Client<Tokio>, name: &str) -> Result<Arc<Topic>> {
+    let found = Box::pin(client.describe(Some(&[name])))
+        .await?
+        .topics
+        .remove(name);
+    Error::check(found.as_ref().map_or(0, |it| it.error), None, || {
+        format!("topic {name}")
+    })?;
+    found
+        .filter(|it| !it.partitions.is_empty())
+        .ok_or_else(|| EdgeError::Unavailable(format!("topic {name}")))
+}
+
+/// The time of the next attempt. Delays are randomized, so that a fleet does not reconnect all at once.
+#[derive(Default)]
+pub(crate) struct Backoff {
+    delay: Duration,
+    due: Option<Instant>,
+}
+
+impl Backoff {
+    const DELAY_MIN: Duration = Duration::from_millis(250);
+
+    pub(crate) fn is_due(&self) -> bool {
+        self.due.is_none_or(|due| Instant::now() >= due)
+    }
+
+    /// Doubles the delay after a failure, and clears it after a success.
+    pub(crate) fn record(&mut self, has_succeeded: bool, delay_max: Duration) {
+        self.delay = match has_succeeded {
+            true => Duration::ZERO,
+            false => (self.delay * 2).max(Self::DELAY_MIN).min(delay_max),
+        };
+        let [random] = random_bytes();
+        self.due = Some(Instant::now() + self.delay.mul_f32(0.5 + f32::from(random) / 512.0));
+    }
+}

@@ -1,0 +1,142 @@
+//! A site's credentials and permissions.
+
+use tailwater_client::Cluster;
+use tailwater_security::tls::Secret;
+use tailwater_security::{
+    Acl, NamePattern, Operation, Permission, ResourceType, Scram, base64, random_bytes,
+};
+use tailwater_settings::properties::escape;
+
+use crate::names::{CONTROL_PREFIX, DATA_PREFIX, is_word};
+use crate::{FleetError, Result, SiteName};
+
+pub(crate) const MECHANISM: Scram = Scram::Sha512;
+const READABLE_MAX: usize = 64;
+const TOPIC_BYTES_MAX: usize = 249;
+
+/// New credentials for a site, which work after [`FleetAdmin::enroll`](crate::FleetAdmin::enroll).
+///
+/// Each enrollment has its own user, so that the connections and delegation tokens of a revoked one never regain access.
+#[derive(Debug, Clone)]
+pub struct Enrollment {
+    /// The site.
+    pub site: SiteName,
+    /// The upstream user.
+    pub user: String,
+    pub(crate) password: Secret,
+    pub(crate) acls: Vec<Acl>,
+}
+
+/// Returns an ACL that allows an operation on a topic, or on a prefix if the name has a `*` after it.
+fn topic_acl(user: &str, operation: Operation, name: &str) -> Acl {
+    let prefix = name.strip_suffix('*').filter(|prefix| !prefix.is_empty());
+    Acl {
+        resource: ResourceType::Topic,
+        pattern: prefix.map_or(NamePattern::Literal, |_| NamePattern::Prefixed),
+        name: prefix.unwrap_or(name).into(),
+        principal: format!("User:{user}").into(),
+        host: "*".into(),
+        operation,
+        permission: Permission::Allow,
+    }
+}
+
+/// Returns whether an ACL allows more than describing a topic or transactional ID of some site, or a way to gain that.
+pub(crate) fn exposes_sites(acl: &Acl) -> bool {
+    let overlaps = |prefix: &str| {
+        &*acl.name == "*"
+            || acl.name.starts_with(prefix)
+            || acl.pattern == NamePattern::Prefixed && prefix.starts_with(&*acl.name)
+    };
+    let only_describes = matches!(
+        acl.operation,
+        Operation::Describe | Operation::DescribeConfigs
+    );
+    acl.permission == Permission::Allow
+        && match acl.resource {
+            ResourceType::Topic | ResourceType::TransactionalId => {
+                !only_describes && (overlaps(DATA_PREFIX) || overlaps(CONTROL_PREFIX))
+            }
+            ResourceType::Cluster => !only_describes && acl.operation != Operation::IdempotentWrite,
+            // These give access to the delegation tokens of other users.
+            ResourceType::User | ResourceType::DelegationToken => true,
+            ResourceType::Group => false,
+        }
+}
+
+impl Enrollment {
+    /// Generates credentials. `readable` has the upstream topics that the site may download, each `NAME` or `PREFIX*`.
+    ///
+    /// # Errors
+    /// `readable` is invalid, has more than 64 entries, or covers topics of sites.
+    pub fn new(site: SiteName, readable: &[String]) -> Result<Self> {
+        if readable.len() > READABLE_MAX {
+            return Err(FleetError::Invalid(format!(
+                "a site can read at most {READABLE_MAX} topics or prefixes"
+            )));
+        }
+        let user = site.user(u32::from_be_bytes(random_bytes()));
+        let allow = |operation, name: &str| topic_acl(&user, operation, name);
+        let mut acls = vec![
+            allow(Operation::Write, &site.data_topic("*")),
+            allow(Operation::Read, &site.config_topic()),
+            allow(Operation::Write, &site.status_topic()),
+            allow(Operation::Read, &site.positions_topic()),
+            allow(Operation::Write, &site.positions_topic()),
+            Acl {
+                resource: ResourceType::TransactionalId,
+                ..allow(Operation::Write, &site.transactional_id())
+            },
+        ];
+        for name in readable {
+            let read = allow(Operation::Read, name);
+            if !is_word(&read.name, TOPIC_BYTES_MAX) || exposes_sites(&read) {
+                return Err(FleetError::Invalid(format!(
+                    "a site cannot read `{name}`: expected a topic or PREFIX* outside {DATA_PREFIX}* and {CONTROL_PREFIX}*"
+                )));
+            }
+            acls.extend([read, allow(Operation::DescribeConfigs, name)]);
+        }
+        Ok(Self {
+            site,
+            user,
+            password: Secret(base64(&random_bytes::<24>())),
+            acls,
+        })
+    }
+
+    /// Returns the client properties file for `--edge-upstream`, with the password. It names `bootstrap`, or else the
+    /// brokers of `cluster`. `ca` is PEM text.
+    pub fn properties(
+        &self,
+        cluster: &Cluster,
+        bootstrap: Option<&str>,
+        uses_tls: bool,
+        ca: Option<&str>,
+    ) -> String {
+        let brokers: Vec<_> = cluster
+            .brokers
+            .values()
+            .map(|it| it.addr.to_string())
+            .collect();
+        let brokers = brokers.join(",");
+        let entries = [
+            ("bootstrap.servers", bootstrap.unwrap_or(&brokers)),
+            (
+                "security.protocol",
+                if uses_tls {
+                    "SASL_SSL"
+                } else {
+                    "SASL_PLAINTEXT"
+                },
+            ),
+            ("sasl.mechanism", MECHANISM.name()),
+            ("sasl.username", &self.user),
+            ("sasl.password", &self.password.0),
+        ];
+        let entries = entries.into_iter().chain(ca.map(|pem| ("ssl.ca.pem", pem)));
+        entries
+            .map(|(key, value)| format!("{key}={}\n", escape(value)))
+            .collect()
+    }
+}

@@ -1,0 +1,59 @@
+//! A fleet of edge sites, as its upstream cluster stores it. See `docs/decisions/edge.md`.
+//!
+//! The fleet has no server. The command line, the HTTP API and the console call this crate with their user's client,
+//! and the edge service uses its names and records.
+//!
+//! ```
+//! use tailwater_fleet::{SiteFile, SiteName};
+//!
+//! let site: SiteName = "oslo".parse()?;
+//! let file = SiteFile::parse("edge: {forward: {readings: {}}}")?;
+//! let topics: Vec<_> = file.edge.forward.keys().map(|topic| site.data_topic(topic)).collect();
+//! assert_eq!(topics, ["sites.oslo.readings"]);
+//! # Ok::<(), tailwater_fleet::FleetError>(())
+//! ```
+
+mod admin;
+mod enrollment;
+mod file;
+mod names;
+mod revisions;
+mod sites;
+
+pub use admin::{FleetAdmin, SiteUpdate};
+pub use enrollment::Enrollment;
+pub use file::{Delivery, EdgeSettings, ForwardedTopic, SchemaIds, SiteFile};
+pub use names::{Labels, SiteName, format_labels, parse_labels};
+pub use revisions::{SiteConfig, read_config};
+pub use sites::{Incidents, Site, SiteState, SiteStatus, describe_site, list_sites, select_sites};
+
+/// The reason why an operation on the fleet failed.
+#[derive(Debug, thiserror::Error)]
+pub enum FleetError {
+    /// A name, label or file is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// No such site is enrolled.
+    #[error("{0}")]
+    NotFound(String),
+    /// The state of the site or the cluster forbids the change.
+    #[error("{0}")]
+    Conflict(String),
+    /// A Kafka request failed.
+    #[error(transparent)]
+    Kafka(Box<tailwater_client::Error>),
+}
+
+impl From<tailwater_client::Error> for FleetError {
+    fn from(error: tailwater_client::Error) -> Self {
+        match error.error_code() {
+            Some(tailwater_client::ErrorCode::SecurityDisabled) => Self::Conflict(
+                "a fleet needs an authorizer to isolate its sites: start the cluster with --secure"
+                    .to_owned(),
+            ),
+            _ => Self::Kafka(Box::new(error)),
+        }
+    }
+}
+
+type Result<T, E = FleetError> = std::result::Result<T, E>;

@@ -1,0 +1,88 @@
+//! A site's config topic, which is changed by compare-and-swap.
+//!
+//! **Invariant:** each record names the revision that it replaces, and only the first to name one takes effect. Its
+//! offset is the next revision. The topic is not compacted, which could leave only a record without effect.
+
+use serde::{Deserialize, Serialize};
+use tailwater_client::{Client, Producer, Record, Runtime};
+
+use crate::sites::{read_at, read_last};
+use crate::{FleetError, Labels, Result, SiteName};
+
+/// The revision of a site that has never been enrolled.
+pub(crate) const NO_REVISION: i64 = -1;
+
+/// What the administrators have assigned to a site.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct SiteConfig {
+    /// The site's user, or `None` if it is revoked.
+    pub user: Option<String>,
+    /// The labels.
+    pub labels: Labels,
+    /// The text of the [`SiteFile`](crate::SiteFile).
+    pub file: String,
+}
+
+#[derive(Serialize, Deserialize)]
+struct ConfigRecord {
+    replaces: i64,
+    config: SiteConfig,
+}
+
+/// Returns a site's current revision and configuration.
+///
+/// # Errors
+/// The site has never been enrolled, or its config topic cannot be read.
+pub async fn read_config<R: Runtime>(
+    client: &mut Client<R>,
+    name: &SiteName,
+) -> Result<(i64, SiteConfig)> {
+    let topic = name.config_topic();
+    let (record, last): (_, ConfigRecord) = Box::pin(read_last(client, &topic))
+        .await?
+        .ok_or_else(|| FleetError::NotFound(format!("site {name} is not enrolled")))?;
+    let newer = latest_between(client, &topic, last.replaces, record.offset).await?;
+    Ok(newer.unwrap_or((record.offset, last.config)))
+}
+
+/// Replaces a revision, and returns false if another change has done so first.
+pub(crate) async fn replace_config<R: Runtime>(
+    producer: &mut Producer<R>,
+    name: &SiteName,
+    replaces: i64,
+    config: SiteConfig,
+) -> Result<bool> {
+    let topic = name.config_topic().into();
+    let value =
+        serde_json::to_vec(&ConfigRecord { replaces, config }).expect("the keys are strings");
+    Box::pin(producer.send(&topic, Some(0), &Record::new(value))).await?;
+    let delivered = Box::pin(producer.flush()).await?;
+    let offset = delivered
+        .iter()
+        .map(|it| it.base_offset)
+        .find(|it| *it >= 0);
+    let offset = offset.ok_or_else(|| {
+        FleetError::Conflict(format!(
+            "the change to site {name} may not have taken effect; repeat it"
+        ))
+    })?;
+    let newer = latest_between(producer.client(), &topic, replaces, offset).await?;
+    Ok(newer.is_none())
+}
+
+/// Returns the latest revision after `revision` and before the offset `end`. Without a race, no record is between them.
+async fn latest_between<R: Runtime>(
+    client: &mut Client<R>,
+    topic: &str,
+    revision: i64,
+    end: i64,
+) -> Result<Option<(i64, SiteConfig)>> {
+    let (mut current, mut config) = (revision, None);
+    for offset in revision.saturating_add(1)..end {
+        let (_, record): (_, ConfigRecord) = Box::pin(read_at(client, topic, offset)).await?;
+        if record.replaces == current {
+            (current, config) = (offset, Some(record.config));
+        }
+    }
+    Ok(config.map(|config| (current, config)))
+}

@@ -1,0 +1,118 @@
+//! Journals: the objects that hold the newest batches of diskless partitions. See docs/decisions/diskless.md.
+//!
+//! Each shard writes one [`Journal`]. Its objects are numbered, and each has one *section* for every partition with new
+//! batches. A manifest's [`JournalRef`]s say which sections continue its segments.
+//!
+//! # Invariants
+//!
+//! - A section is written only after a committed manifest names its journal and session.
+//! - A section is committed only if it and all earlier ones are stored, and a get that began after each of those puts
+//!   found no fence for its session.
+//! - A new leader stores its fence before it lists the journal.
+//! - An object is deleted only if no latest manifest needs one of its sections. A fence is never deleted.
+
+mod fence;
+mod object;
+mod reader;
+mod sweep;
+mod writer;
+
+use std::time::Duration;
+
+use tailwater_codec::disk::{Reader, Writer};
+use tailwater_shards::{random_u64, sleep, timeout};
+use uuid::Uuid;
+
+pub use self::reader::{JournalAccess, JournalCache, JournalReader};
+pub use self::writer::{Journal, JournalStream};
+use crate::error::FormatError;
+use crate::{Bucket, RemoteError};
+
+/// The timeout of a request's first attempt. It doubles with each further one, so that a slow link makes progress.
+const FIRST_TIMEOUT: Duration = Duration::from_secs(3);
+const ATTEMPTS_MAX: u32 = 6;
+/// The mean pause between two attempts.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// The batches that one leader has written to a journal. They continue the previous entry, or the segments.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct JournalRef {
+    /// The journal's ID.
+    pub id: Uuid,
+    /// The [session](crate::Manifest::session) in which the leader took over. Its sections carry this number.
+    pub session: u64,
+    /// The offset at which the next leader closed the entry, or `None` while it is open. Later batches are void.
+    pub end_offset: Option<i64>,
+}
+
+impl JournalRef {
+    pub(crate) const ENCODED_BYTES: usize = 32;
+
+    pub(crate) fn encode(&self, writer: &mut Writer) {
+        writer.uuid(self.id);
+        writer.u64(self.session);
+        writer.i64(self.end_offset.unwrap_or(-1));
+    }
+
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, FormatError> {
+        Ok(Self {
+            id: reader.uuid()?,
+            session: reader.u62()?,
+            end_offset: Some(reader.i64()?).filter(|end| *end != -1),
+        })
+    }
+
+    /// Returns whether the entry can have a record at or above `offset`.
+    pub(crate) fn reaches(&self, offset: i64) -> bool {
+        self.end_offset.is_none_or(|end| end > offset)
+    }
+}
+
+/// The numbers of a journal's objects and fences, in order.
+struct JournalListing {
+    objects: Vec<u64>,
+    fences: Vec<u64>,
+}
+
+impl JournalListing {
+    async fn load(bucket: &Bucket, id: Uuid) -> Result<Self, RemoteError> {
+        let directory = format!("journals/{id}");
+        let names = retry(&directory, || bucket.list_cluster_objects(&directory)).await?;
+        let numbers = |prefix: &str| -> Vec<u64> {
+            let relative = names.iter().filter_map(|name| name.strip_prefix(prefix));
+            relative.filter_map(|number| number.parse().ok()).collect()
+        };
+        Ok(Self {
+            objects: numbers("data/"),
+            fences: numbers("fences/"),
+        })
+    }
+}
+
+/// Repeats a request for `object` while the store is unavailable or slow. Producers wait for these requests, so one lost
+/// response must not cost the usual timeout, and throttling must not restart a replay.
+async fn retry<T, F>(object: &str, request: impl Fn() -> F) -> Result<T, RemoteError>
+where
+    F: Future<Output = Result<T, RemoteError>>,
+{
+    let mut attempts = 0;
+    loop {
+        let limit = FIRST_TIMEOUT * (1 << attempts);
+        let result = timeout(limit, Box::pin(request())).await;
+        let result = result.unwrap_or_else(|_| {
+            Err(RemoteError::Unavailable {
+                object: object.to_owned(),
+                detail: format!("no response in {limit:?}"),
+            })
+        });
+        attempts += 1;
+        match result {
+            Err(RemoteError::Unavailable { .. }) if attempts < ATTEMPTS_MAX => pause().await,
+            result => return result,
+        }
+    }
+}
+
+async fn pause() {
+    sleep(RETRY_PAUSE / 100 * (50 + (random_u64() % 100) as u32)).await;
+}

@@ -1,0 +1,332 @@
+//! The writer of one shard's journal.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::pin::pin;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use tailwater_encryption::DataKey;
+use tailwater_record::{set_base_offset, set_leader_epoch};
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::object_store::PutMode;
+use tailwater_shards::sync::Notify;
+use tailwater_shards::{
+    Counter, Instant, count, count_many, now, random_uuid, timeout, yield_if_due,
+};
+use tailwater_storage::TopicPartition;
+use uuid::Uuid;
+
+use super::fence::Fences;
+use super::object::{ObjectBuilder, Section, object_name};
+use super::{JournalRef, pause, retry};
+use crate::{Bucket, ManifestWriter, RemoteError};
+
+/// The size from which an object is stored without waiting for the interval.
+const FULL_OBJECT_BYTES: usize = 8 << 20;
+/// The most objects that are being stored. Further ones wait, within [`Journal::pending_bytes_max`].
+const PUTS_MAX: usize = 8;
+/// The time after which an object that is not stored makes the journal count as stalled.
+const STALL_TIME: Duration = Duration::from_secs(10);
+
+/// A partition and a session.
+type StreamId = (TopicPartition, u64);
+
+/// The batches of one stream in an object that has not been stored.
+struct PendingSection {
+    section: Section,
+    key: Option<DataKey>,
+    batches: Vec<u8>,
+}
+
+#[derive(Default)]
+struct PendingObject {
+    sections: BTreeMap<StreamId, PendingSection>,
+    bytes: usize,
+}
+
+/// One shard's journal. It has a new ID in every process, and makes no request while nothing is appended.
+pub struct Journal {
+    bucket: Bucket,
+    id: Uuid,
+    streams: RefCell<BTreeMap<StreamId, Weak<JournalStream>>>,
+    /// The objects whose put has not begun. All but the last are full.
+    queue: RefCell<VecDeque<PendingObject>>,
+    /// Notified when an object in the queue is begun or becomes full.
+    queue_changed: Notify,
+    pending_bytes: Cell<usize>,
+    stalled_objects: Cell<usize>,
+    stored_objects: Cell<u64>,
+    fences: Fences,
+}
+
+impl Journal {
+    /// Creates an empty journal. Its owner must [run](Self::run) it.
+    pub fn new(bucket: Bucket) -> Rc<Self> {
+        Rc::new(Self {
+            bucket,
+            id: Uuid::from_bytes(random_uuid()),
+            streams: RefCell::default(),
+            queue: RefCell::default(),
+            queue_changed: Notify::new(),
+            pending_bytes: Cell::new(0),
+            stalled_objects: Cell::new(0),
+            stored_objects: Cell::new(0),
+            fences: Fences::default(),
+        })
+    }
+
+    /// Returns the ID in the names of the journal's objects.
+    pub fn id(&self) -> Uuid {
+        self.id
+    }
+
+    /// Returns the bucket.
+    pub fn bucket(&self) -> &Bucket {
+        &self.bucket
+    }
+
+    /// Returns the size of the batches that are appended but not stored.
+    pub fn pending_bytes(&self) -> usize {
+        self.pending_bytes.get()
+    }
+
+    /// Returns the [pending bytes](Self::pending_bytes) from which callers must reject producers.
+    pub fn pending_bytes_max(&self) -> usize {
+        self.bucket.config().journal_bytes_max()
+    }
+
+    /// Returns whether the bucket has failed to store an object for ten seconds. The journal keeps trying.
+    pub fn is_stalled(&self) -> bool {
+        self.stalled_objects.get() > 0
+    }
+
+    /// Returns the number of objects that have been stored, including deleted ones.
+    pub fn stored_objects(&self) -> u64 {
+        self.stored_objects.get()
+    }
+
+    /// Commits a manifest that names this journal after the `closed` entries, and returns the stream that continues
+    /// them. `on_change` is called when the stream commits batches or is fenced, and when the journal stalls.
+    ///
+    /// # Errors
+    /// Fails like [`ManifestWriter::commit`].
+    pub async fn open_stream(
+        self: &Rc<Self>,
+        writer: &mut ManifestWriter,
+        closed: Vec<JournalRef>,
+        on_change: Box<dyn Fn()>,
+    ) -> Result<Rc<JournalStream>, RemoteError> {
+        let (session, mut journals) = (writer.manifest().session, closed);
+        let end_offset = journals.last().and_then(|last| last.end_offset);
+        let end_offset = end_offset.unwrap_or_else(|| writer.manifest().end_offset());
+        journals.push(JournalRef {
+            id: self.id,
+            session,
+            end_offset: None,
+        });
+        let committed = writer.set_journals(journals).await;
+        mutant::mutate(Mutant::JournalUsedWithoutManifest, committed, |_| Ok(()))?;
+        let stream = Rc::new(JournalStream {
+            journal: Rc::clone(self),
+            id: (writer.tp(), session),
+            key: writer.key().cloned(),
+            end_offset: Cell::new(end_offset),
+            committed_end: Cell::new(end_offset),
+            on_change,
+        });
+        let weak = Rc::downgrade(&stream);
+        self.streams.borrow_mut().insert(stream.id, weak);
+        Ok(stream)
+    }
+
+    /// Stores the appended batches, and commits them in order. Never returns.
+    pub async fn run(&self) {
+        let interval = Duration::from_millis(self.bucket.config().journal_interval_ms);
+        let objects = stream::unfold(now(), |due| async move {
+            let object = self.next_object(due).await;
+            Some((object, now() + interval))
+        });
+        let puts = objects
+            .zip(stream::iter(0..))
+            .map(|(object, number)| self.store_watched(object, number));
+        let mut stored = pin!(puts.buffered(PUTS_MAX));
+        while let Some(object) = stored.next().await {
+            self.commit(&object);
+            self.pending_bytes.update(|bytes| bytes - object.bytes);
+            self.stored_objects.update(|objects| objects + 1);
+        }
+    }
+
+    /// Waits until an object is full, or has batches at or after the time `due`.
+    async fn next_object(&self, due: Instant) -> PendingObject {
+        loop {
+            let is_due = now() >= due;
+            let is_ready = |object: &mut PendingObject| is_due || self.is_full(object);
+            if let Some(object) = self.queue.borrow_mut().pop_front_if(is_ready) {
+                return object;
+            }
+            let changed = self.queue_changed.notified();
+            match is_due {
+                true => changed.await,
+                false => _ = timeout(due - now().min(due), changed).await,
+            }
+        }
+    }
+
+    fn is_full(&self, object: &PendingObject) -> bool {
+        object.bytes >= FULL_OBJECT_BYTES.min(self.pending_bytes_max() / 4)
+    }
+
+    /// Calls [`Self::store`], and tells all streams if that stalls.
+    async fn store_watched(&self, mut object: PendingObject, number: u64) -> PendingObject {
+        let mut storing = Box::pin(self.store(&mut object, number));
+        if timeout(STALL_TIME, &mut storing).await.is_err() {
+            if self.stalled_objects.replace(self.stalled_objects.get() + 1) == 0 {
+                tracing::warn!(journal = %self.id, "the journal is stalled; diskless topics reject records until the bucket responds");
+                let streams =
+                    Vec::from_iter(self.streams.borrow().values().filter_map(Weak::upgrade));
+                streams.iter().for_each(|stream| (stream.on_change)());
+            }
+            (&mut storing).await;
+            self.stalled_objects.update(|objects| objects - 1);
+        }
+        drop(storing);
+        if mutant::is(Mutant::JournalCommittedOutOfOrder) {
+            self.commit(&object);
+        }
+        object
+    }
+
+    /// Puts an object and then reads the new fences, however long that takes.
+    async fn store(&self, object: &mut PendingObject, number: u64) {
+        let (bucket, name) = (&self.bucket, object_name(&self.bucket, self.id, number));
+        let mut builder = ObjectBuilder::new(&name, object.sections.len());
+        for pending in object.sections.values_mut() {
+            let batches = std::mem::take(&mut pending.batches);
+            builder
+                .add(&pending.section, pending.key.as_ref(), &batches)
+                .await;
+            yield_if_due().await;
+        }
+        let key = until_ok(|| bucket.write_key(Uuid::nil())).await;
+        let frames = builder.finish(key.as_ref()).await;
+        let read_fences = || until_ok(|| self.fences.refresh(bucket, self.id));
+        if mutant::is(Mutant::FencesReadBeforePut) {
+            read_fences().await;
+        }
+        // Every attempt has the same bytes, and no other process uses this name.
+        let put = || bucket.client().put(&name, &frames, PutMode::Overwrite);
+        until_ok(|| retry(&name, put)).await;
+        count(Counter::DisklessJournalPuts);
+        count_many(Counter::DisklessJournalBytes, object.bytes as u64);
+        if !mutant::is(Mutant::FencesReadBeforePut) {
+            read_fences().await;
+        }
+    }
+
+    fn commit(&self, object: &PendingObject) {
+        for (id, pending) in &object.sections {
+            let Some(stream) = self.streams.borrow().get(id).and_then(Weak::upgrade) else {
+                continue;
+            };
+            if !stream.is_fenced() {
+                stream.committed_end.set(pending.section.offsets.end);
+            }
+            (stream.on_change)();
+        }
+    }
+}
+
+/// Repeats an operation until it succeeds. The bucket counts and logs the failures.
+async fn until_ok<T, F: Future<Output = Result<T, RemoteError>>>(operation: impl Fn() -> F) -> T {
+    loop {
+        match Box::pin(operation()).await {
+            Ok(value) => return value,
+            Err(_) => pause().await,
+        }
+    }
+}
+
+/// The batches that one leader of one partition appends to a [`Journal`].
+pub struct JournalStream {
+    journal: Rc<Journal>,
+    id: StreamId,
+    key: Option<DataKey>,
+    end_offset: Cell<i64>,
+    committed_end: Cell<i64>,
+    on_change: Box<dyn Fn()>,
+}
+
+impl JournalStream {
+    /// Returns the journal.
+    pub fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    /// Returns the stream's entry in the manifest.
+    pub fn entry(&self) -> JournalRef {
+        JournalRef {
+            id: self.journal.id,
+            session: self.id.1,
+            end_offset: None,
+        }
+    }
+
+    /// Returns the offset below which every later leader has the records.
+    pub fn committed_end(&self) -> i64 {
+        self.committed_end.get()
+    }
+
+    /// Returns whether another leader has taken over. The stream then commits nothing more.
+    pub fn is_fenced(&self) -> bool {
+        self.journal.fences.contains(self.id.0, self.id.1)
+    }
+
+    /// Queues a copy of a batch that the log has appended at `offsets`, in `leader_epoch`.
+    ///
+    /// # Panics
+    /// Panics unless the batch continues the stream.
+    pub fn append(&self, batch: &[u8], offsets: Range<i64>, leader_epoch: i32) {
+        let previous_end = self.end_offset.replace(offsets.end);
+        assert_eq!(previous_end, offsets.start, "a stream has no gaps");
+        let (journal, (tp, session)) = (&self.journal, self.id);
+        let mut queue = journal.queue.borrow_mut();
+        let open = queue.pop_back_if(|last| !journal.is_full(last));
+        let mut object = open.unwrap_or_default();
+        let pending = object
+            .sections
+            .entry(self.id)
+            .or_insert_with(|| PendingSection {
+                section: Section {
+                    tp,
+                    session,
+                    offsets: offsets.clone(),
+                    committed_end: 0,
+                    stored: 0..0,
+                },
+                key: self.key.clone(),
+                batches: Vec::new(),
+            });
+        pending.section.offsets.end = offsets.end;
+        pending.section.committed_end = self.committed_end();
+        let position = pending.batches.len();
+        pending.batches.extend_from_slice(batch);
+        set_base_offset(&mut pending.batches[position..], offsets.start);
+        set_leader_epoch(&mut pending.batches[position..], leader_epoch);
+        object.bytes += batch.len();
+        journal.pending_bytes.update(|bytes| bytes + batch.len());
+        if object.bytes == batch.len() || journal.is_full(&object) {
+            journal.queue_changed.notify_one();
+        }
+        queue.push_back(object);
+    }
+}
+
+impl Drop for JournalStream {
+    fn drop(&mut self) {
+        self.journal.streams.borrow_mut().remove(&self.id);
+    }
+}

@@ -1,0 +1,18 @@
+//! Simulates links. `failures` and `histories` run a standalone broker against a model of a source cluster, which changes
+//! leaders and truncates its logs. `between_sites` and `switchovers` link two Tailwater brokers or clusters.
+#![allow(
+    unreachable_pub,
+    clippy::unwrap_used,
+    clippy::large_futures,
+    reason = "tests"
+)]
+
+mod between_sites;
+mod failures;
+mod fixture;
+mod histories;
+mod metadata;
+mod model;
+mod sites;
+mod source;
+mod switchovers;

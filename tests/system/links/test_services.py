@@ -1,0 +1,67 @@
+"""The schema registry and sinks move between clusters with their topics."""
+import json
+
+import pytest
+
+from system.analytics.jobs import orders
+from system.analytics.lake import Delta, Lake, Parquet
+from system.analytics.service import AnalyticsService
+from system.harness.services import ServicesProcess
+from system.harness.web import request
+from system.links.commands import links, mirror
+
+pytestmark = pytest.mark.slow
+
+
+def test_registry_continues_its_ids_after_each_switchover(east, west):
+    urls = {side: ServicesProcess(side, ["registry"]).start().urls["registry"] for side in (east, west)}
+
+    def register(side, size):
+        return request("POST", f"{urls[side]}/subjects/s{size}/versions", {"schema": json.dumps({"type": "fixed", "name": "f", "size": size})})
+
+    assert register(east, 1).ok()["id"] == 1
+    mirror(west, east)
+    for number, (active, standby) in enumerate([(west, east), (east, west)], 2):
+        links(active, "switchover")
+        register(standby, 100).rejected(42205, "read-only")
+        assert register(active, number).ok()["id"] == number
+        standby.wait("the schema is mirrored", lambda: request("GET", f"{urls[standby]}/schemas/ids/{number}").status == 200)
+
+
+def test_sink_continues_its_table_through_a_switchover_and_a_failover(east, west, new, cleanup):
+    north, topic = new("north").start(), east.topic()
+    lakes = {side: Lake(AnalyticsService(side).start(), None, cleanup) for side in (east, west, north)}
+    tables = [Delta(lakes[east]), Parquet(lakes[east])]
+
+    def append(side, *bounds):
+        side.produce(topic, orders(*bounds))
+        for table in lakes[side].caught_up(lakes[side].create(topic, tables)):
+            assert sorted(table.column("id")) == list(range(bounds[1]))
+        lakes[side].delete(tables)
+
+    append(east, 0, 10)
+    mirror(west, east)
+    links(west, "switchover")
+    append(west, 10, 20)
+    mirror(north, west)
+    north.wait("the records are mirrored", lambda: len(north.consume(topic)) == 20)
+    north.node.stop()
+    # The tables get ahead of the mirror, which then reuses these offsets.
+    append(west, 20, 25)
+    with west.node.paused():
+        links(north.start(), "failover")
+    lakes[north].service.wait_until_ready()
+    append(north, 25, 40)
+    append(north, 40, 50)
+
+
+def test_sink_that_runs_during_a_failover_repeats_nothing(east, west, cleanup):
+    topic, lake = east.topic(), Lake(AnalyticsService(west).start(), None, cleanup)
+    east.produce(topic, orders(10))
+    mirror(west, east)
+    west.wait("the records are mirrored", lambda: len(west.consume(topic)) == 10)
+    tables = lake.caught_up(lake.create(topic, [Delta(lake)]))
+    links(west, "failover")
+    west.produce(topic, orders(10, 20))
+    lake.delete(lake.caught_up(tables))
+    assert lake.caught_up(lake.create(topic, tables))[0].column("id") == list(range(20))
