@@ -330,9 +330,8 @@ async fn params_of(
             .update(|deadline| deadline.min(now() + wait));
     }
     // A response counts against the throttle only afterwards, so limit it to one second's worth.
-    let rate = state
-        .is_catching_up
-        .then(|| ThrottleSide::Leader.bytes_per_s(image.settings()));
+    let rate = ThrottleSide::Leader.bytes_per_s(image.settings());
+    let rate = rate.filter(|_| state.is_catching_up);
     let throttled_bytes_max = rate.and_then(|rate| usize::try_from(rate).ok());
     FetchParams {
         bytes_max: params

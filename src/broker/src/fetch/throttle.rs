@@ -27,12 +27,12 @@ pub enum ThrottleSide {
 
 impl ThrottleSide {
     /// Returns the rate that all throttled replicas share: the operator's if there is one, and otherwise the balancer's.
-    pub fn bytes_per_s(self, settings: &BrokerSettings) -> u64 {
+    pub fn bytes_per_s(self, settings: &BrokerSettings) -> Option<u64> {
         let own = match self {
             Self::Leader => settings.replica_fetch.leader_bytes_per_s,
             Self::Follower => settings.replica_fetch.follower_bytes_per_s,
         };
-        own.unwrap_or(settings.balancer.bytes_per_s)
+        own.or(settings.balancer.throttle())
     }
 }
 
@@ -74,7 +74,7 @@ pub(super) async fn charge(
     side: ThrottleSide,
     bytes: usize,
 ) -> Option<Duration> {
-    let bytes_per_s = side.bytes_per_s(&broker.settings());
+    let bytes_per_s = side.bytes_per_s(&broker.settings())?;
     let charge = async move |broker: &Rc<BrokerShard>| {
         broker.fetches.throttles.0[side as usize].charge(bytes, bytes_per_s, now())
     };

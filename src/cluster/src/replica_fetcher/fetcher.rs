@@ -400,7 +400,7 @@ impl Fetcher {
         };
         let config = &settings.replica_fetch;
         // A response counts against the throttle only afterwards, so limit it to one second's worth.
-        let rate = Some(ThrottleSide::Follower.bytes_per_s(settings));
+        let rate = ThrottleSide::Follower.bytes_per_s(settings);
         let rate = rate.filter(|_| !self.assignment.id.is_in_sync);
         let share = share.min(rate.unwrap_or(u64::MAX));
         let response_bytes_max = config

@@ -106,6 +106,7 @@ impl<'a> Round<'a> {
             if self.check_steady() && self.moves.is_empty() {
                 self.optimize();
             }
+            self.report_full_disks();
             brokers = self.broker_loads();
         } else {
             let message = format!(
@@ -214,13 +215,12 @@ impl<'a> Round<'a> {
             });
             let incomplete = added.filter(|id| !state.isr.contains(id) && !state.elr.contains(id));
             let (abandoned, reasons): (BrokerIds, Vec<_>) = incomplete
-                .filter_map(|id| Some((id, self.reason_to_abandon(state, id)?)))
+                .filter_map(|id| Some((id, self.reason_to_abandon(partition, id)?)))
                 .unzip();
-            let progress = self.history.partitions[&partition.id()].progress;
             if let Some(reason) = reasons.first() {
                 self.decide(partition, Action::Abandon(abandoned), reason);
             }
-            if progress.is_some_and(|(_, at)| self.seen.now - at >= STALL_TIME) {
+            if self.is_stalled(partition) {
                 let message = format!(
                     "the move of {partition} is not catching up; check its brokers, or raise the throttle"
                 );
@@ -229,8 +229,14 @@ impl<'a> Round<'a> {
         }
     }
 
-    fn reason_to_abandon(&self, state: &PartitionState, added: i32) -> Option<&'static str> {
-        let is_repair = state
+    fn is_stalled(&self, partition: Partition<'_>) -> bool {
+        let progress = self.history.partitions[&partition.id()].progress;
+        progress.is_some_and(|(_, at)| self.seen.now - at >= STALL_TIME)
+    }
+
+    fn reason_to_abandon(&self, partition: Partition<'_>, added: i32) -> Option<&'static str> {
+        let is_repair = partition
+            .state
             .replicas
             .iter()
             .any(|id| self.history.down_since.contains_key(id));
@@ -244,6 +250,8 @@ impl<'a> Round<'a> {
             Some("the target's disk is too full")
         } else if !is_repair && !self.dead.is_empty() {
             Some("a repair needs the bandwidth")
+        } else if !is_repair && self.is_stalled(partition) {
+            Some("the copy is not catching up, and other moves wait for it")
         } else {
             None
         }
@@ -363,6 +371,25 @@ impl<'a> Round<'a> {
             && !history.is_cooling_down(self.seen.now, self.config.cooldown)
     }
 
+    /// Records the disks over their limit from which nothing is moving, whatever the reason.
+    fn report_full_disks(&mut self) {
+        for &id in self.seen.reports.keys() {
+            let is_leaving =
+                |it: Partition<'_>| match self.changes.get(&it.id()).map(|it| &it.action) {
+                    Some(Action::Reassign(target)) => {
+                        it.state.replicas.contains(&id) && !target.contains(&id)
+                    }
+                    _ => it.state.removing_replicas.contains(&id),
+                };
+            if self.is_over_disk_limit(id) && !partitions(self.seen).any(is_leaving) {
+                let message = format!(
+                    "the disk of broker {id} is above balancer.disk.max.percent, and nothing is moving off it; free space or add a broker"
+                );
+                self.obstacles.block("disk_limit", message);
+            }
+        }
+    }
+
     /// Records what is still wrong although no move is left.
     fn explain_remainder(&mut self, overloaded: &[i32]) {
         for id in overloaded {
@@ -370,14 +397,6 @@ impl<'a> Round<'a> {
                 "broker {id} has more than its share, but racks, disks, the throttle or a large or hot partition prevent a move"
             );
             self.obstacles.wait("uneven", message);
-        }
-        for &id in self.seen.reports.keys() {
-            if self.is_over_disk_limit(id) {
-                let message = format!(
-                    "the disk of broker {id} is above balancer.disk.max.percent; free space or add a broker"
-                );
-                self.obstacles.block("disk_limit", message);
-            }
         }
         for partition in partitions(self.seen) {
             let leader = partition
@@ -438,12 +457,19 @@ impl<'a> Round<'a> {
         planner::plan(&brokers, &current, goal)
     }
 
-    /// Starts as many of the `planned` moves as the limits allow, those with the fewest in-sync replicas first.
+    /// Starts as many of the `planned` moves as the limits allow, those with the fewest in-sync replicas first, and
+    /// among them those with the fewest writes.
     ///
     /// Copies share their brokers' throttles, and none would finish if their partitions together grew faster than that.
+    /// So that a stuck move does not hold up the others, a stalled one claims none of the throttle, and one without a
+    /// leader does not count at all.
     fn start(&mut self, planned: &Assignment, reason: &'static str) {
         let mut write_rates = BTreeMap::<i32, f64>::new();
-        for partition in partitions(self.seen).filter(|it| it.state.is_balancing) {
+        let copying = || {
+            partitions(self.seen).filter(|it| it.state.is_balancing && it.state.leader != NO_LEADER)
+        };
+        let mut slots = self.config.moves_max.saturating_sub(copying().count());
+        for partition in copying().filter(|it| !self.is_stalled(*it)) {
             for id in partition
                 .state
                 .adding_replicas
@@ -455,8 +481,9 @@ impl<'a> Round<'a> {
         }
         let moves = partitions(self.seen).filter_map(|it| Some((it, planned.get(&it.name())?)));
         let mut moves = Vec::from_iter(moves);
-        moves.sort_by_key(|(partition, _)| partition.state.isr.len());
-        let mut slots = self.config.moves_max.saturating_sub(self.moves.len());
+        moves.sort_by_cached_key(|(it, _)| {
+            (it.state.isr.len(), self.load(*it).in_bytes_per_s as u64)
+        });
         for (partition, target) in moves {
             let (state, rate) = (partition.state, self.load(partition).in_bytes_per_s);
             let added = target.iter().filter(|id| !state.replicas.contains(id));

@@ -96,8 +96,7 @@ pub struct BalancerConfig {
     pub mode: BalancerMode,
     /// `balancer.interval.ms`.
     pub interval: Duration,
-    /// `balancer.throttled.rate`.
-    pub bytes_per_s: u64,
+    pub(crate) bytes_per_s: u64,
     pub(crate) cooldown: Duration,
     pub(crate) dead_broker_timeout: Duration,
     pub(crate) disk_ratio_max: f64,
@@ -107,6 +106,11 @@ pub struct BalancerConfig {
 }
 
 impl BalancerConfig {
+    /// Returns `balancer.throttled.rate` in bytes per second, or `None` while the balancer is off.
+    pub fn throttle(&self) -> Option<u64> {
+        (self.mode != BalancerMode::Off).then_some(self.bytes_per_s)
+    }
+
     pub(super) fn resolve(settings: &BrokerSettings) -> Self {
         let duration = |name| Duration::from_millis(settings.number(name));
         let ratio = |name| f64::from(settings.number::<i32>(name)) / 100.0;

@@ -144,14 +144,20 @@ impl BrokerWeights {
 
     fn best_move(&self, placement: &Placement<'_>, partition: usize) -> Option<Step> {
         let replicas = placement.partitions[partition].replicas.iter();
-        self.best(replicas.filter_map(|from| self.best_move_from(placement, partition, *from)))
+        let margin_min = self.goal.tolerance;
+        self.best(
+            replicas
+                .filter_map(|from| self.best_move_from(placement, partition, *from, margin_min)),
+        )
     }
 
+    /// Returns the best allowed move of the replica on `from` whose margin exceeds `margin_min`.
     fn best_move_from(
         &self,
         placement: &Placement<'_>,
         partition: usize,
         from: i32,
+        margin_min: f64,
     ) -> Option<Step> {
         let placed = &placement.partitions[partition];
         let position = placed.replicas.iter().position(|id| *id == from)?;
@@ -160,11 +166,13 @@ impl BrokerWeights {
             return None;
         }
         let weight = weigh(placed, position, self.unit);
-        let targets = placement.usable.iter().copied().filter(|to| {
-            placement.may_move(partition, from, *to)
-                && (position > 0 || placement.may_lead(partition, *to))
-        });
-        self.best(targets.map(|to| Step { from, to, weight }))
+        let steps = placement.usable.iter().map(|&to| Step { from, to, weight });
+        // The margin is the cheapest check, and in a balanced cluster it rules out nearly every step.
+        self.best(steps.filter(|step| {
+            self.margin(step) > margin_min
+                && placement.may_move(partition, from, step.to)
+                && (position > 0 || placement.may_lead(partition, step.to))
+        }))
     }
 
     /// Moves replicas off each disk that is over its limit, until it no longer is.
@@ -177,7 +185,7 @@ impl BrokerWeights {
                 }
                 let size_bytes = placement.partitions[partition].input.load.size_bytes;
                 if size_bytes > 0.0
-                    && let Some(step) = self.best_move_from(placement, partition, from)
+                    && let Some(step) = self.best_move_from(placement, partition, from, f64::MIN)
                 {
                     self.take(placement, partition, step);
                     excess_bytes -= size_bytes;

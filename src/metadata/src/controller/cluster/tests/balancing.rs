@@ -13,7 +13,8 @@ struct Balanced {
     cluster: Cluster,
     balancer: Balancer,
     used_gib: BTreeMap<i32, u64>,
-    in_bytes_per_s: u64,
+    /// The write rate of each partition, by index.
+    in_bytes_per_s: [u64; 4],
 }
 
 impl Balanced {
@@ -25,7 +26,7 @@ impl Balanced {
             cluster,
             balancer: Balancer::default(),
             used_gib: BTreeMap::new(),
-            in_bytes_per_s: 0,
+            in_bytes_per_s: [0; 4],
         };
         this.set("", "balancer.mode", "full");
         this
@@ -73,7 +74,7 @@ impl Balanced {
             .into(),
             traffic: [(
                 topic.id,
-                led.map(|(index, _)| (index, (self.in_bytes_per_s, 0)))
+                led.map(|(index, _)| (index, (self.in_bytes_per_s[index as usize], 0)))
                     .collect(),
             )]
             .into(),
@@ -176,10 +177,68 @@ fn repair_begins_with_the_fewest_copies_within_the_limits() {
         let mut it = Balanced::new(5, &[&[1, 2, 3], &[1, 5, 3], &[1, 2, 3]]);
         it.cluster.fence(5);
         it.set("", "balancer.max.moves", moves_max);
-        it.in_bytes_per_s = in_bytes_per_s;
+        it.in_bytes_per_s = [in_bytes_per_s; 4];
         it.lose(3);
         it.round(1);
         assert_eq!(it.moving(), [1]);
+    }
+}
+
+#[test]
+fn partition_that_outruns_the_throttle_does_not_hold_up_other_repairs() {
+    let mut it = Balanced::new(4, &[&[1, 2, 3][..]; 3]);
+    it.in_bytes_per_s = [GIB, 0, 0, 0];
+    it.lose(3);
+    assert_eq!(it.moving(), [1, 2]);
+
+    let mut it = Balanced::new(5, &[&[1, 2, 3], &[1, 2, 5]]);
+    it.in_bytes_per_s = [GIB, 0, 0, 0];
+    it.lose(3);
+    assert_obstacle(&it.lose(5), "stalled");
+    assert_eq!(it.moving(), [0, 1]);
+}
+
+#[test]
+fn move_that_lost_its_leader_does_not_hold_up_other_repairs() {
+    let mut it = Balanced::new(4, &[&[1, 3], &[2, 3]]);
+    it.set("", "balancer.max.moves", "1");
+    it.lose(3);
+    assert_eq!(it.moving(), [0]);
+    assert_obstacle(&it.lose(1), "offline");
+    assert_eq!(it.moving(), [0, 1]);
+}
+
+#[test]
+fn stalled_optional_move_makes_way_for_another() {
+    let mut it = Balanced::new(2, &[&[1], &[1]]);
+    for seconds in [0, COOLDOWN_S, 1] {
+        it.round(seconds);
+    }
+    assert_eq!(it.moving(), [0]);
+    assert_obstacle(&it.round(300), "stalled");
+    it.round(1);
+    assert_eq!((it.replicas(), it.moving()), (vec![1], vec![1]));
+}
+
+#[test]
+fn full_disk_is_reported_until_replicas_move_off_it() {
+    let mut it = Balanced::new(3, &[&[1]]);
+    it.used_gib.insert(1, 95);
+    it.set("3", "broker.maintenance", "true");
+    assert_obstacle(&it.round(0), "disk_limit");
+    it.set("3", "broker.maintenance", "false");
+    it.round(1);
+    for seconds in [COOLDOWN_S, 1] {
+        assert_eq!(it.round(seconds).state, BalancerState::Moving);
+    }
+}
+
+#[test]
+fn rate_applies_only_while_the_balancer_is_on() {
+    let mut it = Balanced::new(1, &[&[1]]);
+    for (mode, rate) in [("repair", Some(50 << 20)), ("off", None)] {
+        it.set("", "balancer.mode", mode);
+        assert_eq!(it.cluster.image().settings().balancer.throttle(), rate);
     }
 }
 
