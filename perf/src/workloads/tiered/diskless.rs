@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 
 use super::{RECORD_BYTES, prefix, use_bucket};
 use crate::client::SyncProducer;
-use crate::clock::{nanos, wait_until};
+use crate::clock::{nanos, timed, wait_until};
 use crate::deployment::s3_server::{self, BUCKET};
 use crate::deployment::{Deployment, METRICS_REUSE, Topic};
 use crate::machine::{alongside, in_parallel};
@@ -62,8 +62,10 @@ fn journal_puts(deployment: &Deployment) -> Result<f64> {
 pub(crate) fn produce(deployment: &mut Deployment, partitions: usize) -> Result<Sample> {
     let topic = create(deployment, partitions)?;
     let before = journal_puts(deployment)?;
-    let result = load::run(&Traffic::open(16, 1000).parked().load(&topic, DURATION))?;
-    let rate = (journal_puts(deployment)? - before) / DURATION.as_secs_f64();
+    let load = Traffic::open(16, 1000).parked().load(&topic, DURATION);
+    let (ms, result) = timed(|| load::run(&load))?;
+    let rate = (journal_puts(deployment)? - before) * 1e3 / ms;
+    ensure!(rate > 0.0, "no journal object was stored");
     let dollars = rate * MONTH_SECONDS * JOURNAL_OBJECT_DOLLARS;
     Ok(latencies(&result)
         .with(PUT_RATE, rate)
