@@ -2,7 +2,7 @@
 
 use tailwater_metadata::config::{BUCKET_CONFLICT_CONFIG, BucketConflict, ResourceKind};
 use tailwater_shards::Counter;
-use tailwater_sim::cluster::{Isolation, ResponseError};
+use tailwater_sim::cluster::{Isolation, ResponseError, ShareSession};
 
 use super::*;
 use crate::fixture::{B, C, any_epoch};
@@ -238,4 +238,28 @@ fn copy_of_older_disks_serves_the_newer_records_after_an_adoption() {
     });
     tiered.write();
     tiered.check_log();
+}
+
+#[test]
+fn share_group_continues_when_its_partition_returns_to_a_broker() {
+    let (mut tiered, _) = cluster();
+    tiered.retry("configure the group", async |client| {
+        let earliest = [("share.auto.offset.reset", "earliest")];
+        client
+            .alter_configs(A, (ResourceKind::GROUP, TOPIC), &earliest)
+            .await
+    });
+    // The partition first leaves B while B waits for the lease of A to expire.
+    for (node, awaits_record) in [(A, true), (B, false), (C, false), (B, true)] {
+        tiered.reassign(TOPIC, 0, &[node]);
+        tiered.wait_for("the move", |it| it.leader(TOPIC, 0) == Some(node));
+        tiered.retry("fetch as a member", async move |client| {
+            let coordinator = client
+                .find_coordinator(CoordinatorKey::Group(TOPIC))
+                .await?;
+            let mut session = ShareSession::join(client, coordinator, PARTITION, "member").await?;
+            while session.fetch(client, node).await?.is_empty() && awaits_record {}
+            Ok(())
+        });
+    }
 }
