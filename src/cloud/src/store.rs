@@ -26,12 +26,31 @@ use crate::provider::{ProviderClient, build_client};
 /// The maximum number of threads for HTTP, and of further ones for DNS lookups.
 const THREADS_MAX: usize = 4;
 
-/// The maximum number of requests in flight, each of which needs a connection. Further ones wait in FIFO order for as
-/// long as their callers do.
+/// The maximum number of requests in flight in a [`Lane`], each of which needs a connection. Further ones wait in FIFO
+/// order for as long as their callers do.
 const IN_FLIGHT_MAX: usize = 64;
 
 /// The most memory that a get reserves before the bytes have arrived.
 const RESERVED_BYTES_MAX: u64 = 32 << 20;
+
+/// A queue of requests.
+#[derive(Clone, Copy)]
+enum Lane {
+    /// The puts of journal objects and the gets of their fences. Acknowledgements of diskless topics wait for these, so
+    /// they must not queue behind uploads, downloads and sweeps.
+    Journal,
+    Other,
+}
+
+impl Lane {
+    fn journal_if(is_journal: bool) -> Self {
+        if is_journal {
+            Self::Journal
+        } else {
+            Self::Other
+        }
+    }
+}
 
 /// A prefix of a cloud bucket. Dropping a request cancels it, and dropping the store stops its threads.
 pub struct CloudStore {
@@ -46,7 +65,8 @@ struct BucketClient {
     client: Box<dyn ProviderClient>,
     /// The start of every key. It is empty or ends in a slash.
     prefix: String,
-    in_flight: Semaphore,
+    /// The requests of each [`Lane`].
+    in_flight: [Semaphore; 2],
 }
 
 impl CloudStore {
@@ -76,7 +96,7 @@ impl CloudStore {
             bucket: Arc::new(BucketClient {
                 client,
                 prefix,
-                in_flight: Semaphore::new(IN_FLIGHT_MAX),
+                in_flight: std::array::from_fn(|_| Semaphore::new(IN_FLIGHT_MAX)),
             }),
             handle: runtime.handle().clone(),
             runtime: Some(runtime),
@@ -86,6 +106,7 @@ impl CloudStore {
     /// Runs the future that `operation` returns for `name` on the store's threads.
     fn request<T, F>(
         &self,
+        lane: Lane,
         name: &str,
         operation: impl FnOnce(Arc<BucketClient>, String) -> F,
     ) -> ObjectFuture<T>
@@ -97,7 +118,7 @@ impl CloudStore {
         let operation = operation(Arc::clone(&bucket), name.to_owned());
         Box::pin(async move {
             let task = handle.spawn(async move {
-                let _permit = bucket.in_flight.acquire().await;
+                let _permit = bucket.in_flight[lane as usize].acquire().await;
                 operation.await
             });
             let _abort = AbortOnDrop(task.abort_handle());
@@ -135,35 +156,36 @@ fn parse_url(url: &str) -> Option<(&str, &str, String)> {
 
 impl ObjectStore for CloudStore {
     fn put(&self, name: &str, data: Vec<Bytes>, mode: PutMode) -> ObjectFuture<()> {
-        self.request(name, |bucket, name| async move {
+        let lane = Lane::journal_if(name.contains("/journals/"));
+        self.request(lane, name, |bucket, name| async move {
             bucket.put(&name, data, mode).await
         })
     }
 
     fn get(&self, name: &str, range: Range<u64>) -> ObjectFuture<Bytes> {
-        self.request(name, |bucket, name| async move {
+        let lane = Lane::journal_if(name.contains("/fences/"));
+        self.request(lane, name, |bucket, name| async move {
             bucket.get(&name, range).await
         })
     }
 
     fn list(&self, directory: &str, after: Option<&str>) -> ObjectFuture<ObjectPage> {
         let after = after.map(str::to_owned);
-        self.request(directory, |bucket, directory| async move {
+        self.request(Lane::Other, directory, |bucket, directory| async move {
             bucket.list(&directory, after).await
         })
     }
 
     fn list_directories(&self, directory: &str) -> ObjectFuture<Vec<String>> {
-        self.request(directory, |bucket, directory| async move {
+        self.request(Lane::Other, directory, |bucket, directory| async move {
             bucket.list_directories(&directory).await
         })
     }
 
     fn delete(&self, name: &str) -> ObjectFuture<()> {
-        self.request(
-            name,
-            |bucket, name| async move { bucket.delete(&name).await },
-        )
+        self.request(Lane::Other, name, |bucket, name| async move {
+            bucket.delete(&name).await
+        })
     }
 }
 

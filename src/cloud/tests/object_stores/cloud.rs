@@ -4,10 +4,11 @@ use std::io::Read;
 use std::net::TcpListener;
 use std::pin::pin;
 
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, select, select_all};
 use tailwater_shards::object_store::ObjectErrorKind::{
     AlreadyExists, Denied, Full, NotFound, Unavailable,
 };
+use tailwater_shards::object_store::PutMode;
 use tailwater_shards::{Engine, spawn_blocking_io};
 
 use crate::fake_s3::FakeS3;
@@ -228,4 +229,27 @@ fn invalid_settings_are_rejected_without_showing_them() {
             "{message}"
         );
     }
+}
+
+#[test]
+fn journal_requests_do_not_wait_behind_others() {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("http://{}", silent.local_addr().unwrap());
+    let variables = [
+        ("AWS_ENDPOINT_URL", &*endpoint),
+        ("AWS_SKIP_SIGNATURE", "true"),
+    ];
+    let store = FakeS3::start().open("s3://bucket", &variables).unwrap();
+    on_shard(None, store, async move |store| {
+        let mut requests = Vec::from_iter((0..64).map(|_| store.get("segment", 0..1)));
+        requests.push(store.get("c/journals/j/fences/0", 0..1));
+        let put = store.put("c/journals/j/data/0", Vec::new(), PutMode::Create);
+        let (silent, count) = (silent.try_clone().unwrap(), requests.len() + 1);
+        let accept = move || Vec::from_iter(silent.incoming().take(count));
+        let (ended, accepted) = (
+            select(select_all(requests), put),
+            pin!(spawn_blocking_io(accept)),
+        );
+        assert!(matches!(select(ended, accepted).await, Either::Right(_)));
+    });
 }
