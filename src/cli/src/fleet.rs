@@ -292,7 +292,12 @@ impl Enroll {
             .mode(0o600)
             .open(&path);
         file.and_then(|mut file| file.write_all(properties.as_bytes()))
-            .with_context(|| format!("cannot create {}", path.display()))?;
+            .with_context(|| {
+                format!(
+                    "cannot create {} (choose another file with --credentials)",
+                    path.display()
+                )
+            })?;
         call(FleetAdmin::new(client).enroll(&enrollment, &update))
             .inspect_err(|_| _ = fs::remove_file(&path))?;
         let path = path.display();

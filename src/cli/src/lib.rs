@@ -113,7 +113,7 @@ pub(crate) enum Command {
     /// List, print, register, check and delete the schemas in a schema registry
     #[command(alias = "schema")]
     Schemas(schemas::Schemas),
-    /// Make topics, configurations, ACLs, quotas, schemas and jobs match a YAML file, or export such a file
+    /// Make topics, configurations, ACLs, quotas, links, schemas and jobs match a YAML file, or export such a file
     Apply(apply::Apply),
     /// Produce records from an argument, standard input, a file or a template
     Produce(produce::Produce),
@@ -323,6 +323,11 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
     }
     if let Some(error) = error.downcast_ref() {
         return analytics::hint(error);
+    }
+    if error.is::<links::SourceUnreachable>() {
+        return Some(
+            "check --from; for TLS or SASL, pass --from-config FILE, because only the brokers read the link's --secret",
+        );
     }
     // A broker that is running says more about the cause than one that is down.
     let attempts = error.downcast_ref::<Error>()?.attempts();

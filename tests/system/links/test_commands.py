@@ -16,8 +16,12 @@ def test_dry_run_lists_topics_and_conflicts(east, west):
     rows = mirror(west, east, "--dry-run", topics="orders.*,misspelt", says="misspelt does not exist")
     assert [(row["topic"], row["offsets"], bool(row["message"])) for row in rows] == [("orders", 1, False), ("orders.local", 0, True)]
     mirror(west, west, "--dry-run", status=1, says="same cluster")
+    mirror(west, east, "--dry-run", topics="order*", says="no topic matches")
+    mirror(west, east, "--dry-run", "--acls", status=1, says="omit --acls")
+    links(west, "create", "--from", "127.0.0.1:1", "--topics", "orders", "--dry-run", status=3, says="check --from;")
     assert west.cli.rows("links", "list") == []
     mirror(west, east)
+    links(west, "alter", "--acls", "--dry-run", says="does not enforce")
     links(west, "switchover", status=1, says="orders.local is rejected")
     assert [row["topic"] for row in links(west, "switchover", "--topics", "orders")] == ["orders"]
 

@@ -1,4 +1,4 @@
-//! `apply`: makes a cluster's topics, configurations, ACLs, quotas, schemas and jobs match a YAML file.
+//! `apply`: makes a cluster's topics, configurations, ACLs, quotas, links, schemas and jobs match a YAML file.
 //!
 //! The command parses the file (`file`, `spec`), reads the cluster (`state`) and computes the changes (`plan`). It
 //! changes nothing unless all of them pass its own checks (`data_loss`, `lockout`) and the cluster's validation.
@@ -81,7 +81,7 @@ pub(crate) struct Apply {
 
 #[derive(Debug, Subcommand)]
 enum Export {
-    /// Print the cluster's topics, broker configurations, ACLs, quotas, schemas and jobs as a file for `apply`, without secrets
+    /// Print the cluster's topics, broker configurations, ACLs, quotas, links, schemas and jobs as a file for `apply`, without secrets
     Export,
 }
 

@@ -6,6 +6,7 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use serde_json::json;
 use tailwater_client::{LinkConfigs, block_on};
+use tailwater_metadata::error_code::SECURITY_DISABLED;
 use tailwater_metadata::link::{LinkConfig, Pattern};
 use tailwater_settings::client::BlockingClient;
 use tailwater_settings::{interval, size};
@@ -90,6 +91,14 @@ const PLAN_COLUMNS: [Column; 4] = [
 ];
 
 impl Settings {
+    fn warn_of_unenforced_acls(&self, destination: &mut BlockingClient) {
+        if self.acls == Some(true) && lacks_authorizer(destination) {
+            notice!(
+                "warning: this cluster has no authorizer, so it does not enforce the mirrored ACLs: start it with --secure"
+            );
+        }
+    }
+
     fn values(&self) -> LinkConfigs {
         let values = [
             ("bootstrap.servers", self.from.clone()),
@@ -123,7 +132,7 @@ impl Settings {
 impl Create {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         if self.source.is_given() && self.settings.secret.is_none() {
-            let message = "only --dry-run uses --from-config and --from-setting: the brokers need the properties as --secret NAME";
+            let message = "--from-config and --from-setting apply only to this command: the brokers need the properties as --secret NAME";
             return Err(Usage(message.to_owned()).into());
         }
         let name = &self.args.link;
@@ -136,6 +145,7 @@ impl Create {
             let mut link = Link { client, name };
             ensure!(!link.exists()?, "link {name} already exists: change it with `tailwater links alter`");
             link.set(self.settings.values(), self.dry_run)?;
+            self.settings.warn_of_unenforced_acls(link.client);
             if self.dry_run {
                 return self.plan(link.client);
             }
@@ -157,6 +167,10 @@ impl Create {
         ensure!(
             remote.id != local.id,
             "the source has the same cluster ID as this cluster"
+        );
+        ensure!(
+            !(config.syncs_acls && lacks_authorizer(&mut source)),
+            "the source has no authorizer, so it has no ACLs to mirror: omit --acls"
         );
         let mut rows = Vec::new();
         for (name, topic) in &remote.topics {
@@ -189,6 +203,14 @@ impl Create {
                 "warning: topic {name} does not exist on the source, or this user may not describe it"
             );
         }
+        if rows.is_empty() {
+            notice!(
+                "warning: no topic matches; --topics takes a regular expression, such as 'orders.*' for a prefix"
+            );
+        }
+        if let Some(secret) = &self.settings.secret {
+            notice!("warning: secret {secret} was not checked, because only the brokers read it");
+        }
         report_change(
             true,
             &format!(
@@ -210,10 +232,15 @@ impl Alter {
                 Usage("nothing to change: see --help for the settings".to_owned())
             );
             link.set(values, self.dry_run)?;
+            self.settings.warn_of_unenforced_acls(link.client);
             Ok(report_change(
                 self.dry_run,
                 &format!("changed link {}", link.name),
             ))
         })
     }
+}
+
+fn lacks_authorizer(client: &mut BlockingClient) -> bool {
+    block_on(client.acls()).is_err_and(|error| error.code() == Some(SECURITY_DISABLED))
 }

@@ -21,6 +21,7 @@ use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{counted, notice};
 
 use self::link::{Link, link_names, names_in};
+pub(crate) use self::source::SourceUnreachable;
 use crate::dry_run::Execute;
 use crate::output::ClusterArgs;
 

@@ -1,5 +1,6 @@
 //! The command's own connection to the source of a link. The link's credentials never leave the brokers.
 
+use std::fmt;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
@@ -46,8 +47,15 @@ impl SourceArgs {
     }
 }
 
-pub(super) const UNREACHABLE: &str =
-    "this command cannot connect to the source (see --from and --from-config)";
+/// The context of a failure to connect to the source, to which hints about `-b`, `-F` and `-X` do not apply.
+#[derive(Debug)]
+pub(crate) struct SourceUnreachable;
+
+impl fmt::Display for SourceUnreachable {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("this command cannot connect to the source")
+    }
+}
 
 /// Connects with the isolation level `read_committed`.
 pub(super) fn connect(source: &Target) -> anyhow::Result<BlockingClient> {
@@ -55,8 +63,9 @@ pub(super) fn connect(source: &Target) -> anyhow::Result<BlockingClient> {
         reads_uncommitted: false,
         ..source.config()?
     };
-    let mut client = block_on(Client::connect(Thread::default(), config)).context(UNREACHABLE)?;
-    block_on(client.describe(Some(&[]))).context(UNREACHABLE)?;
+    let mut client =
+        block_on(Client::connect(Thread::default(), config)).context(SourceUnreachable)?;
+    block_on(client.describe(Some(&[]))).context(SourceUnreachable)?;
     Ok(client)
 }
 

@@ -21,7 +21,7 @@ use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{Progress, counted, notice};
 
 use super::link::Link;
-use super::source::{SourceArgs, UNREACHABLE};
+use super::source::{SourceArgs, SourceUnreachable};
 use super::{LinkArgs, TopicSelection};
 
 #[derive(Debug, Args)]
@@ -78,8 +78,8 @@ impl Verify {
         let (status, mut rows) = (link.status()?, Vec::new());
         for topic in self.selection.of(&status)? {
             let mut mirror_side = Side::open(&self.args.cluster_args.target, &topic.topic)?;
-            let mut source_side =
-                Side::open(&self.source.target(&status), &topic.topic).context(UNREACHABLE)?;
+            let mut source_side = Side::open(&self.source.target(&status), &topic.topic)
+                .context(SourceUnreachable)?;
             if let Err(error) = compare_topic(&topic, &mut mirror_side, &mut source_side, &mut rows)
             {
                 notice!("{}: {error:#}", topic.topic);
