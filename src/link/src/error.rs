@@ -42,6 +42,8 @@ pub(crate) enum LinkError {
     OwnCluster,
     #[error("the source's metadata has not been read yet")]
     NoMetadata,
+    #[error("the source's last response is {0} s old")]
+    Silent(u64),
     #[error(
         "the source has lost records below offset {0} that the mirror has; fail over to keep them, or delete the local topic to mirror it again"
     )]
@@ -51,9 +53,11 @@ pub(crate) enum LinkError {
     )]
     Forked { offset: i64, crc: u32 },
     #[error(
-        "the mirror lagged for longer than delete.retention.ms and may have missed deletions; delete the local topic to mirror it again"
+        "the mirror lagged for longer than delete.retention.ms and may have missed deletions; raise that on the source if copying takes longer, and delete the local topic to mirror it again"
     )]
     TombstonesMissed,
+    #[error("cannot read the last batch from the bucket, to compare it with the source: {0}")]
+    Bucket(String),
     #[error("{0} has no local leader")]
     NoLocalLeader(String),
     #[error("the batch at offset {offset} is corrupt ({what}); fetching it again")]

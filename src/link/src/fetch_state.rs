@@ -17,9 +17,13 @@ use uuid::Uuid;
 
 use crate::backoff::Backoff;
 use crate::error::LinkError;
+use crate::tombstones::TombstoneClock;
 
 /// If the source has not responded for longer than this, the elapsed time is reported as lag.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// A lag of zero that the source has not confirmed for this long is an error, even before the fetch times out.
+const CAUGHT_UP_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// A partition's leader in the source cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,13 +80,16 @@ struct FetchStateInner {
     last_response: Option<(SourceOffsets, Instant)>,
     /// The maximum timestamp of the last mirrored batch.
     newest_ms: Option<i64>,
-    /// When the partition was last caught up, in Unix milliseconds. `None` while it is being mirrored from the start.
-    caught_up_ms: Option<i64>,
+    tombstone_clock: TombstoneClock,
     /// Whether the source cluster has returned the same offset gap twice. The gap is then accepted as real: the topic
     /// was once compacted, or the source does not report that it is compacted.
     has_gaps: bool,
     /// The last offsets that the source deleted before they were mirrored, as a half-open range.
     skipped: Option<(i64, i64)>,
+    /// The last log end at which the logs could not be compared.
+    uncompared: Option<i64>,
+    /// Whether the comparison is repeated once the source's high watermark reaches the log end.
+    is_comparison_deferred: bool,
     /// The leader that was confirmed, on the current connection, to continue the local log.
     verified_leader: Option<Leader>,
 }
@@ -114,14 +121,10 @@ impl PartitionFetch {
 impl MirrorFetchState {
     pub(crate) fn new(replica: MirrorPartition) -> Self {
         let topic = Arc::clone(&replica.topic().name);
-        let state = FetchStateInner {
-            caught_up_ms: replica.last_append_ms(),
-            ..FetchStateInner::default()
-        };
         Self {
             replica,
             topic,
-            state: RefCell::new(state),
+            state: RefCell::default(),
         }
     }
 
@@ -206,6 +209,24 @@ impl MirrorFetchState {
         self.state.borrow_mut().verified_leader = leader;
     }
 
+    pub(crate) fn defer_comparison(&self) {
+        self.state.borrow_mut().is_comparison_deferred = true;
+    }
+
+    /// Makes the partition unverified if its comparison was deferred. Returns whether it was.
+    pub(crate) fn resume_comparison(&self) -> bool {
+        let mut state = self.state.borrow_mut();
+        let was_deferred = std::mem::take(&mut state.is_comparison_deferred);
+        state.verified_leader.take_if(|_| was_deferred);
+        was_deferred
+    }
+
+    pub(crate) fn record_uncompared(&self, end: i64) {
+        if self.state.borrow_mut().uncompared.replace(end) != Some(end) {
+            tracing::warn!(topic = %self.topic, partition = self.index(), end_offset = end, "link: cannot compare the last batch with the source");
+        }
+    }
+
     pub(crate) fn record_skipped(&self, from: i64, upto: i64) {
         self.state.borrow_mut().skipped = Some((from, upto));
     }
@@ -223,22 +244,22 @@ impl MirrorFetchState {
         let mut state = self.state.borrow_mut();
         let ends = ends.or(state.last_response.map(|(ends, _)| ends));
         state.last_response = ends.zip(Some(requested_at));
-        if ends.is_some_and(|ends| ends.high_watermark <= self.replica.log_end()) {
-            state.caught_up_ms = Some(wall_clock_ms());
+        if let Some(ends) = ends {
+            let at_ms = wall_clock_ms() - requested_at.elapsed().as_millis() as i64;
+            state
+                .tombstone_clock
+                .observe(ends.high_watermark, at_ms, self.replica.log_end());
         }
     }
 
-    /// Clears the caught-up time, which does not apply when mirroring restarts from the beginning.
+    /// Forgets what was known about the records, when mirroring starts from an empty log.
     pub(crate) fn reset(&self) {
-        self.state.borrow_mut().caught_up_ms = None;
+        let mut state = self.state.borrow_mut();
+        (state.tombstone_clock, state.uncompared) = (TombstoneClock::start(), None);
     }
 
-    /// Returns whether the partition was once caught up and has since lagged for so long that compaction at the source
-    /// may have removed tombstones or transaction markers that were never fetched.
-    pub(crate) fn may_miss_tombstones(&self) -> bool {
-        self.state.borrow().caught_up_ms.is_some_and(|at| {
-            wall_clock_ms() - at > self.replica.topic().config.delete_retention_ms
-        })
+    pub(crate) fn tombstone_clock(&self) -> TombstoneClock {
+        self.state.borrow().tombstone_clock
     }
 
     pub(crate) fn set_newest_timestamp(&self, timestamp: i64) {
@@ -270,6 +291,15 @@ impl MirrorFetchState {
             (_, Some(backoff)) => report.add_problem(&self.topic, index, &backoff.problem),
             _ => {}
         }
+        if let Some(end) = state.uncompared {
+            let note = format!(
+                "partition {index}: the batch before offset {end} was removed before it could be compared; if the source was restored, run `tailwater links verify`"
+            );
+            report
+                .topic_notes
+                .entry(self.topic.to_string())
+                .or_insert(note);
+        }
         if let Some((from, upto)) = state.skipped {
             let note = format!(
                 "partition {index}: the source deleted offsets {from} to {} before they were mirrored",
@@ -289,6 +319,9 @@ impl MirrorFetchState {
         status.source_end = Some(source.high_watermark.max(status.end));
         status.silent_ms = status.silent_ms.max(silent_ms);
         status.lag_ms = age_ms.max(if silent > SILENCE_MAX { silent_ms } else { 0 });
+        if silent > CAUGHT_UP_AGE_MAX && source.high_watermark <= status.end {
+            report.add_problem(&self.topic, index, LinkError::Silent(silent.as_secs()));
+        }
         let stable_end = self.replica.last_stable_offset().0;
         if status.end == source.high_watermark
             && stable_end < source.last_stable_offset

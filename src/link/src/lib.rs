@@ -26,6 +26,7 @@ mod session;
 mod shard;
 mod shared_state;
 mod source;
+mod tombstones;
 mod validate;
 
 use std::collections::BTreeMap;

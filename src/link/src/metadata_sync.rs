@@ -14,14 +14,13 @@ use tailwater_client_shards::OnShard;
 use tailwater_metadata::link::{HISTORY_CONFIG, SOURCE_CONFIG, is_local_config};
 use tailwater_metadata::request::MirrorRequest;
 use tailwater_metadata::{Origin, SourceTopic, error_code};
-use tailwater_shards::{Instant, now, random_uuid, yield_now};
-use uuid::Uuid;
+use tailwater_shards::{Instant, now, yield_now};
 
 use crate::error::LinkError;
-use crate::security_sync::SecuritySync;
 use crate::shard::ShardLink;
 use crate::shared_state::{Routes, TICK};
 use crate::source::{CachedClient, Source};
+use crate::{security_sync, tombstones};
 
 /// The topic configurations that control retention, with values that retain everything. These keys are copied even if
 /// the source topic uses its defaults, because the local defaults may differ. The values here apply if the source's
@@ -41,7 +40,7 @@ const PAUSED_INTERVAL: Duration = Duration::from_secs(60);
 /// Runs the metadata sync until it is dropped.
 pub(crate) async fn run(link: Rc<ShardLink>) {
     let (rounds, is_stale) = (&link.metadata_rounds, &link.shared.routes_are_stale);
-    let (mut client, mut security) = (CachedClient::default(), SecuritySync::default());
+    let mut client = CachedClient::default();
     let (mut source, mut pause) = (None::<Arc<Source>>, TICK);
     loop {
         rounds.start();
@@ -64,8 +63,7 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
                 source: &loaded,
                 report: &mut report,
             };
-            sync.sync_once(client.get(&loaded).await?, &mut security)
-                .await?;
+            sync.sync_once(client.get(&loaded).await?).await?;
             source = Some(loaded);
             Ok::<(), LinkError>(())
         };
@@ -119,11 +117,7 @@ struct MetadataSync<'a> {
 }
 
 impl MetadataSync<'_> {
-    async fn sync_once(
-        &mut self,
-        client: &mut Client<OnShard>,
-        security: &mut SecuritySync,
-    ) -> Result<(), LinkError> {
+    async fn sync_once(&mut self, client: &mut Client<OnShard>) -> Result<(), LinkError> {
         // Before Metadata version 4, requesting a topic could auto-create it on the source.
         if !client.supports_api(ApiKey::Metadata as i16, 4).await? {
             return Err(LinkError::SourceTooOld);
@@ -147,7 +141,7 @@ impl MetadataSync<'_> {
         self.publish_routes(&cluster, Some(requested_at));
         self.report
             .notes
-            .extend(Box::pin(security.run(self.link, client)).await?);
+            .extend(Box::pin(security_sync::run(self.link, client)).await?);
         Ok(())
     }
 
@@ -332,15 +326,20 @@ impl MetadataSync<'_> {
         }
         let request = MirrorRequest::Sync {
             source: Box::new(source),
-            new_topic_id: Uuid::from_bytes(random_uuid()),
+            new_topic_id: tombstones::new_topic_id(),
         };
         Ok(self.link.broker.change_mirrors(request).await?)
     }
 
     /// Returns the source configurations to apply locally, and a warning that lists the unsupported ones.
     fn overrides(&self, configs: Vec<ConfigEntry>) -> (BTreeMap<String, String>, Option<String>) {
+        let is_compacted = configs.iter().any(|it| {
+            it.name == "cleanup.policy" && it.value.iter().any(|it| it.contains("compact"))
+        });
         let counts = |entry: &ConfigEntry| {
             entry.is_set
+                // Even as the source's default, it decides whether a tombstone may have been missed.
+                || (is_compacted && entry.name == "delete.retention.ms")
                 || RETAIN_ALL_CONFIGS
                     .iter()
                     .any(|(name, _)| *name == entry.name)

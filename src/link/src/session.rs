@@ -105,16 +105,23 @@ impl Session {
 }
 
 /// Builds a request without a session for the batch before each position. It does not wait.
-pub(crate) fn last_batch_request(fetches: &[PartitionFetch], version: i16, bytes_max: i32) -> FetchRequest {
+pub(crate) fn last_batch_request(
+    fetches: &[PartitionFetch],
+    version: i16,
+    bytes_max: i32,
+) -> FetchRequest {
     const PARTITION_BYTES_MAX: i32 = 1 << 20;
     let fetches = Vec::from_iter(fetches);
     let topics = fetches.chunk_by(|a, b| a.fetch_state.topic == b.fetch_state.topic);
-    let mut topics = Vec::from_iter(topics.map(|it| topic(it, version, bytes_max.min(PARTITION_BYTES_MAX))));
+    let mut topics =
+        Vec::from_iter(topics.map(|it| topic(it, version, bytes_max.min(PARTITION_BYTES_MAX))));
     for partition in topics.iter_mut().flat_map(|it| &mut it.partitions) {
         partition.fetch_offset -= 1;
         partition.last_fetched_epoch = -1;
     }
-    FetchRequest::default().with_max_bytes(bytes_max).with_topics(topics)
+    FetchRequest::default()
+        .with_max_bytes(bytes_max)
+        .with_topics(topics)
 }
 
 fn topic(fetches: &[&PartitionFetch], version: i16, bytes_max: i32) -> FetchTopic {

@@ -80,6 +80,8 @@ fn log_record<'a>(
         MetadataRecord::SetBrokerConfigs { id, values } => {
             info!(target: STATE_TARGET, broker = id, configs = ?redacted(values), "broker configuration changed");
         }
+        MetadataRecord::SetResourceConfigs { resource, .. }
+            if resource.kind == tailwater_metadata::config::ResourceKind::LINK_IMPORTS => {}
         MetadataRecord::SetResourceConfigs { resource, values } => {
             info!(target: STATE_TARGET, name = resource.name, configs = ?values, "group, subscription or link configuration changed");
         }

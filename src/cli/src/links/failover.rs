@@ -8,7 +8,7 @@ use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{counted, notice};
 
 use super::link::Link;
-use super::{LinkArgs, TopicSelection, set_paused};
+use super::{LinkArgs, TopicSelection, print_notes, print_topic_warnings, set_paused};
 use crate::dry_run::report_change;
 
 #[derive(Debug, Args)]
@@ -68,6 +68,11 @@ impl Failover {
             );
         }
         ensure!(!before.is_empty(), "there is no mirror to promote");
+        print_notes(&status);
+        print_topic_warnings(&before);
+        if let Some(problem) = &status.groups_problem {
+            notice!("warning: group offsets may be out of date: {problem}");
+        }
         let names: Vec<_> = before.iter().map(|it| it.topic.clone()).collect();
         let after = match self.dry_run {
             true => before.clone(),

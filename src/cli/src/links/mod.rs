@@ -243,6 +243,15 @@ fn print_notes(status: &LinkStatus) {
     }
 }
 
+/// Prints the topics' errors and warnings, which their promotion removes from the status.
+fn print_topic_warnings(topics: &[TopicStatus]) {
+    for topic in topics {
+        for message in topic.problem.iter().chain(&topic.note) {
+            notice!("warning: {}: {message}", topic.topic);
+        }
+    }
+}
+
 fn set_paused(link: &mut Link<'_>, is_paused: bool) -> anyhow::Result<bool> {
     let was_paused = LinkConfig::parse(&link.configs()?)?.is_paused;
     link.set([("paused".to_owned(), is_paused.to_string())].into(), false)?;

@@ -18,7 +18,7 @@ use tailwater_terminal::{counted, notice};
 use super::link::{Link, names_in};
 use super::reversal::{Reversal, ReverseArgs};
 use super::source::{self, SourceArgs};
-use super::{LinkArgs, TopicSelection, one_way, print_notes};
+use super::{LinkArgs, TopicSelection, one_way, print_notes, print_topic_warnings};
 
 #[derive(Debug, Args)]
 pub(crate) struct Switchover {
@@ -80,6 +80,7 @@ impl Switchover {
         print_notes(&status);
         let topics = self.selection.of(&status)?;
         topics.iter().try_for_each(check_state)?;
+        print_topic_warnings(&topics);
         source::check_identity(&mut source, &status, &topics)?;
         let reverses = !self.one_way
             && block_on(source.links()).context("cannot tell whether the source can reverse the link; for Apache Kafka, add --one-way")?.is_some();

@@ -189,6 +189,12 @@ impl Fetcher {
                     fetch.fetch_state.record_response(None, requested_at)
                 }
                 (Some(_), None) => {}
+                (Some(_), Some(data))
+                    if data.high_watermark >= fetch.position.offset
+                        && fetch.fetch_state.resume_comparison() =>
+                {
+                    self.session.reset()
+                }
                 (Some(claim), Some(partition_data))
                     if divergence::continues(fetch, partition_data) =>
                 {
@@ -374,13 +380,14 @@ impl<'a> FetchedBatches<'a> {
         replica.check_at(end)?;
         // Advance the log start offset first, so that a full disk regains the space freed by the source's retention.
         replica.follow_log_start(self.source.log_start)?;
+        let clock = fetch_state.tombstone_clock();
         if replica.is_empty() {
             fetch_state.reset();
-        } else if fetch_state.may_miss_tombstones()
-            && validate::are_compacted(&self.batches, replica.log_end())
+        } else if validate::are_compacted(&self.batches, replica.log_end())
+            && Box::pin(clock.has_expired(replica)).await?
         {
-            // Followers and the bucket could not tell the new copy from the old one.
-            if replica.state().is_some() || replica.uses_tiering() {
+            // Another initial copy would take as long. Followers and the bucket could not tell it from the old one.
+            if clock.is_initial_copy || replica.state().is_some() || replica.uses_tiering() {
                 return Err(LinkError::TombstonesMissed);
             }
             tracing::warn!(topic = %fetch_state.topic, partition = fetch_state.index(), "link: partition lagged for longer than delete.retention.ms; mirroring it again from the start");

@@ -3,19 +3,27 @@
 //! Leader epochs reveal a truncation. They do not reveal a source that was restored from a copy of its disks and has used
 //! an epoch again, so the last batch is compared too.
 
+use std::time::Duration;
+
+use tailwater_broker::Broker;
 use tailwater_client::Connection;
 use tailwater_client::kafka_protocol::messages::FetchRequest;
 use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
 use tailwater_client_shards::ShardStream;
 use tailwater_metadata::error_code;
-use tailwater_record::batches;
+use tailwater_partition::batches_differ;
+use tailwater_record::{BatchHeader, batches};
 use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{Instant, now, timeout};
 
 use super::{Fetcher, divergence, match_responses, record_bytes};
 use crate::error::LinkError;
 use crate::fetch_state::PartitionFetch;
 use crate::session::{DIVERGENCE_FROM, last_batch_request};
 use crate::validate::verify_crc;
+
+/// The longest time for which one round's reads from the bucket delay the other partitions.
+const BUCKET_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl Fetcher {
     /// Checks the partitions that are not verified, or some of them. Returns `true` if there was none.
@@ -54,11 +62,12 @@ impl Fetcher {
             .flatten()
             .filter_map(|it| it.records.as_ref());
         let may_be_cut = records.any(|it| batches(it).next().is_some_and(|batch| batch.is_ok()));
+        let deadline = now() + BUCKET_WAIT_MAX;
         for (fetch, data) in pending.iter().zip(&responses) {
             let Some(_claim) = fetch.claim() else {
                 continue;
             };
-            match compare_last_batch(fetch, *data).await {
+            match compare_last_batch(&self.shard.broker, fetch, *data, deadline).await {
                 Ok(false) if may_be_cut => {}
                 Ok(_) => fetch.fetch_state.set_verified(Some(fetch.position.leader)),
                 Err(problem) => self.fail(fetch, problem).await,
@@ -71,8 +80,10 @@ impl Fetcher {
 
 /// Fails if the source has another batch where the local log ends. Returns `false` if the response has no whole batch.
 async fn compare_last_batch(
+    broker: &Broker,
     fetch: &PartitionFetch,
     data: Option<&PartitionData>,
+    deadline: Instant,
 ) -> Result<bool, LinkError> {
     let data = data.ok_or_else(|| {
         LinkError::Source("the source throttles or omits the partition".to_owned())
@@ -85,23 +96,54 @@ async fn compare_last_batch(
     }
     let records = data.records.clone().unwrap_or_default();
     let Some(Ok(batch)) = batches(&records).next() else {
+        if data.high_watermark < fetch.position.offset {
+            fetch.fetch_state.defer_comparison();
+        }
         return Ok(false);
     };
     let (header, offset) = (batch.header, fetch.position.offset - 1);
     verify_crc(&header, &records[batch.range]).await?;
-    let is_comparable =
-        header.base_offset <= offset && header.partition_leader_epoch == fetch.position.last_epoch;
-    match is_comparable
-        && fetch
-            .fetch_state
-            .replica
-            .differs_from(&header, offset)
-            .await?
+    let own = match header.base_offset <= offset {
+        // The next fetch finds where the epochs diverge.
+        true if header.partition_leader_epoch != fetch.position.last_epoch => return Ok(true),
+        true => last_header(broker, fetch, deadline).await?,
+        false => None,
+    };
+    match own {
+        Some(own) if batches_differ(&own, &header) => {
+            return Err(LinkError::Forked {
+                offset: header.base_offset,
+                crc: header.crc,
+            });
+        }
+        Some(_) => {}
+        None => fetch.fetch_state.record_uncompared(fetch.position.offset),
+    }
+    Ok(true)
+}
+
+/// Reads the header of the mirror's last batch from the disk, or until `deadline` from the bucket.
+async fn last_header(
+    broker: &Broker,
+    fetch: &PartitionFetch,
+    deadline: Instant,
+) -> Result<Option<BatchHeader>, LinkError> {
+    let (replica, offset) = (&fetch.fetch_state.replica, fetch.position.offset - 1);
+    let local = replica.local_header_at(offset).await?;
+    let Some(bucket) = broker
+        .bucket()
+        .filter(|_| local.is_none() && replica.uses_tiering())
+    else {
+        return Ok(local);
+    };
+    let remaining = deadline - now().min(deadline);
+    match timeout(
+        remaining,
+        Box::pin(replica.remote_header_at(&bucket, offset)),
+    )
+    .await
     {
-        true => Err(LinkError::Forked {
-            offset: header.base_offset,
-            crc: header.crc,
-        }),
-        false => Ok(true),
+        Ok(result) => result.map_err(|error| LinkError::Bucket(error.to_string())),
+        Err(_) => Err(LinkError::Bucket("timed out".to_owned())),
     }
 }

@@ -93,6 +93,8 @@ impl ResourceKind {
     pub const GROUP: Self = Self::Other(32);
     /// A [link](crate::link). Kafka does not have this type.
     pub const LINK: Self = Self::Other(64);
+    /// What a link has [imported](crate::link::ImportKind). Requests treat it as an unknown type.
+    pub const LINK_IMPORTS: Self = Self::Other(65);
 
     /// Returns the resource type's number in the Kafka protocol.
     pub fn number(self) -> i8 {

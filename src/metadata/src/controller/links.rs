@@ -7,9 +7,12 @@ use tailwater_mutant::{self as mutant, Mutant};
 
 use super::Controller;
 use crate::cluster::REGIONS_LEVEL;
-use crate::config::{ConfigChange, ResourceKind};
-use crate::limits::check_name;
-use crate::link::{FAILOVER_CONFIG, FROZEN_CONFIG, LinkAction, LinkConfig, PromotedTopic};
+use crate::config::{ConfigChange, Overrides, ResourceKind};
+use crate::limits::{RESOURCE_CONFIGS, check_name};
+use crate::link::{
+    FAILOVER_CONFIG, FROZEN_CONFIG, IMPORTS_MAX, ImportKind, LinkAction, LinkConfig, PromotedTopic,
+    imports_resource,
+};
 use crate::{
     MetadataError, MetadataRecord, Origin, PartitionState, Phase, Topic, check_topic_name,
 };
@@ -75,6 +78,14 @@ impl Controller {
             _ => return,
         };
         let image = self.state.image().clone();
+        let resource = imports_resource(name);
+        if config.is_none() && image.resource_overrides(&resource).is_some() {
+            let values = Overrides::new();
+            self.write(
+                MetadataRecord::SetResourceConfigs { resource, values },
+                records,
+            );
+        }
         let was_holding = image.link(name).is_ok_and(|old| !old.follows_loss);
         for topic in image.topics().filter(|topic| !topic.is_bucket_view()) {
             let is_orphan = topic.mirror().is_some() && topic.link().is_none();
@@ -89,6 +100,37 @@ impl Controller {
                 _ => {}
             });
         }
+    }
+
+    pub(super) fn set_imports(
+        &mut self,
+        link: &str,
+        kind: ImportKind,
+        fingerprints: &BTreeSet<u64>,
+        records: &mut Vec<MetadataRecord>,
+    ) -> Result<(), MetadataError> {
+        let (image, resource) = (self.state.image(), imports_resource(link));
+        image.link(link)?;
+        if fingerprints.len() > IMPORTS_MAX {
+            return Err(MetadataError::InvalidRequest(format!(
+                "A link can copy at most {IMPORTS_MAX} {}.",
+                kind.name()
+            )));
+        }
+        let mut values = image
+            .resource_overrides(&resource)
+            .cloned()
+            .unwrap_or_default();
+        kind.store(fingerprints, &mut values);
+        RESOURCE_CONFIGS.check(
+            image.resource_usage,
+            image.resource_usage_with(&resource, &values),
+        )?;
+        self.write(
+            MetadataRecord::SetResourceConfigs { resource, values },
+            records,
+        );
+        Ok(())
     }
 
     /// Validates an action for all of its topics, and then records it.

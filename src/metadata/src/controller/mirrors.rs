@@ -94,6 +94,9 @@ impl Controller {
                 }
             }
             MirrorRequest::Act { link, action } => self.act(&link, &action, records)?,
+            MirrorRequest::SetImports(link, kind, all) => {
+                self.set_imports(&link, kind, &all, records)?
+            }
             MirrorRequest::EndPromotions(topics) => {
                 for (id, handovers) in topics {
                     self.end_promotion(id, handovers, records);

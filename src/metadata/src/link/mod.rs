@@ -5,6 +5,7 @@
 mod action;
 mod config;
 mod history;
+mod imports;
 mod pattern;
 mod status;
 
@@ -12,6 +13,8 @@ pub use action::{LinkAction, PromotedTopic};
 pub use config::{LinkConfig, is_local_config};
 pub(crate) use history::{FAILOVER_CONFIG, history_after_failover};
 pub use history::{HISTORY_CONFIG, history_of};
+pub(crate) use imports::imports_resource;
+pub use imports::{IMPORTS_MAX, ImportKind};
 pub use pattern::Pattern;
 pub use status::{LinkStatus, PartitionStatus, TopicState, TopicStatus};
 

@@ -66,15 +66,7 @@ impl Partition {
         manifest: &Manifest,
         end: i64,
     ) -> Result<bool, TieringError> {
-        let loading = async {
-            match bucket.find_segment(self.tp(), manifest, end - 1).await? {
-                Some(segment) => {
-                    SegmentReader::last_header_before(bucket, self.tp(), &segment, end).await
-                }
-                None => Ok(None),
-            }
-        };
-        let remote = match loading.await {
+        let remote = match self.remote_header_before(bucket, manifest, end).await {
             Ok(Some(header)) => header,
             // A damaged object must not stop uploads for good.
             Ok(None) | Err(RemoteError::Missing { .. } | RemoteError::Corrupt { .. }) => {
@@ -82,31 +74,63 @@ impl Partition {
             }
             Err(error) => return Err(error.into()),
         };
-        Ok(self
-            .differs_from(&remote, remote.next_offset().min(end) - 1)
-            .await?)
+        let local = self
+            .local_header_at(remote.next_offset().min(end) - 1)
+            .await?;
+        Ok(local.is_some_and(|local| batches_differ(&local, &remote)))
     }
 
-    /// Returns whether the local log has a different batch than `other` at `offset`, which `other` contains.
+    async fn remote_header_before(
+        &self,
+        bucket: &Bucket,
+        manifest: &Manifest,
+        end: i64,
+    ) -> Result<Option<BatchHeader>, RemoteError> {
+        match bucket.find_segment(self.tp(), manifest, end - 1).await? {
+            Some(segment) => {
+                SegmentReader::last_header_before(bucket, self.tp(), &segment, end).await
+            }
+            None => Ok(None),
+        }
+    }
+
+    /// Returns the header of the batch that contains `offset`, if the bucket has it.
+    ///
+    /// # Errors
+    /// Fails if a request does.
+    pub async fn remote_header_at(
+        &self,
+        bucket: &Bucket,
+        offset: i64,
+    ) -> Result<Option<BatchHeader>, TieringError> {
+        let Some(manifest) = bucket.load_manifest(self.tp()).await? else {
+            return Ok(None);
+        };
+        let header = self
+            .remote_header_before(bucket, &manifest, offset + 1)
+            .await?;
+        Ok(header.filter(|it| it.next_offset() > offset))
+    }
+
+    /// Returns the header of the batch that contains `offset`, if the local log has it.
     ///
     /// # Errors
     /// Fails if the read does.
-    pub async fn differs_from(
+    pub async fn local_header_at(
         &self,
-        other: &BatchHeader,
         offset: i64,
-    ) -> Result<bool, PartitionError> {
+    ) -> Result<Option<BatchHeader>, PartitionError> {
         if offset < self.local_log_start() {
-            return Ok(false);
+            return Ok(None);
         }
         let read = self.log().read_uncached(offset, self.log_end(), 1).await?;
-        let local = BatchHeaders::new(&read).next().map(|(header, _)| header);
-        Ok(local.is_some_and(|local| local.base_offset <= offset && are_different(&local, other)))
+        let header = BatchHeaders::new(&read).next().map(|(header, _)| header);
+        Ok(header.filter(|it| it.base_offset <= offset))
     }
 }
 
 /// Returns whether two batches that share an offset differ by more than compaction can explain.
-fn are_different(local: &BatchHeader, remote: &BatchHeader) -> bool {
+pub fn batches_differ(local: &BatchHeader, remote: &BatchHeader) -> bool {
     let identity = |header: &BatchHeader| {
         (
             header.base_offset,

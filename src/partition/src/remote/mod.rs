@@ -28,6 +28,7 @@ use tailwater_shards::wall_clock_ms;
 use tailwater_storage::{LocalRetention, ReadError, RemoteSummary, StorageError, Timeline};
 use tailwater_tiered::{Bucket, Manifest, RemoteError};
 
+pub use self::fork::batches_differ;
 pub use self::follower::FollowerTiering;
 pub use self::leader::LeaderTiering;
 pub use self::takeover::take_over;
@@ -44,7 +45,7 @@ pub enum TieringError {
     Remote(#[from] RemoteError),
     /// The bucket lacks records that this replica no longer has locally.
     #[error(
-        "the bucket lacks the records of manifest {expected}; check the --remote-storage URL, or give them up with `tailwater topics trim`"
+        "the bucket lacks the records of manifest {expected}; check the --remote-storage URL, or give them up with `tailwater topics trim` (if diskless: unclean.leader.election.enable=true)"
     )]
     ManifestLost {
         /// The number of the manifest that the log has recorded.
