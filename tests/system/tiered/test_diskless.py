@@ -206,3 +206,48 @@ def test_read_only_broker_follows_the_journals(deployment):
     reader.start_and_wait()
     events.check(bootstrap=reader.address)
     assert not reader.metric("remote_requests_total", operation="put")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["file"], indirect=True)
+def test_acknowledged_commit_outlasts_the_disks(deployment):
+    deployment.remote_flags.append("--remote-journal-interval=1s")
+    node = deployment.start_standalone()
+    deployment.create_diskless("payments", 2)
+    producer = new_producer(node.address, {"transactional.id": "payments"})
+    producer.init_transactions(TIMEOUT_S)
+    producer.begin_transaction()
+    for partition in range(2):
+        producer.produce("payments", b"paid", partition=partition)
+    producer.commit_transaction(TIMEOUT_S)
+    deployment.lose_disks()
+    assert [(it["end_offset"], it["aborted_transactions"]) for it in deployment.restore(node.data)["payments"]] == [(2, 0)] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["file"], indirect=True)
+@pytest.mark.parametrize("is_cluster, lost, message", [(False, "*/topics", "lacks the records"), (True, "*", "bucket is empty")])
+def test_partitions_wait_for_a_bucket_that_appears_empty(deployment, is_cluster, lost, message):
+    if is_cluster:
+        deployment.start(*deployment.remote_flags)
+    else:
+        deployment.start_standalone()
+    events, nodes = create_events(deployment, 3), deployment.running()
+    [directory], hidden = (deployment.store.root / deployment.work.name).glob(lost), deployment.work / "hidden"
+
+    def restart_after_moving(source, target):
+        for node in nodes:
+            node.kill()
+        shutil.rmtree(target, ignore_errors=True)
+        source.rename(target)
+        for node in nodes:
+            node.start()
+
+    restart_after_moving(directory, hidden)
+    for node in nodes:
+        node.wait_for_log(message)
+    assert "unavailable diskless partitions" in deployment.cli.text("check", "cluster", status=2)
+    assert not deployment.objects("/manifests/")
+    restart_after_moving(hidden, directory)
+    events.write(0.1)
+    events.check()

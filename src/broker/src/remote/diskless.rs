@@ -32,6 +32,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct DisklessState {
     queue: OnceCell<Rc<PartitionQueue>>,
     journal: OnceCell<Rc<Journal>>,
+    /// A metadata version, and whether it has diskless topics.
+    has_topics: Cell<Option<(u64, bool)>>,
 }
 
 impl BrokerShard {
@@ -49,6 +51,26 @@ impl BrokerShard {
             .detach();
             queue
         }));
+    }
+
+    /// Returns whether the cluster has a diskless topic. The topics are scanned once per metadata version.
+    pub(crate) fn has_diskless_topics(&self) -> bool {
+        let Some(remote) = &self.remote else {
+            return false;
+        };
+        let (image, cached) = (self.image(), &remote.diskless.has_topics);
+        let found = match cached.get() {
+            Some((version, found)) if version == image.version() => found,
+            _ => image.topics().any(|topic| topic.config.is_diskless),
+        };
+        cached.set(Some((image.version(), found)));
+        found
+    }
+
+    /// Returns whether a diskless partition is unavailable although the metadata names this broker as its leader.
+    pub(crate) fn has_pending_takeovers(&self) -> bool {
+        let partitions = self.partitions.borrow();
+        self.has_diskless_topics() && partitions.all().iter().any(|it| it.needs_takeover())
     }
 
     /// Returns the size of the batches that wait for this shard's journal.

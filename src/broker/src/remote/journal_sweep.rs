@@ -52,7 +52,7 @@ impl JournalSweeps {
             return;
         }
         let image = broker.image();
-        let has_diskless = image.topics().any(|topic| topic.config.is_diskless);
+        let has_diskless = broker.has_diskless_topics();
         if !has_diskless && !self.has_work.get() && image.remote_deletions().len() == 0 {
             return;
         }

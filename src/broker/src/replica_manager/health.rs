@@ -65,6 +65,9 @@ impl Broker {
             [
                 broker.storage.is_full().then_some(BrokerProblem::DiskFull),
                 is_blocked.then_some(BrokerProblem::BalancerBlocked),
+                broker
+                    .has_pending_takeovers()
+                    .then_some(BrokerProblem::TakeoverPending),
                 is_failing.then_some(BrokerProblem::BucketFailing),
                 broker.is_remote_halted().then_some(match is_detached {
                     true => BrokerProblem::BucketDetached,

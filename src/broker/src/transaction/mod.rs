@@ -178,14 +178,51 @@ impl Broker {
 
     /// Handles EndTxn. Once the decision is committed, returns the producer ID and epoch to continue with, or -1 for
     /// clients below `transaction.version` 2, which keep their current ones.
+    ///
+    /// A commit with diskless partitions also waits for its markers, without which a restore would abort it.
     pub async fn end_transaction(&self, mut end: EndRequest) -> TxnResult<(i64, i16)> {
         let id = end.id.clone();
         if end.epoch >= i16::MAX - 1 {
             end.new_producer_id = self.new_producer_id().await?;
         }
-        match self.call_txn_coordinator(&id, Request::End(end)).await? {
-            Reply::Ended(result) => result,
+        let awaits_markers = end.commits
+            && self.inner.has_diskless_topics()
+            && Box::pin(self.may_have_diskless_partitions(&id)).await;
+        let request = Request::End(end.clone());
+        let producer = match self.call_txn_coordinator(&id, request).await? {
+            Reply::Ended(result) => result?,
             other => unexpected_response(&other),
+        };
+        if awaits_markers {
+            Box::pin(self.wait_until_complete(end)).await?;
+        }
+        Ok(producer)
+    }
+
+    async fn may_have_diskless_partitions(&self, id: &Arc<str>) -> bool {
+        let Ok(transaction) = self.describe_transaction(Arc::clone(id)).await else {
+            return true;
+        };
+        let image = self.inner.image();
+        let mut topics = transaction.partitions.keys();
+        topics.any(|name| image.topic(name).is_some_and(|it| it.config.is_diskless))
+    }
+
+    /// Waits until a decided transaction has all its markers. The coordinator defers a verification that long, and also
+    /// the client's retry after an error.
+    async fn wait_until_complete(&self, end: EndRequest) -> TxnResult<()> {
+        use TransactionError::{CoordinatorNotAvailable, InvalidProducerIdMapping, ProducerFenced};
+        let nothing = AddPartitions {
+            id: end.id,
+            producer_id: end.producer_id,
+            epoch: end.epoch,
+            version: end.version,
+            partitions: Partitions::new(),
+        };
+        match self.verify_in_transaction(nothing).await {
+            // The commit may have changed the producer's epoch and ID.
+            Ok(_) | Err(ProducerFenced | InvalidProducerIdMapping) => Ok(()),
+            Err(_) => Err(CoordinatorNotAvailable),
         }
     }
 

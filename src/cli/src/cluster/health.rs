@@ -17,7 +17,12 @@ const PROBLEMS: [(Problem, u8); 4] = [
 ];
 
 /// The problems that brokers report, with their severity.
-const BROKER_PROBLEMS: [(BrokerProblem, u8, &str); 5] = [
+const BROKER_PROBLEMS: [(BrokerProblem, u8, &str); 6] = [
+    (
+        BrokerProblem::TakeoverPending,
+        CRITICAL,
+        "unavailable diskless partitions",
+    ),
     (BrokerProblem::DiskFull, CRITICAL, "full disk"),
     (BrokerProblem::BucketConflict, CRITICAL, "bucket conflict"),
     (BrokerProblem::BucketFailing, WARNING, "bucket errors"),

@@ -24,7 +24,11 @@ const TABLE_ROWS_MAX: usize = 20;
 const REPLICATION_FACTOR: &str = "default.replication.factor";
 
 /// What each problem of a broker means.
-const WARNINGS: [(BrokerProblem, &str); 5] = [
+const WARNINGS: [(BrokerProblem, &str); 6] = [
+    (
+        BrokerProblem::TakeoverPending,
+        "diskless partitions are unavailable until they are loaded from the bucket; the log shows any failure",
+    ),
     (
         BrokerProblem::DiskFull,
         "free disk space is below --disk-reserve, so writes are rejected",

@@ -13,6 +13,8 @@ pub enum BrokerProblem {
     BucketDetached,
     /// This broker is the controller, and its balancer needs an operator.
     BalancerBlocked,
+    /// A diskless partition that this broker is to lead has not been loaded from the bucket.
+    TakeoverPending,
 }
 
 impl BrokerProblem {
@@ -28,6 +30,7 @@ impl BrokerProblem {
             Self::BucketConflict => "bucket_conflict",
             Self::BucketDetached => "bucket_detached",
             Self::BalancerBlocked => "balancer_blocked",
+            Self::TakeoverPending => "takeover_pending",
         }
     }
 }

@@ -213,7 +213,9 @@ impl Partition {
         latest: Option<&Manifest>,
         journal: &Journal,
     ) -> Result<(), TieringError> {
-        let expected = self.remote_summary().map_or(0, |summary| summary.manifest);
+        let recorded = self.remote_summary().map_or(0, |summary| summary.manifest);
+        // The summary is durable only after a checkpoint, but any record shows that there was a manifest.
+        let expected = recorded.max((self.log_end() > 0).into());
         if latest.map_or(0, |it| it.number) < expected
             && !self.topic().config.unclean_leader_election
         {

@@ -53,6 +53,11 @@ pub enum BackupError {
     /// The newest backup is of a metadata version that this node has not reached.
     #[error("the backup is of metadata version {0}, which this node has not reached")]
     AheadOfNode(u64),
+    /// The bucket lacks what this cluster has written, so the named diskless topic would start empty.
+    #[error(
+        "the bucket is empty, but held the diskless topic {0}; check the --remote-storage URL, or give up the records with unclean.leader.election.enable=true"
+    )]
+    BucketEmptied(String),
 }
 
 /// Returns `wanted` if the bucket has that cluster, or without `wanted` the bucket's only cluster.

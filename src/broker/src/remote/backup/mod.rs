@@ -9,6 +9,7 @@
 //! - A partition's manifest is written only after a backup names the partition and bounds its leader epoch, so every
 //!   completed upload can be restored.
 //! - A topic's objects are deleted only after a backup omits the topic.
+//! - A cluster with diskless topics does not start over in an empty bucket.
 
 pub(crate) mod format;
 
@@ -209,6 +210,7 @@ impl BackupTask {
         {
             return Ok(());
         }
+        self.record_use_of_bucket().await?;
         let deferral = self.deferral(&image);
         let capture = move || Arc::new(BackupContents::capture(&image, provenance.generation));
         let contents = spawn_blocking(capture).await;
@@ -216,10 +218,48 @@ impl BackupTask {
             self.pause(deferral).await;
             self.refresh(&bucket).await?;
             if self.needs_backup(provenance, &contents).await? {
+                self.check_not_emptied(&bucket).await?;
                 return self.write(&bucket, provenance, contents).await;
             }
         }
         self.checked_version = Some(provenance.version);
+        Ok(())
+    }
+
+    /// Leaves the evidence for [`Self::check_not_emptied`] on a cluster node. A standalone broker records every number.
+    async fn record_use_of_bucket(&self) -> Result<(), BackupError> {
+        let broker = &self.broker;
+        if let Some(latest) = &self.latest
+            && broker.is_cluster_node
+            && broker.has_diskless_topics()
+            && !self.has_used_bucket().await?
+        {
+            broker
+                .storage
+                .store_backup_number(latest.number + 1)
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the data directory shows that a backup has existed. A number is recorded before its put.
+    async fn has_used_bucket(&self) -> Result<bool, BackupError> {
+        Ok(self.broker.storage.load_backup_number().await? > Some(1))
+    }
+
+    /// Fails if the bucket has lost everything, as with a wrong URL. A backup would allow takeovers, and a new leader
+    /// cannot tell a diskless partition without objects from a new one.
+    async fn check_not_emptied(&mut self, bucket: &Bucket) -> Result<(), BackupError> {
+        let image = self.broker.image();
+        let mut diskless = image.topics().filter(|topic| topic.config.is_diskless);
+        if self.latest.is_none()
+            && let Some(topic) = diskless.find(|topic| !topic.config.unclean_leader_election)
+            && self.has_used_bucket().await?
+            && bucket.topics().await?.is_empty()
+        {
+            self.next_refresh = now();
+            return Err(BackupError::BucketEmptied(topic.name.to_string()));
+        }
         Ok(())
     }
 
@@ -296,6 +336,7 @@ impl BackupTask {
         let next_refresh = std::mem::replace(&mut self.next_refresh, now());
         if backup.store(bucket).await? {
             self.set_latest(Some(backup)).await;
+            self.record_use_of_bucket().await?;
             (self.next_refresh, self.checked_version) = (next_refresh, Some(provenance.version));
         }
         Ok(())
