@@ -11,7 +11,9 @@ use tailwater_client::{
     Codec, Compression, ConfigChange, Delivered, ErrorCode, Header, NewTopic, Producer,
     ProducerConfig, Record, Thread, block_on,
 };
+use tailwater_metadata::config::Overrides;
 use tailwater_settings::client::BlockingClient;
+use tailwater_shards::wall_clock_ms;
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{counted, notice, shell_word};
 
@@ -48,6 +50,25 @@ struct TopicCopy {
     /// `None` in a dry run.
     producer: Option<Producer<Thread>>,
     partitions: Vec<PartitionProgress>,
+    /// The timestamp below which the target's retention deletes records, and the number of such records.
+    expired_before_ms: i64,
+    expired_records: u64,
+}
+
+/// A topic that is ready for the copy.
+struct TargetTopic {
+    configs: Overrides,
+    /// The changes to its configuration that follow the copy.
+    changes: Vec<ConfigChange>,
+}
+
+impl TargetTopic {
+    /// Returns the age from which records are deleted, if there is one.
+    fn retention_ms(&self) -> Option<i64> {
+        let policy = self.configs.get("cleanup.policy");
+        let limit: i64 = self.configs.get("retention.ms")?.parse().ok()?;
+        (limit >= 0 && policy.is_none_or(|it| it.contains("delete"))).then_some(limit)
+    }
 }
 
 /// Copies `backup` to the topic `name`, which must be missing or empty, and returns a row of [`COLUMNS`] for each
@@ -58,11 +79,13 @@ pub(crate) async fn copy_topic(
     name: &str,
     is_dry_run: bool,
 ) -> anyhow::Result<Vec<Row>> {
-    let changes = prepare_topic(&mut client, backup, name, is_dry_run)?;
+    let target = prepare_topic(&mut client, backup, name, is_dry_run)?;
     let mut copy = TopicCopy {
         name: name.into(),
         producer: (!is_dry_run).then(|| new_producer(client, backup)),
         partitions: vec![PartitionProgress::default(); usize::try_from(backup.partitions)?],
+        expired_before_ms: target.retention_ms().map_or(0, |ms| wall_clock_ms() - ms),
+        expired_records: 0,
     };
     let mut sink =
         |record: BackupRecord<'_>| copy.send(&record).map_err(|error| format!("{error:#}"));
@@ -70,7 +93,8 @@ pub(crate) async fn copy_topic(
         .read_committed(&mut sink)
         .await
         .map_err(anyhow::Error::from);
-    let open_transactions = match read.and_then(|open| copy.finish(&changes).map(|()| open)) {
+    let open_transactions = match read.and_then(|open| copy.finish(&target.changes).map(|()| open))
+    {
         Err(error) if !is_dry_run => bail!(
             "{error:#}; topic {name} is incomplete, so run `tailwater topics delete {}` before you try again",
             shell_word(name)
@@ -83,19 +107,25 @@ pub(crate) async fn copy_topic(
             counted(open_transactions, "transaction")
         );
     }
+    if copy.expired_records > 0 {
+        notice!(
+            "warning: the retention.ms of topic {name} will delete {} at once; to avoid that, restore into an empty topic with a longer retention",
+            counted(copy.expired_records, "restored record")
+        );
+    }
     Ok(copy.rows())
 }
 
-/// Creates the topic, or checks an existing one. Returns the changes to its configuration that follow the copy.
+/// Creates the topic, or checks an existing one.
 fn prepare_topic(
     client: &mut BlockingClient,
     backup: &TopicBackup,
     name: &str,
     is_dry_run: bool,
-) -> anyhow::Result<Vec<ConfigChange>> {
+) -> anyhow::Result<TargetTopic> {
     match block_on(client.topic(name)) {
         Err(error) if error.code() == Some(ErrorCode::UnknownTopicOrPartition.code()) => {}
-        _ => return check_existing(client, backup, name).map(|()| Vec::new()),
+        _ => return check_existing(client, backup, name),
     }
     let mut configs = backup.configs.clone();
     // These name the old cluster's brokers.
@@ -111,20 +141,23 @@ fn prepare_topic(
         name: name.to_owned(),
         partitions: Some(backup.partitions),
         replicas: None,
-        configs: configs.into_iter().collect(),
+        configs: configs.clone().into_iter().collect(),
     };
     block_on(client.create_topic(&topic, is_dry_run)).with_context(|| {
         let partitions = counted(backup.partitions, "partition");
         format!("cannot create {name} with its former configuration; to use another, first create it with {partitions}")
     })?;
-    Ok(changes.into())
+    Ok(TargetTopic {
+        configs,
+        changes: changes.into(),
+    })
 }
 
 fn check_existing(
     client: &mut BlockingClient,
     backup: &TopicBackup,
     name: &str,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<TargetTopic> {
     let topic = block_on(client.topic(name))?;
     let count = topic.partitions.len();
     ensure!(
@@ -149,7 +182,13 @@ fn check_existing(
             .all(|it| it.name != key || it.value.as_deref() == Some(value)),
         "topic {name} would replace the timestamps; set {key}={value} until it is restored"
     );
-    Ok(())
+    let values = configs
+        .into_iter()
+        .filter_map(|it| Some((it.name, it.value?)));
+    Ok(TargetTopic {
+        configs: values.collect(),
+        changes: Vec::new(),
+    })
 }
 
 fn new_producer(client: BlockingClient, backup: &TopicBackup) -> Producer<Thread> {
@@ -171,6 +210,8 @@ fn new_producer(client: BlockingClient, backup: &TopicBackup) -> Producer<Thread
 impl TopicCopy {
     fn send(&mut self, found: &BackupRecord<'_>) -> anyhow::Result<()> {
         let progress = &mut self.partitions[usize::try_from(found.partition)?];
+        self.expired_records +=
+            u64::from((0..self.expired_before_ms).contains(&found.timestamp_ms));
         progress.records += 1;
         progress.first_offset.get_or_insert(found.offset);
         progress.last_offset = Some(found.offset);

@@ -92,3 +92,8 @@ def test_at_the_same_offsets_through_a_link(deployment, events, target):
     target.command("links", "switchover", "restored", "--one-way")
     events.check([7, 7], target.bootstrap)
     assert [row["committed_offset"] for row in json.loads(target.command("groups", "lag", "billing", "--format", "json"))] == [9, 9]
+
+
+def test_warns_of_records_beyond_the_retention(deployment, events):
+    deployment.create("short", 2, {"retention.ms": 60_000})
+    restore(deployment, "events", "--as", "short", "-b", deployment.bootstrap, says=f"will delete {sum(events.ends)} restored records")
