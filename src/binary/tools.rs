@@ -42,9 +42,8 @@ pub(super) fn augment(root: Command) -> Command {
 
 /// Adds the commands that `shell` completes.
 fn with_shell_commands(root: Command) -> Command {
-    let restore = Restore::augment_args(Command::new("restore")).about(
-        "Restore a broker, a cluster or one topic from a bucket",
-    );
+    let restore = Restore::augment_args(Command::new("restore"))
+        .about("Restore a broker, a cluster or one topic from a bucket");
     let quickstart = Quickstart::augment_args(Command::new("quickstart"))
         .about("Set up a first broker: answer a few questions, check the host and write a configuration file");
     let recover = Confirmation::augment_args(Recover::augment_args(Command::new("recover")))

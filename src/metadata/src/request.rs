@@ -348,7 +348,11 @@ pub enum MirrorRequest {
     /// Makes topics writable, given where mirroring ended in each of their partitions.
     EndPromotions(Vec<(Uuid, Vec<Handover>)>),
     /// Replaces the fingerprints of the entries that the named link has imported.
-    SetImports(String, crate::link::ImportKind, std::collections::BTreeSet<u64>),
+    SetImports(
+        String,
+        crate::link::ImportKind,
+        std::collections::BTreeSet<u64>,
+    ),
 }
 
 #[cfg(test)]

@@ -78,7 +78,9 @@ pub use offsets::{EpochEnd, OffsetFound, OffsetSpec};
 pub use partition::{HighWatermark, LastStableOffset, Partition, PartitionStats};
 pub use producer_state::{ActiveProducer, TxnVerification, VerificationGuard};
 pub use read::{FetchPosition, FetchStart, Isolation, PartitionOffsets, ReadRange, Records};
-pub use remote::{FollowerTiering, LeaderTiering, RemoteStats, TieringError, batches_differ, take_over};
+pub use remote::{
+    FollowerTiering, LeaderTiering, RemoteStats, TieringError, batches_differ, take_over,
+};
 pub use remote_snapshot::RemoteSnapshot;
 pub use replica_context::{PartitionQueue, PeerStatus, ReplicaContext};
 pub use replication::{FollowedLeader, FollowerFetch, FollowerStatus};

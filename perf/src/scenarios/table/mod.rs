@@ -61,7 +61,12 @@ pub(crate) fn table(settings: &Settings) -> Vec<Scenario> {
             disks::cloud_volumes,
         ],
         Group::Cluster => &[three_nodes],
-        Group::Parts => &[components, coordinators, bucket::tiered_storage, bucket::diskless_topics],
+        Group::Parts => &[
+            components,
+            coordinators,
+            bucket::tiered_storage,
+            bucket::diskless_topics,
+        ],
         Group::Tune => &[latency_knobs, throughput_knobs],
         Group::Tls => &[tls],
         Group::Through => &[java_clients],

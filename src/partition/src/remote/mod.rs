@@ -28,8 +28,8 @@ use tailwater_shards::wall_clock_ms;
 use tailwater_storage::{LocalRetention, ReadError, RemoteSummary, StorageError, Timeline};
 use tailwater_tiered::{Bucket, Manifest, RemoteError};
 
-pub use self::fork::batches_differ;
 pub use self::follower::FollowerTiering;
+pub use self::fork::batches_differ;
 pub use self::leader::LeaderTiering;
 pub use self::takeover::take_over;
 use crate::{Partition, PartitionError};
