@@ -209,13 +209,17 @@ pub fn client_config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Con
 /// which must not get its credentials.
 pub fn client_config_from_secret(path: &Path, bootstrap: &str) -> anyhow::Result<Config> {
     let file = client_file::read(path, is_supported)?;
-    if let Some(key) = file.ignored_security_keys.first() {
-        anyhow::bail!("unsupported client property `{}`", key.escape_debug());
-    }
+    // The key is not shown, because in a line without a separator it includes the value.
+    anyhow::ensure!(
+        file.ignored_security_keys.is_empty(),
+        "it has an unsupported security property, or a line without `=`"
+    );
     let mut settings = Vec::new();
     for (key, value) in file.settings {
         match key.as_str() {
-            "bootstrap.servers" | "metadata.broker.list" => anyhow::ensure!(value.trim() == bootstrap, "its {key} is not {bootstrap}"),
+            "bootstrap.servers" | "metadata.broker.list" => {
+                anyhow::ensure!(value.trim() == bootstrap, "its {key} is not {bootstrap}")
+            }
             _ => settings.push(format!("{key}={value}")),
         }
     }
@@ -258,6 +262,14 @@ fn set(config: &mut Config, key: &str, value: &str) -> anyhow::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn malformed_line_of_a_secret_is_not_shown() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "sasl.passwordhunter2\n").unwrap();
+        let error = client_config_from_secret(file.path(), "a:1").unwrap_err();
+        assert!(!format!("{error:#}").contains("hunter2"));
+    }
 
     #[test]
     fn accepts_kafka_properties_and_rejects_unsupported_ones() {
