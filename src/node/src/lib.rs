@@ -5,7 +5,7 @@
 //!
 //! ```no_run
 //! let line = tailwater_settings::CommandLine::default();
-//! let running = tailwater_node::Node::configure(&line, false, None)?.start()?;
+//! let running = tailwater_node::Node::configure(&line, false)?.start()?;
 //! running.print_banner();
 //! running.join(|| ())?;
 //! # Ok::<(), String>(())

@@ -318,7 +318,8 @@ fn describe_configs_rejects_unknown_resources() {
         query(ResourceKind::Topic, "a b"),
         query(ResourceKind::Broker, "9"),
         query(ResourceKind::Broker, "x"),
-        query(ResourceKind::Other(64), "g"),
+        query(ResourceKind::Other(63), "g"),
+        query(ResourceKind::LINK, "nope"),
     ];
     let described = machine.on(1, move |broker| async move {
         broker.describe_configs(queries, true, true)
@@ -333,6 +334,7 @@ fn describe_configs_rejects_unknown_resources() {
         code::INVALID_REQUEST,
         code::INVALID_REQUEST,
         code::INVALID_REQUEST,
+        code::RESOURCE_NOT_FOUND,
     ];
     assert_eq!(codes, expected);
 }
