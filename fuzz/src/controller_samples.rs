@@ -6,9 +6,9 @@ use tailwater_metadata::cluster_request::*;
 use tailwater_metadata::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
 use tailwater_metadata::request::*;
 use tailwater_metadata::{
-    BrokerIdentity, ControllerRequest, CreatePartitions, CreateTopic, Endpoint,
-    METADATA_FORMAT_FEATURE, Origin, Phase, SourceEpoch, SourceTopic, TopicKey, Upsertion,
-    supported_features,
+    BrokerIdentity, ControllerRequest, CreatePartitions, CreateTopic, Endpoint, JournalMark,
+    JournalMarkUpdate, METADATA_FORMAT_FEATURE, Origin, Phase, SourceEpoch, SourceTopic, TopicKey,
+    Upsertion, supported_features,
 };
 use tailwater_security::{
     Acl, AclFilter, Entity, EntityName, Filter, NamePattern, Operation, PatternFilter, Permission,
@@ -78,6 +78,15 @@ pub fn histories() -> Vec<Vec<Step>> {
                 partition: 0,
                 leader_epoch: 0,
             }),
+            request(SetJournalMarksRequest {
+                updates: vec![JournalMarkUpdate {
+                    topic_id: TOPIC_ID,
+                    partition: 0,
+                    leader_epoch: 0,
+                    mark: JournalMark::default(),
+                    lost: None,
+                }],
+            }),
             configure(ResourceKind::Broker, "", "remote.storage.conflict", "adopt"),
         ],
     ]
@@ -120,6 +129,7 @@ fn heartbeat(broker_id: i32, wants_shutdown: bool) -> Step {
         is_ready: true,
         wants_shutdown,
         is_degraded: false,
+        bucket: None,
     }))
 }
 
@@ -305,6 +315,7 @@ fn mirrors() -> Vec<Step> {
         }),
         request(MirrorRequest::RaiseEpochs(vec![epoch])),
         request(MirrorRequest::Hold(topic_id, "reason".to_owned())),
+        request(MirrorRequest::Mark(topic_id, vec![(0, Default::default())])),
         request(MirrorRequest::Act {
             link: "l".to_owned(),
             action: tailwater_metadata::link::LinkAction::Promote(vec!["u".to_owned()]),

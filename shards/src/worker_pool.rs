@@ -117,20 +117,35 @@ fn submit(pool: &OnceLock<Sender<Job>>, name: &str, job: Job) {
         // The caller is pinned to its shard's CPU, but the main thread is not.
         let cpus = rustix::thread::sched_getaffinity(Some(rustix::process::getpid())).ok();
         let threads = cpus.map_or(1, |cpus| (cpus.count() as usize).min(THREADS_MAX));
-        start_threads(name, threads, cpus)
+        start_threads(name, threads, cpus, Priority::Low)
     });
     let sent = sender.send(job);
     sent.unwrap_or_else(|_| unreachable!("worker threads outlive their queue"));
 }
 
-/// Starts low-priority threads and returns their queue. They run on `cpus`, or else on the caller's CPUs.
-pub(crate) fn start_threads(name: &str, threads: usize, cpus: Option<CpuSet>) -> Sender<Job> {
+/// The scheduling priority of a pool's threads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Priority {
+    /// That of the shard that starts them.
+    Inherited,
+    Low,
+}
+
+/// Starts threads and returns their queue. They run on `cpus`, or else on the caller's CPUs.
+pub(crate) fn start_threads(
+    name: &str,
+    threads: usize,
+    cpus: Option<CpuSet>,
+    priority: Priority,
+) -> Sender<Job> {
     let (sender, jobs) = channel();
     let jobs: Arc<Mutex<Receiver<Job>>> = Arc::new(Mutex::new(jobs));
     for index in 0..threads {
         let jobs = Arc::clone(&jobs);
         let work = move || {
-            let _ = crate::lower_thread_priority();
+            if priority == Priority::Low {
+                let _ = crate::lower_thread_priority();
+            }
             if let Some(cpus) = cpus {
                 let _ = rustix::thread::sched_setaffinity(None, &cpus);
             }

@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
@@ -45,6 +46,27 @@ pub trait ObjectStore: Send + Sync + fmt::Debug {
 
     /// Deletes an object. Succeeds if there is none. As with a put, a failed delete may still take effect.
     fn delete(&self, name: &str) -> ObjectFuture<()>;
+
+    /// Returns a handle to the same objects whose requests use `lane`, or `None` if the store has no queues.
+    fn in_lane(&self, _lane: Lane) -> Option<Arc<dyn ObjectStore>> {
+        None
+    }
+}
+
+/// One of a store's request queues. A request never waits behind those of another lane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lane {
+    /// The requests that acknowledgements of diskless topics wait for. They run at the shards' priority.
+    Journal,
+    /// The requests that an unavailable diskless partition waits for. They also run at the shards' priority.
+    Takeover,
+    /// Uploads, remote reads and sweeps, which run at low priority. A newly opened store uses this lane.
+    Bulk,
+}
+
+impl Lane {
+    /// All lanes, indexed by their discriminants.
+    pub const ALL: [Self; 3] = [Self::Journal, Self::Takeover, Self::Bulk];
 }
 
 /// The behaviour of a put if the object exists.

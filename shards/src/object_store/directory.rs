@@ -11,29 +11,38 @@ use rustix::thread::CpuSet;
 
 use super::directory_files::ObjectFiles;
 use super::{
-    ObjectError, ObjectErrorKind, ObjectFuture, ObjectPage, ObjectStore, PutMode, check_name,
+    Lane, ObjectError, ObjectErrorKind, ObjectFuture, ObjectPage, ObjectStore, PutMode, check_name,
     directory_prefix,
 };
-use crate::worker_pool::{Job, run_job, start_threads};
+use crate::worker_pool::{Job, Priority, run_job, start_threads};
 
-/// Threads per store. They mostly wait for the disk or the file server.
+/// Threads per lane. They mostly wait for the disk or the file server.
 const THREADS: usize = 8;
 
-/// The maximum number of queued and running requests. Further ones fail as unavailable.
+/// The maximum number of queued and running requests in a lane. Further ones fail as unavailable.
 const REQUESTS_MAX: usize = 4096;
 
 /// An [`ObjectStore`] that keeps each object in a file of the same name. Processes may share the directory.
 ///
-/// The file system must support hard links. All I/O runs on the store's own low-priority threads, which start with
-/// the first request, so a hung network file system delays nothing else.
+/// The file system must support hard links. All I/O runs on the store's own threads, which start with the first
+/// request of their [`Lane`], so a hung network file system delays nothing else.
 #[derive(Clone, Debug)]
-pub struct DirectoryStore(Arc<StoreState>);
+pub struct DirectoryStore {
+    state: Arc<StoreState>,
+    lane: Lane,
+}
 
 #[derive(Debug)]
 struct StoreState {
-    /// Each queued or running request holds one further reference.
     files: Arc<ObjectFiles>,
     cpus: Option<CpuSet>,
+    queues: [RequestQueue; Lane::ALL.len()],
+}
+
+#[derive(Debug, Default)]
+struct RequestQueue {
+    /// Each queued or running request holds one further reference.
+    requests: Arc<()>,
     jobs: OnceLock<Sender<Job>>,
 }
 
@@ -41,11 +50,15 @@ impl DirectoryStore {
     /// Creates a store in `root` without any I/O. The first put creates the directory. The store's threads get the
     /// CPU affinity of the calling thread.
     pub fn new(root: impl Into<PathBuf>) -> DirectoryStore {
-        DirectoryStore(Arc::new(StoreState {
+        let state = Arc::new(StoreState {
             files: Arc::new(ObjectFiles::new(root.into())),
             cpus: rustix::thread::sched_getaffinity(None).ok(),
-            jobs: OnceLock::new(),
-        }))
+            queues: Default::default(),
+        });
+        DirectoryStore {
+            state,
+            lane: Lane::Bulk,
+        }
     }
 
     /// Runs `operation` on one of the threads, passing it the validated `name`.
@@ -54,17 +67,19 @@ impl DirectoryStore {
         name: Result<String, ObjectError>,
         operation: impl Fn(&ObjectFiles, &str) -> io::Result<T> + Send + Sync + 'static,
     ) -> ObjectFuture<T> {
-        let state = Arc::clone(&self.0);
+        let Self { state, lane } = self.clone();
         Box::pin(async move {
-            let name = name?;
-            if Arc::strong_count(&state.files) > REQUESTS_MAX {
+            let (name, queue) = (name?, &state.queues[lane as usize]);
+            if Arc::strong_count(&queue.requests) > REQUESTS_MAX {
                 let detail = format!("{REQUESTS_MAX} requests are waiting for the file system");
                 return Err(ObjectError::new(ObjectErrorKind::Unavailable, detail));
             }
             // The queue holds a weak reference, so that a put that times out frees its data at once.
             let operation = Arc::new(operation);
             let (queued, files) = (Arc::downgrade(&operation), Arc::clone(&state.files));
+            let counted = Arc::clone(&queue.requests);
             let work = move || {
+                let _counted = counted;
                 let operation = queued.upgrade().ok_or(ErrorKind::Interrupted.into());
                 let result = operation.and_then(|operation| operation(&files, &name));
                 result.map_err(|error| {
@@ -73,8 +88,12 @@ impl DirectoryStore {
                 })
             };
             let submit = |job| {
-                let start = || start_threads("remote-files", THREADS, state.cpus);
-                let sent = state.jobs.get_or_init(start).send(job);
+                let (name, priority) = match lane {
+                    Lane::Journal | Lane::Takeover => ("remote-urgent", Priority::Inherited),
+                    Lane::Bulk => ("remote-files", Priority::Low),
+                };
+                let start = || start_threads(name, THREADS, state.cpus, priority);
+                let sent = queue.jobs.get_or_init(start).send(job);
                 sent.unwrap_or_else(|_| unreachable!("worker threads outlive their queue"));
             };
             run_job(work, submit).await
@@ -106,6 +125,11 @@ impl ObjectStore for DirectoryStore {
 
     fn delete(&self, name: &str) -> ObjectFuture<()> {
         self.request(checked(name), ObjectFiles::delete)
+    }
+
+    fn in_lane(&self, lane: Lane) -> Option<Arc<dyn ObjectStore>> {
+        let state = Arc::clone(&self.state);
+        Some(Arc::new(Self { state, lane }))
     }
 }
 

@@ -22,6 +22,8 @@ use crate::{Broker, BrokerError, ControlPlane};
 pub struct BrokerHealth {
     /// Whether the disk is full, or a shard's WAL has stalled.
     pub is_degraded: bool,
+    /// Whether a request to the bucket has failed or hung within the last minute.
+    pub has_bucket_errors: bool,
 }
 
 impl Broker {

@@ -56,7 +56,7 @@ pub(crate) enum Check {
     /// Check the controller, all brokers and all partitions
     ///
     /// CRITICAL: no response, no active controller, a full disk, a bucket conflict, or a partition that is damaged, offline
-    /// or below min.insync.replicas.
+    /// or below min.insync.replicas, or is diskless and waits for the bucket.
     ///
     /// WARNING: a fenced or unreachable broker, an under-replicated partition, bucket errors in the last minute, a
     /// detached bucket, a blocked balancer, fewer brokers than default.replication.factor, or fewer than three voters

@@ -1,7 +1,7 @@
 //! The [`ObjectStore`](tailwater_shards_api::object_store::ObjectStore) for Amazon S3 and compatible servers, Google Cloud
 //! Storage and Azure Blob Storage, built on the `object_store` crate.
 //!
-//! HTTP, TLS and request signing run on the store's own low-priority threads, never on a shard. The store does not retry:
+//! HTTP, TLS and request signing run on the store's own threads, never on a shard. The store does not retry:
 //! its caller does, so that retries are counted and the simulator covers them.
 //!
 //! ```no_run

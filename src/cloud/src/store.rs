@@ -1,4 +1,4 @@
-//! Runs the requests of shards on a tokio runtime.
+//! Runs the requests of shards on tokio runtimes.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -11,8 +11,9 @@ use futures_util::TryStreamExt;
 use object_store::list::{PaginatedListOptions, PaginatedListResult};
 use object_store::path::Path;
 use object_store::{GetOptions, GetResult, ObjectStoreExt};
+use tailwater_shards_api::lower_thread_priority;
 use tailwater_shards_api::object_store::{
-    DIRECTORIES_MAX, ObjectError, ObjectErrorKind, ObjectFuture, ObjectInfo, ObjectPage,
+    DIRECTORIES_MAX, Lane, ObjectError, ObjectErrorKind, ObjectFuture, ObjectInfo, ObjectPage,
     ObjectStore, PAGE_OBJECTS_MAX, PutMode, check_name, directory_prefix,
 };
 use tokio::runtime::{Handle, Runtime};
@@ -23,7 +24,7 @@ use crate::OpenError;
 use crate::error::{classify, classify_lookup, status_and_code};
 use crate::provider::{ProviderClient, build_client};
 
-/// The maximum number of threads for HTTP, and of further ones for DNS lookups.
+/// The maximum number of an [`Executor`]'s threads for HTTP, and of further ones for DNS lookups.
 const THREADS_MAX: usize = 4;
 
 /// The maximum number of requests in flight in a [`Lane`], each of which needs a connection. Further ones wait in FIFO
@@ -33,40 +34,55 @@ const IN_FLIGHT_MAX: usize = 64;
 /// The most memory that a get reserves before the bytes have arrived.
 const RESERVED_BYTES_MAX: u64 = 32 << 20;
 
-/// A queue of requests.
-#[derive(Clone, Copy)]
-enum Lane {
-    /// The puts of journal objects and the gets of their fences. Acknowledgements of diskless topics wait for these, so
-    /// they must not queue behind uploads, downloads and sweeps.
-    Journal,
-    Other,
-}
-
-impl Lane {
-    fn journal_if(is_journal: bool) -> Self {
-        if is_journal {
-            Self::Journal
-        } else {
-            Self::Other
-        }
-    }
-}
-
-/// A prefix of a cloud bucket. Dropping a request cancels it, and dropping the store stops its threads.
+/// A prefix of a cloud bucket. Dropping a request cancels it, and dropping the last handle stops the store's threads.
 pub struct CloudStore {
+    state: Arc<StoreState>,
+    lane: Lane,
+}
+
+struct StoreState {
     url: String,
+    /// Runs [`Lane::Bulk`] at low priority.
+    bulk: Executor,
+    /// Runs the other lanes.
+    urgent: Executor,
+    in_flight: [Arc<Semaphore>; Lane::ALL.len()],
+}
+
+/// A runtime with its own client. A shared client would reuse connections that the other runtime's threads drive.
+struct Executor {
     bucket: Arc<BucketClient>,
     handle: Handle,
-    /// Taken when the store is dropped.
+    /// Taken when the executor is dropped.
     runtime: Option<Runtime>,
+}
+
+impl Executor {
+    fn start(
+        bucket: BucketClient,
+        thread_name: &str,
+        on_thread_start: fn(),
+    ) -> Result<Self, OpenError> {
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(cpus.min(THREADS_MAX))
+            .max_blocking_threads(THREADS_MAX)
+            .thread_name(thread_name)
+            .on_thread_start(on_thread_start)
+            .enable_all()
+            .build()?;
+        Ok(Self {
+            bucket: Arc::new(bucket),
+            handle: runtime.handle().clone(),
+            runtime: Some(runtime),
+        })
+    }
 }
 
 struct BucketClient {
     client: Box<dyn ProviderClient>,
     /// The start of every key. It is empty or ends in a slash.
     prefix: String,
-    /// The requests of each [`Lane`].
-    in_flight: [Semaphore; 2],
 }
 
 impl CloudStore {
@@ -82,31 +98,31 @@ impl CloudStore {
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Self, OpenError> {
         let (scheme, bucket, prefix) = parse_url(url).ok_or(OpenError::InvalidUrl)?;
-        let client = build_client(scheme, bucket, environment, 0)?;
-        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(cpus.min(THREADS_MAX))
-            .max_blocking_threads(THREADS_MAX)
-            .thread_name("remote-storage")
-            .on_thread_start(|| drop(tailwater_shards_api::lower_thread_priority()))
-            .enable_all()
-            .build()?;
-        Ok(Self {
+        let environment = Vec::from_iter(environment);
+        let start = |thread_name: &str, on_thread_start: fn()| {
+            let client = build_client(scheme, bucket, environment.clone(), 0)?;
+            let prefix = prefix.clone();
+            Executor::start(
+                BucketClient { client, prefix },
+                thread_name,
+                on_thread_start,
+            )
+        };
+        let state = Arc::new(StoreState {
             url: url.to_owned(),
-            bucket: Arc::new(BucketClient {
-                client,
-                prefix,
-                in_flight: std::array::from_fn(|_| Semaphore::new(IN_FLIGHT_MAX)),
-            }),
-            handle: runtime.handle().clone(),
-            runtime: Some(runtime),
+            bulk: start("remote-storage", || drop(lower_thread_priority()))?,
+            urgent: start("remote-urgent", || {})?,
+            in_flight: Lane::ALL.map(|_| Arc::new(Semaphore::new(IN_FLIGHT_MAX))),
+        });
+        Ok(Self {
+            state,
+            lane: Lane::Bulk,
         })
     }
 
     /// Runs the future that `operation` returns for `name` on the store's threads.
     fn request<T, F>(
         &self,
-        lane: Lane,
         name: &str,
         operation: impl FnOnce(Arc<BucketClient>, String) -> F,
     ) -> ObjectFuture<T>
@@ -114,11 +130,16 @@ impl CloudStore {
         T: Send + 'static,
         F: Future<Output = Result<T, ObjectError>> + Send + 'static,
     {
-        let (bucket, handle) = (Arc::clone(&self.bucket), self.handle.clone());
-        let operation = operation(Arc::clone(&bucket), name.to_owned());
+        let executor = match self.lane {
+            Lane::Journal | Lane::Takeover => &self.state.urgent,
+            Lane::Bulk => &self.state.bulk,
+        };
+        let in_flight = Arc::clone(&self.state.in_flight[self.lane as usize]);
+        let operation = operation(Arc::clone(&executor.bucket), name.to_owned());
+        let handle = executor.handle.clone();
         Box::pin(async move {
             let task = handle.spawn(async move {
-                let _permit = bucket.in_flight[lane as usize].acquire().await;
+                let _permit = in_flight.acquire().await;
                 operation.await
             });
             let _abort = AbortOnDrop(task.abort_handle());
@@ -156,36 +177,40 @@ fn parse_url(url: &str) -> Option<(&str, &str, String)> {
 
 impl ObjectStore for CloudStore {
     fn put(&self, name: &str, data: Vec<Bytes>, mode: PutMode) -> ObjectFuture<()> {
-        let lane = Lane::journal_if(name.contains("/journals/"));
-        self.request(lane, name, |bucket, name| async move {
+        self.request(name, |bucket, name| async move {
             bucket.put(&name, data, mode).await
         })
     }
 
     fn get(&self, name: &str, range: Range<u64>) -> ObjectFuture<Bytes> {
-        let lane = Lane::journal_if(name.contains("/fences/"));
-        self.request(lane, name, |bucket, name| async move {
+        self.request(name, |bucket, name| async move {
             bucket.get(&name, range).await
         })
     }
 
     fn list(&self, directory: &str, after: Option<&str>) -> ObjectFuture<ObjectPage> {
         let after = after.map(str::to_owned);
-        self.request(Lane::Other, directory, |bucket, directory| async move {
+        self.request(directory, |bucket, directory| async move {
             bucket.list(&directory, after).await
         })
     }
 
     fn list_directories(&self, directory: &str) -> ObjectFuture<Vec<String>> {
-        self.request(Lane::Other, directory, |bucket, directory| async move {
+        self.request(directory, |bucket, directory| async move {
             bucket.list_directories(&directory).await
         })
     }
 
     fn delete(&self, name: &str) -> ObjectFuture<()> {
-        self.request(Lane::Other, name, |bucket, name| async move {
-            bucket.delete(&name).await
-        })
+        self.request(
+            name,
+            |bucket, name| async move { bucket.delete(&name).await },
+        )
+    }
+
+    fn in_lane(&self, lane: Lane) -> Option<Arc<dyn ObjectStore>> {
+        let state = Arc::clone(&self.state);
+        Some(Arc::new(Self { state, lane }))
     }
 }
 
@@ -370,7 +395,7 @@ impl Drop for AbortOnDrop {
     }
 }
 
-impl Drop for CloudStore {
+impl Drop for Executor {
     fn drop(&mut self) {
         // Dropping the runtime would block, and would panic inside another runtime.
         if let Some(runtime) = self.runtime.take() {
@@ -382,6 +407,6 @@ impl Drop for CloudStore {
 /// Prints only the URL, because the provider's client holds credentials.
 impl fmt::Debug for CloudStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("CloudStore").field(&self.url).finish()
+        f.debug_tuple("CloudStore").field(&self.state.url).finish()
     }
 }

@@ -55,6 +55,8 @@ pub(crate) struct BrokerLifecycle {
     phase_changed: Notify,
     /// When the controller last responded.
     last_response: Cell<Instant>,
+    /// Whether that response asked for probes of the bucket.
+    should_probe_bucket: Cell<bool>,
     /// When the controller last both responded and delivered metadata.
     informed_at: Cell<Instant>,
 }
@@ -79,6 +81,7 @@ impl BrokerLifecycle {
             phase: Cell::new(Phase::Unregistered),
             phase_changed: Notify::new(),
             last_response: Cell::new(now()),
+            should_probe_bucket: Cell::new(false),
             informed_at: Cell::new(now()),
         }
     }
@@ -176,6 +179,9 @@ impl BrokerLifecycle {
                 is_ready: metadata_version > 0 && !is_stuck,
                 wants_shutdown: phase != Phase::Running,
                 is_degraded: health.is_degraded,
+                bucket: self
+                    .broker
+                    .probe_bucket(health.has_bucket_errors || self.should_probe_bucket.get()),
             };
             // A broker that does not receive metadata would not act on its elections, so it lets its session expire. It
             // still asks occasionally, to learn whether it has been replaced.
@@ -208,6 +214,7 @@ impl BrokerLifecycle {
                     tracing::info!("the controller is responding again");
                 }
                 self.last_response.set(now());
+                self.should_probe_bucket.set(response.should_probe_bucket);
                 progress.observe_response(committed_version, now());
                 if response.should_shut_down && self.phase.get() == Phase::ShuttingDown {
                     self.set_phase(Phase::MayStop(committed_version));

@@ -35,6 +35,18 @@ pub struct BrokerHeartbeatRequest {
     pub wants_shutdown: bool,
     /// Whether the broker's disk is full or stalled. It then leaves every ISR that keeps its minimum size without it.
     pub is_degraded: bool,
+    /// The result of the broker's current probes of the bucket, if it has one. Older releases omit and ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bucket: Option<BucketAccess>,
+}
+
+/// The result that all of a broker's probes of the bucket have had for several seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BucketAccess {
+    /// The broker can take over diskless partitions.
+    Working,
+    /// The broker's diskless partitions should move to one with working access.
+    Failing,
 }
 
 /// The response to a [`BrokerHeartbeatRequest`].
@@ -44,6 +56,9 @@ pub struct BrokerHeartbeatResponse {
     pub is_fenced: bool,
     /// Whether the controlled shutdown is complete, so that the broker may exit.
     pub should_shut_down: bool,
+    /// Whether the broker should probe the bucket, because some broker reports [`BucketAccess::Failing`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub should_probe_bucket: bool,
 }
 
 /// A leader's request to change the ISR of some partitions (KIP-497). The response has, for each change in order, the

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, join};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tailwater_encryption::{DataKey, TAG_BYTES};
-use tailwater_shards::object_store::PutMode;
+use tailwater_shards::object_store::{Lane, PutMode};
 use tailwater_shards::sync::Semaphore;
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
@@ -41,10 +41,11 @@ const CONCURRENT_GETS: usize = 8;
 #[derive(Clone)]
 pub struct Bucket {
     inner: Rc<Inner>,
+    lane: Lane,
 }
 
 struct Inner {
-    client: Client,
+    clients: [Client; Lane::ALL.len()],
     keys: KeyCache,
     upload_memory: UploadMemory,
     /// Held while an object of at least [`LARGE_OBJECT_BYTES`] is loaded.
@@ -58,15 +59,25 @@ impl fmt::Debug for Bucket {
 }
 
 impl Bucket {
-    /// Creates the handle, without I/O.
+    /// Creates a handle in [`Lane::Bulk`], without I/O.
     pub fn new(config: RemoteConfig, cluster_id: Uuid) -> Self {
         let inner = Rc::new(Inner {
             upload_memory: UploadMemory::new(&config),
             large_load: Semaphore::new(1),
             keys: KeyCache::default(),
-            client: Client::new(config, Names { cluster_id }),
+            clients: Client::for_each_lane(config, Names { cluster_id }),
         });
-        Self { inner }
+        Self {
+            inner,
+            lane: Lane::Bulk,
+        }
+    }
+
+    /// Returns a clone whose requests use `lane`.
+    #[must_use]
+    pub fn in_lane(&self, lane: Lane) -> Self {
+        let inner = Rc::clone(&self.inner);
+        Self { inner, lane }
     }
 
     /// Returns the settings.
@@ -81,8 +92,19 @@ impl Bucket {
 
     /// Returns whether, within `period`, a request has failed despite retries or an object was missing or corrupt.
     pub fn has_failed_within(&self, period: Duration) -> bool {
-        let failed_at = self.client().failed_at.get();
+        let failed_at = self.client().status.failed_at.get();
         failed_at.is_some_and(|at| at.elapsed() < period)
+    }
+
+    /// Returns whether, within `period`, a request has had no response for ten seconds.
+    pub fn was_slow_within(&self, period: Duration) -> bool {
+        let slow_at = self.client().status.slow_at.get();
+        slow_at.is_some_and(|at| at.elapsed() < period)
+    }
+
+    /// Checks that the store accepts a put and a get. This changes nothing in a bucket that the cluster has written to.
+    pub async fn check_access(&self) -> Result<(), RemoteError> {
+        Box::pin(self.client().check_access()).await
     }
 
     /// Lists the clusters that have objects in a store, in order.
@@ -355,7 +377,7 @@ impl Bucket {
     }
 
     pub(crate) fn client(&self) -> &Client {
-        &self.inner.client
+        &self.inner.clients[self.lane as usize]
     }
 
     pub(crate) fn upload_memory(&self) -> &UploadMemory {
@@ -439,7 +461,7 @@ impl Bucket {
         name: &str,
         range: Range<u64>,
     ) -> Result<Option<(Bytes, Option<DataKey>)>, RemoteError> {
-        let Inner { client, keys, .. } = &*self.inner;
+        let (client, keys) = (self.client(), &self.inner.keys);
         let (stored, key) = join(client.get(name, range), keys.find(client, topic)).await;
         let Some(stored) = stored? else {
             return Ok(None);

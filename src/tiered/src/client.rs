@@ -3,12 +3,13 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use tailwater_shards::object_store::{ObjectError, ObjectErrorKind, PutMode};
+use tailwater_shards::object_store::{Lane, ObjectError, ObjectErrorKind, PutMode};
 use tailwater_shards::{Counter, Instant, count, count_many, now, sleep, timeout};
 
 use crate::names::Names;
@@ -19,6 +20,7 @@ const RETRY_BACKOFFS: [Duration; 2] = [Duration::from_millis(50), Duration::from
 const SLOW_REQUEST: Duration = Duration::from_secs(10);
 /// The least time between two log messages about the same condition.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
+const PROBE_OBJECT: &str = "probe";
 const CONCURRENT_DELETES: usize = 16;
 /// The most names that [`Client::list_all`] returns. Beyond it, the listing fails.
 const LISTED_NAMES_MAX: usize = 1 << 20;
@@ -29,27 +31,40 @@ const LISTED_PAGES_MAX: u32 = 100_000;
 pub(crate) struct Client {
     pub(crate) config: RemoteConfig,
     pub(crate) names: Names,
+    pub(crate) status: Rc<StoreStatus>,
+}
+
+/// What a shard's clients of all lanes know about the store.
+#[derive(Default)]
+pub(crate) struct StoreStatus {
     has_passed_probe: Cell<bool>,
     last_logged: RefCell<BTreeMap<Counter, Instant>>,
     /// The time of the last error that no retry hid.
     pub(crate) failed_at: Cell<Option<Instant>>,
+    /// The last time that a request exceeded [`SLOW_REQUEST`].
+    pub(crate) slow_at: Cell<Option<Instant>>,
 }
 
 impl Client {
-    pub(crate) fn new(config: RemoteConfig, names: Names) -> Self {
-        Self {
-            config,
-            names,
-            has_passed_probe: Cell::new(false),
-            last_logged: RefCell::default(),
-            failed_at: Cell::new(None),
-        }
+    /// Creates a client for each of [`Lane::ALL`].
+    pub(crate) fn for_each_lane(mut config: RemoteConfig, names: Names) -> [Self; Lane::ALL.len()] {
+        let status = Rc::default();
+        Lane::ALL.map(|lane| {
+            if let Some(store) = config.store.in_lane(lane) {
+                config.store = store;
+            }
+            Self {
+                config: config.clone(),
+                names,
+                status: Rc::clone(&status),
+            }
+        })
     }
 
     /// Counts a condition, and returns whether it is time to log it again.
     fn count_condition(&self, counter: Counter) -> bool {
         count(counter);
-        let mut last_logged = self.last_logged.borrow_mut();
+        let mut last_logged = self.status.last_logged.borrow_mut();
         let is_due = last_logged
             .get(&counter)
             .is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
@@ -66,7 +81,7 @@ impl Client {
             RemoteError::Unavailable { .. } | RemoteError::Conflict { .. }
         );
         if !is_transient {
-            self.failed_at.set(Some(now()));
+            self.status.failed_at.set(Some(now()));
         }
         if let Some((counter, message)) = error.condition()
             && self.count_condition(counter)
@@ -92,6 +107,7 @@ impl Client {
             if let Ok(result) = timeout(SLOW_REQUEST, &mut response).await {
                 return result;
             }
+            self.status.slow_at.set(Some(now()));
             if self.count_condition(Counter::RemoteSlowRequests) {
                 tracing::warn!(url = %self.config.url, object = name, waited = ?SLOW_REQUEST, "remote storage is slow");
             }
@@ -128,7 +144,7 @@ impl Client {
             match (&error, backoffs.next()) {
                 (RemoteError::Unavailable { .. }, Some(backoff)) => sleep(*backoff).await,
                 _ => {
-                    self.failed_at.set(Some(now()));
+                    self.status.failed_at.set(Some(now()));
                     return Err(error);
                 }
             }
@@ -177,7 +193,7 @@ impl Client {
         mode: PutMode,
     ) -> Result<bool, RemoteError> {
         self.check_writable()?;
-        if !self.has_passed_probe.get() {
+        if !self.status.has_passed_probe.get() {
             Box::pin(self.probe()).await?;
         }
         self.send_put(name, frames, mode).await
@@ -210,15 +226,23 @@ impl Client {
 
     /// Checks that the store rejects a create-only put of an existing object. Some S3 servers ignore the condition.
     async fn probe(&self) -> Result<(), RemoteError> {
-        let name = self.names.cluster_object("probe");
+        let name = self.names.cluster_object(PROBE_OBJECT);
         let frames = envelope::seal(&name, None, &[]).await;
         for _ in 0..2 {
             if !self.send_put(&name, &frames, PutMode::Create).await? {
-                self.has_passed_probe.set(true);
+                self.status.has_passed_probe.set(true);
                 return Ok(());
             }
         }
         Err(self.report(RemoteError::NoConditionalPut))
+    }
+
+    /// See [`Bucket::check_access`](crate::Bucket::check_access).
+    pub(crate) async fn check_access(&self) -> Result<(), RemoteError> {
+        self.check_writable()?;
+        self.probe().await?;
+        let name = self.names.cluster_object(PROBE_OBJECT);
+        self.get(&name, 0..1).await.map(drop)
     }
 
     /// Writes an object, and succeeds only if it then has these bytes. A rejection does not tell: it may be caused by an

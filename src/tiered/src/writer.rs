@@ -6,7 +6,7 @@ use std::rc::Rc;
 use tailwater_encryption::DataKey;
 use tailwater_record::NO_PRODUCER_ID;
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::object_store::PutMode;
+use tailwater_shards::object_store::{Lane, PutMode};
 use tailwater_shards::{random_u64, wall_clock_ms};
 use tailwater_storage::{AbortedTransaction, TopicPartition};
 
@@ -104,6 +104,11 @@ impl ManifestWriter {
             is_usable: true,
             key,
         })
+    }
+
+    /// Makes all further requests, including uploads, use `lane`.
+    pub fn set_lane(&mut self, lane: Lane) {
+        self.bucket = self.bucket.in_lane(lane);
     }
 
     /// Returns the last manifest that this writer committed.

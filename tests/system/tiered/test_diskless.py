@@ -1,7 +1,9 @@
 """Diskless topics on SeaweedFS. The nodes of a cluster run on the uring, glommio and epoll engines."""
+import os
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 from brokers import free_port
@@ -144,7 +146,7 @@ def test_outage_spares_local_topics(deployment, fault):
         local.check()
         assert deployment.offsets("events", LATEST) == stored
         assert events.producer.flush(0) == sum(events.ends) - sum(stored)
-        assert "bucket errors" in deployment.cli.text("check", "cluster", status=1)
+        assert "stalled diskless partitions" in deployment.cli.text("check", "cluster", status=2)
     events.write(0.1)
     node.kill()
     node.start_and_wait()
@@ -251,3 +253,43 @@ def test_partitions_wait_for_a_bucket_that_appears_empty(deployment, is_cluster,
     restart_after_moving(hidden, directory)
     events.write(0.1)
     events.check()
+
+
+@pytest.mark.slow
+def test_only_bulk_requests_run_at_low_priority(deployment):
+    node = deployment.start_standalone("glommio")
+    events = create_events(deployment, 1)
+
+    def threads(name):
+        return [task for task in Path(f"/proc/{node.process.pid}/task").iterdir() if (task / "comm").read_text().strip() == name]
+
+    def sent_mib(name):
+        return sum(int((task / "io").read_text().split("wchar:")[1].split()[0]) for task in threads(name)) >> 20
+
+    own = os.getpriority(os.PRIO_PROCESS, node.process.pid)
+    for name, nice in [("remote-urgent", own), ("remote-storage", max(own, 10))]:
+        assert {os.getpriority(os.PRIO_PROCESS, int(task.name)) for task in threads(name)} == {nice}
+    events.write(4)
+    assert sent_mib("remote-urgent") > 0 == sent_mib("remote-storage")
+    deployment.command("topics", "alter", "events", "-c", "segment.ms=100")
+    deployment.wait("low-priority threads upload the segment", lambda: sent_mib("remote-storage"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["file"], indirect=True)
+def test_removed_objects_are_reported(deployment):
+    deployment.start(*deployment.remote_flags)
+    events, root = create_events(deployment, 1), deployment.store.root / deployment.work.name
+    newest, hidden = max(root.glob("*/journals/*/data/*")), deployment.work / "hidden"
+    newest.rename(hidden)
+    leader = deployment.leader("events", 0)
+    leader.kill()
+    wait_for_takeover(deployment, leader, "events")
+    deployment.leader("events", 0).wait_for_log("put the journal objects back")
+    hidden.rename(newest)
+    events.write(0.1)
+    events.check()
+    deployment.lose_disks()
+    for manifest in list(root.glob("*/topics/*/*/manifests/*")):
+        manifest.unlink()
+    assert "events has no manifest for 1 partition: 0" in deployment.cli.text("verify", deployment.url, *deployment.key_flags, status=1)

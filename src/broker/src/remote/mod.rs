@@ -3,16 +3,20 @@
 //!
 //! - `log_manager` schedules the uploads and the retention of tiered partitions.
 //! - `diskless` runs the journal and takes over diskless partitions, and `journal_sweep` deletes journal objects.
+//! - `journal_marks` records in the metadata what the journal has committed.
+//! - `access_probe` finds out whether an outage of the bucket affects this node.
 //! - `backup` copies the cluster metadata, and `snapshot` the compacted partitions.
 //! - `startup_check` compares a standalone broker's logs with the bucket before anything is written there.
 //! - `claim` and `compaction_hold` protect the bucket from a copy of the cluster's disks.
 //! - `topic_deletion` removes the objects of deleted topics.
 //! - `read_only` follows another cluster's bucket, instead of all of the above.
 
+mod access_probe;
 pub(crate) mod backup;
 mod claim;
 mod compaction_hold;
 mod diskless;
+mod journal_marks;
 mod journal_sweep;
 pub(crate) mod journal_views;
 mod log_manager;
@@ -51,6 +55,7 @@ pub(crate) struct RemoteStorage {
     halted_in: Cell<Option<u64>>,
     pending_snapshots: RefCell<snapshot::PendingSnapshots>,
     compaction_holds: RefCell<Vec<compaction_hold::CompactionHold>>,
+    access_probe: access_probe::AccessProbe,
     diskless: diskless::DisklessState,
     pub(crate) diskless_quota: DisklessQuota,
     /// Ends the backup task's pause.
@@ -64,6 +69,7 @@ impl RemoteStorage {
         Self {
             diskless: diskless::DisklessState::default(),
             diskless_quota: DisklessQuota::new(config.journal_bytes_max()),
+            access_probe: access_probe::AccessProbe::default(),
             backup_due: Notify::new(),
             tiering_scan_due: Notify::new(),
             config,

@@ -37,16 +37,24 @@ impl Broker {
             peers.dedup();
             reachable_peers = Some(peers);
         }
-        let is_degraded = async move |broker: &Rc<BrokerShard>| {
+        let check = async move |broker: &Rc<BrokerShard>| {
             let context = &broker.replica_manager.context;
             if context.set_reachable_peers(reachable_peers) {
                 broker.refresh_leaders().await;
             }
-            broker.storage.is_full() || broker.storage.wal_stall() >= WAL_STALL_MAX
+            let is_slow = broker
+                .bucket()
+                .is_some_and(|it| it.was_slow_within(BUCKET_FAILURE_PERIOD));
+            BrokerHealth {
+                is_degraded: broker.storage.is_full()
+                    || broker.storage.wal_stall() >= WAL_STALL_MAX,
+                has_bucket_errors: is_slow || broker.is_bucket_failing(),
+            }
         };
-        let results = self.inner.broadcast(is_degraded).await;
+        let results = self.inner.broadcast(check).await;
         BrokerHealth {
-            is_degraded: results.contains(&Ok(true)),
+            is_degraded: results.iter().flatten().any(|it| it.is_degraded),
+            has_bucket_errors: results.iter().flatten().any(|it| it.has_bucket_errors),
         }
     }
 
@@ -59,16 +67,23 @@ impl Broker {
                 .get()
                 .and_then(|it| it.balancer_status());
             let is_blocked = balancer.is_some_and(|it| it.state == BalancerState::Blocked);
-            let bucket = broker.bucket();
-            let is_failing = bucket.is_some_and(|it| it.has_failed_within(BUCKET_FAILURE_PERIOD))
-                || broker.journal().is_some_and(|it| it.is_stalled());
+            let is_stalled = broker.journal().is_some_and(|it| it.is_stalled())
+                && broker
+                    .partitions
+                    .borrow()
+                    .all()
+                    .iter()
+                    .any(|it| it.is_diskless());
             [
                 broker.storage.is_full().then_some(BrokerProblem::DiskFull),
                 is_blocked.then_some(BrokerProblem::BalancerBlocked),
                 broker
                     .has_pending_takeovers()
                     .then_some(BrokerProblem::TakeoverPending),
-                is_failing.then_some(BrokerProblem::BucketFailing),
+                is_stalled.then_some(BrokerProblem::JournalStalled),
+                broker
+                    .is_bucket_failing()
+                    .then_some(BrokerProblem::BucketFailing),
                 broker.is_remote_halted().then_some(match is_detached {
                     true => BrokerProblem::BucketDetached,
                     false => BrokerProblem::BucketConflict,
@@ -133,6 +148,13 @@ impl Broker {
 }
 
 impl BrokerShard {
+    fn is_bucket_failing(&self) -> bool {
+        self.bucket()
+            .is_some_and(|it| it.has_failed_within(BUCKET_FAILURE_PERIOD))
+            || self.journal().is_some_and(|it| it.is_stalled())
+            || self.is_bucket_unreachable()
+    }
+
     /// Records that a follower's fetch request has arrived on this shard.
     pub(crate) fn note_peer_contact(&self, broker_id: i32) {
         let image = self.image.borrow();

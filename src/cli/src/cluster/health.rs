@@ -17,7 +17,12 @@ const PROBLEMS: [(Problem, u8); 4] = [
 ];
 
 /// The problems that brokers report, with their severity.
-const BROKER_PROBLEMS: [(BrokerProblem, u8, &str); 6] = [
+const BROKER_PROBLEMS: [(BrokerProblem, u8, &str); 7] = [
+    (
+        BrokerProblem::JournalStalled,
+        CRITICAL,
+        "stalled diskless partitions",
+    ),
     (
         BrokerProblem::TakeoverPending,
         CRITICAL,

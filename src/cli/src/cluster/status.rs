@@ -24,7 +24,11 @@ const TABLE_ROWS_MAX: usize = 20;
 const REPLICATION_FACTOR: &str = "default.replication.factor";
 
 /// What each problem of a broker means.
-const WARNINGS: [(BrokerProblem, &str); 6] = [
+const WARNINGS: [(BrokerProblem, &str); 7] = [
+    (
+        BrokerProblem::JournalStalled,
+        "diskless partitions reject records until the bucket responds, or they move to a broker that can reach it",
+    ),
     (
         BrokerProblem::TakeoverPending,
         "diskless partitions are unavailable until they are loaded from the bucket; the log shows any failure",

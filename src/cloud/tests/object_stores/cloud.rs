@@ -8,7 +8,7 @@ use futures_util::future::{Either, select, select_all};
 use tailwater_shards::object_store::ObjectErrorKind::{
     AlreadyExists, Denied, Full, NotFound, Unavailable,
 };
-use tailwater_shards::object_store::PutMode;
+use tailwater_shards::object_store::{Lane, PutMode};
 use tailwater_shards::{Engine, spawn_blocking_io};
 
 use crate::fake_s3::FakeS3;
@@ -232,7 +232,7 @@ fn invalid_settings_are_rejected_without_showing_them() {
 }
 
 #[test]
-fn journal_requests_do_not_wait_behind_others() {
+fn requests_do_not_wait_behind_other_lanes() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", silent.local_addr().unwrap());
     let variables = [
@@ -242,8 +242,10 @@ fn journal_requests_do_not_wait_behind_others() {
     let store = FakeS3::start().open("s3://bucket", &variables).unwrap();
     on_shard(None, store, async move |store| {
         let mut requests = Vec::from_iter((0..64).map(|_| store.get("segment", 0..1)));
-        requests.push(store.get("c/journals/j/fences/0", 0..1));
-        let put = store.put("c/journals/j/data/0", Vec::new(), PutMode::Create);
+        let [journal, takeover] =
+            [Lane::Journal, Lane::Takeover].map(|it| store.in_lane(it).unwrap());
+        requests.extend((0..64).map(|_| takeover.get("manifest", 0..1)));
+        let put = journal.put("data", Vec::new(), PutMode::Create);
         let (silent, count) = (silent.try_clone().unwrap(), requests.len() + 1);
         let accept = move || Vec::from_iter(silent.incoming().take(count));
         let (ended, accepted) = (

@@ -50,6 +50,8 @@ pub struct Observation {
     pub(crate) image: MetadataImage,
     /// The brokers whose disk is full or stalled.
     pub(crate) degraded: BTreeSet<i32>,
+    /// Whether some broker cannot reach the bucket.
+    pub(crate) has_bucket_outage: bool,
     pub(crate) reports: BTreeMap<i32, LoadReport>,
     pub(crate) now: Duration,
 }

@@ -445,12 +445,17 @@ impl<'a> Round<'a> {
                 }
             }
             let is_known = self.seen.replica(state.leader, id).is_some();
+            let may_fail_takeover =
+                partition.topic.config.is_diskless && self.seen.has_bucket_outage;
             let planned = PlannedPartition {
                 replicas: partition.target(),
                 load: self.load(partition),
                 leader_rack: partition.topic.config.leader_rack.clone(),
                 has_fixed_factor: true,
-                is_pinned: !is_known || self.changes.contains_key(&id) || !may_move(partition),
+                is_pinned: !is_known
+                    || may_fail_takeover
+                    || self.changes.contains_key(&id)
+                    || !may_move(partition),
             };
             current.insert(partition.name(), planned);
         }

@@ -15,6 +15,8 @@ pub enum BrokerProblem {
     BalancerBlocked,
     /// A diskless partition that this broker is to lead has not been loaded from the bucket.
     TakeoverPending,
+    /// Diskless partitions of this broker reject records, because their journal cannot be stored.
+    JournalStalled,
 }
 
 impl BrokerProblem {
@@ -31,6 +33,7 @@ impl BrokerProblem {
             Self::BucketDetached => "bucket_detached",
             Self::BalancerBlocked => "balancer_blocked",
             Self::TakeoverPending => "takeover_pending",
+            Self::JournalStalled => "journal_stalled",
         }
     }
 }

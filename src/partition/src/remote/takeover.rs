@@ -2,16 +2,19 @@
 //!
 //! 1. It commits a manifest in its leader epoch, after which no earlier leader can.
 //! 2. It replaces its log by the manifest's segments.
-//! 3. It fences the open journal, and then replays all journals.
+//! 3. It fences the open journal, and then replays all journals. The result must reach the partition's [`JournalMark`].
 //! 4. It commits a manifest that closes them at the end of the replay, and names its own.
+//! 5. If the replay did not end at the mark, it records a new one.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use tailwater_metadata::{JournalMark, JournalMarkUpdate};
 use tailwater_record::batches;
 use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::object_store::Lane;
 use tailwater_shards::{Counter, YieldBudget, count, now};
 use tailwater_storage::Storage;
 use tailwater_tiered::{
@@ -20,7 +23,7 @@ use tailwater_tiered::{
 };
 
 use super::{ReplicaVersion, TieringError, summary_of};
-use crate::{Partition, PartitionError, Truncation};
+use crate::{MarkStore, Partition, PartitionError, Truncation};
 
 /// The partitions that write their manifests at a time.
 const CONCURRENT_PARTITIONS: usize = 64;
@@ -30,11 +33,12 @@ const CONCURRENT_PARTITIONS: usize = 64;
 pub async fn take_over(
     journal: &Rc<Journal>,
     storage: &Storage,
+    marks: &dyn MarkStore,
     partitions: &[Rc<Partition>],
 ) -> Vec<(Rc<Partition>, TieringError)> {
     let (mut takeovers, mut failed) = (BTreeMap::new(), Vec::new());
     let mut begun = stream::iter(partitions)
-        .map(|it| async move { (it, Box::pin(Takeover::begin(it, journal)).await) })
+        .map(|it| async move { (it, Box::pin(Takeover::begin(it, journal, marks)).await) })
         .buffer_unordered(CONCURRENT_PARTITIONS);
     while let Some((partition, result)) = begun.next().await {
         match result {
@@ -44,7 +48,8 @@ pub async fn take_over(
     }
 
     let manifests = (takeovers.iter()).map(|(tp, it)| (*tp, Rc::clone(it.writer.manifest())));
-    let mut reader = JournalReader::new(journal.bucket(), JournalAccess::Fence, manifests);
+    let bucket = journal.bucket().in_lane(Lane::Takeover);
+    let mut reader = JournalReader::new(&bucket, JournalAccess::Fence, manifests);
     while !takeovers.is_empty()
         && let Some((tp, read)) = reader.next().await
     {
@@ -63,11 +68,17 @@ pub async fn take_over(
             async move { (it.partition, Box::pin(it.finish(journal, closed)).await) }
         })
         .buffer_unordered(CONCURRENT_PARTITIONS);
+    let mut unmarked = Vec::new();
     while let Some((partition, result)) = finished.next().await {
-        failed.extend(result.err().map(|error| (Rc::clone(partition), error)));
+        match result {
+            Ok(takeover) => unmarked.extend(takeover),
+            Err(error) => failed.push((Rc::clone(partition), error)),
+        }
     }
+    failed.extend(mark_and_serve(marks, unmarked).await);
     for (partition, error) in &failed {
         let is_damaged = matches!(error, TieringError::ManifestLost { .. })
+            || matches!(error, TieringError::JournalLost { .. })
             || matches!(error, TieringError::Remote(error) if error.is_damage());
         if let Some(diskless) = &partition.diskless {
             diskless.is_damaged.set(is_damaged);
@@ -76,22 +87,70 @@ pub async fn take_over(
     failed
 }
 
+/// Records the new marks of all `takeovers` in one request, and returns the partitions that still do not serve.
+async fn mark_and_serve(
+    marks: &dyn MarkStore,
+    takeovers: Vec<UnmarkedTakeover<'_>>,
+) -> Vec<(Rc<Partition>, TieringError)> {
+    let updates = takeovers.iter().map(|it| it.update).collect();
+    let accepted = marks.record_marks(updates).await.unwrap_or_default();
+    let (mut failed, mut work) = (Vec::new(), YieldBudget::default());
+    for (index, unmarked) in takeovers.into_iter().enumerate() {
+        let partition = unmarked.takeover.partition;
+        let result = match accepted.get(index) {
+            Some(true) => unmarked.takeover.serve(unmarked.stream),
+            _ => Err(PartitionError::WrongRole.into()),
+        };
+        failed.extend(result.err().map(|error| (Rc::clone(partition), error)));
+        work.spend(1).await;
+    }
+    failed
+}
+
 /// One partition's takeover in progress.
 struct Takeover<'a> {
     partition: &'a Rc<Partition>,
     writer: ManifestWriter,
-    /// The damage that ended the replay, if the topic allows that.
-    damage: Option<RemoteError>,
+    mark: JournalMark,
+    /// The first sign that records are lost, if the topic allows that.
+    damage: Option<TieringError>,
+}
+
+/// A takeover that may serve once its new mark is accepted.
+struct UnmarkedTakeover<'a> {
+    takeover: Takeover<'a>,
+    stream: Rc<JournalStream>,
+    update: JournalMarkUpdate,
 }
 
 impl<'a> Takeover<'a> {
-    async fn begin(partition: &'a Rc<Partition>, journal: &Journal) -> Result<Self, TieringError> {
-        let (bucket, tp, epoch) = (journal.bucket(), partition.tp(), partition.leader_epoch());
+    async fn begin(
+        partition: &'a Rc<Partition>,
+        journal: &Journal,
+        marks: &dyn MarkStore,
+    ) -> Result<Self, TieringError> {
+        let bucket = &journal.bucket().in_lane(Lane::Takeover);
+        let (tp, epoch) = (partition.tp(), partition.leader_epoch());
+        let mark = marks.journal_mark(tp);
         let latest = bucket.load_manifest_unless_empty(tp).await?;
         partition.check_takes_over(epoch)?;
         partition.check_predecessor(latest.as_deref(), journal)?;
         let is_new = latest.is_none() && partition.log_end() == 0;
-        let writer = ManifestWriter::fence(bucket, tp, latest, epoch, ManifestKind::Tiered).await?;
+        let expected = mark.manifest;
+        let damage = match latest.as_ref().map_or(0, |it| it.number) < expected {
+            true => Some(partition.accept_loss(TieringError::ManifestLost { expected })?),
+            false => None,
+        };
+        let fence = |latest| ManifestWriter::fence(bucket, tp, latest, epoch, ManifestKind::Tiered);
+        let mut writer = fence(latest).await?;
+        if writer.manifest().number < expected {
+            // Journals still have sections of the lost sessions, so their numbers must not be used again.
+            let skipped = Manifest {
+                number: expected,
+                ..Manifest::clone(writer.manifest())
+            };
+            writer = fence(Some(Rc::new(skipped))).await?;
+        }
         partition.check_takes_over(epoch)?;
         if let Some(diskless) = &partition.diskless {
             let committed = partition.high_watermark().0;
@@ -108,7 +167,8 @@ impl<'a> Takeover<'a> {
         Ok(Self {
             partition,
             writer,
-            damage: None,
+            mark,
+            damage,
         })
     }
 
@@ -119,20 +179,26 @@ impl<'a> Takeover<'a> {
 
     async fn replay(&mut self, read: Result<Bytes, RemoteError>) -> Result<(), TieringError> {
         self.check_current()?;
-        let accepts_loss = self.partition.topic().config.unclean_leader_election;
         match read {
             Ok(batches) => self.partition.replay_journal(&batches).await?,
-            Err(error) if error.is_damage() && accepts_loss => self.damage = Some(error),
+            Err(error) if error.is_damage() => self.add_damage(error.into())?,
             Err(error) => return Err(error.into()),
         }
         Ok(())
     }
 
+    fn add_damage(&mut self, error: TieringError) -> Result<(), TieringError> {
+        self.damage
+            .get_or_insert(self.partition.accept_loss(error)?);
+        Ok(())
+    }
+
+    /// Commits the second manifest, and serves unless that needs a new mark.
     async fn finish(
         mut self,
         journal: &Rc<Journal>,
         closed: Vec<JournalRef>,
-    ) -> Result<(), TieringError> {
+    ) -> Result<Option<UnmarkedTakeover<'a>>, TieringError> {
         let (partition, weak) = (self.partition, Rc::downgrade(self.partition));
         let diskless = partition
             .diskless
@@ -141,6 +207,13 @@ impl<'a> Takeover<'a> {
         // The high watermark must reach the log end offset as soon as the partition serves.
         partition.sync().await?;
         self.check_current()?;
+        let (found_end, committed_end) = (partition.log_end(), self.mark.end_offset);
+        if found_end < committed_end {
+            self.add_damage(TieringError::JournalLost {
+                found_end,
+                committed_end,
+            })?;
+        }
         let on_change = Box::new(move || {
             weak.upgrade()
                 .iter()
@@ -150,19 +223,43 @@ impl<'a> Takeover<'a> {
             .open_stream(&mut self.writer, closed, on_change)
             .await?;
         // Only this commit shows that no later leader has replaced the missing objects by segments.
-        let (log_end, committed_end) = (partition.log_end(), diskless.known_committed_end.take());
-        if self.damage.is_some() || log_end < committed_end {
+        let committed_end = committed_end.max(diskless.known_committed_end.take());
+        if self.damage.is_some() || found_end < committed_end {
             count(Counter::CommittedTruncations);
-            tracing::error!(partition = %partition.name(), log_end, committed_end, damage = ?self.damage, "the bucket has lost committed records of a diskless partition");
+            tracing::error!(partition = %partition.name(), log_end = found_end, committed_end, damage = ?self.damage, "the bucket has lost committed records of a diskless partition");
         }
         self.check_current()?;
+        // Records beyond the mark become visible now, and a producer's retry of them is acknowledged.
+        if found_end == self.mark.end_offset || mutant::is(Mutant::ReplayNotMarked) {
+            return self.serve(stream).map(|()| None);
+        }
+        let update = JournalMarkUpdate {
+            lost: self.damage.is_some().then_some(self.mark),
+            ..partition.mark_update(&stream)
+        };
+        Ok(Some(UnmarkedTakeover {
+            takeover: self,
+            stream,
+            update,
+        }))
+    }
+
+    fn serve(mut self, stream: Rc<JournalStream>) -> Result<(), TieringError> {
+        self.check_current()?;
+        let partition = self.partition;
+        let diskless = partition
+            .diskless
+            .as_ref()
+            .ok_or(PartitionError::WrongRole)?;
         let manifest = Rc::clone(self.writer.manifest());
         drop(partition.log().begin_epoch(manifest.leader_epoch)?);
         partition.log().set_remote(summary_of(&manifest));
         partition.guards_valid_from_ns.set(now().as_nanos());
         diskless.set_manifest_log_start(manifest.log_start);
         diskless.is_damaged.set(false);
+        diskless.marked_end.set(stream.committed_end());
         diskless.stream.replace(Some(stream));
+        self.writer.set_lane(Lane::Bulk);
         diskless.writer.replace(Some(self.writer));
         partition.resume_serving();
         count(Counter::DisklessTakeovers);
@@ -197,6 +294,14 @@ impl Partition {
             work.spend(1).await;
         }
         Ok(())
+    }
+
+    /// Returns `damage` if the topic allows unclean elections, and otherwise fails with it.
+    fn accept_loss(&self, damage: TieringError) -> Result<TieringError, TieringError> {
+        match self.topic().config.unclean_leader_election {
+            true => Ok(damage),
+            false => Err(damage),
+        }
     }
 
     fn check_takes_over(&self, leader_epoch: i32) -> Result<(), PartitionError> {

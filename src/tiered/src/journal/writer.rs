@@ -11,7 +11,7 @@ use futures_util::{StreamExt, stream};
 use tailwater_encryption::DataKey;
 use tailwater_record::{set_base_offset, set_leader_epoch};
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::object_store::PutMode;
+use tailwater_shards::object_store::{Lane, PutMode};
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{
     Counter, Instant, count, count_many, now, random_uuid, timeout, yield_if_due,
@@ -202,7 +202,8 @@ impl Journal {
 
     /// Puts an object and then reads the new fences, however long that takes.
     async fn store(&self, object: &mut PendingObject, number: u64) {
-        let (bucket, name) = (&self.bucket, object_name(&self.bucket, self.id, number));
+        let bucket = &self.bucket.in_lane(Lane::Journal);
+        let name = object_name(bucket, self.id, number);
         let mut builder = ObjectBuilder::new(&name, object.sections.len());
         for pending in object.sections.values_mut() {
             let batches = std::mem::take(&mut pending.batches);

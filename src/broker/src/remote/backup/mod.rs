@@ -20,6 +20,7 @@ use std::time::Duration;
 use tailwater_metadata::config::BucketConflict;
 use tailwater_metadata::{MetadataImage, NO_LEADER};
 use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::object_store::Lane;
 use tailwater_shards::{
     Counter, Instant, ShardId, count, now, random_uuid, sleep, spawn, spawn_blocking, timeout,
     wall_clock_ms,
@@ -201,6 +202,8 @@ impl BackupTask {
         else {
             return Ok(());
         };
+        // Takeovers wait for the claim and the backup.
+        let bucket = bucket.in_lane(Lane::Takeover);
         if now() >= self.next_refresh {
             self.refresh(&bucket).await?;
         }
@@ -247,14 +250,15 @@ impl BackupTask {
         Ok(self.broker.storage.load_backup_number().await? > Some(1))
     }
 
-    /// Fails if the bucket has lost everything, as with a wrong URL. A backup would allow takeovers, and a new leader
-    /// cannot tell a diskless partition without objects from a new one.
+    /// Fails if the bucket has lost everything, as with a wrong URL. A backup would allow takeovers, and so new
+    /// records in that bucket.
     async fn check_not_emptied(&mut self, bucket: &Bucket) -> Result<(), BackupError> {
         let image = self.broker.image();
         let mut diskless = image.topics().filter(|topic| topic.config.is_diskless);
         if self.latest.is_none()
             && let Some(topic) = diskless.find(|topic| !topic.config.unclean_leader_election)
-            && self.has_used_bucket().await?
+            && (image.topics().any(|it| image.has_journal_marks(it.id))
+                || self.has_used_bucket().await?)
             && bucket.topics().await?.is_empty()
         {
             self.next_refresh = now();

@@ -44,7 +44,7 @@ impl ActiveBrokers {
         Self {
             active: ids.map(|id| (id, health(id))).collect(),
             registered: cluster.brokers.clone(),
-            diskless: DisklessPlacer::new(image, sessions.starting()),
+            diskless: DisklessPlacer::new(image, sessions),
         }
     }
 

@@ -5,9 +5,12 @@ use std::collections::BTreeMap;
 
 use smallvec::smallvec;
 
+use super::Records;
 use super::brokers::{ActiveBrokers, Health};
 use super::partition_change::without;
-use crate::{BrokerIds, CreateTopic, MetadataError, MetadataImage, PartitionState};
+use super::sessions::Sessions;
+use crate::cluster_request::BucketAccess;
+use crate::{BrokerIds, Controller, CreateTopic, MetadataError, MetadataImage, PartitionState};
 
 /// Returns the request for a diskless topic with a replication factor of 1. Applications such as Kafka Streams ask for
 /// their usual factor, whose purpose the bucket serves.
@@ -35,11 +38,29 @@ fn check_one_replica(replicas: &[i32]) -> Result<(), MetadataError> {
 pub(super) fn check_target(target: &[i32], brokers: &ActiveBrokers) -> Result<(), MetadataError> {
     check_one_replica(target)?;
     match brokers.health(target[0]) {
-        Some(Health::Healthy) => Ok(()),
+        Some(Health::Healthy) if !brokers.diskless.failing.contains(&target[0]) => Ok(()),
         _ => Err(MetadataError::InvalidReplicaAssignment(format!(
-            "Broker {} cannot take a diskless partition while it is fenced, degraded or in maintenance.",
+            "Broker {} cannot take a diskless partition while it is fenced, degraded or in maintenance, or cannot reach the bucket.",
             target[0]
         ))),
+    }
+}
+
+impl Controller {
+    /// Moves the diskless partitions of broker `id` if another broker is more suitable.
+    pub(super) fn review_diskless_leader(&mut self, id: i32, records: &mut Records) {
+        let brokers = self.active_brokers();
+        let has_target = brokers
+            .iter()
+            .any(|it| brokers.diskless.should_replace(&brokers, id, it));
+        let leads_any = || DisklessPlacer::count_loads(self.state.image()).contains_key(&id);
+        if has_target && leads_any() {
+            self.change_partitions(
+                |topic, state| topic.config.is_diskless && state.leader == id,
+                |_| {},
+                records,
+            );
+        }
     }
 }
 
@@ -49,20 +70,25 @@ pub(super) struct DisklessPlacer {
     image: Option<MetadataImage>,
     /// The brokers that may still be waiting for their claim of the bucket.
     starting: Vec<i32>,
+    /// The brokers that report each kind of [`BucketAccess`]. Normally none probes the bucket.
+    failing: Vec<i32>,
+    working: Vec<i32>,
     /// The number of diskless partitions on each broker. Most decisions do not need it.
     loads: OnceCell<RefCell<BTreeMap<i32, usize>>>,
 }
 
 impl DisklessPlacer {
-    pub(super) fn new(image: &MetadataImage, starting: Vec<i32>) -> Self {
+    pub(super) fn new(image: &MetadataImage, sessions: &Sessions) -> Self {
         Self {
             image: Some(image.clone()),
-            starting,
+            starting: sessions.starting(),
+            failing: sessions.with_bucket(BucketAccess::Failing),
+            working: sessions.with_bucket(BucketAccess::Working),
             loads: OnceCell::new(),
         }
     }
 
-    /// Completes any reassignment of `state`, and moves it if another broker is healthier. Returns its leader.
+    /// Completes any reassignment of `state`, and moves it if another broker is more suitable. Returns its leader.
     /// `rack` is the topic's `leader.rack`.
     pub(super) fn place(
         &self,
@@ -71,10 +97,8 @@ impl DisklessPlacer {
         rack: Option<&str>,
     ) -> Option<i32> {
         let wanted = without(&state.replicas, &state.removing_replicas);
-        let best_health = brokers.iter().map(|(_, health)| health).min();
-        let kept = brokers.best(wanted.iter().copied());
-        let leader = kept.filter(|id| brokers.health(*id) == best_health);
-        let leader = leader.or_else(|| self.choose(brokers, rack));
+        let current = brokers.best(wanted.iter().copied());
+        let leader = self.choose(brokers, current, rack).or(current);
         let replicas = leader.map_or(wanted, |id| smallvec![id]);
         *state = PartitionState {
             partition_epoch: state.partition_epoch,
@@ -84,16 +108,42 @@ impl DisklessPlacer {
         leader
     }
 
-    fn choose(&self, brokers: &ActiveBrokers, rack: Option<&str>) -> Option<i32> {
+    /// Returns whether a partition should move from the active broker `current` to another. Without the bucket, only
+    /// `current` can serve the cached records, so the other must have shown that the outage does not affect it.
+    fn should_replace(
+        &self,
+        brokers: &ActiveBrokers,
+        current: i32,
+        (id, health): (i32, Health),
+    ) -> bool {
+        match self.failing.contains(&current) {
+            true => self.working.contains(&id) && health != Health::Degraded,
+            false => !self.failing.contains(&id) && Some(health) < brokers.health(current),
+        }
+    }
+
+    /// Returns the best broker among those that should replace `current`.
+    fn choose(
+        &self,
+        brokers: &ActiveBrokers,
+        current: Option<i32>,
+        rack: Option<&str>,
+    ) -> Option<i32> {
+        let mut candidates = brokers
+            .iter()
+            .filter(|it| current.is_none_or(|current| self.should_replace(brokers, current, *it)))
+            .peekable();
+        candidates.peek()?;
         let image = self.image.as_ref()?;
         let cluster = image.cluster()?;
         let mut loads = self
             .loads
             .get_or_init(|| Self::count_loads(image).into())
             .borrow_mut();
-        let (id, _) = brokers.iter().min_by_key(|(id, health)| {
+        let (id, _) = candidates.min_by_key(|(id, health)| {
             let (is_starting, load) = (self.starting.contains(id), loads.get(id).copied());
             (
+                self.failing.contains(id),
                 *health,
                 cluster.is_cordoned(*id),
                 is_starting,

@@ -7,7 +7,7 @@ use tailwater_mutant::{self as mutant, Mutant};
 use super::partition_change::without;
 use super::{BROKERS_MAX, Records};
 use crate::cluster_request::{
-    BrokerHeartbeatRequest, BrokerHeartbeatResponse, RegisterBrokerRequest,
+    BrokerHeartbeatRequest, BrokerHeartbeatResponse, BucketAccess, RegisterBrokerRequest,
 };
 use crate::{
     BrokerIdentity, BrokerRegistration, Controller, Endpoint, MetadataError, MetadataRecord,
@@ -171,6 +171,7 @@ impl Controller {
         let session = self.control_mut().sessions.renew(id);
         session.metadata_version = request.metadata_version;
         let was_degraded = std::mem::replace(&mut session.is_degraded, request.is_degraded);
+        let old_access = std::mem::replace(&mut session.bucket, request.bucket);
 
         let mut should_shut_down = false;
         if request.wants_shutdown || broker.is_shutting_down {
@@ -185,9 +186,14 @@ impl Controller {
             // After a recovery, this broker may be what another degraded member needs in order to leave.
             self.change_partitions(|_, state| state.isr.contains(&id), |_| {}, records);
         }
+        // This is repeated during an outage, in which targets appear and partitions are created.
+        if [old_access, request.bucket].contains(&Some(BucketAccess::Failing)) {
+            self.review_diskless_leader(id, records);
+        }
         Ok(BrokerHeartbeatResponse {
             is_fenced: self.broker(id).is_none_or(|broker| broker.is_fenced),
             should_shut_down,
+            should_probe_bucket: self.control().sessions.has_bucket_outage(),
         })
     }
 

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::cluster_request::BucketAccess;
+
 /// The shortest gap between two calls that counts as a pause of the controller.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// A broker is flapping if it fails again within this time.
@@ -23,6 +25,7 @@ pub(super) struct Session {
     /// The metadata version in the last heartbeat.
     pub(super) metadata_version: u64,
     pub(super) is_degraded: bool,
+    pub(super) bucket: Option<BucketAccess>,
     /// The time of the registration, if this controller handled it.
     pub(super) registered_at: Option<Duration>,
     /// The metadata version that a controlled shutdown waits for, and the end of that wait.
@@ -128,6 +131,18 @@ impl Sessions {
         self.by_broker
             .get(&id)
             .is_some_and(|session| session.is_degraded)
+    }
+
+    /// Returns the live brokers whose last heartbeat reported `access`.
+    pub(super) fn with_bucket(&self, access: BucketAccess) -> Vec<i32> {
+        let sessions = self.by_broker.iter();
+        let found = sessions.filter(|(id, it)| it.bucket == Some(access) && self.is_live(**id));
+        found.map(|(id, _)| *id).collect()
+    }
+
+    /// Returns whether any live broker cannot reach the bucket.
+    pub(super) fn has_bucket_outage(&self) -> bool {
+        !self.with_bucket(BucketAccess::Failing).is_empty()
     }
 
     /// Records that a broker is being fenced without having asked for it.

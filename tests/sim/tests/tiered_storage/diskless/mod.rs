@@ -2,10 +2,15 @@
 
 mod configuration;
 pub(crate) mod journals;
+pub(crate) mod losses;
+mod outages;
 pub(crate) mod takeovers;
 
 use std::collections::BTreeMap;
 
+use tailwater_client::kafka_protocol::messages::UpdateFeaturesRequest;
+use tailwater_client::kafka_protocol::messages::update_features_request::FeatureUpdateKey;
+use tailwater_metadata::METADATA_FORMAT_FEATURE;
 use tailwater_record::BatchBuilder;
 use tailwater_shards::sim::ClientTask;
 use tailwater_sim::cluster::{
@@ -19,6 +24,19 @@ const DISKLESS: (&str, &str) = ("storage.mode", "diskless");
 
 /// Starts encrypted nodes that neither roll segments nor sweep, and writes one record to a diskless [`TOPIC`] on `leader`.
 fn start(spec: ClusterSpec, leader: i32) -> (Tiered, BTreeMap<i32, PausingStore>) {
+    start_with(spec, leader, |_| {})
+}
+
+/// Like [`start`], at the last level without journal marks, at which only the fence stops an old leader.
+fn start_without_marks(spec: ClusterSpec, leader: i32) -> (Tiered, BTreeMap<i32, PausingStore>) {
+    start_with(spec, leader, |tiered| set_level(tiered, 6))
+}
+
+fn start_with(
+    spec: ClusterSpec,
+    leader: i32,
+    prepare: fn(&mut Tiered),
+) -> (Tiered, BTreeMap<i32, PausingStore>) {
     let (mut tiered, mut stores) = (Tiered::new(spec, true), BTreeMap::new());
     for node in tiered.node_ids() {
         stores.insert(node, PausingStore::install(&mut tiered, node));
@@ -26,9 +44,21 @@ fn start(spec: ClusterSpec, leader: i32) -> (Tiered, BTreeMap<i32, PausingStore>
         (remote.roll_ms, remote.sweep_interval_ms) = (1 << 32, 1 << 32);
     }
     let mut tiered = tiered.started();
+    prepare(&mut tiered);
     tiered.create_topic(TOPIC, &[&[leader]], &[DISKLESS]);
     tiered.write();
     (tiered, stores)
+}
+
+fn set_level(tiered: &mut Tiered, level: i16) {
+    const SAFE_DOWNGRADE: i8 = 2;
+    let update = FeatureUpdateKey::default()
+        .with_feature(METADATA_FORMAT_FEATURE.into())
+        .with_max_version_level(level)
+        .with_upgrade_type(SAFE_DOWNGRADE);
+    let request = UpdateFeaturesRequest::default().with_feature_updates(vec![update]);
+    let response = tiered.run(async move |client| client.call(1, 2, &request).await);
+    assert_eq!(response.unwrap().error_code, 0);
 }
 
 fn cluster() -> (Tiered, BTreeMap<i32, PausingStore>) {

@@ -199,6 +199,7 @@ impl Cluster {
             is_ready: true,
             wants_shutdown: false,
             is_degraded: false,
+            bucket: None,
         }
     }
 

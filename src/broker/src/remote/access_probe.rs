@@ -1,0 +1,81 @@
+//! Probes that tell the controller whether an outage of the bucket affects this node. See docs/decisions/diskless.md.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tailwater_metadata::cluster_request::BucketAccess;
+use tailwater_shards::object_store::Lane;
+use tailwater_shards::{now, sleep, spawn, timeout};
+
+use crate::Broker;
+use crate::broker::BrokerShard;
+
+const PROBE_PAUSE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time for which probes must agree before their result is reported. It exceeds a pause and a timeout, so when an
+/// outage begins or ends for all nodes, each withdraws its old result before any reports the new one.
+const STABLE_TIME: Duration = Duration::from_secs(6);
+
+/// The state of a node's probes, on the shard that sends its heartbeats.
+#[derive(Default)]
+pub(super) struct AccessProbe {
+    is_wanted: Cell<bool>,
+    is_running: Cell<bool>,
+    result: Cell<Option<BucketAccess>>,
+}
+
+impl Broker {
+    /// Starts or stops probing the bucket, and returns the current result if it is stable. Probes that fail continue
+    /// until one succeeds. A cluster without diskless topics sends none.
+    pub fn probe_bucket(&self, is_wanted: bool) -> Option<BucketAccess> {
+        let broker = &self.inner;
+        let probe = &broker.remote.as_ref()?.access_probe;
+        probe.is_wanted.set(is_wanted);
+        if is_wanted && may_probe(broker) && !probe.is_running.replace(true) {
+            spawn("bucket probe", Box::pin(run(Rc::clone(broker)))).detach();
+        }
+        // A node that knows no metadata backup has not claimed the bucket, and cannot take over yet.
+        let is_reported =
+            |it: &BucketAccess| *it == BucketAccess::Failing || broker.backup.borrow().is_some();
+        probe.result.get().filter(is_reported)
+    }
+}
+
+impl BrokerShard {
+    /// Returns whether this shard probes the bucket without success.
+    pub(crate) fn is_bucket_unreachable(&self) -> bool {
+        let remote = self.remote.as_ref();
+        remote.is_some_and(|it| it.access_probe.result.get() == Some(BucketAccess::Failing))
+    }
+}
+
+fn may_probe(broker: &BrokerShard) -> bool {
+    broker.has_diskless_topics() && !broker.is_remote_halted() && !broker.is_stopping()
+}
+
+async fn run(broker: Rc<BrokerShard>) {
+    let Some(probe) = broker.remote.as_ref().map(|it| &it.access_probe) else {
+        return;
+    };
+    let (mut last, mut since) = (None, now());
+    while (probe.is_wanted.get() || last == Some(BucketAccess::Failing))
+        && may_probe(&broker)
+        && let Some(bucket) = broker.bucket().map(|it| it.in_lane(Lane::Journal))
+    {
+        let access = match timeout(PROBE_TIMEOUT, bucket.check_access()).await {
+            Ok(Ok(())) => BucketAccess::Working,
+            _ => BucketAccess::Failing,
+        };
+        if last.replace(access) != Some(access) {
+            since = now();
+        }
+        let result = last.filter(|_| since.elapsed() >= STABLE_TIME);
+        if probe.result.replace(result) != result && result == Some(BucketAccess::Failing) {
+            tracing::warn!(url = %bucket.config().url, "cannot reach the bucket; diskless partitions move if another broker can");
+        }
+        sleep(PROBE_PAUSE).await;
+    }
+    probe.result.set(None);
+    probe.is_running.set(false);
+}
