@@ -52,6 +52,7 @@ def test_dead_broker_is_replaced_and_gets_its_share_back(cluster):
     spare.flags += ["--cluster-advertise", spare.voter.partition("@")[2]]
     spare.start()
     cluster.wait("the replicas are replaced", lambda: lost.id not in replicas(cluster))
+    cluster.cli.run("topics", "alter", "events", "-c", "leader.rack=typo", "-b", cluster.bootstrap, status=1, says="have the racks")
     cluster.command("topics", "alter", "events", "-c", f"leader.rack={lost.flags[1]}")
     cluster.command("cluster", "rebalance", "--yes")
     wait_for_leaders(cluster, spare)
@@ -64,6 +65,14 @@ def test_dead_broker_is_replaced_and_gets_its_share_back(cluster):
     cluster.wait("the rack's brokers share its replicas", lambda: replicas(cluster)[lost.id] == replicas(cluster)[4] == 6)
     cluster.wait("the balancer has finished", lambda: balancer(cluster)["state"] == "balanced")
     assert controller.metric("balancer_moves_started_total") == 12 + 6
+
+
+def test_standalone_broker_reports_settings_that_need_a_cluster(deploy):
+    with deploy("standalone", Standalone) as broker:
+        broker.configure({"balancer.mode": "repair"}).start()
+        broker.nodes[1].wait_for_log("balancer.mode")
+        for words in (["configs", "set", "balancer.mode=full"], ["topics", "create", "events", "-c", "leader.rack=a"]):
+            broker.cli.run(*words, "-b", broker.bootstrap, status=1, says="is standalone")
 
 
 def test_describe_names_the_hot_partition_and_key(deploy):

@@ -83,7 +83,7 @@ pub enum BalancerMode {
     /// Moves nothing, and cancels its unfinished moves.
     #[default]
     Off,
-    /// Replaces the replicas of dead brokers, and satisfies the racks.
+    /// Replaces the replicas of dead brokers, and enforces the rack constraints.
     Repair,
     /// Also evens out size and traffic.
     Full,

@@ -76,7 +76,8 @@ impl Controller {
                 super::mirrors::check_alterable(topic, &overrides)?;
                 tiering::check_mode_change(&topic.overrides, &overrides)?;
                 self.check_tiering(&topic.name, &topic.overrides, &overrides)?;
-                self.check_leader_rack(&overrides)?;
+                self.check_leader_rack(&topic.overrides, &overrides)?;
+                self.check_partition_limit(&overrides)?;
                 self.check_topic_config_size(&topic.overrides, &overrides)?;
                 let changed = overrides != topic.overrides;
                 Ok(changed.then_some(MetadataRecord::SetTopicOverrides {

@@ -59,7 +59,8 @@ impl Controller {
         self.check_name(&topic.name, existing)?;
         let mut overrides = topic_overrides(&topic.configs, self.state.image().settings())?;
         self.check_tiering(&topic.name, &Overrides::new(), &overrides)?;
-        self.check_leader_rack(&overrides)?;
+        self.check_leader_rack(&Overrides::new(), &overrides)?;
+        self.check_partition_limit(&overrides)?;
         let diskless = tiering::is_diskless(&overrides)
             .then(|| with_one_replica(topic))
             .transpose()?;

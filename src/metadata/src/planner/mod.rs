@@ -1,7 +1,7 @@
 //! Chooses new replicas for partitions, for both the [balancer](crate::balancer) and the `cluster` commands.
 //!
 //! In order of priority, a plan keeps disks within their limits, spreads each partition's replicas over racks, puts its
-//! preferred leader into its leader rack, and evens out the brokers. It changes nothing that its goal does not require.
+//! preferred leader into its leader rack, and balances the brokers. It changes nothing that its goal does not require.
 
 mod leaders;
 mod placement;
@@ -39,7 +39,7 @@ pub struct PlannedBroker {
 pub struct PlannedDisk {
     /// The space in use once the ongoing reassignments have copied their data.
     pub used_bytes: f64,
-    /// The most that a plan may use.
+    /// The maximum usage after the plan.
     pub limit_bytes: f64,
 }
 
@@ -63,9 +63,9 @@ pub struct PlannedPartition {
 pub struct PartitionLoad {
     /// The local size of one replica.
     pub size_bytes: f64,
-    /// What producers write.
+    /// The produce rate.
     pub in_bytes_per_s: f64,
-    /// What consumers read.
+    /// The consumers' fetch rate.
     pub out_bytes_per_s: f64,
 }
 
@@ -80,26 +80,26 @@ impl PartitionLoad {
     }
 }
 
-/// What a plan is for.
+/// The objective of a plan.
 #[derive(Clone, Copy, Debug)]
 pub enum Goal<'a> {
-    /// Satisfy the racks, and even out the usable brokers' numbers of replicas and preferred leaders.
+    /// Enforce the rack constraints, and balance the usable brokers' numbers of replicas and preferred leaders.
     Rebalance {
         /// The number of replicas that every partition gets, or `None` to keep it.
         replication_factor: Option<usize>,
     },
     /// Move all replicas off these brokers, and no others.
     Drain(&'a [i32]),
-    /// Only satisfy the racks.
+    /// Only enforce the rack constraints.
     Racks,
-    /// Satisfy the racks, free disks that are over their limit, and even out size and traffic as well as the numbers.
+    /// Enforce the rack constraints and disk limits, and balance size, traffic, and replica and leader counts.
     Load(LoadGoal),
 }
 
 /// The parameters of [`Goal::Load`].
 #[derive(Clone, Copy, Debug)]
 pub struct LoadGoal {
-    /// The difference between two brokers that is left alone, as a fraction of the mean. It must be positive.
+    /// The tolerated load difference between two brokers, as a fraction of the mean. It must be positive.
     pub tolerance: f64,
     /// The most steps, each of which moves one replica or leadership.
     pub steps_max: usize,
@@ -107,7 +107,7 @@ pub struct LoadGoal {
     pub in_bytes_per_s_max: f64,
 }
 
-/// A partition with a replica for which there is no broker.
+/// A partition with a replica that cannot be placed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unplaced {
     /// Every usable broker has a replica already.

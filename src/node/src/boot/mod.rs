@@ -94,12 +94,14 @@ pub(crate) fn normalize(mut settings: Settings) -> Result<Settings, SettingsErro
 /// Returns the sorted names of the Kafka keys that are set but have no effect in Tailwater.
 pub(crate) fn without_effect(config: &ServerConfig) -> Vec<String> {
     let settings = BrokerSettings::from_pairs(&config.broker).unwrap_or_default();
-    let is_unused = |name: &&str| config.cluster.is_none() && config.broker.contains_key(*name);
-    let unused = cluster::TIMING_KEYS.into_iter().filter(is_unused);
+    let needs_cluster =
+        |name: &str| cluster::TIMING_KEYS.contains(&name) || name.starts_with("balancer.");
+    let keys = config.broker.keys().map(String::as_str);
+    let unused = keys.filter(|name| config.cluster.is_none() && needs_cluster(name));
     let mut names: Vec<String> = settings
         .without_effect()
-        .chain(unused)
         .map(str::to_owned)
+        .chain(unused.map(str::to_owned))
         .collect();
     names.sort();
     names

@@ -21,6 +21,7 @@ impl Controller {
         Observation {
             image: self.state.image().clone(),
             degraded: BTreeSet::from_iter(ids.filter(|id| sessions.is_degraded(*id))),
+            has_bucket_outage: sessions.has_bucket_outage(),
             reports,
             now: sessions.now(),
         }
@@ -93,19 +94,43 @@ impl Controller {
         }
         match values.get("balancer.mode").map(String::as_str) {
             None | Some("off") => Ok(()),
+            Some(mode)
+                if !self.is_clustered()
+                    && self.state.image().settings().value("balancer.mode") != Some(mode) =>
+            {
+                Err(MetadataError::InvalidConfig(format!(
+                    "balancer.mode={mode} needs a cluster, but this broker is standalone."
+                )))
+            }
             Some(_) => self.require_level(REGIONS_LEVEL, "The balancer"),
         }
     }
 
-    /// Checks that every possible controller knows `leader.rack`, if a topic's `overrides` have it.
+    /// Checks `leader.rack` in a topic's `new` overrides: every possible controller must know the key, and a changed value
+    /// must be the rack of a registered broker.
     pub(in crate::controller) fn check_leader_rack(
         &self,
-        overrides: &Overrides,
+        old: &Overrides,
+        new: &Overrides,
     ) -> Result<(), MetadataError> {
-        match overrides.contains_key(LEADER_RACK_CONFIG) {
-            true => self.require_level(REGIONS_LEVEL, LEADER_RACK_CONFIG),
-            false => Ok(()),
+        let Some(rack) = new.get(LEADER_RACK_CONFIG) else {
+            return Ok(());
+        };
+        self.require_level(REGIONS_LEVEL, LEADER_RACK_CONFIG)?;
+        let racks = BTreeSet::from_iter(self.brokers().filter_map(|it| it.identity.rack.as_ref()));
+        if rack.is_empty() || old.get(LEADER_RACK_CONFIG) == Some(rack) || racks.contains(rack) {
+            return Ok(());
         }
+        let reason = match self.is_clustered() {
+            true => format!(
+                "the registered brokers have the racks {:?}",
+                Vec::from_iter(racks)
+            ),
+            false => "this broker is standalone".to_owned(),
+        };
+        Err(MetadataError::InvalidConfig(format!(
+            "{LEADER_RACK_CONFIG}={rack} would have no effect, because {reason}."
+        )))
     }
 
     /// Returns whether the balancer or a leader rack needs [`REGIONS_LEVEL`].

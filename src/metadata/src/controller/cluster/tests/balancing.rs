@@ -338,9 +338,17 @@ fn extreme_reports_do_not_overflow() {
 }
 
 #[test]
-fn balancer_and_leader_rack_need_their_feature_level() {
-    for (resource, key, value) in [("", "balancer.mode", "repair"), ("t", "leader.rack", "a")] {
+fn balancer_and_new_topic_keys_need_their_feature_level() {
+    for (resource, key, value, level) in [
+        ("", "balancer.mode", "repair", 6),
+        ("t", "leader.rack", "a", 6),
+        ("t", "max.partition.bytes", "1", 7),
+    ] {
         let mut cluster = Cluster::with_topic();
+        cluster.join(BrokerIdentity {
+            rack: Some("a".to_owned()),
+            ..identity(5)
+        });
         let downgrade = UpdateFeaturesRequest {
             updates: [(METADATA_FORMAT_FEATURE.to_owned(), (5, true))].into(),
             validate_only: false,
@@ -350,7 +358,11 @@ fn balancer_and_leader_rack_need_their_feature_level() {
         cluster.configure(resource, key, None).unwrap();
         cluster.call(downgrade).unwrap();
         let error = cluster.configure(resource, key, Some(value)).unwrap_err();
-        assert!(error.to_string().contains("tailwater.metadata.version=6"));
+        assert!(
+            error
+                .to_string()
+                .contains(&format!("tailwater.metadata.version={level}"))
+        );
     }
 }
 
