@@ -11,7 +11,7 @@ use tailwater_client::{
     Codec, Compression, ConfigChange, Delivered, ErrorCode, Header, NewTopic, Producer,
     ProducerConfig, Record, Thread, block_on,
 };
-use tailwater_metadata::config::Overrides;
+use tailwater_metadata::config::{LEADER_RACK_CONFIG, Overrides, PARTITION_LIMIT_CONFIG};
 use tailwater_settings::client::BlockingClient;
 use tailwater_shards::wall_clock_ms;
 use tailwater_terminal::table::{Column, Row};
@@ -128,8 +128,10 @@ fn prepare_topic(
         _ => return check_existing(client, backup, name),
     }
     let mut configs = backup.configs.clone();
-    // These name the old cluster's brokers.
-    configs.retain(|key, _| !key.ends_with(".throttled.replicas"));
+    // These name the old cluster's brokers and racks.
+    configs.retain(|key, _| !key.ends_with(".throttled.replicas") && key != LEADER_RACK_CONFIG);
+    // Clients cannot set the hidden overrides of links.
+    configs.retain(|key, _| !key.starts_with("link."));
     let changes =
         COPY_CONFIGS.map(
             |(key, value)| match configs.insert(key.to_owned(), value.to_owned()) {
@@ -137,6 +139,15 @@ fn prepare_topic(
                 None => ConfigChange::Reset(key.to_owned()),
             },
         );
+    // The backup can be larger than the local log was.
+    let limit = configs.remove_entry(PARTITION_LIMIT_CONFIG);
+    let limit = limit.map(|(key, value)| ConfigChange::Set(key, value));
+    let changes = Vec::from_iter(changes.into_iter().chain(limit));
+    // Brokers authorize a change before they look for its topic.
+    match block_on(client.alter_configs(name, &changes, true)) {
+        Err(error) if error.code() == Some(ErrorCode::UnknownTopicOrPartition.code()) => {}
+        result => result.with_context(|| format!("the configuration of {name} could not be set after the copy, so nothing was restored"))?,
+    }
     let topic = NewTopic {
         name: name.to_owned(),
         partitions: Some(backup.partitions),
@@ -147,10 +158,7 @@ fn prepare_topic(
         let partitions = counted(backup.partitions, "partition");
         format!("cannot create {name} with its former configuration; to use another, first create it with {partitions}")
     })?;
-    Ok(TargetTopic {
-        configs,
-        changes: changes.into(),
-    })
+    Ok(TargetTopic { configs, changes })
 }
 
 fn check_existing(

@@ -97,3 +97,18 @@ def test_at_the_same_offsets_through_a_link(deployment, events, target):
 def test_warns_of_records_beyond_the_retention(deployment, events):
     deployment.create("short", 2, {"retention.ms": 60_000})
     restore(deployment, "events", "--as", "short", "-b", deployment.bootstrap, says=f"will delete {sum(events.ends)} restored records")
+
+
+def test_checks_alter_configs_before_it_creates_the_topic(deployment):
+    deployment.configure({"authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer", "allow.everyone.if.no.acl.found": "true"})
+    node = deployment.start_standalone()
+    deployment.create_diskless("events", 1)
+    deployment.command("produce", "events", stdin="record\n")
+    for operation in ("create", "write"):
+        deployment.command("acls", "allow", "ANONYMOUS", operation, "topic:copy")
+    into = ["--as", "copy", "-b", deployment.bootstrap]
+    for flags in (["--dry-run"], []):
+        restore(deployment, "events", *into, *flags, status=1, says="nothing was restored")
+    assert not node.partitions("copy")
+    deployment.command("acls", "allow", "ANONYMOUS", "alter-configs", "topic:copy")
+    assert restore(deployment, "events", *into)[0]["records"] == 1
