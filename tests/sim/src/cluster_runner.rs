@@ -17,6 +17,7 @@ struct Sums {
     operations: u64,
     faults: u64,
     leader_changes: u64,
+    balancer_moves: u64,
     elapsed: Duration,
     tiering: TieringStats,
     failed: Vec<u64>,
@@ -87,6 +88,7 @@ fn run_all(arguments: &Arguments, mutant: Option<Mutant>) -> bool {
                     sums.operations += stats.operations;
                     sums.faults += stats.faults;
                     sums.leader_changes += stats.leader_changes;
+                    sums.balancer_moves += stats.balancer_moves;
                     sums.elapsed += stats.elapsed;
                 }
                 Err(report) => {
@@ -104,12 +106,13 @@ fn run_all(arguments: &Arguments, mutant: Option<Mutant>) -> bool {
     });
     let sums = lock();
     println!(
-        "{} cluster histories from seed {first} passed in {:.0} s, with {} operations, {} faults, {} leader changes and {} s of virtual time; {} failed: {:?}",
+        "{} cluster histories from seed {first} passed in {:.0} s, with {} operations, {} faults, {} leader changes, {} balancer moves and {} s of virtual time; {} failed: {:?}",
         sums.passed,
         began.elapsed().as_secs_f64(),
         sums.operations,
         sums.faults,
         sums.leader_changes,
+        sums.balancer_moves,
         sums.elapsed.as_secs(),
         sums.failed.len(),
         sums.failed

@@ -50,10 +50,13 @@ struct Arguments {
     /// Use diskless topics, with a faulty object store, in every cluster history.
     #[arg(long, requires = "cluster")]
     diskless: bool,
+    /// Enable the balancer in every cluster history.
+    #[arg(long, requires = "cluster")]
+    balanced: bool,
     /// Use encryption at rest in every history.
     #[arg(long)]
     encrypted: bool,
-    /// Let each seed choose whether to use tiered storage and encryption. Replay a seed with the same flags.
+    /// Let each seed choose whether to use tiered storage, encryption and the balancer. Replay a seed with the same flags.
     #[arg(long)]
     mixed: bool,
     /// Enable the named deliberate bug (not in a release build).
@@ -75,6 +78,7 @@ impl Arguments {
         let chosen = Features::of_seed(seed);
         Features {
             is_diskless: self.diskless,
+            is_balanced: self.balanced || self.mixed && chosen.is_balanced,
             is_tiered: self.tiered || self.diskless || self.mixed && chosen.is_tiered,
             is_encrypted: self.encrypted || self.mixed && chosen.is_encrypted,
         }

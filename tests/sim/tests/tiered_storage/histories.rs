@@ -10,7 +10,7 @@ fn tiered(seed: u64) -> Features {
     Features {
         is_tiered: true,
         is_encrypted: seed.is_multiple_of(3),
-        is_diskless: false,
+        ..Features::default()
     }
 }
 

@@ -22,6 +22,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tailwater_metadata::NO_LEADER;
+use tailwater_shards::Counter;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sim::DiskBackup;
 
@@ -45,6 +46,8 @@ pub struct HistoryStats {
     pub faults: u64,
     /// The number of times that a partition's leader changed.
     pub leader_changes: u64,
+    /// The number of moves that the balancer started.
+    pub balancer_moves: u64,
     /// The virtual time taken.
     pub elapsed: Duration,
     /// Tiered storage statistics.
@@ -90,9 +93,18 @@ impl Run {
             racks: rng.pick(&[&[][..], &["a", "b", "c"]]).to_vec(),
             ..ClusterSpec::new(nodes)
         };
-        let spec = spec
+        let mut spec = spec
             .with("log.retention.check.interval.ms", "1000")
             .with("replica.lag.time.max.ms", rng.pick(&["1000", "30000"]));
+        if features.is_balanced {
+            // Most faults outlast these times, so the next ones hit repairs in progress.
+            spec = spec
+                .with("balancer.mode", rng.pick(&["repair", "full"]))
+                .with("balancer.interval.ms", "100")
+                .with("balancer.cooldown.ms", rng.pick(&["100", "1000"]))
+                .with("balancer.dead.broker.timeout.ms", rng.pick(&["0", "500"]))
+                .with("balancer.throttled.rate", rng.pick(&["200000", "50000000"]));
+        }
         let mut cluster = SimCluster::new(seed, spec);
         for node in cluster.node_ids() {
             cluster
@@ -165,7 +177,9 @@ impl Run {
             self.cluster.fail(&violation);
         }
         self.cluster.wait_for_clean_bucket();
+        let moves_of = |node| self.cluster.counter(node, Counter::BalancerMovesStarted);
         let stats = HistoryStats {
+            balancer_moves: self.cluster.node_ids().map(moves_of).sum(),
             tiering,
             operations: ledger.borrow().operations,
             faults,

@@ -91,6 +91,7 @@ impl Run {
         // Each history uses a subset of the faults, so that rare combinations become likely in some.
         let mut mix = vec![Fault::Kill];
         mix.extend(FAULTS.into_iter().filter(|_| self.rng.one_in(3)));
+        mix.extend(self.features.is_balanced.then_some(Fault::LongAbsence));
         if self.rng.one_in(12) {
             let node = self.any_node();
             self.check_mild_trouble(node);
