@@ -88,6 +88,15 @@ impl ReplicaParams {
         })
     }
 
+    /// Returns whether the response can have records that count against the throttle.
+    fn may_read_throttled(&self, image: &MetadataImage, partitions: &FetchPartitions) -> bool {
+        !self.exceeds_throttle
+            && partitions.slots().any(|(_, slot)| {
+                let topic = image.topic_by_key(&slot.request.topic);
+                topic.is_some_and(|it| self.counts_against_throttle(it, slot.request.partition))
+            })
+    }
+
     /// Returns whether the results have offsets that the follower must learn without delay.
     pub(super) fn has_new_offsets(
         &self,
@@ -329,9 +338,18 @@ async fn params_of(
             .deadline
             .update(|deadline| deadline.min(now() + wait));
     }
-    // A response counts against the throttle only afterwards, so limit it to one second's worth.
+    let replica = ReplicaParams {
+        id: state.replica,
+        is_pipelined,
+        has_throttle_rate: image.settings().replica_fetch.leader_bytes_per_s.is_some(),
+        exceeds_throttle: throttle_wait.is_some(),
+        wakes_on_high_watermark: image.settings().replica_fetch.is_rack_aware,
+    };
+    // Throttled records count only afterwards, so limit a response that can have some to one second's worth.
     let rate = ThrottleSide::Leader.bytes_per_s(image.settings());
-    let rate = rate.filter(|_| state.is_catching_up);
+    let rate = rate.filter(|_| {
+        state.is_catching_up && replica.may_read_throttled(image, &state.partitions.borrow())
+    });
     let throttled_bytes_max = rate.and_then(|rate| usize::try_from(rate).ok());
     FetchParams {
         bytes_max: params
@@ -339,13 +357,7 @@ async fn params_of(
             .min(throttled_bytes_max.unwrap_or(usize::MAX)),
         bytes_min: params.bytes_min.min(1),
         rack: None,
-        replica: Some(ReplicaParams {
-            id: state.replica,
-            is_pipelined,
-            has_throttle_rate: image.settings().replica_fetch.leader_bytes_per_s.is_some(),
-            exceeds_throttle: throttle_wait.is_some(),
-            wakes_on_high_watermark: image.settings().replica_fetch.is_rack_aware,
-        }),
+        replica: Some(replica),
         ..params
     }
 }

@@ -399,9 +399,16 @@ impl Fetcher {
             shared.memory.share_bytes()
         };
         let config = &settings.replica_fetch;
-        // A response counts against the throttle only afterwards, so limit it to one second's worth.
-        let rate = ThrottleSide::Follower.bytes_per_s(settings);
-        let rate = rate.filter(|_| !self.assignment.id.is_in_sync);
+        // Throttled records count only afterwards, so limit a response that can have some to one second's worth. If both
+        // sides use the balancer's rate, the leader does that, because only it knows when it withholds those records.
+        let rate = ThrottleSide::Follower.bytes_per_s(settings).filter(|_| {
+            !self.assignment.id.is_in_sync
+                && config
+                    .follower_bytes_per_s
+                    .or(config.leader_bytes_per_s)
+                    .is_some()
+                && self.session.values().any(|it| self.is_throttled(it))
+        });
         let share = share.min(rate.unwrap_or(u64::MAX));
         let response_bytes_max = config
             .response_bytes_max

@@ -71,6 +71,10 @@ impl<T: Clone> FetchSession<T> {
         self.partitions.len()
     }
 
+    pub(super) fn values(&self) -> impl Iterator<Item = &T> {
+        self.partitions.values().map(|(_, value)| value)
+    }
+
     /// Adds a partition or updates its position.
     pub(super) fn put(&mut self, tp: TopicPartition, position: Position, value: T) {
         let before = self.partitions.insert(tp, (position, value));

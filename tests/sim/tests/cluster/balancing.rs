@@ -65,6 +65,30 @@ fn repair_stays_throttled_across_a_controller_failover() {
 }
 
 #[test]
+fn throttle_does_not_slow_replicas_that_are_not_moving() {
+    let spec = ClusterSpec {
+        voters: 1,
+        ..balanced(3)
+    };
+    let spec = spec
+        .with("balancer.mode", "repair")
+        .with("balancer.throttled.rate", "1024");
+    let mut cluster = SimCluster::started(seed(), spec);
+    cluster.create_topic(TOPIC, &[&[1, 3], &[1, 3]], &[]);
+    cluster.reassign(TOPIC, 1, &[1]);
+    for partition in [0, 1] {
+        fill(&mut cluster, 1, partition, 200, 2000);
+    }
+    cluster.kill(3);
+    cluster.wait_until("the repair to start", WAIT_MAX, is_moving);
+    // With responses of one second's worth, each batch would take a round trip: 8 s in all.
+    cluster.delay_links(2, Some(ms(20)..ms(21)));
+    cluster.reassign(TOPIC, 1, &[1, 2]);
+    assert!(cluster.wait_for_isr(TOPIC, 1, &[1, 2]) < ms(3000));
+    assert!(is_moving(&cluster));
+}
+
+#[test]
 fn busy_partitions_are_separated_once() {
     let spec = ClusterSpec {
         shards: vec![2, 1],
