@@ -72,6 +72,10 @@ mutant! {
     JournalListedBeforeFence,
     /// Injected bug (diskless): a replay continues beyond the end offset of a closed journal.
     JournalEndIgnored,
+    /// Injected bug (diskless): the high watermark does not wait for the journal mark.
+    JournalMarkNotAwaited,
+    /// Injected bug (diskless): a new leader serves the records that it has replayed beyond the journal mark at once.
+    ReplayNotMarked,
     /// Injected bug (diskless): a leader serves although the manifest that names its journal was not committed.
     JournalUsedWithoutManifest,
     /// Injected bug (diskless): an object is deleted once one of its partitions no longer needs it.

@@ -379,6 +379,7 @@ impl Services {
             request,
             ControllerRequest::AlterPartition(_)
                 | ControllerRequest::ReportLostReplicas(_)
+                | ControllerRequest::SetJournalMarks(_)
                 | ControllerRequest::AllocateProducerIds(_)
         ) {
             // The shards limit these, and they must not wait behind admin requests.

@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use tailwater_broker::Broker;
 use tailwater_broker::link::LinkReport;
 use tailwater_metadata::link::LinkConfig;
+use tailwater_metadata::request::MirrorRequest;
 use tailwater_shards::{ShardId, Task, YieldBudget, now, shard, sleep, spawn};
 use tailwater_storage::TopicPartition;
 
@@ -55,14 +56,18 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
             spawn("link-promotions", end_promotions(Rc::clone(&link))),
         ]
     });
+    let marks = spawn("link-marks", record_marks(Rc::clone(&link)));
     // Fetchers are never cancelled, because one may be in the middle of a truncation. Each exits when its broker leads
     // no partition.
     let mut fetchers: BTreeMap<i32, Task<()>> = BTreeMap::new();
     let (mut routes, mut version, mut due) = (Arc::default(), 0, now());
     while !link.is_deleted.get() {
         let (latest, image) = (link.shared.routes.load(), link.broker.image());
-        if !Arc::ptr_eq(&routes, &latest) || version != image.version() || now() >= due {
-            (routes, version, due) = (latest, image.version(), now() + SLOW_TICK);
+        if !Arc::ptr_eq(&routes, &latest)
+            || version != image.version_without_marks()
+            || now() >= due
+        {
+            (routes, version, due) = (latest, image.version_without_marks(), now() + SLOW_TICK);
             link.route().await;
             link.shared
                 .publish(image, link.broker.shard_link_report(&link.name).await);
@@ -76,8 +81,32 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
         }
         sleep(TICK).await;
     }
-    drop((syncs, link.led_by.take()));
+    drop((syncs, marks, link.led_by.take()));
     join_all(fetchers.into_values()).await;
+}
+
+/// Records the marks of a topic's partitions together, when those of one are due.
+async fn record_marks(link: Rc<ShardLink>) {
+    loop {
+        sleep(SLOW_TICK).await;
+        let states = Vec::from_iter(link.fetch_states.borrow().values().cloned());
+        let mut work = YieldBudget::default();
+        for states in states.chunk_by(|a, b| a.replica.tp().topic == b.replica.tp().topic) {
+            let (mut all, mut is_any_due) = (Vec::new(), false);
+            for state in states.iter().filter(|it| it.replica.follows()) {
+                if let Some((marks, is_due)) = state.pending_marks() {
+                    all.push((state.index(), marks));
+                    is_any_due |= is_due;
+                }
+                work.spend(1).await;
+            }
+            if is_any_due && link.broker.stores_mirror_marks() {
+                let request = MirrorRequest::Mark(states[0].replica.tp().topic, all);
+                // After a failure, they are still due.
+                _ = Box::pin(link.broker.change_mirrors(request)).await;
+            }
+        }
+    }
 }
 
 /// Completes the promotions whose requests have ended early.

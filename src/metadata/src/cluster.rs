@@ -34,6 +34,15 @@ pub(crate) const RESOURCE_CONFIGS_LEVEL: i16 = 5;
 /// The level that introduces links, diskless topics and balancing.
 pub(crate) const REGIONS_LEVEL: i16 = 6;
 
+/// The level that introduces [mirror marks](crate::link::MirrorMarks) and fenced switchovers.
+pub const LINK_MARKS_LEVEL: i16 = 7;
+
+/// The level that introduces [journal marks](crate::JournalMark).
+pub(crate) const JOURNAL_MARKS_LEVEL: i16 = 7;
+
+/// The level that introduces `max.partition.bytes`.
+pub(crate) const PARTITION_LIMIT_LEVEL: i16 = 7;
+
 /// The feature that enables share groups. An older node does not know their records, so it cannot be disabled again.
 pub const SHARE_FEATURE: &str = "share.version";
 
@@ -51,7 +60,7 @@ pub const PRODUCER_ID_GAP: i64 = 10 * crate::PRODUCER_IDS_PER_GENERATION;
 pub fn supported_features() -> BTreeMap<String, (i16, i16)> {
     let features = [
         ("group.version", (1, 1)),
-        (METADATA_FORMAT_FEATURE, (1, REGIONS_LEVEL)),
+        (METADATA_FORMAT_FEATURE, (1, JOURNAL_MARKS_LEVEL)),
         (SHARE_FEATURE, (1, 1)),
         (STREAMS_FEATURE, (1, 1)),
         ("transaction.version", (2, 2)),

@@ -19,7 +19,7 @@ impl Topics for MetadataImage {
     }
 
     fn version(&self) -> u64 {
-        MetadataImage::version(self)
+        self.version_without_marks()
     }
 }
 

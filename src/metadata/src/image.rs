@@ -3,10 +3,11 @@
 use super::limits::{Usage, config_usage};
 use super::security::{Security, SecurityRecord};
 use super::{OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, TopicKey, TopicTarget};
-use crate::MetadataError;
 use crate::config::{BrokerSettings, ConfigResource, Overrides, ResourceKind, TopicConfig};
+use crate::journal_mark::JournalMarks;
 use crate::link::{FROZEN_CONFIG, LinkConfig};
-use crate::{ClusterImage, PartitionState};
+use crate::{ClusterImage, MetadataRecord, PartitionState};
+use crate::{METADATA_FORMAT_FEATURE, MetadataError};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync, VectorSync};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -118,6 +119,7 @@ impl Topic {
 #[derive(Clone, Debug)]
 pub struct MetadataImage {
     version: u64,
+    version_without_marks: u64,
     by_name: RedBlackTreeMapSync<Arc<str>, Arc<Topic>>,
     by_id: RedBlackTreeMapSync<Uuid, Arc<Topic>>,
     partitions: usize,
@@ -130,6 +132,7 @@ pub struct MetadataImage {
     cluster: Option<Arc<ClusterImage>>,
     next_producer_id: i64,
     remote_deletions: RedBlackTreeSetSync<Uuid>,
+    pub(crate) journal_marks: JournalMarks,
     /// The configurations of groups and client metrics subscriptions, and their total size.
     resources: RedBlackTreeMapSync<ConfigResource, Overrides>,
     pub(crate) resource_usage: Usage,
@@ -142,6 +145,7 @@ impl MetadataImage {
     pub fn new(settings: Arc<BrokerSettings>) -> Self {
         Self {
             version: 0,
+            version_without_marks: 0,
             by_name: RedBlackTreeMapSync::new_sync(),
             by_id: RedBlackTreeMapSync::new_sync(),
             partitions: 0,
@@ -152,6 +156,7 @@ impl MetadataImage {
             cluster: None,
             next_producer_id: 0,
             remote_deletions: RedBlackTreeSetSync::new_sync(),
+            journal_marks: JournalMarks::default(),
             resources: RedBlackTreeMapSync::new_sync(),
             resource_usage: Usage::default(),
             links: RedBlackTreeMapSync::new_sync(),
@@ -162,6 +167,12 @@ impl MetadataImage {
     /// every node. On a standalone broker it counts from startup.
     pub fn version(&self) -> u64 {
         self.version
+    }
+
+    /// Returns a version since which only [journal marks](crate::JournalMark) have changed. Caches should use it,
+    /// because marks change several times per second. It can differ between nodes.
+    pub fn version_without_marks(&self) -> u64 {
+        self.version_without_marks
     }
 
     /// Returns the cluster's ID and brokers. Returns `None` on a standalone broker, and on a node that has not joined its
@@ -223,6 +234,20 @@ impl MetadataImage {
     pub fn has_feature(&self, name: &str, level: i16) -> bool {
         self.cluster()
             .is_none_or(|it| it.features().get(name) >= Some(&level))
+    }
+
+    /// Checks that the cluster has finalized `level` of [`METADATA_FORMAT_FEATURE`]. A standalone broker always has.
+    ///
+    /// # Errors
+    /// `InvalidConfig`, with a message that begins with `subject`, such as "Remote log storage".
+    pub fn require_level(&self, level: i16, subject: &str) -> Result<(), MetadataError> {
+        if self.has_feature(METADATA_FORMAT_FEATURE, level) {
+            return Ok(());
+        }
+        Err(MetadataError::InvalidConfig(format!(
+            "{subject} requires a newer metadata format. Upgrade all nodes, then run \
+             `kafka-features upgrade --feature {METADATA_FORMAT_FEATURE}={level}`."
+        )))
     }
 
     /// Returns the names of the links, sorted.
@@ -396,6 +421,7 @@ impl MetadataImage {
     pub(crate) fn remove(&mut self, id: Uuid) -> Option<Arc<Topic>> {
         let topic = self.by_id.get(&id)?.clone();
         self.by_id.remove_mut(&id);
+        self.journal_marks.remove_mut(&id);
         self.by_name.remove_mut(&topic.name);
         self.partitions -= usize::try_from(topic.partitions).expect("never negative");
         self.topic_config_bytes -= config_usage(&topic.overrides).bytes;
@@ -416,6 +442,7 @@ impl MetadataImage {
     /// Sets the version after loading a snapshot.
     pub(crate) fn set_version(&mut self, version: u64) {
         self.version = version;
+        self.version_without_marks = version;
         // An image from a snapshot can replace an older one, whose cached authorization decisions must not be reused.
         self.access_version = version;
     }
@@ -425,8 +452,11 @@ impl MetadataImage {
         self.access_version = self.access_version.max(self.version) + 1;
     }
 
-    pub(crate) fn raise_version(&mut self) {
+    pub(crate) fn raise_version(&mut self, change: &MetadataRecord) {
         self.version += 1;
+        if !matches!(change, MetadataRecord::SetJournalMarks { .. }) {
+            self.version_without_marks = self.version;
+        }
     }
 
     /// Panics if the indexes or running totals are inconsistent.

@@ -54,6 +54,7 @@ pub mod error_code;
 #[cfg(test)]
 mod golden;
 mod image;
+mod journal_mark;
 mod limits;
 pub mod link;
 mod nodes;
@@ -81,6 +82,7 @@ pub use controller::{
 };
 pub use error::MetadataError;
 pub use image::{MetadataImage, Topic};
+pub use journal_mark::{JournalMark, JournalMarkUpdate};
 pub use nodes::{Nodes, SHARD_IDS, ShardConfigs};
 pub use origin::{Handover, Origin, Phase};
 pub use partition_state::{BrokerIds, LogReset, NO_LEADER, PartitionState};

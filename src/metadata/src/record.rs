@@ -3,6 +3,7 @@
 use super::Origin;
 use super::security::SecurityRecord;
 use crate::config::{BrokerScope, ConfigResource, Overrides};
+use crate::journal_mark::{JournalMark, decode_marks, encode_marks};
 use crate::partition_state::STATE_BYTES_MIN;
 use crate::{BrokerRegistration, MetadataError, PartitionState};
 use bytes::Bytes;
@@ -119,6 +120,13 @@ pub enum MetadataRecord {
         /// Whether the bucket may still have objects of the topic.
         is_pending: bool,
     },
+    /// Replaces the marks of some partitions of a diskless topic.
+    SetJournalMarks {
+        /// The topic's ID.
+        id: Uuid,
+        /// The new marks by partition index.
+        marks: Vec<(i32, JournalMark)>,
+    },
     /// Replaces the configurations of a group or a client metrics subscription.
     SetResourceConfigs {
         /// The group or subscription.
@@ -219,6 +227,10 @@ impl MetadataRecord {
                 out.u8(18);
                 encode_resource(resource, values, &mut out);
             }
+            Self::SetJournalMarks { id, marks } => {
+                out.u8(19);
+                encode_marks(*id, marks, &mut out);
+            }
             Self::SetFeatureLevel { name, level } => {
                 out.u8(14);
                 out.str(name);
@@ -295,6 +307,7 @@ impl MetadataRecord {
             },
             18 => decode_resource(&mut from)
                 .map(|(resource, values)| Self::SetResourceConfigs { resource, values })?,
+            19 => decode_marks(&mut from).map(|(id, marks)| Self::SetJournalMarks { id, marks })?,
             kind @ (15 | 16) => Self::SetRemoteDeletion {
                 id: from.uuid()?,
                 is_pending: kind == 15,
@@ -378,6 +391,10 @@ mod tests {
                 values: map,
             },
             MetadataRecord::GrantProducerIds { end: 1000 },
+            MetadataRecord::SetJournalMarks {
+                id,
+                marks: vec![(2, JournalMark::default())],
+            },
         ]
     }
 

@@ -21,8 +21,8 @@ use crate::config::{ConfigChange, ConfigResource};
 use crate::link::LinkAction;
 use crate::{
     AlteredCredentials, CreatePartitions, CreateTopic, CreatedTopic, DeletedTopic, Handover,
-    MetadataError, MetadataImage, QuotaAlteration, SecurityResult, SourceEpoch, SourceTopic,
-    TopicKey, Upsertion,
+    JournalMarkUpdate, MetadataError, MetadataImage, QuotaAlteration, SecurityResult, SourceEpoch,
+    SourceTopic, TopicKey, Upsertion,
 };
 
 /// One kind of [`ControllerRequest`], with the type of its response.
@@ -118,6 +118,7 @@ controller_calls! {
     RemoveVoter(RemoveVoterRequest) -> Result<(), MetadataError>;
     FinishRemoteDeletions(FinishRemoteDeletionsRequest) -> ();
     ReportBucketConflict(ReportBucketConflictRequest) -> bool;
+    SetJournalMarks(SetJournalMarksRequest) -> Vec<bool>;
 }
 
 impl ControllerResponse {
@@ -143,6 +144,9 @@ impl ControllerResponse {
             }
             (Self::AlterReassignments(Ok(results)), Request::AlterReassignments(request)) => {
                 results.len() == request.reassignments.len()
+            }
+            (Self::SetJournalMarks(results), Request::SetJournalMarks(request)) => {
+                results.len() == request.updates.len()
             }
             (Self::AllocateProducerIds(Ok(first)), Request::AllocateProducerIds(_)) => {
                 (0..=i64::MAX - crate::PRODUCER_ID_BLOCK).contains(first)
@@ -183,6 +187,8 @@ impl ControllerRequest {
                 sum_exceeds(alterations.map(|(_, quotas)| 1 + quotas.len()), limit)
             }
             Self::AlterPartition(request) => request.changes.len() > limit,
+            // A mark costs a fraction of any other item, and producers wait for it.
+            Self::SetJournalMarks(request) => request.updates.len().div_ceil(16) > limit,
             Self::ReportLostReplicas(request) => request.partitions.len() > limit,
             Self::AlterReassignments(request) => request.reassignments.len() > limit,
             Self::ElectLeaders(request) => {
@@ -239,6 +245,14 @@ pub struct DeleteTopicsRequest {
 pub struct FinishRemoteDeletionsRequest {
     /// The topics. Those without a [pending deletion](MetadataImage::remote_deletions) are ignored.
     pub topic_ids: Vec<Uuid>,
+}
+
+/// A leader's request to record what diskless partitions have stored. The response says for each update, in order,
+/// whether it was accepted. Requires [support](MetadataImage::supports_journal_marks) by all nodes.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SetJournalMarksRequest {
+    /// The new marks. Of several for one partition, the last accepted one counts.
+    pub updates: Vec<JournalMarkUpdate>,
 }
 
 /// A request to add partitions to topics.
@@ -353,6 +367,8 @@ pub enum MirrorRequest {
         crate::link::ImportKind,
         std::collections::BTreeSet<u64>,
     ),
+    /// Adds to the marks of a mirror's partitions, by index.
+    Mark(Uuid, Vec<(i32, crate::link::MirrorMarks)>),
 }
 
 #[cfg(test)]

@@ -19,8 +19,8 @@ const PARTITIONS_SHOWN: usize = 10;
 /// The results of a check.
 struct Findings {
     report: BucketReport,
-    /// Any further reason why the metadata could not be restored.
-    backup_problem: Option<String>,
+    /// The further reasons why the newest metadata backup could not be restored.
+    backup_problems: Vec<String>,
     /// One line for each tiered or compacted topic that has partitions without objects.
     empty_topics: Vec<String>,
 }
@@ -35,7 +35,7 @@ pub(crate) fn verify(url: &str, cluster_id: Option<Uuid>, keys: &KeyArgs) -> Res
     let checked = run_on_shard(async move || check(config, cluster_id).await)?;
     let Findings {
         report,
-        backup_problem,
+        backup_problems,
         empty_topics,
     } = checked.map_err(to_message)?;
     println!(
@@ -59,12 +59,12 @@ pub(crate) fn verify(url: &str, cluster_id: Option<Uuid>, keys: &KeyArgs) -> Res
     for line in &empty_topics {
         println!("{}", one_line(line));
     }
-    let count = report.problem_count + u64::from(backup_problem.is_some());
+    let count = report.problem_count + backup_problems.len() as u64;
     for problem in report
         .problems
         .iter()
         .map(ToString::to_string)
-        .chain(backup_problem)
+        .chain(backup_problems)
     {
         println!("{}", one_line(&problem));
     }
@@ -79,10 +79,12 @@ pub(crate) fn verify(url: &str, cluster_id: Option<Uuid>, keys: &KeyArgs) -> Res
 async fn check(config: RemoteConfig, cluster_id: Option<Uuid>) -> Result<Findings, BackupError> {
     let cluster_id = choose_cluster(&config, cluster_id).await?;
     let bucket = Bucket::new(config, cluster_id);
-    let mut empty_topics = Vec::new();
+    let (mut empty_topics, mut diskless) = (Vec::new(), Vec::new());
     let backup_problem = match load_metadata(&bucket).await {
         Ok(Some((backup, state))) => {
             empty_topics = find_empty_topics(&bucket, &backup, &state).await?;
+            let topics = state.image().topics();
+            diskless.extend(topics.filter(|it| it.config.is_diskless).cloned());
             None
         }
         Ok(None) => {
@@ -95,9 +97,24 @@ async fn check(config: RemoteConfig, cluster_id: Option<Uuid>) -> Result<Finding
     };
     // A topic leaves the backup before its objects are deleted, which may happen during the check.
     let is_deleted = async |topic| matches!(load_metadata(&bucket).await, Ok(Some((_, state))) if state.image().topic_by_id(topic).is_none());
+    let report = bucket.verify_with_deletions(&is_deleted).await?;
+    // This comes last, so that the leaders of a new topic have had time to write their manifests.
+    let mut backup_problems = Vec::from_iter(backup_problem);
+    for topic in diskless {
+        let absent = bucket
+            .partitions_without_manifest(topic.id, topic.partitions)
+            .await?;
+        if !absent.is_empty() && !is_deleted(topic.id).await {
+            backup_problems.push(format!(
+                "diskless topic {} has no manifest for {}; unless just created, their records are lost",
+                topic.name,
+                describe_partitions(&absent)
+            ));
+        }
+    }
     Ok(Findings {
-        report: bucket.verify_with_deletions(is_deleted).await?,
-        backup_problem,
+        report,
+        backup_problems,
         empty_topics,
     })
 }
@@ -112,27 +129,29 @@ async fn find_empty_topics(
     for topic in state
         .image()
         .topics()
-        .filter(|topic| backup.is_uploaded(topic.id))
+        .filter(|topic| backup.is_uploaded(topic.id) && !topic.config.is_diskless)
     {
         let present = BTreeSet::from_iter(bucket.partitions(topic.id).await?);
         let absent = Vec::from_iter((0..topic.partitions).filter(|index| !present.contains(index)));
-        if absent.is_empty() {
-            continue;
+        if !absent.is_empty() {
+            let absent = describe_partitions(&absent);
+            lines.push(format!("topic {} has no objects for {absent}", topic.name));
         }
-        let shown = Vec::from_iter(absent.iter().take(PARTITIONS_SHOWN).map(i32::to_string));
-        let more = if absent.len() > shown.len() {
-            ", ..."
-        } else {
-            ""
-        };
-        lines.push(format!(
-            "topic {} has no objects for {}: {}{more}",
-            topic.name,
-            counted(absent.len(), "partition"),
-            shown.join(", ")
-        ));
     }
     Ok(lines)
+}
+
+/// Returns a text such as "2 partitions: 0, 1".
+fn describe_partitions(indexes: &[i32]) -> String {
+    let mut shown = Vec::from_iter(indexes.iter().take(PARTITIONS_SHOWN).map(i32::to_string));
+    if indexes.len() > shown.len() {
+        shown.push("...".to_owned());
+    }
+    format!(
+        "{}: {}",
+        counted(indexes.len(), "partition"),
+        shown.join(", ")
+    )
 }
 
 /// Loads and decodes the newest metadata backup. The set of topics does not depend on any setting.

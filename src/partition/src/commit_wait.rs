@@ -150,6 +150,7 @@ impl CommitWait {
         }
         if let Some(diskless) = &partition.diskless {
             partition.check_available()?;
+            diskless.check_marks_progress()?;
             if diskless.is_stalled() {
                 return Poll::Ready(Err(PartitionError::NotEnoughReplicasAfterAppend));
             }

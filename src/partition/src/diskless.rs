@@ -10,10 +10,11 @@ use std::time::Duration;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{Counter, count, sleep, timeout};
+use tailwater_storage::TopicPartition;
 use tailwater_tiered::{JournalStream, ManifestWriter};
 
 use crate::commit_waiters::CommitWaiters;
-use crate::{Partition, PartitionError, PartitionQueue};
+use crate::{MarkQueue, Partition, PartitionError, PartitionQueue};
 
 /// The state that only a diskless partition has.
 #[derive(Default)]
@@ -27,6 +28,9 @@ pub(crate) struct Diskless {
     pub(crate) known_committed_end: Cell<i64>,
     /// Whether the last takeover failed because the bucket lacks records.
     pub(crate) is_damaged: Cell<bool>,
+    /// The end offset of this leader's last accepted [mark](tailwater_metadata::JournalMark).
+    pub(crate) marked_end: Cell<i64>,
+    marks: OnceCell<Rc<MarkQueue>>,
     takeovers: OnceCell<Rc<PartitionQueue>>,
     manifest_log_start: Cell<i64>,
     /// Notified when `manifest_log_start` or the role changes.
@@ -50,10 +54,29 @@ impl Diskless {
         self.stream().is_some_and(|it| it.journal().is_stalled())
     }
 
-    /// Limits the local log's committed end offset to the journal's, and wakes the tasks that wait for the result.
+    /// Fails while no controller responds to the shard's marks.
+    pub(crate) fn check_marks_progress(&self) -> Result<(), PartitionError> {
+        match self.marks.get().is_some_and(|it| it.is_stalled.get()) {
+            true => Err(PartitionError::WrongRole),
+            false => Ok(()),
+        }
+    }
+
+    fn request_mark(&self, tp: TopicPartition) {
+        if let (Some(marks), Some(stream)) = (self.marks.get(), self.stream())
+            && stream.committed_end() > self.marked_end.get()
+        {
+            marks.partitions.push(tp);
+        }
+    }
+
+    /// Limits the local log's committed end offset to the mark's, and wakes the tasks that wait for the result.
     pub(crate) fn advance(&self, local_end: i64) -> i64 {
         let end = self.stream().map_or(0, |stream| {
-            let end = local_end.min(stream.committed_end());
+            let end = local_end.min(match mutant::is(Mutant::JournalMarkNotAwaited) {
+                false => self.marked_end.get(),
+                true => stream.committed_end(),
+            });
             mutant::mutate(Mutant::JournalNotAwaited, end, |_| local_end)
         });
         self.waiters.borrow_mut().wake_upto(end);
@@ -94,10 +117,11 @@ impl Partition {
     }
 
     /// Sets the queue that a diskless partition joins whenever it may [need a takeover](Self::needs_takeover), or its log
-    /// goes offline.
-    pub fn set_takeover_queue(&self, queue: &Rc<PartitionQueue>) {
+    /// goes offline, and the one that it joins when it needs a mark.
+    pub fn set_diskless_queues(&self, takeovers: &Rc<PartitionQueue>, marks: &Rc<MarkQueue>) {
         if let Some(diskless) = &self.diskless {
-            diskless.takeovers.get_or_init(|| Rc::clone(queue));
+            diskless.takeovers.get_or_init(|| Rc::clone(takeovers));
+            diskless.marks.get_or_init(|| Rc::clone(marks));
             self.request_takeover();
         }
     }
@@ -124,9 +148,10 @@ impl Partition {
     /// Checks that the journal, if there is one, accepts a batch. Producers leave room for transaction markers.
     #[inline]
     pub(crate) fn check_journal_room(&self, is_marker: bool) -> Result<(), PartitionError> {
-        let Some(stream) = self.journal_stream() else {
+        let (Some(diskless), Some(stream)) = (&self.diskless, self.journal_stream()) else {
             return Ok(());
         };
+        diskless.check_marks_progress()?;
         let (journal, factor) = (stream.journal(), if is_marker { 2 } else { 1 });
         if journal.is_stalled() || journal.pending_bytes() / factor >= journal.pending_bytes_max() {
             count(Counter::DisklessRejections);
@@ -140,6 +165,9 @@ impl Partition {
             Some(stream) if stream.is_fenced() => self.step_down(),
             Some(stream) if stream.journal().is_stalled() => self.wake_all(),
             _ => {}
+        }
+        if let Some(diskless) = &self.diskless {
+            diskless.request_mark(self.tp());
         }
         self.advance();
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use tailwater_record::{NO_PRODUCER_ID, NO_TIMESTAMP, batches};
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
@@ -19,6 +19,7 @@ use crate::{
 /// The most problems, and the most orphans, that a report names. Further ones are only counted.
 const LISTED_MAX: usize = 10_000;
 const CONCURRENT_SEGMENTS: usize = 8;
+const CONCURRENT_LISTINGS: usize = 16;
 const JOURNAL_ATTEMPTS_MAX: usize = 5;
 
 /// The result of [`Bucket::verify`].
@@ -91,6 +92,24 @@ impl BucketReport {
 }
 
 impl Bucket {
+    /// Returns those of a topic's first `count` partitions that have no manifest, in order. Takes one listing for each.
+    ///
+    /// # Errors
+    /// Fails if a listing does.
+    pub async fn partitions_without_manifest(
+        &self,
+        topic: Uuid,
+        count: i32,
+    ) -> Result<Vec<i32>, RemoteError> {
+        let list = |index| self.latest_manifest_number(TopicPartition::new(topic, index));
+        let listings = stream::iter(0..count)
+            .map(list)
+            .buffered(CONCURRENT_LISTINGS);
+        let numbers: Vec<_> = listings.try_collect().await?;
+        let absent = (0..).zip(numbers).filter(|(_, number)| number.is_none());
+        Ok(absent.map(|(index, _)| index).collect())
+    }
+
     /// Downloads and checks the metadata backups and everything that the latest manifests reference, and lists orphans.
     ///
     /// # Errors

@@ -140,5 +140,5 @@ def test_upgrade(cluster):
         node.binary = BINARY
         faults.inject(cluster, workload, faults.stopped, "for its upgrade, a node", node)
         faults.inject(cluster, workload, faults.killed, "the controller", cluster.controller())
-    cluster.tool("FeatureCommand", "upgrade", "--feature", "tailwater.metadata.version=6", "--feature", "share.version=1", "--feature", "streams.version=1")
+    cluster.tool("FeatureCommand", "upgrade", "--feature", "tailwater.metadata.version=7", "--feature", "share.version=1", "--feature", "streams.version=1")
     finish(cluster, workload)

@@ -7,14 +7,16 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::{join3, select};
-use tailwater_partition::{Partition, PartitionError, PartitionQueue, TieringError, take_over};
+use futures_util::future::{join4, select};
+use tailwater_partition::{
+    MarkQueue, Partition, PartitionError, PartitionQueue, TieringError, take_over,
+};
 use tailwater_shards::sync::{Permit, Semaphore};
 use tailwater_shards::{Counter, Instant, ShardId, count, now, sleep, spawn};
 use tailwater_storage::TopicPartition;
 use tailwater_tiered::{Journal, RemoteError};
 
-use super::{backup, journal_sweep, task_interval};
+use super::{backup, journal_marks, journal_sweep, task_interval};
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
 
@@ -32,6 +34,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct DisklessState {
     queue: OnceCell<Rc<PartitionQueue>>,
     journal: OnceCell<Rc<Journal>>,
+    marks: Rc<MarkQueue>,
     /// A metadata version, and whether it has diskless topics.
     has_topics: Cell<Option<(u64, bool)>>,
 }
@@ -42,7 +45,7 @@ impl BrokerShard {
         let Some(remote) = self.remote.as_ref().filter(|_| partition.is_diskless()) else {
             return;
         };
-        partition.set_takeover_queue(remote.diskless.queue.get_or_init(|| {
+        let takeovers = remote.diskless.queue.get_or_init(|| {
             let queue = Rc::default();
             spawn(
                 "diskless",
@@ -50,7 +53,18 @@ impl BrokerShard {
             )
             .detach();
             queue
-        }));
+        });
+        partition.set_diskless_queues(takeovers, &remote.diskless.marks);
+    }
+
+    /// Records the marks of all diskless partitions, once the metadata format has begun to support them.
+    pub(crate) fn request_journal_marks(&self) {
+        if let Some(remote) = &self.remote {
+            let all = self.partitions.borrow().all();
+            for partition in all.iter().filter(|it| it.is_diskless()) {
+                remote.diskless.marks.partitions.push(partition.tp());
+            }
+        }
     }
 
     /// Returns whether the cluster has a diskless topic. The topics are scanned once per metadata version.
@@ -60,10 +74,10 @@ impl BrokerShard {
         };
         let (image, cached) = (self.image(), &remote.diskless.has_topics);
         let found = match cached.get() {
-            Some((version, found)) if version == image.version() => found,
+            Some((version, found)) if version == image.version_without_marks() => found,
             _ => image.topics().any(|topic| topic.config.is_diskless),
         };
-        cached.set(Some((image.version(), found)));
+        cached.set(Some((image.version_without_marks(), found)));
         found
     }
 
@@ -103,7 +117,8 @@ async fn run(broker: Rc<BrokerShard>, queue: Rc<PartitionQueue>) {
         next_warning: Cell::new(now()),
     });
     let sweeps = Box::pin(journal_sweep::sweep_own(&broker, journal));
-    let tasks = Box::pin(join3(journal.run(), takeovers.run(), sweeps));
+    let marks = Box::pin(journal_marks::run(&broker, &remote.diskless.marks));
+    let tasks = Box::pin(join4(journal.run(), takeovers.run(), marks, sweeps));
     select(tasks, pin!(broker.stopping.notified())).await;
 }
 
@@ -160,7 +175,8 @@ impl Takeovers {
     }
 
     async fn take_over_group(self: Rc<Self>, partitions: Vec<Rc<Partition>>, permit: Permit) {
-        let failed = Box::pin(take_over(&self.journal, &self.broker.storage, &partitions)).await;
+        let (journal, broker) = (&self.journal, &*self.broker);
+        let failed = Box::pin(take_over(journal, &broker.storage, broker, &partitions)).await;
         drop(permit);
         if let Some(remote) = &self.broker.remote {
             remote.tiering_scan_due.notify_one();

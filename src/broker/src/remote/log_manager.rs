@@ -307,6 +307,7 @@ impl RemoteLogManager {
             TieringError::Partition(_)
             | TieringError::Remote(_)
             | TieringError::NoCurrentManifest(_)
+            | TieringError::JournalLost { .. }
             | TieringError::BucketConflict { .. }
             | TieringError::TopicDeleted
             | TieringError::TimedOut => {

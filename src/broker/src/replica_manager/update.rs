@@ -65,6 +65,7 @@ impl MetadataUpdate {
                 MetadataRecord::SetBrokerValues { .. }
                 | MetadataRecord::SetBrokerConfigs { .. }
                 | MetadataRecord::GrantProducerIds { .. }
+                | MetadataRecord::SetJournalMarks { .. }
                 | MetadataRecord::Secure(_)
                 | MetadataRecord::SetResourceConfigs { .. }
                 | MetadataRecord::SetRemoteDeletion { .. }

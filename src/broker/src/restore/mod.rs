@@ -17,6 +17,7 @@ mod partitions;
 mod report;
 mod topic;
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,7 +95,9 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
     let bucket = Bucket::new(config.remote.clone(), cluster_id);
     let mut backup = retry(async || load_backup(&bucket).await).await?;
     let (mut state, epoch) = (backup.state(Arc::default())?, restored_epoch(&backup)?);
-    if let Some(name) = &config.topic {
+    let (only, accepts_loss) = (config.topic.as_deref(), config.accepts_journal_loss);
+    let mut lost = find_lost_partitions(&bucket, state.image(), only, accepts_loss).await?;
+    if let Some(name) = only {
         let id = find_topic(&backup, state.image(), name)?.id;
         Arc::make_mut(&mut backup.contents).records = records_of_topic(state.image(), id);
         state = backup.state(Arc::default())?;
@@ -124,8 +127,13 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
     }
     let restorer =
         PartitionRestorer::new(bucket, storage.clone(), epoch, Arc::clone(&backup.contents));
-    let partitions =
-        Box::pin(restorer.restore_all(state.image(), config.accepts_journal_loss)).await?;
+    let mut partitions = Box::pin(restorer.restore_all(state.image(), accepts_loss)).await?;
+    for report in partitions
+        .iter_mut()
+        .filter(|it| it.journal_damage.is_none())
+    {
+        report.journal_damage = lost.remove(&report.name());
+    }
     if let Some(storage) = storage {
         if config.is_cluster {
             cluster_plan(&backup)
@@ -140,6 +148,36 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
         clamped_offsets: restorer.clamped_offsets(),
         partitions,
     })
+}
+
+/// Returns, by name, the diskless partitions of all topics or `only` one that have no manifest. Their first leader
+/// writes one even if they never get a record. Fails if there are any, unless the caller `accepts_loss`.
+async fn find_lost_partitions(
+    bucket: &Bucket,
+    image: &MetadataImage,
+    only: Option<&str>,
+    accepts_loss: bool,
+) -> Result<BTreeMap<String, RemoteError>, RestoreError> {
+    let mut lost = BTreeMap::new();
+    let diskless = image.topics().filter(|it| it.config.is_diskless);
+    for topic in diskless.filter(|it| only.is_none_or(|name| name == &*it.name)) {
+        let find = async || {
+            Ok(bucket
+                .partitions_without_manifest(topic.id, topic.partitions)
+                .await?)
+        };
+        for index in retry(find).await? {
+            let name = format!("{}-{index}", topic.name);
+            let damage = RemoteError::Missing {
+                object: format!("manifests/* of {name}"),
+            };
+            if !accepts_loss {
+                return Err(RestoreError::DamagedJournal(damage));
+            }
+            lost.insert(name, damage);
+        }
+    }
+    Ok(lost)
 }
 
 /// Returns the leader epoch of the restore, which is also the directory's generation.

@@ -100,7 +100,7 @@ pub enum RestoreError {
     /// Another process kept writing metadata backups.
     #[error("another restore or the old cluster is writing to the bucket; stop it and try again")]
     ConcurrentWriter,
-    /// A journal object is missing or corrupt.
+    /// A journal object is missing or corrupt, or a diskless partition has no manifest.
     #[error(
         "{0}; put it back, or restore to a --data-dir with --accept-journal-loss to give up the partition's later records"
     )]

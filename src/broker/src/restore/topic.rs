@@ -14,7 +14,7 @@ use tailwater_tiered::{Bucket, JournalAccess, RemoteConfig};
 use uuid::Uuid;
 
 use super::log_reader::{LogCursor, read_journals};
-use super::{RestoreError, choose_cluster, find_topic, load_backup, retry};
+use super::{RestoreError, choose_cluster, find_lost_partitions, find_topic, load_backup, retry};
 
 /// A committed record of a [`TopicBackup`].
 #[derive(Debug)]
@@ -102,6 +102,7 @@ impl TopicBackup {
             let backup = retry(async || load_backup(&bucket).await).await?;
             let state = backup.state(Arc::default())?;
             let topic = find_topic(&backup, state.image(), name)?;
+            find_lost_partitions(&bucket, state.image(), Some(name), false).await?;
             let mut starts = BTreeMap::new();
             for index in 0..topic.partitions {
                 let tp = TopicPartition::new(topic.id, index);

@@ -139,7 +139,7 @@ pub(super) async fn write_all(broker: Rc<BrokerShard>, share: Rc<SharePartition>
         // Storing fails if the group has been deleted or reset, which ends this task.
         share.change(&broker, |window, _| window.touch());
         sleep(RETRY_PAUSE).await;
-        if std::mem::replace(&mut version, broker.image().version()) != version {
+        if std::mem::replace(&mut version, broker.image().version_without_marks()) != version {
             refused.clear();
         }
     }

@@ -106,6 +106,7 @@ fn log_record<'a>(
         MetadataRecord::Secure(record) => log_security(record),
         MetadataRecord::SetRemoteDeletion { .. }
         | MetadataRecord::GrantProducerIds { .. }
+        | MetadataRecord::SetJournalMarks { .. }
         | MetadataRecord::SetBroker(_)
         | MetadataRecord::RemoveBroker { .. } => {}
     }

@@ -120,6 +120,9 @@ impl Controller {
             Request::FinishRemoteDeletions(request) => self
                 .decide(|this, records| this.finish_remote_deletions(&request.topic_ids, records))
                 .map(Response::FinishRemoteDeletions),
+            Request::SetJournalMarks(request) => self
+                .decide(|this, records| this.set_journal_marks(&request.updates, records))
+                .map(Response::SetJournalMarks),
             Request::CreatePartitions(request) => self
                 .create_partitions(&request.topics, request.validate_only)
                 .map(Response::CreatePartitions),

@@ -1,4 +1,7 @@
-//! The controller's part of tiered storage: which topics may be tiered, and which deleted topics may still have objects.
+//! The controller's part of tiered storage: which topics may be tiered, which deleted topics may still have objects, and
+//! what diskless partitions have committed.
+
+use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
@@ -6,8 +9,8 @@ use super::Controller;
 use crate::cluster::{REGIONS_LEVEL, TIERED_STORAGE_LEVEL};
 use crate::config::{BrokerScope, Overrides, STORAGE_MODE_CONFIG, TopicConfig, tiering};
 use crate::{
-    METADATA_FORMAT_FEATURE, MetadataError, MetadataRecord, OFFSETS_TOPIC, TRANSACTIONS_TOPIC,
-    Topic,
+    JournalMark, JournalMarkUpdate, METADATA_FORMAT_FEATURE, MetadataError, MetadataRecord,
+    OFFSETS_TOPIC, TRANSACTIONS_TOPIC, Topic,
 };
 
 /// The maximum number of pending remote deletions. At the limit, a topic whose configuration shows that it has
@@ -114,6 +117,41 @@ impl Controller {
             )));
         }
         Ok(())
+    }
+
+    /// Records the acceptable marks, and returns which those are.
+    pub(super) fn set_journal_marks(
+        &mut self,
+        updates: &[JournalMarkUpdate],
+        records: &mut Vec<MetadataRecord>,
+    ) -> Vec<bool> {
+        let accepted = Vec::from_iter(updates.iter().map(|it| self.accepts_journal_mark(it)));
+        let mut topics = BTreeMap::<Uuid, BTreeMap<i32, JournalMark>>::new();
+        for (update, _) in updates.iter().zip(&accepted).filter(|(_, it)| **it) {
+            let marks = topics.entry(update.topic_id).or_default();
+            marks.insert(update.partition, update.mark);
+        }
+        for (id, marks) in topics {
+            let marks = Vec::from_iter(marks);
+            self.write(MetadataRecord::SetJournalMarks { id, marks }, records);
+        }
+        accepted
+    }
+
+    fn accepts_journal_mark(&self, update: &JournalMarkUpdate) -> bool {
+        let image = self.state.image();
+        // The metadata that elects a leader must have the last mark of its predecessor.
+        let is_from_leader = image.topic_by_id(update.topic_id).is_some_and(|topic| {
+            let state = topic.state(update.partition);
+            topic.config.is_diskless
+                && (0..topic.partitions).contains(&update.partition)
+                && state.is_none_or(|state| state.leader_epoch == update.leader_epoch)
+        });
+        let current = image.journal_mark(update.topic_id, update.partition);
+        image.supports_journal_marks()
+            && is_from_leader
+            && update.mark.is_valid()
+            && (update.mark.covers(current) || update.lost == Some(current))
     }
 
     pub(super) fn finish_remote_deletions(

@@ -22,8 +22,10 @@ use uuid::Uuid;
 const HAS_REMOTE_DELETIONS: u8 = 0x80;
 /// The flag that says that the cluster's part includes partition flags and recovered quorums. It too is set only if needed.
 const HAS_RECOVERIES: u8 = 0x40;
-/// Set if the configurations of groups and subscriptions come last.
+/// Set if the configurations of groups and subscriptions follow.
 const HAS_RESOURCES: u8 = 0x20;
+/// Set if journal marks come last.
+const HAS_JOURNAL_MARKS: u8 = 0x10;
 /// The snapshot format version of a cluster: a standalone snapshot, followed by the cluster's part.
 const WITH_CLUSTER: u8 = 4;
 /// The snapshot format version of a standalone broker.
@@ -131,6 +133,9 @@ impl MetadataState {
             MetadataRecord::SetResourceConfigs { resource, values } => {
                 self.image.set_resource(resource.clone(), values.clone())?
             }
+            MetadataRecord::SetJournalMarks { id, marks } => {
+                self.image.set_journal_marks(*id, marks)
+            }
             MetadataRecord::Secure(change) => self.image.secure(change),
             MetadataRecord::CreateMirror {
                 id,
@@ -163,7 +168,7 @@ impl MetadataState {
                 features.insert(name.clone(), *level);
             }
         }
-        self.image.raise_version();
+        self.image.raise_version(change);
         Ok(())
     }
 
@@ -230,6 +235,7 @@ impl MetadataState {
         let resources = self.image.configured_resources();
         let flags = flag(resources.len() > 0, HAS_RESOURCES)
             | flag(deletions.len() > 0, HAS_REMOTE_DELETIONS)
+            | flag(!self.image.journal_marks.is_empty(), HAS_JOURNAL_MARKS)
             | flag(with_recoveries, HAS_RECOVERIES);
         out.u8(cluster.map_or(SNAPSHOT_VERSION, |_| WITH_CLUSTER) | flags);
         out.i64(self.image.next_producer_id());
@@ -272,13 +278,17 @@ impl MetadataState {
                 crate::record::encode_resource(resource, values, &mut out)
             });
         }
+        if flags & HAS_JOURNAL_MARKS != 0 {
+            self.image.encode_journal_marks(&mut out);
+        }
         out.into_vec().into()
     }
 
     fn decode(settings: Arc<BrokerSettings>, bytes: &[u8]) -> Result<Self, MetadataError> {
         let mut from = Reader::new(bytes);
         let format = from.u8()?;
-        let version = format & !(HAS_REMOTE_DELETIONS | HAS_RECOVERIES | HAS_RESOURCES);
+        let version =
+            format & !(HAS_REMOTE_DELETIONS | HAS_RECOVERIES | HAS_RESOURCES | HAS_JOURNAL_MARKS);
         if !(WITHOUT_SECURITY..=WITH_CLUSTER).contains(&version) {
             return Err(MetadataError::StoredMetadata(format!(
                 "unknown metadata snapshot version {version}"
@@ -332,6 +342,9 @@ impl MetadataState {
                 let (resource, values) = crate::record::decode_resource(&mut from)?;
                 state.image.set_resource(resource, values)?;
             }
+        }
+        if format & HAS_JOURNAL_MARKS != 0 {
+            state.image.decode_journal_marks(&mut from)?;
         }
         from.finish()?;
         Ok(state)

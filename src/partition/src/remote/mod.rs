@@ -51,6 +51,16 @@ pub enum TieringError {
         /// The number of the manifest that the log has recorded.
         expected: u64,
     },
+    /// The journals of a diskless partition end below its mark.
+    #[error(
+        "the bucket lacks the records from offset {found_end} up to {committed_end}; put the journal objects back, or give them up with unclean.leader.election.enable=true"
+    )]
+    JournalLost {
+        /// The offset after the last record in the bucket.
+        found_end: i64,
+        /// The end offset of the mark.
+        committed_end: i64,
+    },
     /// The manifest was removed with its topic, whose deletion this node has not seen.
     #[error("the bucket's metadata backup says that the topic has been deleted")]
     TopicDeleted,

@@ -326,7 +326,8 @@ impl ShardMain {
 
             let registration = image.cluster().and_then(|cluster| cluster.broker(id));
             let is_unfenced = registration.is_some_and(|own| !own.is_fenced);
-            if version.replace(image.version()) != Some(image.version()) {
+            let current = image.version_without_marks();
+            if version.replace(current) != Some(current) {
                 let states = image.topics().flat_map(|topic| &topic.states);
                 let count = catch_up.update(is_unfenced, states);
                 status.replicas_catching_up.store(count, Ordering::Relaxed);

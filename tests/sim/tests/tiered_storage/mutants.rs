@@ -5,7 +5,7 @@ use std::panic::catch_unwind;
 use tailwater_shards::mutant::{self, Mutant};
 
 use crate::disaster_recovery::backups;
-use crate::diskless::{journals, takeovers};
+use crate::diskless::{journals, losses, takeovers};
 use crate::{crashes, replication, topic_deletion};
 
 const OBJECTS_EXIST: &str = "the newest manifest names only existing objects";
@@ -163,11 +163,25 @@ fn diskless_deletion() {
     assert_caught(
         Mutant::JournalSweptForOnePartition,
         journals::shared_object_stays_until_no_partition_needs_it,
-        "the log differs",
+        "needed objects stay",
     );
     assert_caught(
         Mutant::LogStartAckedBeforeManifest,
         journals::deleted_records_stay_deleted,
         "DeleteRecords waits",
+    );
+}
+
+#[test]
+fn diskless_marks() {
+    assert_caught(
+        Mutant::JournalMarkNotAwaited,
+        losses::leader_without_a_controller_serves_only_reads,
+        "clients look for another leader",
+    );
+    assert_caught(
+        Mutant::ReplayNotMarked,
+        losses::replayed_record_is_marked_before_it_is_visible,
+        "the takeover fails",
     );
 }

@@ -145,3 +145,32 @@ fn accepted_journal_loss_is_reported_and_keeps_the_earlier_records() {
         tiered.check_log();
     }
 }
+
+#[test]
+fn partition_without_manifests_is_restored_empty_only_on_request() {
+    for topic in [None, Some(TOPIC.to_owned())] {
+        let mut tiered = diskless_broker();
+        let objects = tiered.objects();
+        tiered.wipe(BROKER);
+        tiered.bucket.allow_missing_objects();
+        for name in objects.iter().filter(|name| name.contains("/manifests/")) {
+            tiered.store().remove(name);
+        }
+        let mut restore = |accepts_journal_loss| {
+            tiered.wipe(BROKER);
+            let config = RestoreConfig {
+                accepts_journal_loss,
+                topic: topic.clone(),
+                ..restore_config(&tiered, BROKER)
+            };
+            try_restore(&mut tiered, config).unwrap()
+        };
+        let error = restore(false).unwrap_err();
+        assert!(error.to_string().contains("manifests/"), "{error}");
+        assert!(
+            restored(&restore(true).unwrap(), TOPIC)
+                .journal_damage
+                .is_some()
+        );
+    }
+}

@@ -109,6 +109,25 @@ pub(crate) fn marker_waits_for_its_decision() {
 }
 
 #[test]
+fn commit_is_acknowledged_after_its_marker_is_stored() {
+    let (mut tiered, store) = standalone();
+    let (producer, offset) = begin_transaction(&mut tiered, "record");
+    store.hold("/data/", 0);
+    for _ in 0..2 {
+        let producer = producer.clone();
+        let result = tiered.run(async move |client| client.end_txn(BROKER, &producer, true).await);
+        tiered.require(
+            result.is_err() && store.is_holding(),
+            "the commit and its retry wait",
+        );
+    }
+    store.release();
+    end_transaction(&mut tiered, producer, true);
+    tiered.written.push((offset, "record".to_owned()));
+    tiered.check_log();
+}
+
+#[test]
 pub(crate) fn deleted_records_stay_deleted() {
     let (mut tiered, store) = standalone();
     tiered
@@ -142,6 +161,7 @@ pub(crate) fn shared_object_stays_until_no_partition_needs_it() {
     let offset = tiered.join(&sends[1]).unwrap();
     tiered.written.push((offset, "shared".to_owned()));
     tiered.run_for(ms(1_000));
+    tiered.require(journal_objects(&tiered).len() >= 2, "needed objects stay");
     tiered.restart(BROKER);
     tiered.check_log();
     assert_eq!(journal_objects(&tiered).len(), 2);

@@ -18,7 +18,7 @@ fn end_offset(tiered: &mut Tiered) -> Result<i64, RequestError> {
 
 #[test]
 pub(crate) fn put_that_lands_after_a_takeover_is_void() {
-    let (mut tiered, stores) = cluster();
+    let (mut tiered, stores) = start_without_marks(cluster_spec(), A);
     stores[&A].hold("/data/", 0);
     let late = begin_send(&mut tiered, A, PARTITION, "late");
     tiered.wait_for("the put", |_| stores[&A].is_holding());
@@ -38,7 +38,7 @@ pub(crate) fn put_that_lands_after_a_takeover_is_void() {
 
 #[test]
 pub(crate) fn put_just_before_the_fence_is_replayed() {
-    let (mut tiered, stores) = cluster();
+    let (mut tiered, stores) = start_without_marks(cluster_spec(), A);
     stores.values().for_each(|store| store.hold("/fences/", 0));
     stores[&A].hold("/data/", 0);
     let last = begin_send(&mut tiered, A, PARTITION, "last");
@@ -181,8 +181,13 @@ fn damaged_journal_blocks_its_partition_until_the_loss_is_accepted() {
 }
 
 #[test]
-fn previous_leader_reports_the_loss_of_the_last_object() {
-    let (mut tiered, _) = standalone();
+fn previous_leader_reports_the_loss_of_the_last_object_without_marks() {
+    let spec = ClusterSpec {
+        voters: 1,
+        ..ClusterSpec::new(1)
+    };
+    let (mut tiered, _) = start_without_marks(spec, BROKER);
+    tiered.allow_data_loss(TOPIC);
     tiered.stop(BROKER);
     tiered.store().remove(&journal_objects(&tiered)[0]);
     tiered.restart(BROKER);

@@ -70,3 +70,64 @@ fn storage_mode_needs_its_feature_level() {
     old.call(downgrade).unwrap();
     old.create(diskless("t", 1)).unwrap_err();
 }
+
+/// Sends a mark for the topic `t`, as its leader but for `edit`, and returns whether it was accepted.
+fn send_mark(
+    cluster: &mut Cluster,
+    end_offset: i64,
+    edit: impl Fn(&mut JournalMarkUpdate),
+) -> bool {
+    let mut update = JournalMarkUpdate {
+        topic_id: cluster.image().topic("t").unwrap().id,
+        partition: 0,
+        leader_epoch: cluster.state().leader_epoch,
+        mark: JournalMark {
+            manifest: 2,
+            end_offset,
+        },
+        lost: None,
+    };
+    edit(&mut update);
+    cluster.call(request::SetJournalMarksRequest {
+        updates: vec![update],
+    })[0]
+}
+
+#[test]
+fn only_the_leader_changes_a_mark_and_lowers_it_only_explicitly() {
+    let mut cluster = cluster_with_bucket();
+    cluster.create(diskless("t", 1)).unwrap();
+    let (id, version) = (
+        cluster.image().topic("t").unwrap().id,
+        cluster.image().version(),
+    );
+    assert!(send_mark(&mut cluster, 5, |_| {}));
+    assert!(!send_mark(&mut cluster, 4, |_| {}));
+    assert!(!send_mark(&mut cluster, 6, |it| it.leader_epoch -= 1));
+    assert!(!send_mark(&mut cluster, 6, |it| it.partition = 1));
+    assert!(!send_mark(&mut cluster, 6, |it| it.mark.manifest = u64::MAX));
+    let lost = Some(cluster.image().journal_mark(id, 0));
+    assert!(send_mark(&mut cluster, 3, |it| it.lost = lost));
+    assert!(!send_mark(&mut cluster, 2, |it| it.lost = lost));
+    assert_eq!(cluster.image().version_without_marks(), version);
+
+    let mut restored = restore(&cluster.follower, &[]);
+    assert_eq!(restored.image().journal_mark(id, 0).end_offset, 3);
+    restored.apply(&MetadataRecord::DeleteTopic { id }).unwrap();
+    assert!(!restored.image().has_journal_marks(id));
+}
+
+#[test]
+fn marks_need_their_feature_level() {
+    let set_level = |level| UpdateFeaturesRequest {
+        updates: [(METADATA_FORMAT_FEATURE.to_owned(), (level, true))].into(),
+        validate_only: false,
+    };
+    let mut cluster = cluster_with_bucket();
+    cluster.create(diskless("t", 1)).unwrap();
+    cluster.call(set_level(6)).unwrap();
+    assert!(!send_mark(&mut cluster, 1, |_| {}));
+    cluster.call(set_level(7)).unwrap();
+    assert!(send_mark(&mut cluster, 1, |_| {}));
+    cluster.call(set_level(6)).unwrap_err();
+}

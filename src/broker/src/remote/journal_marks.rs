@@ -1,0 +1,94 @@
+//! Sends the [`JournalMark`]s of a shard's diskless partitions to the controller, one request at a time.
+
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+use tailwater_metadata::request::SetJournalMarksRequest;
+use tailwater_metadata::{JournalMark, JournalMarkUpdate};
+use tailwater_partition::{MarkQueue, MarkStore};
+use tailwater_shards::sync::Semaphore;
+use tailwater_shards::{YieldBudget, timeout};
+use tailwater_storage::TopicPartition;
+
+use crate::broker::BrokerShard;
+
+const REQUEST_PARTITIONS_MAX: usize = 1024;
+/// The time without a response after which writes fail. It exceeds a usual change of controller.
+const STALL_TIME: Duration = Duration::from_secs(3);
+/// The longest pause before a mark that was not accepted is sent again. Normally new metadata ends its leadership first.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+impl MarkStore for BrokerShard {
+    fn journal_mark(&self, tp: TopicPartition) -> JournalMark {
+        self.image.borrow().journal_mark(tp.topic, tp.partition)
+    }
+
+    fn record_marks(
+        &self,
+        updates: Vec<JournalMarkUpdate>,
+    ) -> LocalBoxFuture<'_, Option<Vec<bool>>> {
+        Box::pin(async move {
+            if updates.is_empty() || !self.image().supports_journal_marks() {
+                return Some(vec![true; updates.len()]);
+            }
+            // Marks must not wait behind admin requests. Only `run` and a few groups of takeovers call this.
+            let (limit, request) = (Semaphore::new(1), SetJournalMarksRequest { updates });
+            self.send_to_controller_within(&limit, request).await.ok()
+        })
+    }
+}
+
+/// Records the marks of the partitions that join `queue`. Never returns.
+pub(super) async fn run(broker: &BrokerShard, queue: &MarkQueue) {
+    loop {
+        let (due, mut failed) = (queue.partitions.take(usize::MAX).await, Vec::new());
+        for tps in due.chunks(REQUEST_PARTITIONS_MAX) {
+            failed.extend(record(broker, queue, tps).await);
+        }
+        if !failed.is_empty() {
+            _ = timeout(RETRY_DELAY, queue.partitions.wait()).await;
+            failed.into_iter().for_each(|tp| queue.partitions.push(tp));
+        }
+    }
+}
+
+/// Sends one request, and returns the partitions whose marks were not accepted.
+async fn record(
+    broker: &BrokerShard,
+    queue: &MarkQueue,
+    tps: &[TopicPartition],
+) -> Vec<TopicPartition> {
+    let pending = Vec::from_iter(tps.iter().filter_map(|tp| {
+        let partition = broker.partitions.borrow().find(*tp).ok()?;
+        Some((partition.next_mark()?, partition))
+    }));
+    let mut request = broker.record_marks(pending.iter().map(|(update, _)| *update).collect());
+    let response = match timeout(STALL_TIME, &mut request).await {
+        Ok(response) => response,
+        Err(_) => {
+            begin_stall(broker, queue);
+            request.await
+        }
+    };
+    let Some(accepted) = response else {
+        return tps.to_vec();
+    };
+    queue.is_stalled.set(false);
+    let (mut rejected, mut work) = (Vec::new(), YieldBudget::default());
+    for ((update, partition), is_accepted) in pending.iter().zip(accepted) {
+        match is_accepted {
+            true => partition.confirm_mark(update),
+            false => rejected.push(partition.tp()),
+        }
+        work.spend(1).await;
+    }
+    rejected
+}
+
+fn begin_stall(broker: &BrokerShard, queue: &MarkQueue) {
+    if !queue.is_stalled.replace(true) {
+        tracing::warn!("diskless topics reject records until the controller responds");
+        let partitions = broker.partitions.borrow().all();
+        partitions.iter().for_each(|it| it.handle_mark_stall());
+    }
+}

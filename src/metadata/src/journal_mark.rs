@@ -1,0 +1,127 @@
+//! The record, outside the bucket, of what a diskless partition has committed. See docs/decisions/diskless.md.
+
+use rpds::RedBlackTreeMapSync;
+use serde::{Deserialize, Serialize};
+use tailwater_codec::DecodeError;
+use tailwater_codec::disk::{Reader, Writer};
+use uuid::Uuid;
+
+use crate::cluster::JOURNAL_MARKS_LEVEL;
+use crate::{METADATA_FORMAT_FEATURE, MetadataImage};
+
+/// The encoded size of a partition index and its mark.
+const ENTRY_BYTES: usize = 20;
+
+/// The marks by topic ID and partition index. Only existing topics with at least one mark have an entry.
+pub(crate) type JournalMarks = RedBlackTreeMapSync<Uuid, RedBlackTreeMapSync<i32, JournalMark>>;
+
+/// The least that the bucket must hold of a diskless partition. The default requires nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JournalMark {
+    /// The number of the manifest with which the leader's takeover ended.
+    pub manifest: u64,
+    /// The offset below which records may have been acknowledged or consumed.
+    pub end_offset: i64,
+}
+
+impl JournalMark {
+    /// Returns whether this mark requires all that `other` does.
+    pub fn covers(self, other: Self) -> bool {
+        self.manifest >= other.manifest && self.end_offset >= other.end_offset
+    }
+
+    /// Returns whether both numbers are in range.
+    pub(crate) fn is_valid(self) -> bool {
+        self.manifest < 1 << 61 && self.end_offset >= 0
+    }
+}
+
+/// A leader's new mark for one partition.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct JournalMarkUpdate {
+    /// The topic's ID.
+    pub topic_id: Uuid,
+    /// The partition index.
+    pub partition: i32,
+    /// The leader's epoch, which must be the current one.
+    pub leader_epoch: i32,
+    /// The new mark. It must [cover](JournalMark::covers) the current one, unless that is `lost`.
+    pub mark: JournalMark,
+    /// The mark whose records an unclean takeover has given up.
+    pub lost: Option<JournalMark>,
+}
+
+impl MetadataImage {
+    /// Returns whether the metadata format can record [`JournalMark`]s.
+    pub fn supports_journal_marks(&self) -> bool {
+        self.has_feature(METADATA_FORMAT_FEATURE, JOURNAL_MARKS_LEVEL)
+    }
+
+    /// Returns a partition's mark, or the default if it has none.
+    pub fn journal_mark(&self, topic: Uuid, partition: i32) -> JournalMark {
+        let marks = self.journal_marks.get(&topic);
+        let mark = marks.and_then(|marks| marks.get(&partition));
+        mark.copied().unwrap_or_default()
+    }
+
+    /// Returns whether any partition of a topic has a mark.
+    pub fn has_journal_marks(&self, topic: Uuid) -> bool {
+        self.journal_marks.contains_key(&topic)
+    }
+
+    /// Ignores unknown partitions, because a replay can repeat the records of a topic that its snapshot has deleted.
+    pub(crate) fn set_journal_marks(&mut self, topic: Uuid, marks: &[(i32, JournalMark)]) {
+        let known = 0..self.topic_by_id(topic).map_or(0, |it| it.partitions);
+        let mut all = self.journal_marks.get(&topic).cloned().unwrap_or_default();
+        for (partition, mark) in marks.iter().filter(|(index, _)| known.contains(index)) {
+            all.insert_mut(*partition, *mark);
+        }
+        if !all.is_empty() {
+            self.journal_marks.insert_mut(topic, all);
+        }
+    }
+
+    pub(crate) fn encode_journal_marks(&self, out: &mut Writer) {
+        out.count(self.journal_marks.size());
+        for (topic, marks) in &self.journal_marks {
+            let marks = Vec::from_iter(marks.iter().map(|(index, mark)| (*index, *mark)));
+            encode_marks(*topic, &marks, out);
+        }
+    }
+
+    pub(crate) fn decode_journal_marks(
+        &mut self,
+        from: &mut Reader<'_>,
+    ) -> Result<(), DecodeError> {
+        for _ in 0..from.count(ENTRY_BYTES)? {
+            let (topic, marks) = decode_marks(from)?;
+            self.set_journal_marks(topic, &marks);
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn encode_marks(topic: Uuid, marks: &[(i32, JournalMark)], out: &mut Writer) {
+    out.uuid(topic);
+    out.count(marks.len());
+    for (partition, mark) in marks {
+        out.i32(*partition);
+        out.u64(mark.manifest);
+        out.i64(mark.end_offset);
+    }
+}
+
+pub(crate) fn decode_marks(
+    from: &mut Reader<'_>,
+) -> Result<(Uuid, Vec<(i32, JournalMark)>), DecodeError> {
+    let (topic, mut marks) = (from.uuid()?, Vec::new());
+    for _ in 0..from.count(ENTRY_BYTES)? {
+        let partition = from.i32()?;
+        let mark = JournalMark {
+            manifest: from.u62()?,
+            end_offset: from.i64()?,
+        };
+        marks.push((partition, mark));
+    }
+    Ok((topic, marks))
+}
