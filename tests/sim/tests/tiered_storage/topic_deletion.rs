@@ -1,5 +1,6 @@
 //! The removal of deleted topics from the bucket, and brokers that lack a bucket.
 
+use tailwater_metadata::config::ResourceKind;
 use tailwater_partition::Partition;
 use tailwater_shards::Counter;
 use tailwater_sim::BucketFault;
@@ -55,6 +56,22 @@ fn deletion_during_an_outage_survives_a_power_cut() {
         tiered.bucket.heal();
         check_deletion_finishes(&mut tiered, &id);
     }
+}
+
+#[test]
+fn deletion_finishes_beside_group_configurations() {
+    let mut tiered = Tiered::standalone();
+    let id = upload_topic(&mut tiered);
+    for group in ["a", "b", "c", "d", "e", "f", "g", "h"] {
+        tiered.retry("configure a group", async move |client| {
+            let earliest = [("share.auto.offset.reset", "earliest")];
+            client
+                .alter_configs(BROKER, (ResourceKind::GROUP, group), &earliest)
+                .await
+        });
+    }
+    delete_topic(&mut tiered);
+    check_deletion_finishes(&mut tiered, &id);
 }
 
 #[test]

@@ -125,13 +125,14 @@ impl BackupContents {
     /// Returns whether the backup records the deletion of a topic whose objects may still be in the bucket.
     pub(crate) fn deletes(&self, topic: Uuid) -> bool {
         // A backup from before the topic's creation omits it too, so look for the deletion itself. Deletions are the last
-        // records, in order, and their encoding sorts after that of all others.
+        // records, in order. A record begins with one byte each for its version and its type.
         let deletion = MetadataRecord::SetRemoteDeletion {
             id: topic,
             is_pending: true,
         }
         .encode();
-        let index = self.records.partition_point(|record| *record < deletion);
+        let is_earlier = |record: &Bytes| !record.starts_with(&deletion[..2]) || *record < deletion;
+        let index = self.records.partition_point(is_earlier);
         self.records.get(index) == Some(&deletion) && !self.topics.contains_key(&topic)
     }
 
