@@ -36,7 +36,7 @@ class Processors:
 
     def post(self, name=None, user=None, **settings):
         name = name or unique(self.kind).replace("-", "_")
-        common = {key: settings.pop(key) for key in ("topic", "start", "on_error", "dead_letter_topic") if key in settings}
+        common = {key: settings.pop(key) for key in ("topic", "start", "start_over", "on_error", "dead_letter_topic") if key in settings}
         self.cleanup.callback(self.request, "DELETE", f"/{name}")
         return self.request("POST", "", {"name": name, **common, self.kind: ({"outputs": [name]} if self.kind == "transform" else {}) | settings}, user)
 

@@ -66,3 +66,21 @@ def test_moved_key_is_rejected_after_a_restart(broker, cli, pipelines, lake, par
     broker.produce(topic, [("a", {"n": 1})], partition=0 if partitions[b"a"] else 1, timestamp=1000)
     cli.run("pipelines", "resume", name)
     assert "another partition" in pipelines.wait(name, lambda it: it["state"] == "failed" or it["records_written"] > 20)["error"]
+
+
+def test_merge_of_several_topics_needs_consent(broker, pipelines, lake):
+    settings = {"source": {"topics": [broker.topic(), broker.topic()]}, "output": output(Iceberg(lake), mode="merge")}
+    pipelines.post(**settings).rejected(40002, "have no order")
+    pipelines.create(**settings, allow_stale_rows=True)
+
+
+@pytest.mark.slow
+def test_running_merge_stops_at_a_gap_that_may_have_been_a_tombstone(broker, pipelines, lake):
+    topic, producer = broker.topic(configs={"cleanup.policy": "compact", "delete.retention.ms": 0}), broker.producer({"transactional.id": "gap"})
+    broker.produce(topic, [("a", {"n": 1})])
+    written(pipelines, name := pipelines.create(source={"topics": [topic]}, output=output(Iceberg(lake), mode="merge")), 1)
+    producer.init_transactions()
+    producer.begin_transaction()
+    producer.produce(topic, '{"n": 2}', "b")
+    producer.commit_transaction()
+    pipelines.wait_for_state(name, "failed", "was behind")

@@ -18,13 +18,14 @@ from system.analytics.lake import UNCHANGED, Delta, change
 
 pytestmark = pytest.mark.brokers("standalone")
 
+BY_TIMESTAMP = {"mode": "merge", "order_by_timestamp": True}
 TYPED = {"price": Decimal("-1.28"), "due": date(1969, 12, 31), "paid": datetime(1970, 1, 1, 0, 0, 0, 5, UTC), "photo": b"\xff"}
 
 
 @pytest.fixture(scope="module")
 def broker(unstarted_broker, lakehouse):
     unstarted_broker.environment.update(lakehouse.client_environment())
-    return unstarted_broker.start()
+    return unstarted_broker.configure({"log.cleaner.backoff.ms": 100}).start()
 
 
 class Sinks:
@@ -149,7 +150,7 @@ def test_avro_keys_survive_a_new_schema(service, lake):
 
 @pytest.mark.slow
 def test_several_topic_partitions(lake):
-    sinks = Sinks(lake, partitions=2)
+    sinks = Sinks(lake, partitions=2, **BY_TIMESTAMP)
     sinks.send(change("c", id=1, n=2), partition=1, timestamp=2000)
     sinks.send(change("c", id=1, n=1), partition=0, timestamp=1000)
     sinks.assert_fail([change("c", id=2, n=3), change("t"), change("d", id=1)], "one partition")
@@ -173,7 +174,7 @@ def test_partitions_with_unordered_timestamps_and_transactions_are_read_complete
 @pytest.mark.slow
 @pytest.mark.parametrize("has_table", [True, False])
 def test_row_behind_an_open_transaction_stays_deleted(broker, lake, has_table):
-    sinks, producer = Sinks(lake, [change("c", id=0)] * has_table, partitions=2), broker.producer({"transactional.id": "open"})
+    sinks, producer = Sinks(lake, [change("c", id=0)] * has_table, partitions=2, **BY_TIMESTAMP), broker.producer({"transactional.id": "open"})
     producer.init_transactions()
     producer.begin_transaction()
     producer.produce(sinks.topic, "{}", "aborted", partition=0)
@@ -182,7 +183,7 @@ def test_row_behind_an_open_transaction_stays_deleted(broker, lake, has_table):
     sinks.send(change("d", id=1), partition=1, timestamp=2000)
     if has_table:
         lake.delete(sinks.tables)
-        lake.create(sinks.topic, sinks.tables, mode="merge")
+        lake.create(sinks.topic, sinks.tables, **BY_TIMESTAMP)
     producer.abort_transaction()
     broker.wait("the transaction has ended", lambda: any(json.loads(it.key()) == {"id": 2} for it in broker.consume(sinks.topic)))
     lake.caught_up(sinks.tables)
@@ -203,19 +204,120 @@ def test_row_behind_an_open_transaction_stays_deleted(broker, lake, has_table):
 def test_moved_key_is_deleted_or_stops_the_sink(broker, service, lake, commits, is_known):
     topic, table = broker.topic(2, {"retention.ms": -1}), Delta(lake)
     broker.produce(topic, [change("c", id=0)], timestamp=1)
-    lake.create(topic, [table], mode="merge")
+    lake.create(topic, [table], **BY_TIMESTAMP)
     for changes in commits:
         lake.delete(lake.caught_up([table]))
         for op, partition, second in changes:
             broker.produce(topic, [change(op, id=1)], partition=partition, timestamp=second * 1000)
-        lake.create(topic, [table], mode="merge")
+        lake.create(topic, [table], **BY_TIMESTAMP)
     if not is_known:
         service.wait_for_state("sinks", table.name, "failed", "order is unknown", seconds=30)
         lake.delete([table])
-        lake.create(topic, [table], "skip", mode="merge")
+        lake.create(topic, [table], "skip", **BY_TIMESTAMP)
         assert "order is unknown" in service.wait_until_caught_up("sinks", table.name)["status"]["warning"]
         broker.produce(topic, [change("d", id=1)])
     assert lake.caught_up([table])[0].select("id") == [(0,)]
+
+
+def assert_stopped_by_moved_key(service, tables):
+    for table in tables:
+        service.wait_for_state("sinks", table.name, "failed", "--order-by-timestamp", seconds=20)
+
+
+def test_moved_key_stops_a_new_sink_although_its_delete_is_gone(broker, service, lake):
+    sinks = Sinks(lake, partitions=2)
+    sinks.send(("a", {"n": 1}), ("a", None), partition=0, timestamp=1000)
+    lake.delete(sinks.tables)
+    broker.delete_records(sinks.topic, 2)
+    broker.produce(sinks.topic, [("a", {"n": 0})], partition=1, timestamp=2000)
+    assert_stopped_by_moved_key(service, lake.create(sinks.topic, sinks.tables, "skip", mode="merge"))
+    assert sinks.select("n") == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("partitioner", ["consistent_random", "murmur2_random", "fnv1a_random"])
+def test_default_partitioners_merge_until_partitions_are_added(broker, service, cli, lake, partitioner):
+    def produce(n):
+        producer = broker.producer({"partitioner": partitioner})
+        for key in range(100):
+            producer.produce(sinks.topic, json.dumps({"n": n}), f"key {key}")
+        producer.flush()
+
+    def alter(flag):
+        for table in sinks.tables:
+            cli.run("sinks", "alter", table.name, flag)
+
+    # These tables have no proof at first, like those of earlier versions.
+    sinks = Sinks(lake, partitions=3, **BY_TIMESTAMP)
+    for n in range(3):
+        produce(n)
+        lake.caught_up(sinks.tables)
+        alter("--order-by-timestamp=false")
+    broker.admin.create_partitions([NewPartitions(sinks.topic, 5)])[sinks.topic].result()
+    produce(3)
+    assert_stopped_by_moved_key(service, sinks.tables)
+    alter("--order-by-timestamp")
+    lake.caught_up(sinks.tables)
+    assert sinks.select("n") == [(3,)] * 100
+    alter("--order-by-timestamp=false")
+    assert_stopped_by_moved_key(service, sinks.tables)
+
+
+@pytest.mark.slow
+def test_moved_key_of_a_row_that_is_older_than_the_proof(broker, service, lake):
+    sinks = Sinks(lake, partitions=2, **BY_TIMESTAMP)
+    sinks.send(("a", {"n": 1}), partition=0)
+    lake.delete(sinks.tables)
+    broker.delete_records(sinks.topic, 1)
+    broker.produce(sinks.topic, [("a", {"n": 2})], partition=1)
+    assert_stopped_by_moved_key(service, lake.create(sinks.topic, sinks.tables, mode="merge"))
+
+
+@pytest.mark.slow
+def test_new_key_schema_counts_as_a_moved_key(broker, service, lake):
+    def keys(of):
+        return [{"schema": {"type": of}, "payload": n} for n in range(20)]
+
+    sinks = Sinks(lake, [(key, value) for key in keys("int64") for value in ({"n": 1}, None)], partitions=3)
+    broker.produce(sinks.topic, [(key, {"n": 0}) for key in keys("int32")])
+    assert_stopped_by_moved_key(service, sinks.tables)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_recreated", [False, True])
+@pytest.mark.parametrize("retention_ms", [0, 86_400_000])
+def test_tombstone_that_expires_unread_stops_the_sink(broker, service, cli, lake, retention_ms, is_recreated):
+    def is_compacted():
+        broker.produce(topic, [("b", {"n": 3})])
+        return [it.value() for it in broker.consume(topic) if it.key() == b"a"] == [None] * bool(retention_ms)
+
+    eager = {"segment.ms": 200, "max.compaction.lag.ms": 200, "min.cleanable.dirty.ratio": 0}
+    topic = broker.topic(configs={"cleanup.policy": "compact", "delete.retention.ms": retention_ms, **eager})
+    broker.produce(topic, [("a", {"n": 1}), ("c", {"n": 4})])
+    [table] = lake.caught_up(lake.create(topic, [Delta(lake)], mode="merge"))
+    cli.run("sinks", "pause", table.name)
+    broker.produce(topic, [("a", {"n": 2}), ("a", None)])
+    broker.wait("the topic is compacted", is_compacted)
+    if is_recreated:
+        lake.delete([table])
+        lake.create(topic, [table], mode="merge")
+    else:
+        cli.run("sinks", "resume", table.name)
+    if retention_ms:
+        assert lake.caught_up([table])[0].column("n") == [4, 3]
+    else:
+        service.wait_for_state("sinks", table.name, "failed", "missed deletions", seconds=20)
+        cli.run("sinks", "resume", table.name, "--skip-deleted")
+        assert "missed deletions" in service.wait_until_caught_up("sinks", table.name)["status"]["warning"]
+
+
+@pytest.mark.slow
+def test_primary_key_changes_only_after_a_truncate(lake):
+    sinks = Sinks(lake, [change("c", id=1, n=1), change("t"), ({"n": 2}, change("c", id=1, n=2)[1])])
+    lake.delete(sinks.tables)
+    lake.create(sinks.topic, sinks.tables, mode="merge")
+    sinks.assert_fail([change("u", id=1, n=2)], "primary key has changed")
+    assert sinks.select("n") == [(2,)]
 
 
 def test_warns_of_decimals_without_a_schema(service, lake):
@@ -226,13 +328,13 @@ def test_warns_of_decimals_without_a_schema(service, lake):
 def test_delete_in_a_new_partition_waits_for_older_records(broker, lake):
     topic, table = broker.topic(), Delta(lake)
     broker.produce(topic, [change("c", id=0, text="x")])
-    lake.caught_up(lake.create(topic, [table], mode="merge"))
+    lake.caught_up(lake.create(topic, [table], **BY_TIMESTAMP))
     lake.delete([table])
     # The insert is many fetches and commits into the old partition.
     broker.produce(topic, [*[change("u", id=0, text="x" * 500_000)] * 80, change("c", id=1)])
     broker.admin.create_partitions([NewPartitions(topic, 3)])[topic].result()
     broker.produce(topic, [change("d", id=1), change("c", id=2)], partition=1)
-    lake.caught_up(lake.create(topic, [table], mode="merge"))
+    lake.caught_up(lake.create(topic, [table], **BY_TIMESTAMP))
     assert table.select("id") == [(0,), (2,)]
     broker.admin.create_partitions([NewPartitions(topic, 4)])[topic].result()
     broker.produce(topic, [change("d", id=2)], partition=3)

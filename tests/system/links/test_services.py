@@ -1,10 +1,12 @@
-"""The schema registry and sinks move between clusters with their topics."""
+"""The schema registry and jobs move between clusters with their topics."""
 import json
 
 import pytest
 
+from system.analytics.conftest import lakehouse  # noqa: F401
 from system.analytics.jobs import orders
 from system.analytics.lake import Delta, Lake, Parquet
+from system.analytics.processors import Processors
 from system.analytics.service import AnalyticsService
 from system.harness.services import ServicesProcess
 from system.harness.web import request
@@ -65,3 +67,67 @@ def test_sink_that_runs_during_a_failover_repeats_nothing(east, west, cleanup):
     west.produce(topic, orders(10, 20))
     lake.delete(lake.caught_up(tables))
     assert lake.caught_up(lake.create(topic, tables))[0].column("id") == list(range(20))
+
+
+@pytest.mark.parametrize("committed", [0, 5])
+def test_failover_fences_other_sinks_until_the_topic_returns(new, lakehouse, cleanup, committed):
+    east, west, north = sides = [new(name) for name in ("east", "west", "north")]
+    for side in sides:
+        side.environment.update(lakehouse.client_environment())
+    lakes = {side: Lake(AnalyticsService(side.start()).start(), lakehouse, cleanup) for side in sides}
+    topic, tables = east.topic(), lakes[east].formats()
+
+    def assert_continues(side, count):
+        for table in lakes[side].caught_up(lakes[side].create(topic, tables)):
+            assert sorted(table.column("id")) == list(range(count))
+
+    def assert_fenced(side):
+        for table in tables:
+            lakes[side].service.wait_for_state("sinks", table.name, "failed", "has taken over the table", seconds=30)
+        lakes[side].delete(tables)
+
+    def control(operation):
+        for table in tables:
+            lakes[east].service.request("POST", f"/v1/sinks/{table.name}/{operation}").ok()
+
+    east.produce(topic, orders(committed))
+    lakes[east].caught_up(lakes[east].create(topic, tables))
+    control("pause")
+    east.produce(topic, orders(committed, 10))
+    for side in (west, north):
+        mirror(side, east)
+        side.wait("the records are mirrored", lambda: len(side.consume(topic)) == 10)
+        links(side, "failover")
+    assert_continues(west, 10)
+    control("resume")
+    assert_fenced(east)
+    lakes[north].create(topic, tables)
+    assert_fenced(north)
+
+    east.cli.run("topics", "delete", topic, "-y")
+    mirror(east, west)
+    east.wait("the records are mirrored", lambda: len(east.consume(topic)) == 10)
+    links(east, "failover")
+    east.produce(topic, orders(10, 20))
+    assert_continues(east, 20)
+    # These sinks have kept their tables open.
+    west.produce(topic, orders(10, 15))
+    assert_fenced(west)
+    assert [len(table.rows()) for table in tables] == [20] * 3
+
+
+def test_job_starts_over_on_a_moved_topic_only_on_request(east, west, cleanup):
+    def assert_needs_consent(jobs, **settings):
+        jobs.post(**settings).rejected(40002, "--start-over")
+        jobs.create(**settings, start_over=True)
+
+    east.produce(topic := east.topic(), orders(3))
+    mirror(west, east)
+    for side in (west, east):
+        links(side, "switchover")
+        service = AnalyticsService(side).start()
+        transforms, pipelines, views = (Processors(kind, service, cleanup) for kind in ("transform", "pipeline", "view"))
+        assert_needs_consent(transforms, topic=topic, jq=".")
+        pipelines.post(source={"generator": {"value": "{}"}}, output={"topic": topic}).rejected(40002, "--start-over")
+        assert_needs_consent(views, sql=f'SELECT count(*) FROM "{topic}"', start="latest")
+        assert views.rows(views.create(sql=f'SELECT count(*) FROM "{topic}"')) == [[3]]

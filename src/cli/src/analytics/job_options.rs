@@ -46,9 +46,9 @@ pub(crate) struct SourceOptions {
     /// Topic to read. A sink can have several, and patterns: 'orders,refunds-*'
     #[arg(long, add = completions::topics())]
     topic: String,
-    /// Start with the oldest record, or with the next new one
-    #[arg(long, default_value = "earliest", value_parser = ["earliest", "latest"])]
-    start: String,
+    #[command(flatten)]
+    #[serde(flatten)]
+    start: StartOptions,
 }
 
 #[derive(Debug, Args, Serialize)]
@@ -62,6 +62,16 @@ pub(super) struct CommonOptions {
     /// File in the service's secrets directory with the job's Kafka credentials [default: the owner's permissions]
     #[arg(long, value_name = "NAME")]
     credentials_secret: Option<String>,
+}
+
+#[derive(Debug, Args, Serialize)]
+pub(crate) struct StartOptions {
+    /// Start topics with the oldest record, or with the next new one
+    #[arg(long, default_value = "earliest", value_parser = ["earliest", "latest"])]
+    start: String,
+    /// Use --start although a link has copied the topics from a cluster where the job may have run
+    #[arg(long)]
+    start_over: bool,
 }
 
 #[derive(Debug, Args, Serialize)]
@@ -116,6 +126,9 @@ pub(crate) struct SinkOptions {
     /// Combine the small files of an Iceberg or Delta Lake table, as --mode merge always does
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     compact: Option<bool>,
+    /// With --mode merge, let keys move between partitions and trust their timestamps, instead of failing
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    order_by_timestamp: Option<bool>,
     /// File in the service's secrets directory with the Iceberg catalog's credentials
     #[arg(long, value_name = "NAME")]
     catalog_secret: Option<String>,

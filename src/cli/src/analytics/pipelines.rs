@@ -6,18 +6,11 @@ use serde_json::Value;
 use tailwater_analytics_api::{Job, JobKind};
 
 use super::cdc::CdcAction;
-use super::job_options::{CommonOptions, JobOptions};
+use super::job_options::{CommonOptions, JobOptions, StartOptions};
 use super::{CdcOptions, Jobs};
 
 fn parse_yaml(text: &str) -> Result<Value, serde_yaml_ng::Error> {
     serde_yaml_ng::from_str(text)
-}
-
-#[derive(Debug, Args, Serialize)]
-pub(crate) struct StartOptions {
-    /// Start topics with the oldest record, or with the next new one
-    #[arg(long, default_value = "earliest", value_parser = ["earliest", "latest"])]
-    start: String,
 }
 
 #[derive(Debug, Args, Serialize)]

@@ -14,7 +14,7 @@ use tailwater_client::{Consumer, OffsetQuery, Record, block_on};
 use tailwater_schema::RegistryClient;
 use tailwater_terminal::{Usage, counted, notice, one_line};
 
-use super::job_options::{CommonOptions, JobOptions};
+use super::job_options::{CommonOptions, JobOptions, StartOptions};
 use super::{Jobs, format_time};
 use crate::registry::RegistryArgs;
 use crate::{completions, json};
@@ -50,9 +50,9 @@ pub(crate) struct InputOptions {
     /// Topics to read
     #[arg(long = "input", alias = "topic", value_name = "TOPIC,...", add = completions::topics())]
     topic: String,
-    /// Start with the oldest record, or with the next new one
-    #[arg(long, default_value = "earliest", value_parser = ["earliest", "latest"])]
-    start: String,
+    #[command(flatten)]
+    #[serde(flatten)]
+    start: StartOptions,
 }
 
 #[derive(Debug, Args, Serialize)]

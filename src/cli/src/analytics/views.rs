@@ -8,7 +8,7 @@ use serde::Serialize;
 use tailwater_analytics_api::{JobKind, LookupRequest};
 use tailwater_terminal::TerminalSafe;
 
-use super::job_options::{CommonOptions, JobOptions};
+use super::job_options::{CommonOptions, JobOptions, StartOptions};
 use super::{Jobs, parse_duration_ms};
 
 #[derive(Debug, Args, Serialize)]
@@ -16,9 +16,9 @@ pub(crate) struct QueryOptions {
     /// SELECT statement
     #[arg(long)]
     sql: String,
-    /// Start with the oldest records, or with the next new ones
-    #[arg(long, default_value = "earliest", value_parser = ["earliest", "latest"])]
-    start: String,
+    #[command(flatten)]
+    #[serde(flatten)]
+    start: StartOptions,
 }
 
 #[derive(Debug, Args, Serialize)]

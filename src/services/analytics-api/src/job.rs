@@ -83,6 +83,9 @@ pub struct JobSpec {
     /// The position at which the job starts to read.
     #[serde(default)]
     pub start: StartPosition,
+    /// Whether `start` also applies if a link has copied the job's topics, so that the job may have run in another cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub start_over: bool,
     /// The policy for a record that cannot be processed.
     #[serde(default)]
     pub on_error: ErrorPolicy,
@@ -354,6 +357,9 @@ pub struct JobStatus {
     pub before_buffer: Option<(u64, Option<String>)>,
     /// The time of the last commit, in Unix milliseconds.
     pub last_commit_ms: Option<i64>,
+    /// For a job that applies tombstones, a time in Unix milliseconds before which it has all records. It can be minutes old.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub caught_up_ms: Option<i64>,
     /// The progress in each partition.
     pub partitions: Vec<PartitionProgress>,
     /// The number of further partitions, which lagged least and did not fit in the stored status.

@@ -12,9 +12,10 @@ use crate::{JobKind, JobOutput, JobSpec, PipelineOutput, PipelineSource, Pipelin
 pub type JobSettings = BTreeMap<String, Value>;
 
 /// The keys that all kinds of job have.
-const COMMON_KEYS: [&str; 5] = [
+const COMMON_KEYS: [&str; 6] = [
     "topic",
     "start",
+    "start_over",
     "on_error",
     "dead_letter_topic",
     "credentials_secret",

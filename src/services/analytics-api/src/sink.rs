@@ -48,6 +48,9 @@ pub struct SinkSpec {
     /// How records change the table. Versions that can only append reject this field, so the default is not stored.
     #[serde(skip_serializing_if = "SinkMode::is_append")]
     pub mode: SinkMode,
+    /// Whether a merge lets keys move between partitions, and takes the later timestamp. Otherwise that stops the sink.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub order_by_timestamp: bool,
     /// Whether the sink combines the small files of an Iceberg or Delta Lake table. [`SinkMode::Merge`] always does.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub compact: bool,
@@ -74,6 +77,7 @@ impl Default for SinkSpec {
             exclude: Vec::new(),
             decode_keys: false,
             mode: SinkMode::Append,
+            order_by_timestamp: false,
             compact: false,
             compression: SinkCompression::default(),
             commit_interval_ms: 60_000,

@@ -45,7 +45,9 @@ impl ConnectError {
 
 /// Replaces the flags that a job's message recommends with a connector's properties.
 pub(crate) fn reword(message: &str) -> String {
-    const PROPERTIES: [(&str, &str); 13] = [
+    const PROPERTIES: [(&str, &str); 15] = [
+        ("--start-over", "start.over=true"),
+        ("--order-by-timestamp", "order.by.timestamp=true"),
         ("--on-error to skip or dead-letter", "errors.tolerance=all"),
         ("--on-error to skip", "errors.tolerance=all"),
         ("--on-error skip", "errors.tolerance=all"),

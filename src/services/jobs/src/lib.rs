@@ -28,6 +28,7 @@ mod lineage;
 mod log;
 mod login;
 mod metrics;
+mod partitioners;
 mod peers;
 mod processing;
 mod request;
@@ -41,6 +42,7 @@ mod secrets;
 mod session;
 mod state;
 mod time_order;
+mod tombstones;
 mod topics;
 mod validation;
 mod worker;
@@ -50,6 +52,7 @@ pub use directory::{JobDirectory, PlacedJob};
 pub use error::JobError;
 pub use history::{Ancestor, TopicHistory};
 pub use job_type::{Interruption, JobContext, JobType, JobWriter, Rejection};
+pub use partitioners::Partitioners;
 pub use peers::Peers;
 pub use processing::{
     InputPartition, Inputs, Outputs, Prepared, Processed, Processor, ProcessorContext,

@@ -22,7 +22,7 @@ use crate::processing::provision;
 use crate::runner::STOP_TIMEOUT;
 use crate::session::set_end_offsets;
 use crate::state::{Definition, Entry as _, Settings, StoredJob};
-use crate::{JobError, JobRuntime, Prepared, access, lineage, topics, validation};
+use crate::{JobError, JobRuntime, Prepared, access, history, lineage, topics, validation};
 
 const JOBS_MAX: usize = 256;
 /// Maximum jobs of an owner who lacks `Alter` on the cluster.
@@ -331,6 +331,13 @@ impl JobRequest {
         }
         validation::check_spec(&self.runtime, spec)?;
         access::check_settings(&self.caller, operation, spec).await?;
+        if old.is_none() {
+            Box::pin(history::check_start(
+                &mut *self.caller.client().await?,
+                spec,
+            ))
+            .await?;
+        }
         let jobs = self.runtime.state().jobs();
         lineage::check_flows(&jobs, spec).map(|()| prepared)
     }

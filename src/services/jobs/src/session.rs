@@ -17,6 +17,7 @@ use crate::dead_letters::DeadLetters;
 use crate::login::OwnerLogin;
 use crate::runner::Runner;
 use crate::time_order::TimeOrder;
+use crate::tombstones::TombstoneWatch;
 use crate::topics;
 use crate::{JobContext, JobError, JobWriter, Rejection, TopicHistory, now_ms, shorten};
 
@@ -25,6 +26,8 @@ const POLL_WAIT: Duration = Duration::from_millis(200);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// The duration of a session while other topics of its job wait for one.
 const TURN: Duration = Duration::from_secs(10);
+/// The time between an idle job's updates of [`JobStatus::caught_up_ms`], each of which is a record.
+const CAUGHT_UP_INTERVAL_MS: i64 = 600_000;
 
 /// A job's open reader and writer.
 ///
@@ -37,6 +40,8 @@ pub(crate) struct Session<'a> {
     reader: TopicReader,
     /// Present if the writer needs it and the topic has several partitions.
     order: Option<TimeOrder>,
+    /// Present if the job is a sink that merges.
+    tombstones: Option<TombstoneWatch>,
     writer: Box<dyn JobWriter>,
     dead_letters: Option<DeadLetters>,
     committed: Offsets,
@@ -69,11 +74,10 @@ impl<'a> Session<'a> {
             || buffer_id.is_some_and(|it| *it != topic.id)
         {
             let error = SourceError::Recreated(topic.name);
-            let table = match &spec.output {
-                JobOutput::Sink(sink) if sink.mode == SinkMode::Merge => {
-                    " with a new or empty table"
-                }
-                _ => "",
+            let table = if merges(spec) {
+                " with a new or empty table"
+            } else {
+                ""
             };
             return Err(JobError::Fatal(format!(
                 "{error}; delete this {} and create a new one{table}",
@@ -104,9 +108,7 @@ impl<'a> Session<'a> {
         let committed = writer.committed();
         runner.complete_commit(CommitId::new(context.topic.id, &committed));
         if committed.is_empty() && !is_one_of_several {
-            let mut status = lock(&runner.status);
-            (status.records_written, status.records_rejected) = (0, 0);
-            status.records_overflowed = 0;
+            reset_progress(&mut lock(&runner.status), spec);
         }
         Ok(Self {
             runner,
@@ -114,6 +116,8 @@ impl<'a> Session<'a> {
             reader: TopicReader::new(login.client, &context.topic),
             context,
             order: None,
+            tombstones: merges(spec)
+                .then(|| TombstoneWatch::new(lock(&runner.status).caught_up_ms)),
             dead_letters: None,
             committed,
             positions: Offsets::new(),
@@ -159,6 +163,7 @@ impl<'a> Session<'a> {
                         round.iter().filter(|it| !it.records.is_empty()).count() == 1;
                     for chunk in round {
                         let chunk = self.whole_changes(chunk);
+                        self.check_tombstones(&chunk).await?;
                         self.write(Arc::new(chunk), is_divisible).await?;
                     }
                 }
@@ -192,7 +197,33 @@ impl<'a> Session<'a> {
                 self.runner.set_state(&name, JobState::Running, None);
             }
         }
-        self.commit().await
+        self.commit().await?;
+        self.report_caught_up(0);
+        Ok(())
+    }
+
+    async fn check_tombstones(&mut self, chunk: &RecordChunk) -> Result<(), JobError> {
+        let Some(watch) = &mut self.tombstones else {
+            return Ok(());
+        };
+        let input = (Arc::clone(&self.context.topic.name), chunk.partition);
+        let offsets = self.positions[&chunk.partition]..chunk.next_offset;
+        let is_accepted = !self.runner.job.settings.skip_to.is_empty();
+        let client = self.reader.client();
+        let loss = watch.check(client, &input, offsets, chunk.records.len(), is_accepted);
+        if let Some(loss) = loss.await? {
+            lock(&self.runner.status).warning = Some(loss);
+        }
+        Ok(())
+    }
+
+    /// Updates [`JobStatus::caught_up_ms`] if nothing is uncommitted, and it advances by more than `step_ms`.
+    fn report_caught_up(&self, step_ms: i64) {
+        let latest = self.tombstones.as_ref().and_then(|it| it.caught_up_ms);
+        let mut status = lock(&self.runner.status);
+        if latest > status.caught_up_ms.map(|it| it + step_ms) && self.positions == self.committed {
+            status.caught_up_ms = latest;
+        }
     }
 
     /// Deletes the records of a pipeline's buffer before `offset`. For an output that stores no offsets, this is the commit.
@@ -256,6 +287,14 @@ impl<'a> Session<'a> {
                 }
             }
         }
+        if let Some(watch) = &mut self.tombstones {
+            let unread = topic
+                .partitions
+                .iter()
+                .map(|(partition, it)| self.positions[partition]..it.end);
+            watch.observe(now_ms(), &Vec::from_iter(unread));
+        }
+        self.report_caught_up(CAUGHT_UP_INTERVAL_MS);
         let spec = &job.settings.spec;
         set_end_offsets(&mut lock(&self.runner.status), spec, topic, &self.committed);
         self.report_committed();
@@ -381,6 +420,7 @@ impl<'a> Session<'a> {
         self.trim_buffer(offsets.get(&0).copied()).await?;
         self.runner.complete_commit(id);
         self.committed = offsets;
+        self.report_caught_up(0);
         self.commit_due = Instant::now() + self.writer.commit_interval();
         {
             let mut status = lock(&self.runner.status);
@@ -405,6 +445,20 @@ impl<'a> Session<'a> {
             progress.end_offset = progress.end_offset.max(progress.committed_offset);
         }
     }
+}
+
+fn merges(spec: &JobSpec) -> bool {
+    matches!(&spec.output, JobOutput::Sink(sink) if sink.mode == SinkMode::Merge)
+}
+
+/// Resets the status of a job whose output is new.
+fn reset_progress(status: &mut JobStatus, spec: &JobSpec) {
+    if matches!(spec.output, JobOutput::Sink(_)) && status.records_written > 0 {
+        status.warning = Some("the table lacks the sink's earlier commits, so the sink has started again; all instances of the service must see the same location".to_owned());
+    }
+    (status.records_written, status.records_rejected) = (0, 0);
+    status.records_overflowed = 0;
+    status.caught_up_ms = merges(spec).then(now_ms);
 }
 
 /// Returns the first of the `current` warnings, which may be about lost records, followed by the `latest`.

@@ -20,6 +20,9 @@ pub(crate) const COMMIT_ATTEMPTS_MAX: usize = 5;
 /// Maximum number of data files in a table from which a sink removes any.
 pub(crate) const STORED_FILES_MAX: usize = 200_000;
 
+/// The table property with what a merge knows about its topic's keys, as JSON.
+pub(crate) const KEY_STATE_PROPERTY: &str = "tailwater.keys";
+
 pub(crate) fn too_many_files() -> JobError {
     JobError::Fatal(format!(
         "the table has more than {STORED_FILES_MAX} data files; compact it with another engine"
@@ -81,6 +84,14 @@ pub(crate) trait Committer: Send + Sync {
     /// Sets the first schema, or one that adds or widens columns of [`Self::schema`]. It is stored with the next commit at the latest.
     /// If another writer was faster, [`Self::schema`] can become that writer's instead.
     async fn set_schema(&mut self, schema: SchemaRef) -> Result<()>;
+
+    /// Returns the [`KEY_STATE_PROPERTY`] of a table that has just been opened, or an empty string.
+    fn key_state(&self) -> String {
+        String::new()
+    }
+
+    /// Sets that property with the next commit, before which [`Self::set_schema`] must not be called. There must be a schema.
+    fn set_key_state(&mut self, _json: String) {}
 
     /// Replaces storage credentials that could expire during the next uploads.
     async fn renew_credentials(&mut self) -> Result<()> {

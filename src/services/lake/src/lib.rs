@@ -15,6 +15,7 @@ mod committer;
 mod compaction;
 mod delta;
 mod error;
+mod failover;
 mod files;
 mod iceberg;
 mod location;

@@ -6,16 +6,16 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use tailwater_analytics_api::{JobKind, JobOutput, JobSpec, SinkMode, SinkSpec};
-use tailwater_jobs::{JobContext, JobError, JobType, JobWriter, Secrets};
+use tailwater_jobs::{JobContext, JobError, JobType, JobWriter, Secrets, TopicHistory};
 use tailwater_service::Caller;
 use tailwater_source::TopicReader;
 
 use crate::committer::{Committer, TableOptions, only_appends};
 use crate::delta::DeltaCommitter;
 use crate::error::{Result, blocking};
+use crate::failover::{OpenedTable, TableOpener};
 use crate::iceberg::{IcebergCommitter, RestCatalog};
 use crate::location::Location;
-use crate::merge::DeleteHistory;
 use crate::plain::PlainCommitter;
 use crate::rows::{RowDecoder, RowOptions};
 use crate::writer::SinkWriter;
@@ -23,7 +23,7 @@ use crate::writer::SinkWriter;
 const COMMIT_INTERVALS_MS: RangeInclusive<u64> = 100..=86_400_000;
 
 /// The [`JobType`] of sinks.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Sinks {
     secrets: Secrets,
 }
@@ -131,6 +131,11 @@ fn settings(job: &JobSpec) -> Result<(&SinkSpec, RowOptions)> {
             "--mode merge and --mode overwrite need a single topic".to_owned(),
         ));
     }
+    if spec.order_by_timestamp && spec.mode != SinkMode::Merge {
+        return Err(JobError::Invalid(
+            "--order-by-timestamp needs --mode merge".to_owned(),
+        ));
+    }
     Ok((spec, RowOptions::new(spec, &job.topic)?))
 }
 
@@ -168,40 +173,26 @@ impl JobType for Sinks {
 
     async fn open(&self, context: JobContext) -> Result<Box<dyn JobWriter>> {
         let (spec, mut rows) = settings(&context.spec)?;
-        // The name is shortened so that the key is a valid file name.
-        let options = |history_id| TableOptions {
-            source: format!("{:.200}.{history_id}", context.topic.name),
-            partitioning: rows.partitioning.clone(),
-            removes_files: spec.removes_files(),
-            overwriting_job: (spec.mode == SinkMode::Overwrite).then_some(context.id),
+        let opener = TableOpener {
+            sinks: self.clone(),
+            spec: spec.clone(),
+            options: TableOptions {
+                source: context.topic.name.to_string(),
+                partitioning: rows.partitioning.clone(),
+                removes_files: spec.removes_files(),
+                overwriting_job: (spec.mode == SinkMode::Overwrite).then_some(context.id),
+            },
+            history: context.history.clone().unwrap_or(TopicHistory {
+                id: context.topic.id,
+                ancestors: Vec::new(),
+            }),
         };
-        let (history_id, ancestors) = match &context.history {
-            Some(history) => (history.id, history.ancestors.as_slice()),
-            None => (context.topic.id, &[][..]),
-        };
-        let mut committer = self
-            .destination(spec)
-            .await?
-            .open(options(history_id))
-            .await?;
-        let (mut start, mut warning) = (committer.offsets(), None);
-        for ancestor in ancestors {
-            if start.is_empty() {
-                let stored = self
-                    .destination(spec)
-                    .await?
-                    .open(options(ancestor.id))
-                    .await?
-                    .offsets();
-                start = ancestor.shared(&stored);
-                warning = (start != stored).then(|| {
-                    format!(
-                        "the table has rows that {} lost in a failover, so `_offset` repeats",
-                        context.topic.name
-                    )
-                });
-            }
-        }
+        let OpenedTable {
+            mut committer,
+            start,
+            mut warning,
+        } = opener.open(None).await?;
+        let must_seal = committer.schema().is_none() && !opener.history.ancestors.is_empty();
         if spec.mode == SinkMode::Merge && start.is_empty() {
             warning = check_first_merge(&mut *committer, &context).await?;
         }
@@ -220,9 +211,8 @@ impl JobType for Sinks {
         decoder.warning = warning;
         let mut writer = SinkWriter::new(spec, committer, decoder)?;
         writer.start = start;
-        if spec.mode == SinkMode::Merge {
-            writer.history = Some(DeleteHistory::new(context, writer.committed()));
-        }
+        writer.unsealed = must_seal.then_some(opener);
+        Box::pin(writer.prepare_order(spec, &context)).await?;
         Ok(Box::new(writer))
     }
 }

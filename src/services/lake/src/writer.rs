@@ -6,13 +6,14 @@ use std::time::Duration;
 use arrow::datatypes::SchemaRef;
 use async_trait::async_trait;
 use tailwater_analytics_api::{SinkMode, SinkSpec};
-use tailwater_jobs::{JobError, JobWriter, Rejection};
+use tailwater_jobs::{JobContext, JobError, JobWriter, Rejection};
 use tailwater_service::lock;
 use tailwater_source::{Offsets, Record, RecordChunk};
 
 use crate::committer::{Committer, Operation};
 use crate::compaction;
-use crate::error::{Result, with_locked};
+use crate::error::{Result, conflict, with_locked};
+use crate::failover::TableOpener;
 use crate::merge::{self, DeleteHistory, Merger};
 use crate::output::TableOutput;
 use crate::rows::RowDecoder;
@@ -27,7 +28,10 @@ pub(crate) struct SinkWriter {
     output: TableOutput,
     decoder: Arc<Mutex<RowDecoder>>,
     merger: Option<Arc<Mutex<Merger>>>,
-    pub(crate) history: Option<DeleteHistory>,
+    /// Present if a merge orders partitions by timestamp.
+    history: Option<DeleteHistory>,
+    /// Present if the topic has earlier histories, and there is no table yet in which to seal them.
+    pub(crate) unsealed: Option<TableOpener>,
     commit_interval: Duration,
     /// The value of [`TableOutput::added_files`] at which to look for small files, if the sink compacts.
     compaction_due: Option<usize>,
@@ -51,11 +55,35 @@ impl SinkWriter {
             commit_interval: Duration::from_millis(spec.commit_interval_ms),
             compaction_due: (merges || spec.compact).then_some(0),
             history: None,
+            unsealed: None,
             overflowed: 0,
             verifications_left: 0,
         };
         writer.use_table_schema()?;
         Ok(writer)
+    }
+
+    /// Sets how a merge treats keys that move between partitions.
+    pub(crate) async fn prepare_order(
+        &mut self,
+        spec: &SinkSpec,
+        context: &JobContext,
+    ) -> Result<()> {
+        let Some(merger) = self.merger.clone() else {
+            return Ok(());
+        };
+        if spec.order_by_timestamp {
+            self.history = Some(DeleteHistory::new(context.clone(), self.committed()));
+        }
+        let (stored, committed) = (self.output.committer.key_state(), self.committed());
+        merge::restore_key_state(
+            &merger,
+            &stored,
+            &committed,
+            context,
+            spec.order_by_timestamp,
+        )
+        .await
     }
 
     fn use_table_schema(&self) -> Result<()> {
@@ -66,6 +94,14 @@ impl SinkWriter {
     }
 
     async fn set_schema(&mut self, schema: SchemaRef) -> Result<()> {
+        if let Some(opener) = self.unsealed.take() {
+            let table = opener.open(Some(&schema)).await?;
+            if !table.start.is_empty() {
+                return Err(conflict());
+            }
+            self.output.committer = table.committer;
+            return self.use_table_schema();
+        }
         self.output.flush().await?;
         if let (Some(merger), Some(old)) = (&self.merger, self.output.committer.schema()) {
             lock(merger).change_schema(&old, &schema);
@@ -167,7 +203,7 @@ impl JobWriter for SinkWriter {
         if let Some(schema) = required {
             self.set_schema(schema).await?;
         }
-        with_locked(&merger, |it| Ok(it.apply(rejected))).await
+        with_locked(&merger, |it| it.apply(rejected)).await
     }
 
     async fn commit(&mut self, offsets: &Offsets) -> Result<()> {

@@ -8,20 +8,21 @@ use std::collections::BTreeSet;
 use tailwater_analytics_api::{JobStatus, PipelineOutput, PipelineSource};
 use tailwater_client::Record;
 use tailwater_jobs::{
-    InputPartition, Inputs, Outputs, Processed, Processor, ProcessorContext, RequestHandler,
+    InputPartition, Inputs, Outputs, Partitioners, Processed, Processor, ProcessorContext,
+    RequestHandler,
 };
 use tailwater_source::SourceError;
 use tailwater_table::{RowFields, RowReader};
 
 use crate::Result;
 use crate::derived::settings;
-use crate::moved_keys::Partitioners;
+use crate::moved_keys::MovedKeys;
 
 pub(crate) const REMEDY: &str = "correct the steps with `tailwater pipelines alter`, because skipping would lose the change. A delete and a TRUNCATE have no `after`, and a tombstone has no value";
 const DROPPED: &str = "the steps drop it, so the output would keep outdated rows (to filter, replace `select` with `if UNWANTED then .value = null else . end`; if rows never change, set `allow_stale_rows`)";
 const NOT_REMOVED: &str = "the steps drop it or turn it into a row, so the output would keep deleted rows (let deletes, tombstones and TRUNCATEs pass, or set `allow_stale_rows`)";
 const REKEYED: &str = "the steps give it a key that they do not give its tombstone, so an update or a delete could leave an outdated row (compute the key only from `.key` and let tombstones pass; if the new key never changes, set `allow_stale_rows`)";
-const MOVED: &str = "its key may also have records in another partition, whose order is unknown, because the topic has gained partitions or its producers do not use one default partitioner (use a sink, which orders partitions by time; if no key has unread records in two partitions, set `allow_stale_rows`)";
+const MOVED_REMEDY: &str = "use a sink with --order-by-timestamp; if no key has unread records in two partitions, set `allow_stale_rows`";
 const UNORDERED: &str = "it is a TRUNCATE, which has no order among the source's topics and partitions, and would delete the rows of all";
 
 /// The key of a state record, which says that the source has gained a partition.
@@ -45,7 +46,7 @@ pub(crate) struct CheckedSteps {
     /// A second reader, so that each keeps its schema cached. `None` unless decimals are checked.
     result_rows: Option<RowReader>,
     checks_changes: bool,
-    partitioners: Partitioners,
+    moved_keys: MovedKeys,
     /// Whether the source is a database, where a tombstone follows each delete in the same commit. Either one then suffices.
     is_database: bool,
     /// Whether the database's last record has reached the output, if it was a delete.
@@ -73,6 +74,7 @@ impl CheckedSteps {
         if !(checks_changes || checks_decimals) || !is_database && partitions == 0 {
             return chain;
         }
+        let decodes_keys = matches!(&pipeline.output, PipelineOutput::Lake(it) if it.decode_keys);
         Box::new(Self {
             chain,
             topic: topic.to_owned(),
@@ -80,7 +82,7 @@ impl CheckedSteps {
             rows: RowReader::new(context.registry.clone()),
             result_rows: checks_decimals.then(|| RowReader::new(context.registry.clone())),
             checks_changes,
-            partitioners: Partitioners::new(partitions),
+            moved_keys: MovedKeys::new(partitions, context.registry.clone(), decodes_keys),
             is_database,
             has_passed: false,
             is_key_verified: false,
@@ -177,9 +179,6 @@ impl CheckedSteps {
         results: &mut Vec<Record>,
         outputs: &mut Outputs,
     ) -> Result<Option<&'static str>> {
-        if !self.is_database && !self.partitioners.admit(input, record, outputs) {
-            return Ok(Some(MOVED));
-        }
         let was_deleted = std::mem::take(&mut self.has_passed);
         let keeps_key = results.iter().all(|it| it.key == record.key);
         if keeps_key && !self.is_key_verified && record.key.is_some() && !results.is_empty() {
@@ -249,7 +248,7 @@ impl Processor for CheckedSteps {
 
     fn restore(&mut self, record: &Record) -> Result<()> {
         self.has_several_inputs |= record.key.as_deref() == Some(SEVERAL_INPUTS_KEY);
-        self.partitioners.restore(record)?;
+        self.moved_keys.restore(record)?;
         self.chain.restore(record)
     }
 
@@ -273,6 +272,13 @@ impl Processor for CheckedSteps {
                 return Ok(Processed::Rejected(reason));
             }
         };
+        if self.checks_changes
+            && !self.is_database
+            && !self.moved_keys.admit(input, &records[0], outputs)?
+        {
+            let reason = format!("{} ({MOVED_REMEDY})", Partitioners::REASON);
+            return Ok(Processed::Rejected(reason));
+        }
         if self.checks_changes
             && let Some(reason) = self.check(input, &records[0], &mut results, outputs)?
         {

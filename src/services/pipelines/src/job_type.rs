@@ -54,6 +54,14 @@ fn check(spec: &JobSpec) -> Result<()> {
         {
             "`buffer_bytes` must be at least 1048576"
         }
+        (_, PipelineOutput::Lake(sink)) if sink.order_by_timestamp => {
+            "a pipeline cannot order partitions by timestamp: use a sink"
+        }
+        (_, output)
+            if spec.topic.contains(',') && output.is_keyed() && !pipeline.allow_stale_rows =>
+        {
+            "the records of several topics have no order in this output: if the topics share no keys, set `allow_stale_rows`"
+        }
         (PipelineSource::Database(cdc), output) if cdc.tables.len() > 1 && output.is_keyed() => {
             "the keys of several tables would collide in this output: use one pipeline for each table"
         }

@@ -232,6 +232,8 @@ pub struct ChangeDecoder {
     keys: ValueDecoder,
     values: ValueDecoder,
     suspected_decimal: Option<String>,
+    /// Whether the last decoded record was an envelope.
+    was_envelope: bool,
 }
 
 impl ChangeDecoder {
@@ -246,6 +248,7 @@ impl ChangeDecoder {
             values: ValueDecoder::new(registry.clone()),
             registry,
             suspected_decimal: None,
+            was_envelope: false,
         }
     }
 
@@ -260,10 +263,12 @@ impl ChangeDecoder {
     /// # Errors
     /// [`SourceError::Undecodable`] if the record is malformed or has no key, and otherwise [`SourceError::Registry`].
     pub fn decode(&mut self, record: &Record) -> Result<Change, SourceError> {
+        self.was_envelope = false;
         let Some(value) = self.values.value(record)? else {
             return self.key(record).map(Change::Delete);
         };
         let parts = Parts::new(&value.bytes);
+        self.was_envelope = parts.operation.is_some();
         let row = match (parts.operation, parts.row) {
             (Some("t"), _) if record.key.is_none() => return Ok(Change::Truncate),
             (Some("d"), _) | (None, None) => return self.key(record).map(Change::Delete),
@@ -333,21 +338,53 @@ impl ChangeDecoder {
             .collect())
     }
 
-    fn key(&mut self, record: &Record) -> Result<String, SourceError> {
-        let Some(key) = &record.key else {
-            return undecodable(
-                "the record has no key, which --mode merge needs (give its table a primary key, or use --mode append)",
-            );
+    /// Returns the names of the key's fields, up to 1,000 characters, if the last result of [`Self::decode`] is from an envelope.
+    #[must_use]
+    pub fn primary_key_columns(&self, last: &Change) -> Option<String> {
+        let (true, Change::Upsert { key, .. } | Change::Delete(key)) = (self.was_envelope, last)
+        else {
+            return None;
         };
+        let names = Vec::from_iter(members(key.as_bytes()).iter().map(|it| it.0.get()));
+        Some(format!("{:.1000}", names.join(", ")))
+    }
+
+    /// Returns the bytes of a record's key that are not part of its row's identity: a schema ID, or Connect's wrapper.
+    ///
+    /// # Errors
+    /// [`SourceError::Registry`].
+    pub fn key_framing(&mut self, record: &Record) -> Result<Vec<u8>, SourceError> {
+        let key = record.key.as_deref().unwrap_or_default();
+        if self.decodes_key(key, record)?
+            && let Some((id, _)) = split_schema_id(key, header(record, schema_id_header(true)))
+        {
+            return Ok(id.to_be_bytes().into());
+        }
+        // The payload is a slice of the key.
+        let payload = Parts::new(key).payload;
+        let (before, rest) = key.split_at(payload.as_ptr().addr() - key.as_ptr().addr());
+        Ok([before, &rest[payload.len()..]].concat())
+    }
+
+    fn decodes_key(&mut self, key: &[u8], record: &Record) -> Result<bool, SourceError> {
         if self.decodes_keys.is_none()
             && split_schema_id(key, header(record, schema_id_header(true))).is_some()
         {
             self.decodes_keys =
                 Some(latest_schema(self.registry.as_ref(), &self.key_subject)?.is_some());
         }
-        let decoded = match self.decodes_keys {
-            Some(true) => self.keys.key(record)?,
-            _ => None,
+        Ok(self.decodes_keys == Some(true))
+    }
+
+    fn key(&mut self, record: &Record) -> Result<String, SourceError> {
+        let Some(key) = &record.key else {
+            return undecodable(
+                "the record has no key, which --mode merge needs (give its table a primary key, or use --mode append)",
+            );
+        };
+        let decoded = match self.decodes_key(key, record)? {
+            true => self.keys.key(record)?,
+            false => None,
         };
         Ok(key_text(decoded.as_ref().map_or(key, |it| &it.bytes)))
     }

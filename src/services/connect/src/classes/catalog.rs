@@ -74,6 +74,7 @@ pub(super) const COMMON: &[Property] = &[
     required("connector.class", "", Text, "The name of this class."),
     optional("tasks.max", "", Number, "An upper limit. There is always one task.").or("1"),
     optional("errors.tolerance", "", OneOf(&["none", "all"]), "Whether to skip invalid records. By default the task fails.").or("none"),
+    optional("start.over", "start_over", Boolean, "Whether to start as a new connector on topics that a link has copied.").or("false"),
     optional("kafka.credentials", "credentials_secret", Secret, "Client properties to log in with, instead of a token of the creator."),
 ];
 
@@ -131,6 +132,7 @@ const LAKE: &[Property] = &[
     optional("types", "sink.types", Code, "The types of new columns, each as FIELD=TYPE, separated by semicolons."),
     optional("exclude", "sink.exclude", List, "The fields to leave out."),
     optional("decode.keys", "sink.decode_keys", Boolean, "Whether _key is text instead of bytes.").or("false"),
+    optional("order.by.timestamp", "sink.order_by_timestamp", Boolean, "Whether a merge lets keys move between partitions.").or("false"),
     optional("compact", "sink.compact", Boolean, "Whether to combine small files."),
     optional("compression", "sink.compression", OneOf(&["zstd", "snappy", "gzip", "lz4", "none"]), "The codec.").or("zstd"),
     optional("storage.credentials", "sink.storage_secret", Secret, "The bucket's settings, instead of the service's environment."),

@@ -177,6 +177,7 @@ fn settings(fields: &Location) -> Result<JobSettings> {
                 Some("mysql" | "mariadb") => ("mysql", json!(url)),
                 _ => ("postgres", json!(url)),
             },
+            (key @ "start_over", text) => (key, json!(text == "true")),
             ("location", text) => (fields.required("format")?, json!(text)),
             (key @ ("commit_interval_ms" | "lateness_ms"), _) => {
                 (key, json!(fields.number::<u64>(key)?))

@@ -59,7 +59,7 @@ pub(super) async fn list(cx: &mut Context, kind: JobKind) -> Result<Page> {
     let starts = [("earliest", "All messages"), ("latest", "New messages")];
     let fields = html! {
         (form::hidden("kind", &kind.to_string()))
-        div.fields { (form::required("Name", "name", "")) @if !matches!(kind, JobKind::View | JobKind::Cdc | JobKind::Pipeline) { (form::required("Topic", "topic", "")) } @if kind != JobKind::Cdc { (form::select("Start with", "start", &starts, None)) } }
+        div.fields { (form::required("Name", "name", "")) @if !matches!(kind, JobKind::View | JobKind::Cdc | JobKind::Pipeline) { (form::required("Topic", "topic", "")) } @if kind != JobKind::Cdc { (form::select("Start with", "start", &starts, None)) (form::select("After a migration", "start_over", &[("false", "Reject"), ("true", "Start over")], None)) } }
         (settings)
         (error_policy_fields(kind))
     };

@@ -21,6 +21,7 @@ use super::{
 };
 use crate::dead_letters::{DeadLetterOrigin, TRANSACTION_TIMEOUT};
 use crate::job_type::connect;
+use crate::tombstones::TombstoneWatch;
 use crate::{JobError, SettingsLoader, now_ms, shorten};
 
 const MEMORY_BYTES_MAX: usize = 1 << 30;
@@ -126,6 +127,7 @@ struct Driver<'a> {
     /// The committed offsets, and the counts including uncommitted records.
     checkpoint: Checkpoint,
     checkpoint_age_max_ms: i64,
+    tombstones: TombstoneWatch,
     flushed: Instant,
     reported: Instant,
 }
@@ -174,10 +176,16 @@ impl<'a> Driver<'a> {
             outputs,
             checkpoint: Checkpoint::default(),
             checkpoint_age_max_ms: CHECKPOINT_AGE_MAX_MS,
+            tombstones: TombstoneWatch::default(),
             flushed: Instant::now(),
             reported: Instant::now(),
         };
         Box::pin(driver.restore()).await?;
+        let status = &driver.checkpoint.status;
+        driver.tombstones.caught_up_ms = status
+            .caught_up_ms
+            .or(status.last_commit_ms)
+            .or(Some(now_ms()));
         Box::pin(driver.assign()).await?;
         Ok(driver)
     }
@@ -297,6 +305,35 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
+    /// Does the same for a job that runs but lags, given the result of a poll that began at `polled_ms`.
+    async fn check_gaps(
+        &mut self,
+        polled_ms: i64,
+        chunks: &[(InputPartition, Vec<Record>, i64)],
+    ) -> Result<(), JobError> {
+        let (setups, status) = (&self.context.setup.inputs, &mut self.checkpoint.status);
+        if !setups.keys().any(|it| self.processor.needs_tombstones(it)) {
+            return Ok(());
+        }
+        let refreshed_ms = polled_ms - REFRESH_INTERVAL.as_millis() as i64;
+        self.tombstones.observe(refreshed_ms, &self.inputs.unread());
+        status.caught_up_ms = self.tombstones.caught_up_ms;
+        for fetched in chunks.chunk_by(|a, b| a.0 == b.0) {
+            let (input, _, end) = &fetched[fetched.len() - 1];
+            if self.processor.needs_tombstones(&input.0) {
+                let offsets = self.inputs.position(input)..*end;
+                let records = fetched.iter().map(|it| it.1.len()).sum();
+                let is_accepted = !setups[&*input.0].skip_to.is_empty();
+                let client = &mut self.inputs.client;
+                let loss = self
+                    .tombstones
+                    .check(client, input, offsets, records, is_accepted);
+                status.warning = loss.await?.or(status.warning.take());
+            }
+        }
+        Ok(())
+    }
+
     fn checkpoint_age_ms(&self) -> i64 {
         self.checkpoint
             .status
@@ -346,6 +383,7 @@ impl<'a> Driver<'a> {
                 self.commit().await.and(polled)?;
                 continue;
             }
+            let polled_ms = now_ms();
             let chunks = match Box::pin(self.inputs.poll()).await {
                 Ok(chunks) => chunks,
                 // What has been read may no longer be in the topic.
@@ -354,6 +392,7 @@ impl<'a> Driver<'a> {
                 }
                 Err(error) => return Err(error.into()),
             };
+            self.check_gaps(polled_ms, &chunks).await?;
             let is_idle = chunks.is_empty();
             for (input, records, next_offset) in chunks {
                 let mut rest = &records[..];

@@ -1,6 +1,7 @@
 //! Reading all partitions of several topics.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -162,6 +163,18 @@ impl Inputs {
         self.partitions
             .iter_mut()
             .for_each(|(input, it)| it.is_paused = is_paused(input));
+    }
+
+    pub(super) fn position(&self, input: &InputPartition) -> i64 {
+        self.partitions[input].position
+    }
+
+    /// Returns the committed offsets of each partition that have not been processed, as of the last refresh.
+    pub(super) fn unread(&self) -> Vec<Range<i64>> {
+        self.partitions
+            .values()
+            .map(|it| it.position..it.last_stable_offset)
+            .collect()
     }
 
     pub(super) fn positions(&self) -> BTreeMap<String, Offsets> {

@@ -20,8 +20,8 @@ use uuid::Uuid;
 
 use self::log::{LogState, commit_name};
 use crate::committer::{
-    COMMIT_ATTEMPTS_MAX, Committer, FileChanges, Operation, StoredFile, TableOptions,
-    too_many_files,
+    COMMIT_ATTEMPTS_MAX, Committer, FileChanges, KEY_STATE_PROPERTY, Operation, StoredFile,
+    TableOptions, too_many_files,
 };
 use crate::error::{OrFatal, Result, blocking, conflict};
 use crate::files::{Bound, DataFile};
@@ -218,6 +218,26 @@ impl Committer for DeltaCommitter {
         metadata["schemaString"] = schema::format(&fields.into())?.into();
         (self.schema, self.new_metadata) = (Some(schema), Some(metadata));
         Ok(())
+    }
+
+    fn key_state(&self) -> String {
+        let stored = &self.state.metadata["configuration"][KEY_STATE_PROPERTY];
+        stored.as_str().unwrap_or_default().to_owned()
+    }
+
+    fn set_key_state(&mut self, json: String) {
+        // New metadata conflicts with the transactions of other engines. This value settles after the first few keys.
+        if json != self.key_state() {
+            let metadata = self
+                .new_metadata
+                .get_or_insert_with(|| self.state.metadata.clone());
+            let mut properties = metadata["configuration"]
+                .as_object()
+                .cloned()
+                .unwrap_or_default();
+            properties.insert(KEY_STATE_PROPERTY.to_owned(), json.into());
+            metadata["configuration"] = properties.into();
+        }
     }
 
     async fn upload(&self, file: &DataFile, bytes: Bytes) -> Result<()> {

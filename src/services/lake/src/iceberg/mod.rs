@@ -28,7 +28,8 @@ use tailwater_source::Offsets;
 pub(crate) use self::catalog::RestCatalog;
 use self::snapshot::SnapshotWriter;
 use crate::committer::{
-    COMMIT_ATTEMPTS_MAX, Committer, FileChanges, Operation, StoredFile, TableOptions,
+    COMMIT_ATTEMPTS_MAX, Committer, FileChanges, KEY_STATE_PROPERTY, Operation, StoredFile,
+    TableOptions,
 };
 use crate::error::{OrFatal, Result, blocking, conflict};
 use crate::files::DataFile;
@@ -41,6 +42,8 @@ pub(crate) struct IcebergCommitter {
     offsets: Offsets,
     table: Option<OpenTable>,
     must_overwrite: bool,
+    /// The [`KEY_STATE_PROPERTY`] that commits store, with its value.
+    key_state: Option<(String, String)>,
     /// The snapshot that [`Committer::files`] has listed last.
     listed_snapshot_id: Option<i64>,
 }
@@ -63,6 +66,7 @@ impl IcebergCommitter {
         let mut this = Self {
             must_overwrite: options.overwriting_job.is_some(),
             listed_snapshot_id: None,
+            key_state: None,
             catalog,
             options,
             offsets: Offsets::new(),
@@ -226,7 +230,11 @@ impl IcebergCommitter {
                 reference,
             },
             TableUpdate::SetProperties {
-                updates: [property].into_iter().chain(marker).collect(),
+                updates: [property]
+                    .into_iter()
+                    .chain(marker)
+                    .chain(self.key_state.clone())
+                    .collect(),
             },
         ]);
         let (expired, latest) = blocking(move || Ok((snapshot::expired(&latest)?, latest))).await?;
@@ -272,6 +280,16 @@ impl Committer for IcebergCommitter {
             None => self.create_table(&schema).await?,
         }
         Ok(())
+    }
+
+    fn key_state(&self) -> String {
+        let table = self.table.as_ref();
+        let stored = table.and_then(|it| it.metadata.properties().get(KEY_STATE_PROPERTY));
+        stored.cloned().unwrap_or_default()
+    }
+
+    fn set_key_state(&mut self, json: String) {
+        self.key_state = Some((KEY_STATE_PROPERTY.to_owned(), json));
     }
 
     async fn renew_credentials(&mut self) -> Result<()> {

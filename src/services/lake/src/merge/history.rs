@@ -1,4 +1,4 @@
-//! The search for committed deletes that are newer than pending rows.
+//! The search for committed deletes that are newer than pending rows, for `--order-by-timestamp`.
 //!
 //! A table keeps nothing of a deleted row, so a record that arrives late in another partition would restore it. The topic still has
 //! the delete. Only committed records from the time of the oldest pending row on are read again: few, if timestamps ascend.

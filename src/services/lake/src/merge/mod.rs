@@ -2,6 +2,7 @@
 
 mod dropped;
 mod history;
+mod keys;
 mod pending;
 mod rewrite;
 
@@ -15,6 +16,8 @@ use tailwater_source::{Offsets, Record, RecordChunk, SourceError};
 use tailwater_table::{Change, ChangeDecoder, KEY};
 
 pub(crate) use self::history::DeleteHistory;
+pub(crate) use self::keys::restore_key_state;
+use self::keys::{KeyColumns, KeyState};
 use self::pending::{Origin, PendingChanges, RowPosition};
 use self::rewrite::Rewrite;
 use crate::committer::{Operation, StoredFile};
@@ -37,10 +40,11 @@ pub(crate) struct Merger {
     options: Arc<RowOptions>,
     decoder: ChangeDecoder,
     pending: PendingChanges,
+    keys: KeyState,
     /// The number of the topic's partitions.
     pub partitions: usize,
     /// The change of each record in the current chunk, or the reason to reject it.
-    changes: Vec<Result<(Origin, Change), String>>,
+    changes: Vec<Result<(Origin, Change, KeyColumns), String>>,
     /// The rows of the chunk's upserts, by their index among the upserts.
     rows: BTreeMap<usize, RowPosition>,
     /// The newest upsert that has not been compared with the table's columns.
@@ -57,6 +61,7 @@ impl Merger {
             ),
             options,
             pending: PendingChanges::default(),
+            keys: KeyState::default(),
             partitions: 1,
             changes: Vec::new(),
             rows: BTreeMap::new(),
@@ -101,9 +106,16 @@ impl Merger {
                 Err(SourceError::Undecodable(reason)) => Err(reason),
                 other => Ok(other?),
             };
+            let columns = change
+                .as_ref()
+                .ok()
+                .and_then(|it| self.decoder.primary_key_columns(it));
+            if change.is_ok() {
+                keys::admit(self, chunk.partition, record)?;
+            }
             if let Ok(Change::Upsert { key, old_key, .. }) = &mut change {
                 // The header is always JSON, which can spell a key differently from its Avro form.
-                if let (Some(old_key), Some(Ok((_, Change::Delete(deleted))))) =
+                if let (Some(old_key), Some(Ok((_, Change::Delete(deleted), _)))) =
                     (old_key, self.changes.last())
                     && self.incomplete_records(&chunk.records[..index]) > 0
                 {
@@ -116,7 +128,8 @@ impl Merger {
             }
             let origin = origin_of(record);
             let stops = change.is_err() && self.options.stops_at_rejection;
-            self.changes.push(change.map(|change| (origin, change)));
+            self.changes
+                .push(change.map(|change| (origin, change, columns)));
             if stops {
                 break;
             }
@@ -174,11 +187,14 @@ impl Merger {
     }
 
     /// Applies the chunk's changes but the `rejected` upserts, and returns all of the chunk's rejections.
-    pub(crate) fn apply(&mut self, rejected: Vec<Rejection>) -> Vec<Rejection> {
+    pub(crate) fn apply(&mut self, rejected: Vec<Rejection>) -> Result<Vec<Rejection>> {
         let (mut rejected, mut rejections) = (rejected.into_iter().peekable(), Vec::new());
         let (rows, mut upserts) = (std::mem::take(&mut self.rows), 0);
         for (index, change) in std::mem::take(&mut self.changes).into_iter().enumerate() {
-            match change {
+            if let Ok((_, change, columns)) = &change {
+                self.keys.check_columns(change, columns.as_deref())?;
+            }
+            match change.map(|(origin, change, _)| (origin, change)) {
                 Err(reason) => rejections.push(Rejection { index, reason }),
                 Ok((_, Change::Truncate)) => self.pending.truncate(),
                 Ok((origin, Change::Delete(key))) => self.pending.delete(&key, origin),
@@ -208,7 +224,7 @@ impl Merger {
                 break;
             }
         }
-        rejections
+        Ok(rejections)
     }
 }
 
@@ -237,6 +253,8 @@ pub(crate) async fn commit(
     let Some(schema) = output.committer.schema() else {
         return Ok(None);
     };
+    let keys = serde_json::to_string(&lock(merger).keys).or_fatal("encode the key state")?;
+    output.committer.set_key_state(keys);
     let is_truncated = pending.is_truncated;
     if pending.versions.is_empty() && !is_truncated && !pending.rewrites_all {
         return output
@@ -260,33 +278,43 @@ pub(crate) async fn commit(
     while let Some(rows) = with_locked(&rewrite, Rewrite::next_rows).await? {
         output.write(rows).await?;
     }
-    let missing = lock(&rewrite).missing.take().map(|(key, field)| {
-        format!("a change of key {key:.100} omits the unchanged field {field:.100}, and its previous value is unknown")
-    });
-    if let Some(missing) = missing
-        .as_ref()
-        .filter(|_| lock(merger).options.stops_at_rejection)
-    {
-        return Err(JobError::Fatal(format!(
-            "{missing}; to store null instead, set --on-error to skip, and then take a new snapshot of the table. REPLICA IDENTITY FULL prevents this"
-        )));
-    }
-    let unordered = lock(&rewrite).pending.unordered.take().map(|key| {
-        format!("key {key:.100} has a row and a delete in different partitions, and their order is unknown")
-    });
-    if let Some(unordered) = &unordered
-        && lock(merger).options.stops_at_rejection
-    {
-        return Err(JobError::Fatal(format!(
-            "{unordered}; set --on-error to skip, and then write or delete the moved keys again with a later timestamp. message.timestamp.type=LogAppendTime avoids the producers' clocks"
-        )));
-    }
+    let warning = check_rewrite(&lock(merger), &mut lock(&rewrite))?;
     let operation = if is_truncated {
         Operation::Overwrite
     } else {
         Operation::Merge
     };
     output.commit(operation, removed, offsets).await?;
+    Ok(warning)
+}
+
+/// Fails or returns a warning if a finished rewrite has doubtful rows.
+fn check_rewrite(merger: &Merger, rewrite: &mut Rewrite) -> Result<Option<String>> {
+    // A table can have rows that are older than the proof.
+    if let (Some(key), Some(_)) = (&rewrite.pending.moved, &merger.keys.partitioners) {
+        return Err(keys::moved(&format!("a change of {key:.100}")));
+    }
+    let missing = rewrite.missing.take().map(|(key, field)| {
+        format!("a change of key {key:.100} omits the unchanged field {field:.100}, and its previous value is unknown")
+    });
+    if let Some(missing) = missing
+        .as_ref()
+        .filter(|_| merger.options.stops_at_rejection)
+    {
+        return Err(JobError::Fatal(format!(
+            "{missing}; to store null instead, set --on-error to skip, and then take a new snapshot of the table. REPLICA IDENTITY FULL prevents this"
+        )));
+    }
+    let unordered = rewrite.pending.unordered.take().map(|key| {
+        format!("key {key:.100} has a row and a delete in different partitions, and their order is unknown")
+    });
+    if let Some(unordered) = &unordered
+        && merger.options.stops_at_rejection
+    {
+        return Err(JobError::Fatal(format!(
+            "{unordered}; set --on-error to skip, and then write or delete the moved keys again with a later timestamp. message.timestamp.type=LogAppendTime avoids the producers' clocks"
+        )));
+    }
     Ok(join_warnings([unordered, missing]))
 }
 

@@ -81,6 +81,8 @@ pub(super) struct PendingChanges {
     pub rewrites_all: bool,
     /// A key with a row and a delete whose order is unknown.
     pub unordered: Option<Arc<str>>,
+    /// A key that has been found in two partitions.
+    pub moved: Option<Arc<str>>,
     /// An estimate of the memory in use.
     pub size_bytes: usize,
 }
@@ -183,9 +185,11 @@ impl PendingChanges {
             if old.partition == new.partition {
                 // A change is not older than the one before it, whatever its timestamp.
                 new.timestamp_ms = new.timestamp_ms.max(old.timestamp_ms);
-            } else if old.timestamp_ms == new.timestamp_ms && last.is_deleted != version.is_deleted
-            {
-                self.unordered = Some(key.into());
+            } else {
+                self.moved = Some(key.into());
+                if old.timestamp_ms == new.timestamp_ms && last.is_deleted != version.is_deleted {
+                    self.unordered = Some(key.into());
+                }
             }
         }
         if self

@@ -104,6 +104,9 @@ impl Rewrite {
             remains.push(version.is_none() || is_newer);
             if let Some(version) = self.pending.versions.get_mut(key) {
                 (version.deletion, version.starts_with_delete) = (None, false);
+                if origin.is_some_and(|old| old.partition != version.origin.partition) {
+                    self.pending.moved = Some(key.into());
+                }
                 // A delete has arrived after the row, but its timestamp does not confirm that order.
                 let is_disputed = |old: Origin| {
                     old.partition != version.origin.partition && !version.origin.supersedes(old)

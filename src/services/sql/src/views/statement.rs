@@ -34,8 +34,9 @@ fn options(words: &[&str]) -> QueryResult<JobSettings> {
                 let length = Interval::parse(value).and_then(|it| u64::try_from(it.span_micros() / 1000).ok());
                 settings.insert(format!("{name}_ms"), json!(length.ok_or_else(|| ErrorKind::Syntax.error(format!("{name} needs an interval, such as '5 minutes'")))?))
             }
+            [name @ "start_over", "=", value @ ("true" | "false")] => settings.insert(name.to_owned(), json!(value == "true")),
             [name @ ("late_topic" | "start" | "on_error" | "dead_letter_topic" | "credentials_secret"), "=", value] => settings.insert(name.to_owned(), json!(value)),
-            _ => return Err(ErrorKind::Syntax.error("expected option = 'value', with lateness, idle_timeout, late_topic, start, on_error, dead_letter_topic or credentials_secret")),
+            _ => return Err(ErrorKind::Syntax.error("expected option = 'value', with lateness, idle_timeout, late_topic, start, start_over, on_error, dead_letter_topic or credentials_secret")),
         };
     }
     if settings.contains_key("dead_letter_topic") {

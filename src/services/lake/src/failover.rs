@@ -1,0 +1,135 @@
+//! The handover of a table from one history of a topic to the next.
+//!
+//! After a failover, two clusters have the records up to the handover, each with its own offsets in the table. So before a
+//! sink writes, it seals the offsets of all earlier histories. A seal is an ordinary commit of those offsets with one more
+//! entry. It therefore conflicts with any commit of the old cluster's sink, which fails when it reads the table again.
+
+use arrow::datatypes::SchemaRef;
+use tailwater_analytics_api::SinkSpec;
+use tailwater_jobs::{JobError, TopicHistory};
+use tailwater_source::Offsets;
+use uuid::Uuid;
+
+use crate::Sinks;
+use crate::committer::{COMMIT_ATTEMPTS_MAX, Committer, FileChanges, Operation, TableOptions};
+use crate::error::{Result, conflict};
+
+/// The partition whose entry seals the offsets. Its value is the lowest 53 bits of the next history's ID, which any JSON
+/// parser keeps.
+const SEAL: i32 = -1;
+
+/// A table and the topic for which it is opened.
+pub(crate) struct TableOpener {
+    pub sinks: Sinks,
+    pub spec: SinkSpec,
+    /// The options, with only the topic's name as their source.
+    pub options: TableOptions,
+    pub history: TopicHistory,
+}
+
+/// A table whose earlier histories are sealed, if it exists.
+pub(crate) struct OpenedTable {
+    pub committer: Box<dyn Committer>,
+    /// The offsets of the newest history that has any, as far as the topic shares it.
+    pub start: Offsets,
+    pub warning: Option<String>,
+}
+
+impl TableOpener {
+    /// Opens the table. If it does not exist and there is something to seal, it is created with `schema`, if there is one.
+    pub(crate) async fn open(&self, schema: Option<&SchemaRef>) -> Result<OpenedTable> {
+        let (topic, TopicHistory { id, ancestors }) = (&self.options.source, &self.history);
+        let (mut start, mut warning, mut is_sealed) = (Offsets::new(), None, true);
+        // The oldest comes first, because that decides between two clusters that have failed over from it.
+        for (index, ancestor) in ancestors.iter().enumerate().rev() {
+            let successor = ancestors[..index].last().map_or(*id, |it| it.id);
+            let Some(stored) = Box::pin(self.seal(ancestor.id, successor, schema)).await? else {
+                is_sealed = false;
+                break;
+            };
+            if !stored.is_empty() {
+                start = ancestor.shared(&stored);
+                warning = (start != stored).then(|| {
+                    format!(
+                        "the table has rows that {topic} lost in a failover, so `_offset` repeats"
+                    )
+                });
+            }
+        }
+        let committer = Box::pin(self.committer(*id, self.options.clone())).await?;
+        let (own, exists) = (committer.offsets(), committer.schema().is_some());
+        if own.contains_key(&SEAL) {
+            return Err(self.superseded());
+        } else if exists && !is_sealed {
+            return Err(conflict());
+        } else if !own.is_empty() {
+            (start, warning) = (own, None);
+        } else if exists && start.is_empty() && self.history.is_truncated() {
+            warning = Some(format!(
+                "{topic} has had too many failovers to find older offsets in the table, so any rows from before them repeat"
+            ));
+        }
+        Ok(OpenedTable {
+            committer,
+            start,
+            warning,
+        })
+    }
+
+    /// Returns the final offsets of a history, or `None` if there is neither a table nor a `schema`.
+    async fn seal(
+        &self,
+        id: Uuid,
+        successor: Uuid,
+        schema: Option<&SchemaRef>,
+    ) -> Result<Option<Offsets>> {
+        let seal = (successor.as_u128() % (1 << 53)) as i64;
+        for _ in 0..COMMIT_ATTEMPTS_MAX {
+            let options = TableOptions {
+                removes_files: false,
+                overwriting_job: None,
+                ..self.options.clone()
+            };
+            let mut committer = self.committer(id, options).await?;
+            let mut offsets = committer.offsets();
+            match offsets.remove(&SEAL) {
+                Some(found) if found == seal => return Ok(Some(offsets)),
+                Some(_) => return Err(self.superseded()),
+                None => offsets.insert(SEAL, seal),
+            };
+            match (committer.schema(), schema) {
+                (None, None) => return Ok(None),
+                (None, Some(schema)) => committer.set_schema(schema.clone()).await?,
+                (Some(_), _) => {}
+            }
+            let changes = FileChanges {
+                operation: Operation::Append,
+                added: Vec::new(),
+                removed: Vec::new(),
+            };
+            match committer.commit(changes, &offsets).await {
+                // The next round finds out what the table has kept.
+                Ok(()) | Err(JobError::Conflict(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Err(conflict())
+    }
+
+    async fn committer(&self, id: Uuid, mut options: TableOptions) -> Result<Box<dyn Committer>> {
+        // The name is shortened so that the key is a valid file name.
+        options.source = format!("{:.200}.{id}", options.source);
+        self.sinks
+            .destination(&self.spec)
+            .await?
+            .open(options)
+            .await
+    }
+
+    fn superseded(&self) -> JobError {
+        JobError::Fatal(format!(
+            "topic {} has failed over to another cluster, whose sink has taken over the table; delete this sink. To write the table from here again, first mirror the topic from that cluster",
+            self.options.source
+        ))
+    }
+}

@@ -1,0 +1,111 @@
+//! The checks that a row keeps its key, and each key its partition.
+
+use std::sync::{Arc, Mutex};
+
+use serde::{Deserialize, Serialize};
+use tailwater_jobs::{JobContext, JobError, Partitioners};
+use tailwater_service::lock;
+use tailwater_source::{Offsets, Record, SourceError, TopicReader};
+use tailwater_table::Change;
+
+use super::Merger;
+use crate::committer::KEY_STATE_PROPERTY;
+use crate::error::{OrFatal, Result, with_locked};
+
+/// The names of a primary key's columns, if they are known.
+pub(super) type KeyColumns = Option<String>;
+
+/// The value of [`KEY_STATE_PROPERTY`].
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct KeyState {
+    /// `None` if keys may move between partitions, which are then ordered by timestamp.
+    pub partitioners: Option<Partitioners>,
+    /// The primary key's columns in the change events since the last TRUNCATE.
+    columns: KeyColumns,
+}
+
+impl KeyState {
+    /// Fails if a change has another primary key than the table's rows, which it would never replace.
+    pub(super) fn check_columns(&mut self, change: &Change, columns: Option<&str>) -> Result<()> {
+        if *change == Change::Truncate {
+            self.columns = None;
+        }
+        let Some(new) = columns else {
+            return Ok(());
+        };
+        match self.columns.get_or_insert_with(|| new.to_owned()).as_str() {
+            old if old == new => Ok(()),
+            old => Err(JobError::Fatal(format!(
+                "the primary key has changed from ({old:.200}) to ({new:.200}) without a TRUNCATE, so old rows would remain; create a sink with a new table and --start latest, and then take a new snapshot"
+            ))),
+        }
+    }
+}
+
+/// Returns the error for a moved key. No error policy applies, because skipping would lose most later changes too.
+pub(super) fn moved(subject: &str) -> JobError {
+    JobError::Fatal(format!(
+        "cannot merge {subject}: {}. If each key's timestamps ascend, set --order-by-timestamp; otherwise write the rows to a new topic and table",
+        Partitioners::REASON
+    ))
+}
+
+/// Fails if the record's key may have moved, unless the merge orders by timestamp. Blocks.
+pub(super) fn admit(merger: &mut Merger, partition: i32, record: &Record) -> Result<()> {
+    if let (Some(partitioners), Some(key)) = (&mut merger.keys.partitioners, &record.key) {
+        let framing = merger.decoder.key_framing(record)?;
+        if partitioners.admit(partition, key, &framing).is_none() {
+            let (topic, offset) = (&merger.options.topic, record.offset);
+            return Err(moved(&format!("{topic}-{partition} at offset {offset}")));
+        }
+    }
+    Ok(())
+}
+
+/// Continues with the state that is `stored` in a table. If an earlier version or a merge by timestamp has written the table,
+/// it has no partitioners, and the retained records before `committed` are read again.
+pub(crate) async fn restore_key_state(
+    merger: &Arc<Mutex<Merger>>,
+    stored: &str,
+    committed: &Offsets,
+    context: &JobContext,
+    may_move: bool,
+) -> Result<()> {
+    let partitions = &context.topic.partitions;
+    let mut state = match committed.is_empty() || stored.is_empty() {
+        true => KeyState::default(),
+        false => serde_json::from_str(stored)
+            .or_fatal(&format!("read table property {KEY_STATE_PROPERTY}"))?,
+    };
+    let must_read;
+    (state.partitioners, must_read) = match state.partitioners.take() {
+        _ if may_move => (None, false),
+        Some(known) => (Some(known), false),
+        None if !committed.is_empty() && partitions.len() == 1 => {
+            (Some(Partitioners::single()), false)
+        }
+        None => (
+            Some(Partitioners::new(partitions.len())),
+            !committed.is_empty(),
+        ),
+    };
+    lock(merger).keys = state;
+    if !must_read {
+        return Ok(());
+    }
+    let mut reader = TopicReader::new(context.connect().await?, &context.topic);
+    for (partition, retained) in partitions {
+        let end = committed.get(partition).copied().unwrap_or(0);
+        reader.assign(*partition, retained.start..end.min(retained.end));
+    }
+    // If retention overtakes the reader, the next attempt starts further on.
+    let retriable = |error: SourceError| JobError::Unavailable(error.to_string());
+    while let Some(chunk) = reader.next().await.map_err(retriable)? {
+        with_locked(merger, move |it| {
+            let mut records = chunk.records.iter();
+            records.try_for_each(|record| admit(it, chunk.partition, record))
+        })
+        .await?;
+    }
+    Ok(())
+}
