@@ -1,6 +1,7 @@
-//! Creation of the topics in which services keep their state.
+//! Creation of the topics in which services keep their state, and the check of their access to them.
 
 use tailwater_client::{Client, Error, ErrorCode, NewTopic, Tokio};
+use tailwater_security::Operation::{self, Create, DescribeConfigs, Read, Write};
 
 const REPLICAS: usize = 3;
 
@@ -46,4 +47,36 @@ pub async fn create_state_topic(
         Err(error) if error.error_code() != Some(ErrorCode::TopicAlreadyExists) => Err(error),
         _ => Ok(()),
     }
+}
+
+/// Returns the first of `Read`, `Write` and `DescribeConfigs` that the client's user lacks on a topic.
+///
+/// # Errors
+/// Fails if the topic neither exists nor may be created, or a request fails.
+pub async fn missing_topic_permission(
+    client: &mut Client<Tokio>,
+    name: &str,
+) -> Result<Option<Operation>, Error> {
+    let mut by_topic = Box::pin(client.topic_operations(&[name])).await?;
+    let allowed = by_topic.remove(name).unwrap_or_default();
+    let missing = [Read, Write, DescribeConfigs]
+        .into_iter()
+        .find(|it| !allowed.contains(it));
+    if missing.is_some() || allowed.contains(&Create) {
+        return Ok(missing);
+    }
+    let topics = Box::pin(client.describe(Some(&[name]))).await?.topics;
+    let unknown = ErrorCode::UnknownTopicOrPartition.code();
+    if topics.get(name).is_none_or(|it| it.error == unknown) {
+        // Create on the cluster also suffices.
+        let topic = NewTopic {
+            name: name.to_owned(),
+            partitions: None,
+            replicas: None,
+            configs: Vec::new(),
+        };
+        let only_validate = true;
+        Box::pin(client.create_topic(&topic, only_validate)).await?;
+    }
+    Ok(None)
 }

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{Config, NewTopic, Producer, ProducerConfig, Record, Tokio};
-use tailwater_security::Operation::{Create, DescribeConfigs, Read, Write};
-use tailwater_service::{KnownBrokers, create_state_topic, lock};
+use tailwater_client::{Config, Producer, ProducerConfig, Record, Tokio};
+use tailwater_service::{KnownBrokers, create_state_topic, lock, missing_topic_permission};
 use tailwater_source::{SourceError, TopicReader, TopicSnapshot};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
@@ -51,30 +50,12 @@ impl JobLog {
     /// Checks that the credentials may use the topic. It logs in again, because open connections outlast a password.
     pub(crate) async fn check_access(&self) -> Result<(), JobError> {
         let mut client = connect(&self.config()).await?;
-        let mut by_topic = Box::pin(client.topic_operations(&[TOPIC])).await?;
-        let allowed = by_topic.remove(TOPIC).unwrap_or_default();
-        if let Some(operation) = [Read, Write, DescribeConfigs]
-            .iter()
-            .find(|it| !allowed.contains(it))
-        {
-            return Err(JobError::Forbidden(format!(
+        match missing_topic_permission(&mut client, TOPIC).await? {
+            Some(operation) => Err(JobError::Forbidden(format!(
                 "its Kafka user lacks {operation:?} on {TOPIC}"
-            )));
+            ))),
+            None => Ok(()),
         }
-        if !allowed.contains(&Create)
-            && let Err(SourceError::UnknownTopic(_)) = TopicSnapshot::load(&mut client, TOPIC).await
-        {
-            // Create on the cluster also suffices.
-            let topic = NewTopic {
-                name: TOPIC.to_owned(),
-                partitions: None,
-                replicas: None,
-                configs: Vec::new(),
-            };
-            let only_validate = true;
-            Box::pin(client.create_topic(&topic, only_validate)).await?;
-        }
-        Ok(())
     }
 
     /// Brings the state up to the end of the topic.

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use tailwater_client::kafka_protocol::messages::{
     DeleteGroupsRequest, EndTxnRequest, GroupId, HeartbeatRequest, ProducerId, TransactionalId,
 };
-use tailwater_client::{Client, ConfigResource, ErrorCode, NewTopic, Tokio};
+use tailwater_client::{Client, ConfigResource, ErrorCode, Tokio};
 use tailwater_feed::describe;
-use tailwater_security::Operation::{self, Create, DescribeConfigs, Read, Write};
+use tailwater_service::missing_topic_permission;
 
 use crate::compaction::check_not_compacted;
 use crate::error::{MqttError, Result};
@@ -33,9 +33,9 @@ async fn check(gateway: Arc<Gateway>) -> Result<()> {
     let (environment, was_started) = (&gateway.environment, gateway.was_started().await);
     let mut client = environment.connect().await?;
     if environment.context.requires_credentials() {
-        check_topic_acls(&mut client, STATE_TOPIC, &[Read, Write, DescribeConfigs]).await?;
+        check_topic_acls(&mut client, STATE_TOPIC).await?;
         for topic in environment.routes.topics() {
-            check_topic_acls(&mut client, &topic, &[Read, Write, DescribeConfigs]).await?;
+            check_topic_acls(&mut client, &topic).await?;
         }
         check_transaction_acl(&mut client).await?;
         check_group_acls(&mut client).await?;
@@ -70,29 +70,11 @@ fn lacks(permission: &str) -> MqttError {
     MqttError::unavailable(format!("its Kafka user lacks {permission}"))
 }
 
-/// Fails unless the `needed` operations are allowed, and the topic exists or may be created.
-async fn check_topic_acls(
-    client: &mut Client<Tokio>,
-    name: &str,
-    needed: &[Operation],
-) -> Result<()> {
-    let mut by_topic = Box::pin(client.topic_operations(&[name])).await?;
-    let allowed = by_topic.remove(name).unwrap_or_default();
-    if let Some(operation) = needed.iter().find(|it| !allowed.contains(it)) {
-        return Err(lacks(&format!("{operation:?} on {name}")));
+async fn check_topic_acls(client: &mut Client<Tokio>, name: &str) -> Result<()> {
+    match missing_topic_permission(client, name).await? {
+        Some(operation) => Err(lacks(&format!("{operation:?} on {name}"))),
+        None => Ok(()),
     }
-    if !allowed.contains(&Create) && topic_id(client, name).await?.is_none() {
-        // Create on the cluster also suffices.
-        let topic = NewTopic {
-            name: name.to_owned(),
-            partitions: None,
-            replicas: None,
-            configs: Vec::new(),
-        };
-        let only_validate = true;
-        Box::pin(client.create_topic(&topic, only_validate)).await?;
-    }
-    Ok(())
 }
 
 /// Aborts a transaction that does not exist. That changes nothing, and any broker checks the Write permission first.
