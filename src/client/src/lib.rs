@@ -123,6 +123,7 @@ pub use sasl::SaslCredentials;
 pub use share_consumer::{AcknowledgeType, ShareConsumer, ShareRecord};
 pub use share_decoder::SharePollReport;
 pub use share_groups::ShareOffsets;
+pub use tailwater_codec::messages::ShareGap;
 pub use tailwater_record::{Codec, Compression};
 pub use tailwater_security as security;
 pub use tailwater_wire::forwarding::AclHosts;

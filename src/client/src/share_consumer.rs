@@ -90,6 +90,10 @@ pub struct ShareConsumer<R: Runtime> {
     /// topic. It then gets only committed records, whatever the group's isolation level.
     /// Apache Kafka ignores this, as [`SharePollReport::is_limit_waived`] shows.
     pub waives_delivery_limit: bool,
+    /// Asks the leaders not to skip deleted records before [`Self::pass_gap`]. The caller must use [`Self::poll_once`],
+    /// and read [`SharePollReport::gaps`]. Apache Kafka ignores this.
+    pub stops_at_gaps: bool,
+    reported_gaps: BTreeMap<PartitionId, m::ShareGap>,
     decoder: ShareDecoder,
     client: Client<R>,
     /// The next heartbeat, with the member's ID and epoch.
@@ -152,6 +156,8 @@ impl<R: Runtime> ShareConsumer<R> {
         Self {
             poll_bytes_max: DECODED_BYTES_MAX,
             waives_delivery_limit: false,
+            stops_at_gaps: false,
+            reported_gaps: BTreeMap::new(),
             decoder: ShareDecoder::new(),
             client,
             heartbeat: m::ShareGroupHeartbeatRequest {
@@ -238,6 +244,12 @@ impl<R: Runtime> ShareConsumer<R> {
     /// records are then rejected. The caller must use [`poll_once`](Self::poll_once), and read its [`report`](Self::report).
     pub fn limit_decoding(&mut self, queue: Arc<dyn DecodeQueue>) {
         self.decoder.batches.queue = Some(queue);
+    }
+
+    /// Lets later fetches move the group past a gap.
+    pub fn pass_gap(&mut self, gap: m::ShareGap) {
+        self.reported_gaps
+            .insert((gap.topic_id, gap.partition), gap);
     }
 
     /// Frees the decompression buffers and the permit for the last poll's records.
@@ -457,6 +469,9 @@ impl<R: Runtime> ShareConsumer<R> {
             share_acquire_mode: 1,
             is_renew_ack: false,
             waive_delivery_limit: self.waives_delivery_limit.then_some(true),
+            reported_gaps: self
+                .stops_at_gaps
+                .then(|| self.reported_gaps.values().copied().collect()),
             topics: topics_of(
                 partitions
                     .difference(&session.partitions)
@@ -491,7 +506,10 @@ impl<R: Runtime> ShareConsumer<R> {
         self.sessions.insert(node, session);
         self.lock_duration =
             Duration::from_millis(response.acquisition_lock_timeout_ms.max(0) as u64);
-        self.decoder.report.is_limit_waived = response.is_delivery_limit_waived;
+        let report = &mut self.decoder.report;
+        report.is_limit_waived = response.is_delivery_limit_waived;
+        report.may_skip_gaps |= response.gaps.is_none();
+        report.gaps.extend(response.gaps.into_iter().flatten());
         self.decoder.batches.begin_poll(self.poll_bytes_max);
         let mut result = Ok(());
         for topic in response.responses {

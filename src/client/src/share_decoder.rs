@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tailwater_codec::messages::{AcquiredRecords, ShareFetchedPartition};
+use tailwater_codec::messages::{AcquiredRecords, ShareFetchedPartition, ShareGap};
 
 use crate::AcknowledgeType::{Reject, Release};
 use crate::decode::{Decoder, PartitionReader, Undecodable};
@@ -22,12 +22,17 @@ pub struct SharePollReport {
     pub acquired: Vec<(i32, AcquiredRecords)>,
     /// The records that the next commit rejects.
     pub undecodable: Vec<Undecodable>,
+    /// The gaps at which the leaders stopped.
+    pub gaps: Vec<ShareGap>,
+    /// Whether any leader so far was not asked to stop at gaps, or does not support that.
+    pub may_skip_gaps: bool,
 }
 
 impl SharePollReport {
     pub(crate) fn clear(&mut self) {
         self.acquired.clear();
         self.undecodable.clear();
+        self.gaps.clear();
     }
 }
 

@@ -126,10 +126,8 @@ def test_connected_member_is_told_of_deleted_records(broker, topic, gateway):
     assert f"to 99 of {topic}-0 were deleted" in notice(member.until_closed()[-1])
 
 
-@pytest.mark.slow
-def test_compaction_during_an_absence_is_reported(broker, topic, gateway):
-    leave(broker, client := gateway.subscriber("#", **PERSISTENT))
-    gateway.stop()
+def compact_once(broker, topic):
+    """Writes the values `a`, `compacted` and some `later`, and has compaction on until the second is removed."""
     broker.cli.run("configs", "set", "--topic", topic, "cleanup.policy=compact", "segment.ms=100", "min.cleanable.dirty.ratio=0")
     broker.produce(topic, [("kept", "a"), ("name", "compacted")])
 
@@ -139,4 +137,16 @@ def test_compaction_during_an_absence_is_reported(broker, topic, gateway):
 
     broker.wait("the topic is compacted", is_compacted)
     broker.cli.run("configs", "set", "--topic", topic, "cleanup.policy=delete")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("topic_filter", ["#", "$share/absent/#"])
+def test_compaction_during_an_absence_is_reported(broker, topic, gateway, topic_filter):
+    leave(broker, client := gateway.subscriber(topic_filter, **PERSISTENT))
+    gateway.stop()
+    compact_once(broker, topic)
     assert "messages may be lost" in notice(gateway.start().resume(client).until_closed()[-1])
+    client = gateway.resume(client)
+    assert "messages may be lost" in notice(client.connack)
+    broker.produce(topic, [b"last"])
+    assert b"later" in payloads_before(client, b"last")

@@ -10,6 +10,7 @@ from system.gateways.amqp_support import AmqpGateway, Client, body_of, detached
 from system.gateways.api_clients import metric
 from system.gateways.mqtt_client import PUBLISH
 from system.gateways.mqtt_gateway import PERSISTENT, Gateway, payloads_before
+from system.gateways.test_mqtt_gaps import compact_once
 from system.gateways.test_reading import write_batch, write_undecodable
 from system.harness.deployment import unique
 
@@ -21,7 +22,7 @@ def broker(unstarted_broker):
     if not unstarted_broker.is_tailwater:
         unstarted_broker.configure({f"share.coordinator.state.topic.{it}": 1 for it in ("num.partitions", "replication.factor", "min.isr")})
         unstarted_broker.configure({"group.share.delivery.count.limit": KAFKA_LIMIT})
-    return unstarted_broker.start()
+    return unstarted_broker.configure({"log.cleaner.backoff.ms": 100}).start()
 
 
 @pytest.fixture(scope="module")
@@ -106,6 +107,33 @@ def test_attached_receiver_is_told_of_deleted_records_that_its_fetch_has_passed(
         assert receiver.receive().body == 3
         receiver.receive()
     assert client.receiver(topic).receive().body == 3
+
+
+def test_queue_reports_a_deleted_record_behind_which_others_are_in_flight(broker, amqp, client):
+    client.send(topic := broker.topic(), *range(3))
+    with Client(amqp.url) as other:
+        with contextlib.closing(client.receiver(topic)) as first:
+            assert first.receive().body == 0
+            holder = other.receiver(topic)
+            assert len(other.drain(holder, 2)) == 2
+        broker.delete_records(topic, 1)
+        with detached("link:detach-forced"):
+            client.receiver(topic).receive()
+
+
+@pytest.mark.slow
+@pytest.mark.brokers("standalone", "kafka")
+def test_queue_reports_compacted_records_once(broker, client):
+    compact_once(broker, topic := broker.topic())
+    with detached("link:detach-forced"):
+        receiver = client.receiver(topic)
+        while True:
+            receiver.receive()
+            receiver.accept()
+    client.send(topic, "last")
+    receiver = client.receiver(topic)
+    while receiver.receive().body != "last":
+        receiver.accept()
 
 
 def test_delivery_limit_applies_with_a_dead_letter_topic(broker, client):

@@ -1,15 +1,18 @@
 //! Reading a partition for a share fetch, and locking the records that the response will have.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tailwater_codec::messages::{ShareFetchRequest, ShareGap};
 use tailwater_group::{Acquisition, DeliveryRules, DeliveryWindow};
 use tailwater_partition::Isolation;
 use tailwater_record::{BatchHeader, HEADER_BYTES};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Instant, ReadyMarker, now};
+use tailwater_storage::TopicPartition;
 
 use super::partition::SharePartition;
 use super::{ShareError, ShareKey};
@@ -34,6 +37,47 @@ pub(super) struct AcquireRequest {
     pub(super) fetch: Acquisition,
     pub(super) bytes_max: usize,
     pub(super) first_batch_bytes_max: usize,
+    pub(super) gap_check: Option<GapCheck>,
+}
+
+/// The check that keeps a fetch from moving its group past deleted records until the member has reported them.
+#[derive(Clone, Copy)]
+pub(super) struct GapCheck {
+    tp: TopicPartition,
+    reported: Option<ShareGap>,
+}
+
+impl GapCheck {
+    /// Returns the check for a partition, if the request asks for one.
+    pub(super) fn new(request: &ShareFetchRequest, tp: TopicPartition) -> Option<Self> {
+        let all = request.reported_gaps.as_ref()?;
+        let index =
+            all.binary_search_by_key(&(tp.topic, tp.partition), |it| (it.topic_id, it.partition));
+        Some(Self {
+            tp,
+            reported: index.ok().map(|it| all[it]),
+        })
+    }
+
+    fn unreported(&self, offsets: Range<i64>, is_partial: bool) -> Option<ShareGap> {
+        let gap = ShareGap {
+            topic_id: self.tp.topic,
+            partition: self.tp.partition,
+            first_offset: offsets.start,
+            last_offset: offsets.end - 1,
+            is_partial,
+        };
+        self.reported
+            .is_none_or(|it| !it.covers(&gap))
+            .then_some(gap)
+    }
+
+    /// Returns the gap below the log start, unless it is reported.
+    fn find_deleted(&self, share: &SharePartition) -> Option<ShareGap> {
+        let log_start = share.log.log_start();
+        let first = share.window.borrow().first_available(0..log_start)?;
+        self.unreported(first..log_start, false)
+    }
 }
 
 pub(super) struct Acquired {
@@ -43,6 +87,8 @@ pub(super) struct Acquired {
     /// The size of a first batch that needs a larger reservation, or 0.
     pub(super) oversized_batch_bytes: usize,
     pub(super) readiness: Readiness,
+    /// The unreported gap at which the fetch stopped.
+    pub(super) gap: Option<ShareGap>,
 }
 
 /// When a session should ask a partition again: at once if it is `Ready`, and otherwise when the marker is set.
@@ -87,6 +133,7 @@ pub(super) async fn acquire(
         retained_bytes: 0,
         oversized_batch_bytes: 0,
         readiness: Readiness::AwaitingRecords,
+        gap: None,
     };
     if !share.attach(broker, holder, request.marker, request.is_added)? {
         return Ok(result.with(Readiness::AwaitingWrite));
@@ -95,7 +142,11 @@ pub(super) async fn acquire(
         share.change(broker, |window, rules| window.release(rules, |_, _| true));
     }
     let settings = share.settings(broker);
-    share.skip_deleted(broker, &settings.rules);
+    result.gap = request.gap_check.and_then(|it| it.find_deleted(&share));
+    if result.gap.is_some() {
+        return Ok(result.with(Readiness::Ready));
+    }
+    share.skip_deleted(broker);
     let Some(from) = share.window.borrow().next_available(&settings.rules) else {
         return Ok(result);
     };
@@ -123,8 +174,15 @@ pub(super) async fn acquire(
     if read.bytes == 0 && !read.starved {
         return Ok(result);
     }
-    result.records = share.change(broker, |window, rules| {
-        lock_batches(window, rules, from, &read, &mut result.fetch)
+    (result.records, result.gap) = share.change(broker, |window, rules| {
+        lock_batches(
+            window,
+            rules,
+            from,
+            &read,
+            &mut result.fetch,
+            request.gap_check,
+        )
     });
     if !result.records.is_empty() {
         result.retained_bytes = read.retained_bytes.max(read.bytes);
@@ -133,16 +191,23 @@ pub(super) async fn acquire(
     Ok(result.with(Readiness::Ready))
 }
 
-/// Acquires what is still available of a read that began at `from`, and returns the batches that contain it.
+/// Acquires what is still available of a read that began at `from`. Returns the batches that contain it, and the gap
+/// that stopped it.
 fn lock_batches(
     window: &mut DeliveryWindow,
     rules: &DeliveryRules,
     mut from: i64,
     read: &ReadOutcome,
     fetch: &mut Acquisition,
-) -> Vec<Bytes> {
+    gap_check: Option<GapCheck>,
+) -> (Vec<Bytes>, Option<ShareGap>) {
+    // Compaction leaves many gaps, so one report covers the rest of the log.
+    let find_gap = |window: &DeliveryWindow, sparse: Range<i64>| {
+        gap_check?.unreported(window.first_available(sparse)?..read.high_watermark, true)
+    };
+    let (mut checked_end, mut gap) = (from, None);
     let (mut cursor, at) = (BatchCursor::new(&read.records), since_start(now()));
-    let mut kept = Vec::<std::ops::Range<usize>>::new();
+    let mut kept = Vec::<Range<usize>>::new();
     let mut is_complete = true;
     while is_complete && let Some((header, bytes)) = cursor.next() {
         let is_aborted = header.attributes.is_transactional()
@@ -150,6 +215,16 @@ fn lock_batches(
                 it.producer_id == header.producer_id
                     && (it.first_offset..=it.last_offset).contains(&header.base_offset)
             });
+        let is_intact = header.base_offset + i64::from(header.record_count) == header.next_offset();
+        let sparse_end = match is_intact || is_aborted || header.attributes.is_control() {
+            true => header.base_offset,
+            false => header.next_offset(),
+        };
+        gap = find_gap(window, checked_end..sparse_end);
+        if gap.is_some() {
+            break;
+        }
+        checked_end = header.next_offset();
         if is_aborted || header.attributes.is_control() || header.record_count == 0 {
             continue;
         }
@@ -164,15 +239,23 @@ fn lock_batches(
         }
     }
     if is_complete && cursor.is_at_end() {
-        window.skip(from..read.next_offset);
+        gap = gap.or_else(|| find_gap(window, checked_end..read.next_offset));
+        if gap.is_none() {
+            window.skip(from..read.next_offset);
+        }
     }
-    kept.into_iter()
-        .flat_map(|range| slices_in(&read.records, range))
-        .collect()
+    if gap.is_some() {
+        // The member's next report replaces the one that covered these.
+        window.skip(from..checked_end);
+    }
+    let batches = kept
+        .into_iter()
+        .flat_map(|range| slices_in(&read.records, range));
+    (batches.collect(), gap)
 }
 
 /// Returns a range of the bytes in consecutive slices.
-fn slices_in(slices: &[Bytes], mut range: std::ops::Range<usize>) -> impl Iterator<Item = Bytes> {
+fn slices_in(slices: &[Bytes], mut range: Range<usize>) -> impl Iterator<Item = Bytes> {
     slices.iter().filter_map(move |slice| {
         let part = range.start.min(slice.len())..range.end.min(slice.len());
         range = range.start.saturating_sub(slice.len())..range.end.saturating_sub(slice.len());
@@ -200,7 +283,7 @@ impl<'a> BatchCursor<'a> {
 }
 
 impl Iterator for BatchCursor<'_> {
-    type Item = (BatchHeader, std::ops::Range<usize>);
+    type Item = (BatchHeader, Range<usize>);
 
     fn next(&mut self) -> Option<Self::Item> {
         let header = match self.rest.front()? {

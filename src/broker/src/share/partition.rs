@@ -130,17 +130,12 @@ impl SharePartition {
     }
 
     /// Finishes the offsets below the log start, and warns if one of them awaited delivery.
-    pub(super) fn skip_deleted(&self, broker: &BrokerShard, rules: &DeliveryRules) {
+    pub(super) fn skip_deleted(&self, broker: &BrokerShard) {
         let log_start = self.log.log_start();
         if self.window.borrow().start() >= log_start {
             return;
         }
-        let unlimited = DeliveryRules {
-            locks_max: i64::MAX,
-            ..*rules
-        };
-        let next = self.window.borrow().next_available(&unlimited);
-        if let Some(first_offset) = next.filter(|it| *it < log_start)
+        if let Some(first_offset) = self.window.borrow().first_available(0..log_start)
             && now() >= self.next_gap_warning.get()
         {
             self.next_gap_warning.set(now() + GAP_WARNING_INTERVAL);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, select};
 use tailwater_codec::messages::{
-    AcknowledgeTopic, AcknowledgementBatch, ShareFetchRequest, ShareFetchedPartition,
+    AcknowledgeTopic, AcknowledgementBatch, ShareFetchRequest, ShareFetchedPartition, ShareGap,
 };
 use tailwater_group::{Acquisition, GroupError, HolderId};
 use tailwater_metadata::TopicTarget;
@@ -19,7 +19,7 @@ use tailwater_shards::{
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
-use super::acquire::{AcquireRequest, Acquired, Readiness, acquire};
+use super::acquire::{AcquireRequest, Acquired, GapCheck, Readiness, acquire};
 use super::partition::COMMIT_WAIT_MAX;
 use super::{SettingsCache, ShareError, ShareKey, ShareMemory};
 use crate::broker::BrokerShard;
@@ -53,6 +53,8 @@ pub struct ShareOutcome {
     pub lock_duration: Duration,
     /// Whether the delivery limit is waived, if the request asked for that.
     pub is_delivery_limit_waived: Option<bool>,
+    /// The unreported gaps at which the fetch stopped, if the request asked for that.
+    pub gaps: Option<Vec<ShareGap>>,
     /// The memory of the records, to be held until they are sent.
     pub reservation: Option<ResponseReservation>,
 }
@@ -130,6 +132,7 @@ impl Broker {
         let mut outcome = ShareOutcome {
             lock_duration: rules.lock_duration,
             is_delivery_limit_waived: request.waive_delivery_limit.map(|it| !rules.has_limit(it)),
+            gaps: request.reported_gaps.is_some().then(Vec::new),
             ..ShareOutcome::default()
         };
         session
@@ -372,6 +375,7 @@ impl ShareSession {
             };
             if now() >= deadline
                 || broker.is_stopping()
+                || outcome.gaps.as_ref().is_some_and(|it| !it.is_empty())
                 || outcome.partitions.values().any(|it| it.error_code != 0)
             {
                 return;
@@ -427,6 +431,7 @@ impl ShareSession {
                 fetch: fetch.clone(),
                 bytes_max: limits.0 - retained,
                 first_batch_bytes_max: if retained == 0 { limits.1 } else { 0 },
+                gap_check: GapCheck::new(request, tp),
             };
             match self.acquire_from(part, authorize).await {
                 Err(ShareError { code, message }) => {
@@ -437,6 +442,7 @@ impl ShareSession {
                     return (0, found.oversized_batch_bytes);
                 }
                 Ok(found) if found.records.is_empty() => {
+                    outcome.gaps.iter_mut().for_each(|it| it.extend(found.gap));
                     if found.readiness != Readiness::Ready {
                         self.ready.remove(&slot);
                     }

@@ -167,15 +167,15 @@ impl Field for RecordSlices {
 
 /// Defines structures that implement [`Field`](crate::kafka::flexible::Field).
 ///
-/// `name: Type [since 2]` is absent before version 2, and then has its default. One optional tagged field may follow the
-/// others, as `[tag 0] name: Type`.
+/// `name: Type [since 2]` is absent before version 2, and then has its default. Optional tagged fields may follow the
+/// others in ascending order, as `[tag 0] name: Type`.
 #[macro_export]
 macro_rules! flexible_structs {
     ($(
         $(#[$attribute:meta])*
         $visibility:vis struct $name:ident {
             $($field:ident: $type:ty $([since $since:literal])?,)*
-            $([tag $tag:literal] $tagged:ident: $tagged_type:ty,)?
+            $([tag $tag:literal] $tagged:ident: $tagged_type:ty,)*
         }
     )*) => {$(
         $(#[$attribute])*
@@ -183,7 +183,7 @@ macro_rules! flexible_structs {
         #[allow(missing_docs, reason = "the fields are those of Kafka's protocol guide")]
         $visibility struct $name {
             $($visibility $field: $type,)*
-            $($visibility $tagged: Option<$tagged_type>,)?
+            $($visibility $tagged: Option<$tagged_type>,)*
         }
 
         impl $crate::kafka::flexible::Field for $name {
@@ -196,7 +196,7 @@ macro_rules! flexible_structs {
                     $(if _tag == $tag {
                         value.$tagged = Some($crate::kafka::flexible::Field::read(_from, version)?);
                         return Ok(true);
-                    })?
+                    })*
                     Ok(false)
                 })?;
                 Ok(value)
@@ -207,10 +207,11 @@ macro_rules! flexible_structs {
                 $(if (0 $(+ $since)?..).contains(&version) {
                     Field::write(&self.$field, out, version);
                 })*
+                let present: &[u32] = &[$(self.$tagged.is_some().into()),*];
+                Write::put_varint(&mut out.buffer, present.iter().sum());
                 $(if let Some(value) = &self.$tagged {
-                    return Write::put_tags(&mut out.buffer, &[($tag, &Field::encoded(value, version))]);
-                })?
-                Write::put_tags(&mut out.buffer, &[]);
+                    Write::put_tagged_field(&mut out.buffer, $tag, &Field::encoded(value, version));
+                })*
             }
         }
     )*};

@@ -92,6 +92,7 @@ crate::flexible_structs! {
 
     /// The request of ShareFetch. With Tailwater's `waive_delivery_limit`, the acquired records are not archived at the
     /// delivery limit unless the group has a dead-letter topic, and only committed records are acquired.
+    /// With `reported_gaps`, which is sorted by partition and has at most one for each, the fetch stops at any other gap.
     pub struct ShareFetchRequest {
         group_id: Option<Text>,
         member_id: Option<Text>,
@@ -106,6 +107,18 @@ crate::flexible_structs! {
         topics: Vec<AcknowledgeTopic>,
         forgotten_topics_data: Vec<TopicIdPartitions>,
         [tag 10000] waive_delivery_limit: bool,
+        [tag 10001] reported_gaps: Vec<ShareGap>,
+    }
+
+    /// Offsets whose records were deleted before a share group had consumed them. If `is_partial`, as after compaction,
+    /// the range extends to the end of the log and may still have records. Not in Apache Kafka.
+    #[derive(Copy)]
+    pub struct ShareGap {
+        topic_id: Uuid,
+        partition: i32,
+        first_offset: i64,
+        last_offset: i64,
+        is_partial: bool,
     }
 
     /// A topic of a ShareFetch or ShareAcknowledge request.
@@ -127,7 +140,8 @@ crate::flexible_structs! {
         acknowledge_types: Vec<i8>,
     }
 
-    /// The response of ShareFetch. It has `is_delivery_limit_waived` if the request asked for that.
+    /// The response of ShareFetch. It has `is_delivery_limit_waived` if the request asked for that,
+    /// and the `gaps` at which it stopped if the request had `reported_gaps`.
     pub struct ShareFetchResponse {
         throttle_time_ms: i32,
         error_code: i16,
@@ -136,6 +150,7 @@ crate::flexible_structs! {
         responses: Vec<ShareFetchedTopic>,
         node_endpoints: Vec<LeaderEndpoint>,
         [tag 10000] is_delivery_limit_waived: bool,
+        [tag 10001] gaps: Vec<ShareGap>,
     }
 
     /// A topic of a ShareFetch response.
@@ -328,5 +343,14 @@ crate::flexible_structs! {
         topic_id: Uuid,
         error_code: i16,
         error_message: Option<Text>,
+    }
+}
+
+impl ShareGap {
+    /// Returns whether a report of this gap includes `other`, which is of the same partition.
+    pub fn covers(&self, other: &Self) -> bool {
+        self.is_partial == other.is_partial
+            && (self.first_offset..=self.last_offset).contains(&other.first_offset)
+            && (self.is_partial || other.last_offset <= self.last_offset)
     }
 }

@@ -248,6 +248,20 @@ impl DeliveryWindow {
             .or((self.unfinished < rules.locks_max).then_some(self.end))
     }
 
+    /// Returns the first of `offsets` that awaits delivery, whatever the limit of locks.
+    pub fn first_available(&self, offsets: Range<i64>) -> Option<i64> {
+        if offsets.is_empty() {
+            return None;
+        }
+        let released = self
+            .overlapping(&offsets)
+            .find(|(_, run)| run.state == State::Available);
+        let first = released
+            .map_or(self.end, |(first, _)| first)
+            .max(offsets.start);
+        (first < offsets.end).then_some(first)
+    }
+
     /// Returns when the next lock expires.
     pub fn next_deadline(&self) -> Option<Duration> {
         self.runs

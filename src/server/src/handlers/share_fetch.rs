@@ -215,6 +215,7 @@ fn respond(
         responses,
         node_endpoints: nodes.collect(),
         is_delivery_limit_waived: outcome.is_delivery_limit_waived,
+        gaps: outcome.gaps,
     };
     (response, outcome.reservation)
 }

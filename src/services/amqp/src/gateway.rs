@@ -1,7 +1,5 @@
 //! The state that all connections share, and the state that the links of one connection share.
 
-use std::collections::VecDeque;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -9,7 +7,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tailwater_feed::{Feeds, QueueMetrics};
 use tailwater_service::{
-    Caller, ConnectedClient, MemoryReservation, Quota, ServiceContext, lock, reserve_memory,
+    Caller, ConnectedClient, MemoryReservation, Quota, ServiceContext, reserve_memory,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -21,8 +19,6 @@ const LINKS_MAX: usize = 16_384;
 const USER_LINKS_MAX: usize = 4096;
 const OWN_CLIENTS_MAX: usize = 1024;
 const USER_OWN_CLIENTS_MAX: usize = 256;
-/// Beyond this, the oldest gap is forgotten, and may be reported again.
-const REPORTED_GAPS_MAX: usize = 4096;
 
 /// One instance of the gateway.
 pub(crate) struct Gateway {
@@ -38,8 +34,6 @@ pub(crate) struct Gateway {
     pub(crate) rejected_messages: Counter,
     pub(crate) failed_settlements: Counter,
     pub(crate) queues: QueueMetrics,
-    /// The hashes of the gaps that have been reported to receivers, oldest first.
-    reported_gaps: Mutex<VecDeque<u64>>,
     /// When a client of an older protocol version was last logged.
     pub(crate) old_version_logged: Mutex<Option<Instant>>,
 }
@@ -77,24 +71,8 @@ impl Gateway {
             ),
             queues: QueueMetrics::new(&context),
             old_version_logged: Mutex::default(),
-            reported_gaps: Mutex::default(),
             context,
         }
-    }
-
-    /// Records that a group's gap is reported to a receiver, and returns whether that is the first time.
-    pub(crate) fn remember_gap(&self, group: &str, gap: &str) -> bool {
-        let mut hasher = DefaultHasher::new();
-        (group, gap).hash(&mut hasher);
-        let (hash, mut reported) = (hasher.finish(), lock(&self.reported_gaps));
-        if reported.contains(&hash) {
-            return false;
-        }
-        if reported.len() == REPORTED_GAPS_MAX {
-            reported.pop_front();
-        }
-        reported.push_back(hash);
-        true
     }
 }
 

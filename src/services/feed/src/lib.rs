@@ -16,6 +16,7 @@
 //! ```
 
 pub mod api;
+mod compacted;
 mod decoding;
 mod error;
 mod feed;
@@ -34,12 +35,13 @@ mod topic;
 
 use std::time::Duration;
 
+pub use compacted::find_compacted;
 pub use decoding::{decode_queue, log_undecodable, resume_message};
 pub use error::FeedError;
 pub use feeds::Feeds;
 pub use position::Position;
 pub use queue::{QueueMember, QueueMetrics};
-pub use queue_gaps::GapDetector;
+pub use queue_gaps::{GapDetector, GapNotice};
 pub use raw::RawFormat;
 pub use render::{Page, Render};
 pub use routes::{Routes, is_valid_filter, is_valid_name, matches};

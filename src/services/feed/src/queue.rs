@@ -10,8 +10,9 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use tailwater_client::{Client, ConfigResource, Error, ShareConsumer, ShareRecord, Tokio, Topic};
 use tailwater_service::{Caller, ServiceContext};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
+use crate::queue_gaps::ConfirmedGaps;
 use crate::{GapDetector, decode_queue};
 
 /// The lowest valid `share.delivery.count.limit`, which is assumed if the real one cannot be read.
@@ -20,12 +21,13 @@ const LIMIT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 const LIMIT_AGE_MAX: Duration = Duration::from_secs(5);
 const POLL_BYTES: usize = 4 << 20;
 
-/// A gateway's counters of the records that its share groups may not deliver.
+/// A gateway's counters of the records that its share groups may not deliver, and the gaps that it has reported.
 #[derive(Clone)]
 pub struct QueueMetrics {
     undecodable_records: Counter,
     last_deliveries: Counter,
     gaps: Counter,
+    confirmed_gaps: ConfirmedGaps,
 }
 
 impl QueueMetrics {
@@ -46,6 +48,7 @@ impl QueueMetrics {
                 "queue_gaps",
                 "Times that a consumer found records deleted that its share group may not have received",
             ),
+            confirmed_gaps: ConfirmedGaps::default(),
             last_deliveries: counter(
                 "queue_last_deliveries",
                 "Deliveries after which the broker may skip an unacknowledged record",
@@ -76,7 +79,7 @@ async fn read_delivery_limit(caller: &Caller, group: &str) -> Option<i16> {
 pub struct QueueMember {
     /// The consumer, for acknowledgements. Fetch with [`Self::poll`].
     pub consumer: ShareConsumer<Tokio>,
-    /// The check for deleted records, which the gateway must run.
+    /// The check for deleted records, which the gateway must run. A partition waits until its notice is confirmed.
     pub gaps: Arc<GapDetector>,
     caller: Caller,
     /// The delivery limit, and the time of its lookup.
@@ -107,9 +110,16 @@ impl QueueMember {
         consumer.limit_decoding(decode_queue(principal));
         consumer.poll_bytes_max = POLL_BYTES;
         consumer.waives_delivery_limit = true;
+        consumer.stops_at_gaps = true;
         Self {
             consumer,
-            gaps: Arc::new(GapDetector::new(caller, group, &topic.name, &metrics.gaps)),
+            gaps: Arc::new(GapDetector::new(
+                caller,
+                group,
+                &topic.name,
+                &metrics.gaps,
+                &metrics.confirmed_gaps,
+            )),
             caller: caller.clone(),
             limit: None,
             group: group.into(),
@@ -149,9 +159,10 @@ impl QueueMember {
     ) -> Result<Vec<ShareRecord>, Error> {
         let result = self.consumer.poll_once(records_max, wait).await;
         self.log_undecodable();
-        for (partition, range) in &self.consumer.report().acquired {
-            self.gaps
-                .record_delivery(*partition, range.first_offset..=range.last_offset);
+        let awaits_notice = self.gaps.handle_poll(&mut self.consumer);
+        if awaits_notice && self.consumer.report().acquired.is_empty() {
+            // The leader has responded without waiting.
+            sleep(wait).await;
         }
         self.refresh_limit().await;
         self.log_last_deliveries();

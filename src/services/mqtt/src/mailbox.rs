@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock};
 
+use tailwater_feed::GapNotice;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::delivery::Lease;
@@ -16,7 +17,7 @@ pub(crate) struct Mailbox {
     pub(crate) leases: Mutex<VecDeque<Lease>>,
     pub(crate) credit: Arc<Semaphore>,
     /// The records that a shared subscription has lost, until the connection has noted that in its session.
-    pub(crate) gap: Mutex<Option<Arc<str>>>,
+    pub(crate) gap: Mutex<Option<Arc<GapNotice>>>,
     closed: OnceLock<MqttError>,
 }
 

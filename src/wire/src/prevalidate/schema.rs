@@ -205,6 +205,7 @@ elements! {
     ShareFetch "topics.partitions" => own::AcknowledgePartition;
     ShareFetch "topics.partitions.acknowledgement_batches" => own::AcknowledgementBatch;
     ShareFetch "forgotten_topics_data" => own::TopicIdPartitions;
+    ShareFetch "reported_gaps" => own::ShareGap;
     ShareAcknowledge "topics" => own::AcknowledgeTopic;
     ShareAcknowledge "topics.partitions" => own::AcknowledgePartition;
     ShareAcknowledge "topics.partitions.acknowledgement_batches" => own::AcknowledgementBatch;

@@ -1,6 +1,7 @@
 //! Deliveries of a share group across changes of the leader.
 
 use tailwater_client::AcknowledgeType::{Accept, Release};
+use tailwater_client::ShareGap;
 use tailwater_metadata::config::ResourceKind;
 use tailwater_shards::sleep;
 use tailwater_sim::cluster::{KafkaClient, ShareSession, SimCluster};
@@ -129,4 +130,30 @@ fn records_outlast_a_waived_delivery_limit_and_a_change_of_leader() {
     cluster.run_for(ms(31_000));
     cluster.move_leader(TOPIC, 0, B);
     cluster.run(async move |client| exceed_limit(client, B).await);
+}
+
+#[test]
+fn gap_outlasts_a_change_of_leader_until_it_is_reported() {
+    let mut cluster = start_with_group("18000");
+    cluster.run(async |client| {
+        let mut member = join(client, "first").await;
+        member.request.reported_gaps = Some(Vec::new());
+        assert_eq!(member.fetch(client, A).await.unwrap().len(), 2);
+        let outcomes = [(0, Release), (1, Release)];
+        member.acknowledge(client, A, &outcomes).await.unwrap();
+        client.delete_records(A, PARTITION, 1).await.unwrap();
+        assert!(member.fetch(client, A).await.unwrap().is_empty());
+    });
+    cluster.move_leader(TOPIC, 0, B);
+    cluster.run(async |client| {
+        let mut member = join(client, "second").await;
+        member.request.reported_gaps = Some(Vec::new());
+        assert!(member.fetch(client, B).await.unwrap().is_empty());
+        let first_record = ShareGap {
+            topic_id: member.request.topics[0].topic_id,
+            ..ShareGap::default()
+        };
+        member.request.reported_gaps = Some(vec![first_record]);
+        assert_eq!(member.fetch(client, B).await.unwrap().len(), 1);
+    });
 }

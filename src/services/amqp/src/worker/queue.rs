@@ -11,7 +11,7 @@ use tailwater_client::{
     AcknowledgeType, Client, Committed, ConfigResource, Error, ErrorCode, OffsetQuery, Record,
     ShareRecord, Tokio, Topic,
 };
-use tailwater_feed::QueueMember;
+use tailwater_feed::{GapNotice, QueueMember};
 use tailwater_security::Operation;
 use tailwater_service::{MemoryReservation, WorkerPool};
 use tokio::sync::{mpsc, watch};
@@ -92,11 +92,12 @@ pub(crate) async fn run(
         &peer.gateway.queues,
     );
     let gaps = Arc::clone(&member.gaps);
-    // Only a fetch moves the group past a gap, so the next attempt must succeed.
-    if let Some(gap) = gaps.check().await
-        && peer.gateway.remember_gap(&group, &gap)
-    {
-        return Err(Failure::gap(&gap));
+    let detach_with = |notice: GapNotice| {
+        notice.confirm();
+        Err(Failure::gap(&notice.to_string()))
+    };
+    if let Some(notice) = gaps.check().await {
+        return detach_with(notice);
     }
     let mut reader = QueueReader {
         worker: worker.clone(),
@@ -117,10 +118,7 @@ pub(crate) async fn run(
     let result = tokio::select! {
         result = Box::pin(reader.consume(settlements)) => result,
         failure = worker.until_unreadable(&topic) => Err(failure),
-        gap = gaps.next_gap() => {
-            peer.gateway.remember_gap(&reader.group, &gap);
-            Err(Failure::gap(&gap))
-        }
+        notice = gaps.next_gap() => detach_with(notice),
     };
     // If this fails, the end of the share session releases the records.
     reader.acknowledge_unsettled(AcknowledgeType::Release);
@@ -275,7 +273,8 @@ impl QueueReader {
             self.warm_at.get_or_insert_with(|| Instant::now() + WARM_UP);
         }
         if records.is_empty() {
-            return Ok(self.member.consumer.report().acquired.is_empty());
+            let report = self.member.consumer.report();
+            return Ok(report.acquired.is_empty() && report.gaps.is_empty());
         }
         self.active = Instant::now();
         let result = self.deliver(records).await;

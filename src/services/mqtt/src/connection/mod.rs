@@ -17,6 +17,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture};
 use rmqtt_codec::v5::{Disconnect, DisconnectReasonCode, Packet};
+use tailwater_feed::GapNotice;
 use tailwater_service::{ConnectionPermit, MemoryReservation, lock, now_ms, reserve_memory};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -197,6 +198,10 @@ impl Connection {
             }
             was_reading = self.may_read(now);
             self.peer.mailbox.check()?;
+            let notice = lock(&self.peer.mailbox.gap).take();
+            if let Some(notice) = notice {
+                Box::pin(self.store_gap(&notice)).await?;
+            }
             self.send_messages(turn.take());
             let mut deadline = self.check_timers(now)?;
             match self.writes_paused_until() {
@@ -217,6 +222,16 @@ impl Connection {
                 () = sleep_until(deadline) => {}
             }
         }
+    }
+
+    /// Confirms a shared subscription's gap once the stored session has it, so that no failure loses the notice.
+    async fn store_gap(&mut self, notice: &GapNotice) -> Result<()> {
+        self.peer
+            .report_gap(&mut self.session.gap, &notice.to_string());
+        self.must_store |= self.session.is_persistent();
+        self.drain().await?;
+        notice.confirm();
+        Ok(())
     }
 
     fn may_read(&self, now: Instant) -> bool {
@@ -261,9 +276,6 @@ impl Connection {
             (self.next_checkpoint, self.has_acknowledgements) = (now + CHECKPOINT_INTERVAL, false);
         }
         let next = silent_at.map_or(self.next_checkpoint, |at| at.min(self.next_checkpoint));
-        if let Some(records) = lock(&self.peer.mailbox.gap).take() {
-            self.peer.report_gap(&mut self.session.gap, &records);
-        }
         // Only DISCONNECT and CONNACK can tell a client of a gap.
         match &self.session.gap {
             Some(gap) if now >= self.next_gap_report => Err(MqttError::Gap(Arc::clone(gap))),

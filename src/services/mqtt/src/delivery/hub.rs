@@ -9,7 +9,7 @@ use std::time::Duration;
 use tailwater_client::{Client, Consumer, OffsetQuery, Record, Tokio};
 use tailwater_feed::{
     Event, RETRY_PAUSE, RawFormat, Start, Subscriber, Subscription, decode_queue, describe,
-    ensure_topic, log_undecodable,
+    ensure_topic, find_compacted, log_undecodable,
 };
 use tailwater_service::{Budget, lock};
 use tokio::sync::{Mutex as AsyncMutex, watch};
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::filter_tree::path_of;
 use super::matcher::{Matcher, Suspended};
 use super::pages::{Page, PageCache};
-use crate::compaction::{check_not_compacted, find_compacted};
+use crate::compaction::check_not_compacted;
 use crate::error::{MqttError, Result};
 use crate::gateway::{Environment, KAFKA_TIMEOUT};
 use crate::mailbox::Mailbox;

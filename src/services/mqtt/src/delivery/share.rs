@@ -11,7 +11,7 @@ use tailwater_client::{
     AcknowledgeType, Committed, ConfigChange, ConfigResource, ErrorCode, Record, ShareConsumer,
     ShareRecord, Tokio, Topic,
 };
-use tailwater_feed::{QueueMember, describe, matches};
+use tailwater_feed::{GapNotice, QueueMember, describe, matches};
 use tailwater_service::{MemoryReservation, lock, reserve_memory};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout};
@@ -36,6 +36,8 @@ const POLL_RECORDS_MAX: usize = 1000;
 const POLL_BYTES_MAX: usize = 24 << 20;
 /// The time for which polls may fail before the members are disconnected.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for which the members have a notice of a gap before it may be repeated.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(5);
 const TOPIC_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts a shared subscription at the end of its topics, unless a session has it. The caller must keep the claim until it
@@ -72,7 +74,6 @@ pub(crate) async fn open_share(
         group,
         starts,
         principal: Arc::clone(principal),
-        reported_gaps: Mutex::default(),
     };
     // This comes first, so that the janitor cleans up after a failure.
     store
@@ -153,16 +154,17 @@ struct Members {
     mailboxes: Mutex<VecDeque<Arc<Mailbox>>>,
 }
 
-impl Members {
-    /// Reports a gap only once: that disconnects the members, so the group may not get past it until they return.
-    fn report_gap(&self, topic: &Arc<str>, gap: &Arc<str>) {
-        let previous = lock(&self.share.reported_gaps).insert(Arc::clone(topic), Arc::clone(gap));
-        if previous.as_ref() != Some(gap) {
-            for mailbox in &*lock(&self.mailboxes) {
-                *lock(&mailbox.gap) = Some(Arc::clone(gap));
-                mailbox.changed.notify_one();
-            }
+/// Gives a notice to all members, and waits for one of them to confirm it. Otherwise a later poll finds the gap again.
+async fn report_gap(members: &Weak<Members>, notice: GapNotice) {
+    let (notice, start) = (Arc::new(notice), Instant::now());
+    if let Some(members) = members.upgrade() {
+        for mailbox in &*lock(&members.mailboxes) {
+            *lock(&mailbox.gap) = Some(Arc::clone(&notice));
+            mailbox.changed.notify_one();
         }
+    }
+    while !notice.is_confirmed() && start.elapsed() < NOTICE_TIMEOUT {
+        sleep(POLL_WAIT).await;
     }
 }
 
@@ -310,17 +312,12 @@ impl Worker {
             metrics,
         );
         let (gaps, members) = (Arc::clone(&member.gaps), Weak::clone(&self.members));
-        let report = |gap: String| {
-            if let Some(members) = members.upgrade() {
-                members.report_gap(&topic.name, &gap.into());
-            }
-        };
-        if let Some(gap) = gaps.check().await {
-            report(gap);
+        if let Some(notice) = gaps.check().await {
+            report_gap(&members, notice).await;
         }
         let report_gaps = async {
             loop {
-                report(gaps.next_gap().await);
+                report_gap(&members, gaps.next_gap().await).await;
             }
         };
         tokio::select! {

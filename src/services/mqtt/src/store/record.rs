@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -73,9 +73,6 @@ pub(crate) struct Share {
     /// Where it begins, by topic ID.
     pub(crate) starts: BTreeMap<u128, Offsets>,
     pub(crate) principal: Arc<str>,
-    /// The last gap that this instance has reported to the members, by topic.
-    #[serde(skip)]
-    pub(crate) reported_gaps: Mutex<BTreeMap<Arc<str>, Arc<str>>>,
 }
 
 /// Returns the name under which a session is stored and claimed. Each user has its own client IDs, which have no NUL.

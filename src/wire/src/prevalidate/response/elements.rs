@@ -127,6 +127,7 @@ elements! {
     ShareFetch "responses.partitions" => own::ShareFetchedPartition;
     ShareFetch "responses.partitions.acquired_records" => own::AcquiredRecords;
     ShareFetch "node_endpoints" => own::LeaderEndpoint;
+    ShareFetch "gaps" => own::ShareGap;
     ShareAcknowledge "responses" => own::AcknowledgedTopic;
     ShareAcknowledge "responses.partitions" => own::AcknowledgedPartition;
     ShareAcknowledge "node_endpoints" => own::LeaderEndpoint;
