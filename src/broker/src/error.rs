@@ -162,6 +162,11 @@ pub enum BrokerError {
         "The bucket has records that this partition lacks, as after a start from disk snapshots. See `tailwater cluster bucket --help` for how to resume writes."
     )]
     BehindBucket,
+    /// The partition has reached `max.partition.bytes`, which has this value.
+    #[error(
+        "The partition has reached max.partition.bytes={0}. Raise the limit, delete records, or wait for retention."
+    )]
+    PartitionFull(u64),
     /// An in-memory broker is at its size limit.
     #[error("{0}")]
     MemoryFull(String),
@@ -209,7 +214,9 @@ impl BrokerError {
             Self::GroupDenied => code::GROUP_AUTHORIZATION_FAILED,
             Self::InconsistentTopicId => code::INCONSISTENT_TOPIC_ID,
             Self::DuplicatePartition => code::INVALID_REQUEST,
-            Self::BehindBucket | Self::ResponseTooLarge => code::POLICY_VIOLATION,
+            Self::BehindBucket | Self::PartitionFull(_) | Self::ResponseTooLarge => {
+                code::POLICY_VIOLATION
+            }
             Self::UnsupportedVersion(_) => code::UNSUPPORTED_VERSION,
             Self::NotLeaderOrFollower | Self::ShuttingDown => code::NOT_LEADER_OR_FOLLOWER,
             Self::NotEnoughReplicas => code::NOT_ENOUGH_REPLICAS,
@@ -271,6 +278,7 @@ impl From<PartitionError> for BrokerError {
         match error {
             PartitionError::NotFound => MetadataError::UnknownTopicOrPartition.into(),
             PartitionError::Frozen(topic) => MetadataError::Frozen(topic).into(),
+            PartitionError::Full(limit) => Self::PartitionFull(limit),
             PartitionError::WrongRole => Self::NotLeaderOrFollower,
             PartitionError::ShuttingDown => Self::ShuttingDown,
             PartitionError::TimedOut => Self::RequestTimedOut,

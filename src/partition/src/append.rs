@@ -15,6 +15,9 @@ use crate::{
     ActiveProducer, Partition, PartitionError, ProducerError, TxnVerification, VerificationGuard,
 };
 
+/// The bytes beyond `max.partition.bytes` up to which all markers are appended.
+const MARKER_HEADROOM_BYTES: u64 = 4 << 20;
+
 /// The context of a client's append.
 #[derive(Clone, Copy, Debug)]
 pub struct AppendParams {
@@ -98,6 +101,11 @@ impl Partition {
         if self.topic().config.is_frozen {
             self.check_frozen_append(header)?;
         }
+        if let Some(limit) = self.topic().config.partition_bytes_max
+            && self.size_bytes() >= limit
+        {
+            return Err(PartitionError::Full(limit));
+        }
         let durability = match self.write_caching() {
             true => Durability::Cached,
             false => Durability::Durable,
@@ -174,6 +182,12 @@ impl Partition {
             });
         }
         self.write_marker(marker, now_ms)
+    }
+
+    /// Returns whether markers of transactions without records here are left out. They could otherwise fill the disk.
+    pub(crate) fn is_out_of_marker_room(&self) -> bool {
+        let limit = self.topic().config.partition_bytes_max;
+        limit.is_some_and(|it| self.size_bytes() >= it + MARKER_HEADROOM_BYTES)
     }
 
     /// Appends a marker without checking it or the ISR.

@@ -15,6 +15,9 @@ pub enum PartitionError {
     /// The named topic is read-only for a switchover.
     #[error("topic {0} is frozen")]
     Frozen(std::sync::Arc<str>),
+    /// The log has reached `max.partition.bytes`, which has this value.
+    #[error("the partition has reached its limit of {0} bytes")]
+    Full(u64),
     /// The broker is shutting down.
     #[error("the broker is shutting down")]
     ShuttingDown,

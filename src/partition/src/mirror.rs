@@ -122,10 +122,10 @@ impl Partition {
         }
     }
 
-    /// Returns whether a marker is left out, because it ends no local transaction and would extend a read-only log.
+    /// Returns whether a marker is left out, because it ends no local transaction and would extend a read-only or full log.
     pub(crate) fn skips_marker(&self, marker: &TxnMarker) -> bool {
         let skips = self.topic().mirror().is_some()
-            || self.topic().config.is_frozen
+            || (self.topic().config.is_frozen || self.is_out_of_marker_room())
                 && self
                     .producers()
                     .aborts()

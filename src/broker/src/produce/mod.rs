@@ -91,7 +91,7 @@ pub struct ProduceRejection {
 
 impl From<BrokerError> for Box<ProduceRejection> {
     /// Omits the error message, as Kafka does except for record-level errors. Only the errors that Kafka lacks keep
-    /// theirs: a mirror topic's names the source cluster, a read-only broker's the bucket, a full in-memory broker's
+    /// theirs: a mirror topic's names the source cluster, a read-only broker's the bucket, a full partition's or broker's
     /// the limit, and a failed schema ID lookup's or a bucket conflict's the reason.
     fn from(error: BrokerError) -> Self {
         Self::new(ProduceRejection {
@@ -103,6 +103,7 @@ impl From<BrokerError> for Box<ProduceRejection> {
                         | MetadataError::ReadOnlyBroker(_)
                 ) | BrokerError::MemoryFull(_)
                     | BrokerError::BehindBucket
+                    | BrokerError::PartitionFull(_)
                     | BrokerError::SchemasUnavailable(_)
             )
             .then(|| error.to_string()),

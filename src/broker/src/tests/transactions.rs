@@ -580,3 +580,29 @@ fn max_timestamp_is_hidden_from_read_committed_until_stable() {
     machine.sim.run_for(Duration::from_millis(100));
     assert_eq!(largest(&mut machine, Isolation::ReadCommitted), 4);
 }
+
+#[test]
+fn full_partition_takes_only_retries_and_the_markers_of_its_records() {
+    let mut machine = machine(40);
+    let (mut open, mut late) = (
+        Producer::new(&mut machine, "open"),
+        Producer::new(&mut machine, "late"),
+    );
+    let large = "x".repeat(900_000);
+    for _ in 0..5 {
+        open.produce(&mut machine, 0, &large);
+    }
+    set(&mut machine, &[("max.partition.bytes", "1000")]);
+    open.sequences.insert(0, 4);
+    assert_eq!(open.produce(&mut machine, 0, &large), 4);
+    let call = late.begin_produce(&mut machine, 0, "rejected");
+    let rejection = machine.finish(call).unwrap_err();
+    assert_eq!(rejection.error.code(), code::POLICY_VIOLATION);
+    late.end(&mut machine, false);
+    open.end(&mut machine, true);
+    machine.sim.run_for(Duration::from_millis(100));
+    let (values, end) = committed(&mut machine, 0);
+    assert_eq!((values.len(), end), (5, 6));
+    set(&mut machine, &[("max.partition.bytes", "-1")]);
+    assert_eq!(late.produce(&mut machine, 0, "accepted"), 6);
+}

@@ -45,6 +45,9 @@ pub use tiering::{
 };
 pub use topic_config::{Compression, SchemaValidation, TopicConfig};
 
+/// The topic key for the size at which a partition rejects records.
+pub const PARTITION_LIMIT_CONFIG: &str = "max.partition.bytes";
+
 /// A read-only broker config that says whether the responding broker is an optimized build. DescribeConfigs returns it
 /// only if it is the only key requested.
 pub const OPTIMIZED_CONFIG: &str = "build.optimized";

@@ -38,13 +38,13 @@ fn every_key_accepts_its_own_default() {
 }
 
 #[test]
-fn has_all_kafka_topic_keys_plus_nine() {
+fn has_all_kafka_topic_keys_plus_ten() {
     let names: Vec<_> = topic_keys::TOPIC_KEYS
         .iter()
         .map(|key| key.key.name)
         .collect();
     assert!(names.is_sorted());
-    assert_eq!(names.len(), 33 + 4 + 5);
+    assert_eq!(names.len(), 33 + 4 + 6);
     for key in topic_keys::TOPIC_KEYS {
         if let Some(broker) = &key.broker {
             let known = broker_keys::broker_key(broker.name).unwrap();
@@ -102,6 +102,7 @@ fn default_topic_config_matches_kafka() {
         validate_records: true,
         schema_validation: None,
         leader_rack: None,
+        partition_bytes_max: None,
         is_frozen: false,
         is_diskless: false,
         leader_throttled: ThrottledReplicas::NONE,

@@ -48,6 +48,8 @@ pub struct TopicConfig {
     pub segment_ms: i64,
     /// `max.message.bytes`, clamped to the largest batch that this broker accepts.
     pub max_message_bytes: i32,
+    /// `max.partition.bytes`: the local size at which a partition rejects records, if there is a limit.
+    pub partition_bytes_max: Option<u64>,
     /// Whether `message.timestamp.type` is `LogAppendTime`.
     pub log_append_time: bool,
     /// The most that a record's timestamp may be behind the broker's clock, in ms.
@@ -154,6 +156,7 @@ impl TopicConfig {
             max_message_bytes: i32::try_from(resolver.number("max.message.bytes"))
                 .expect("key has type INT")
                 .min(settings.batch_bytes_max),
+            partition_bytes_max: resolver.limit(super::PARTITION_LIMIT_CONFIG),
             log_append_time: resolver.text("message.timestamp.type") == "LogAppendTime",
             timestamp_before_max_ms: resolver.number("message.timestamp.before.max.ms"),
             timestamp_after_max_ms: resolver.number("message.timestamp.after.max.ms"),
@@ -187,6 +190,10 @@ impl Resolver<'_> {
             .cloned()
             .or_else(|| self.settings.topic_value(name))
             .expect("every topic configuration has a default")
+    }
+
+    fn limit(&self, name: &str) -> Option<u64> {
+        self.number(name).try_into().ok()
     }
 
     fn schema_validation(&self) -> Option<SchemaValidation> {

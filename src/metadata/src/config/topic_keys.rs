@@ -236,6 +236,13 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
     )
     .default_from("message.max.bytes"),
     Key::works(
+        super::PARTITION_LIMIT_CONFIG,
+        LONG,
+        "-1",
+        at_least(-1),
+        "Produce fails with POLICY_VIOLATION while a partition has this many bytes on its leader's disk. Nothing is deleted. -1 means unlimited. Not a Kafka configuration.",
+    ).without_broker_default(),
+    Key::works(
         "message.timestamp.after.max.ms",
         LONG,
         "3600000",
