@@ -11,6 +11,7 @@ use rustc_hash::FxHasher;
 use crate::acl::{ANY_NAME, Operation, ResourceType};
 use crate::acls::{AclDecision, Acls, Requester};
 use crate::principal::{Principal, roles_of};
+use crate::site::{is_grantable, site_of_user};
 
 /// The size limit of the decision cache. At the limit the whole cache is cleared, so a client that uses very many
 /// topics occasionally repeats its ACL lookups.
@@ -30,7 +31,7 @@ const MQTT_TRANSACTIONAL_PREFIX: &str = "tailwater-mqtt.";
 const FLEET_PREFIX: &str = "_tailwater_fleet_";
 
 /// Returns whether a resource belongs to the services. That includes the topics whose names collide with theirs.
-fn belongs_to_services(resource: ResourceType, name: &str) -> bool {
+pub fn belongs_to_services(resource: ResourceType, name: &str) -> bool {
     let unified = || {
         name.bytes()
             .map(|byte| if byte == b'.' { b'_' } else { byte })
@@ -155,9 +156,11 @@ impl CachingAuthorizer {
         if let Some(decision) = self.decisions.find(hash, is_it) {
             return decision.is_allowed;
         }
-        let is_allowed = self
-            .requesters()
-            .all(|it| Self::decide(it, (rules, acls), operation, resource, name));
+        let site = site_of_user(self.principal.name());
+        let is_allowed = site.is_none_or(|it| is_grantable(it, operation, resource, name))
+            && self
+                .requesters()
+                .all(|it| Self::decide(it, (rules, acls), operation, resource, name));
         if self.cached_bytes + name.len() > CACHE_BYTES_MAX {
             self.clear_cache();
         }
@@ -262,7 +265,8 @@ impl CachingAuthorizer {
         self.version = Some(version);
         self.clear_cache();
         let own = Arc::clone(self.principal.full());
-        self.is_super = rules.super_users.contains(&*own);
+        self.is_super =
+            rules.super_users.contains(&*own) && site_of_user(self.principal.name()).is_none();
         self.requester.names = vec![own, Arc::from(format!("User:{ANY_NAME}"))];
         self.requester
             .names

@@ -26,6 +26,7 @@ pub mod escape;
 pub mod http;
 mod keystore;
 pub mod oauth;
+pub mod site;
 pub mod tls;
 
 pub use account::{Account, Decoy};
@@ -34,7 +35,7 @@ pub use acl::{
     ResourceType,
 };
 pub use acls::{AclDecision, Acls};
-pub use authorizer::{CLUSTER_NAME, CachingAuthorizer, Rules};
+pub use authorizer::{CLUSTER_NAME, CachingAuthorizer, Rules, belongs_to_services};
 pub use mapping::Mapping;
 pub use oauth_bearer::{Bearer, client_first_bearer, parse_bearer};
 pub use principal::{ANONYMOUS, Principal, roles_of};

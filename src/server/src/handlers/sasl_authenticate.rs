@@ -118,6 +118,7 @@ async fn authenticate(
                 session.fetches_at.set(None);
             }
             session.on_authenticated();
+            context.inherit_site_throttle(shard);
             report_success(shard, context);
             let lifetime_ms = i64::try_from(lifetime.as_millis()).unwrap_or(i64::MAX);
             let mut response = response.with_auth_bytes(last.into());

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_metadata::MetadataImage;
+use tailwater_security::site::site_of_user;
 use tailwater_security::{Bucket, QuotaKey};
 use tailwater_shards::{Counter, count, now};
 use tailwater_wire::ApiKey;
@@ -94,6 +95,22 @@ impl RequestContext {
         }
         quotas.waits(bucket.take(partitions as f64, rate, window, at));
         true
+    }
+
+    /// Mutes a connection that has authenticated as an edge site until the site is within its quotas. Otherwise, as in
+    /// Kafka, each new connection could send one request.
+    pub(crate) fn inherit_site_throttle(&self, shard: &Shard) {
+        if site_of_user(self.session.access.principal().name()).is_none() {
+            return;
+        }
+        let (image, session) = (shard.broker.image(), &self.session);
+        let waits = [QuotaKey::Produce, QuotaKey::Fetch, QuotaKey::Request]
+            .into_iter()
+            .filter_map(|key| session.quotas.quota(&image, self, shard, key))
+            .map(|(bucket, _)| bucket.wait(image.settings().quota_window, now().as_nanos()));
+        if let Some(wait) = waits.max().filter(|it| !it.is_zero()) {
+            session.control.muted_until.set(Some(now() + wait));
+        }
     }
 
     /// Charges the request's CPU time and its produced or fetched bytes to the quotas, and mutes the connection if one

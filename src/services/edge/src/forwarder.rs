@@ -27,10 +27,15 @@ pub(crate) async fn run(site: Arc<Site>) {
     loop {
         let settings = Arc::clone(&changes.borrow_and_update());
         site.progress().errors.retain(|activity, _| !matches!(activity, Activity::Forward(topic) if !settings.forward.contains_key(topic)));
+        // Being throttled would keep transactions open, and delay the heartbeats.
+        let rate = settings
+            .bandwidth
+            .unwrap_or(u64::MAX)
+            .min(settings.quota.rate);
         let forwarder = Forwarder {
             site: &site,
             settings: &settings,
-            pacer: Pacer::new(settings.bandwidth),
+            pacer: Pacer::new(rate),
             backoffs: BTreeMap::new(),
             round: 0,
         };

@@ -16,14 +16,14 @@ const BURST: Duration = Duration::from_secs(1);
 
 pub(crate) struct Pacer {
     /// In bytes per second.
-    bandwidth: Option<u64>,
+    bandwidth: u64,
     pub(crate) budget_bytes: usize,
     /// The transaction timeout of the next session.
     pub(crate) timeout: Duration,
 }
 
 impl Pacer {
-    pub(crate) fn new(bandwidth: Option<u64>) -> Self {
+    pub(crate) fn new(bandwidth: u64) -> Self {
         Self {
             bandwidth,
             budget_bytes: BUDGET_BYTES_FIRST,
@@ -33,9 +33,7 @@ impl Pacer {
 
     /// Returns the time in which the limit allows this many bytes.
     pub(crate) fn time_for(&self, sent_bytes: usize) -> Duration {
-        self.bandwidth.map_or(Duration::ZERO, |rate| {
-            Duration::from_secs_f64(sent_bytes as f64 / rate as f64)
-        })
+        Duration::from_secs_f64(sent_bytes as f64 / self.bandwidth as f64)
     }
 
     /// Adapts the budget to a commit. `is_full` says whether the budget limited it.
@@ -61,9 +59,7 @@ impl Pacer {
     }
 
     fn set_budget(&mut self, bytes: usize) {
-        let limit = self
-            .bandwidth
-            .and_then(|rate| usize::try_from(rate.saturating_mul(RATIO_MAX)).ok());
+        let limit = usize::try_from(self.bandwidth.saturating_mul(RATIO_MAX));
         self.budget_bytes = bytes
             .min(limit.unwrap_or(usize::MAX))
             .clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_MAX);
@@ -76,7 +72,7 @@ mod tests {
 
     #[test]
     fn commits_grow_to_a_second_or_two_of_the_bandwidth() {
-        for (bandwidth, expected) in [(Some(100_000), 128 << 10), (None, BUDGET_BYTES_MAX)] {
+        for (bandwidth, expected) in [(100_000, 128 << 10), (u64::MAX, BUDGET_BYTES_MAX)] {
             let mut pacer = Pacer::new(bandwidth);
             (0..20).for_each(|_| pacer.handle_commit(pacer.budget_bytes, Duration::ZERO, true));
             assert_eq!(pacer.budget_bytes, expected);
@@ -85,7 +81,7 @@ mod tests {
 
     #[test]
     fn only_large_commits_get_more_time() {
-        let mut pacer = Pacer::new(None);
+        let mut pacer = Pacer::new(u64::MAX);
         pacer.handle_timeout(1000);
         assert_eq!(pacer.timeout, TIMEOUT_MIN);
         for _ in 0..10 {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tailwater_client::{Client, Codec, Compression, Producer, ProducerConfig, Record, Tokio};
 use tailwater_fleet::{EdgeSettings, SiteStatus};
+use tailwater_security::Operation;
 use tokio::time::timeout;
 
 use crate::downloads;
@@ -14,6 +15,7 @@ use crate::source::TopicBounds;
 const ERRORS_MAX: usize = 16;
 /// The number of consecutive heartbeats after which no other process is assumed to run.
 const QUIET_HEARTBEATS: u32 = 4;
+const NOT_ISOLATED: &str = "the upstream cluster does not enforce its ACLs";
 const CONFLICT: &str = "another process uses this site's credentials, so forwarding is paused; stop it, or enroll it under its own name";
 
 /// Detects clones by the offsets of this process's statuses: a gap means that someone else has written one. That needs
@@ -154,6 +156,14 @@ impl Reporter {
             .find(|offset| *offset >= 0);
         self.site.progress().clones.record(offset);
         delivered?;
+        // No ACL can allow a site to write its own file.
+        let topic = upstream.site.config_topic();
+        let allowed = Box::pin(producer.client().topic_operations(&[&topic])).await?;
+        let is_open = allowed[&topic].contains(&Operation::Write);
+        self.site.report(
+            Activity::Isolation,
+            if is_open { Err(NOT_ISOLATED) } else { Ok(()) },
+        );
         self.upstream = Some(producer);
         Ok(())
     }

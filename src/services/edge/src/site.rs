@@ -63,6 +63,8 @@ pub(crate) struct Progress {
 pub(crate) enum Activity {
     #[error("site identity")]
     Identity,
+    #[error("site isolation")]
+    Isolation,
     #[error("rolling back the file")]
     Rollback,
     #[error("applying the file")]

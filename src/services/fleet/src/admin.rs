@@ -1,18 +1,31 @@
 //! Enrolling, configuring and revoking sites. Each writes the config topic last, so it can be repeated after a failure.
 
-use serde_json::Value;
 use tailwater_client::{
-    Client, Codec, Compression, ErrorCode, NewTopic, Producer, ProducerConfig, Runtime,
+    Client, Codec, Compression, ConfigChange, ErrorCode, NewTopic, Producer, ProducerConfig,
+    Runtime,
 };
 use tailwater_security::{ITERATIONS_DEFAULT, Permission};
 
-use crate::enrollment::{MECHANISM, exposes_sites};
+use crate::enrollment::MECHANISM;
+use crate::isolation::{EVERYONE, check_isolation};
+use crate::limits::{PARTITION_LIMIT, partition_counts, quota_entity};
 use crate::names::check_labels;
 use crate::revisions::{NO_REVISION, replace_config};
+use crate::topic_configs::{LocalTopic, parse_limit};
 use crate::{Enrollment, FleetError, Labels, Result, SiteConfig, SiteFile, SiteName, read_config};
 
-const EVERYONE: &str = "User:*";
-const ALLOW_EVERYONE: &str = "allow.everyone.if.no.acl.found";
+/// A full topic rejects records, and only their age deletes them. That frees a day's records at a time.
+const DATA_CONFIGS: &[(&str, &str)] = &[
+    ("cleanup.policy", "delete"),
+    ("retention.bytes", "-1"),
+    ("segment.ms", "86400000"),
+];
+/// These keep superseded records and transaction markers from filling the status and positions topics.
+const COMPACTION_CONFIGS: [(&str, &str); 3] = [
+    ("delete.retention.ms", "600000"),
+    ("min.compaction.lag.ms", "0"),
+    ("min.cleanable.dirty.ratio", "0.2"),
+];
 /// A site's clock may be wrong, so the broker sets the timestamps.
 const CONTROL_CONFIGS: &[(&str, &str)] = &[
     ("cleanup.policy", "compact"),
@@ -60,7 +73,7 @@ impl<R: Runtime> FleetAdmin<R> {
         }
     }
 
-    /// Creates a site's topics, user and ACLs. A site that was revoked keeps its file, labels and positions.
+    /// Creates a site's topics, user, ACLs and quotas. A site that was revoked keeps its file, labels and positions.
     ///
     /// # Errors
     /// The site is enrolled already, the cluster's ACLs would not isolate it, or a request fails.
@@ -71,7 +84,7 @@ impl<R: Runtime> FleetAdmin<R> {
             password,
             acls,
         } = enrollment;
-        Box::pin(self.check_isolation()).await?;
+        Box::pin(check_isolation(self.producer.client())).await?;
         let (revision, mut config) = match read_config(self.producer.client(), site).await {
             Err(FleetError::NotFound(_)) => (NO_REVISION, SiteConfig::default()),
             found => found?,
@@ -104,7 +117,7 @@ impl<R: Runtime> FleetAdmin<R> {
         Err(changed_meanwhile(site))
     }
 
-    /// Gives a site a new revision, and creates the upstream topics that its file forwards to.
+    /// Gives a site a new revision, and adapts its upstream topics and quotas to its file.
     ///
     /// # Errors
     /// The site is not enrolled or has changed meanwhile, the labels are invalid, or a request fails.
@@ -176,41 +189,7 @@ impl<R: Runtime> FleetAdmin<R> {
         Ok(())
     }
 
-    async fn check_isolation(&mut self) -> Result<()> {
-        let refuse = |reason: &str| {
-            Err(FleetError::Conflict(format!(
-                "sites could read or forge each other's data, because {reason}"
-            )))
-        };
-        let client = self.producer.client();
-        let acls = client.acls().await?;
-        if let Some(acl) = acls
-            .iter()
-            .find(|acl| &*acl.principal == EVERYONE && exposes_sites(acl))
-        {
-            return refuse(&format!(
-                "an ACL allows User:* to {} `{}`; remove it",
-                acl.operation.name(),
-                acl.name
-            ));
-        }
-        for broker in client.describe(Some(&[])).await?.brokers.into_keys() {
-            let configs = client.broker_configs(broker, &[ALLOW_EVERYONE]).await?;
-            match configs.get(ALLOW_EVERYONE) {
-                Some(value) if value.eq_ignore_ascii_case("false") => {}
-                Some(_) => return refuse(&format!("broker {broker} has {ALLOW_EVERYONE}=true")),
-                // Such a broker also lets `topic:*` write the sites' files.
-                None => {
-                    return refuse(&format!(
-                        "broker {broker} is not a version of Tailwater that supports fleets"
-                    ));
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Applies `update` to `config`, and creates the topics that it needs. Sites cannot, or one could use up the partitions.
+    /// Applies `update` to `config`, and adapts the site's topics and quotas to the result.
     async fn prepare(
         &mut self,
         site: &SiteName,
@@ -221,30 +200,73 @@ impl<R: Runtime> FleetAdmin<R> {
             check_labels(labels)?;
             config.labels.clone_from(labels);
         }
-        if let Some(file) = &update.file {
-            // The positions topic has the cluster's default.
-            let retention = self
-                .producer
+        let file = match &update.file {
+            Some(file) => file.clone(),
+            None => SiteFile::parse(&config.file)?,
+        };
+        config.file.clone_from(&file.text);
+        Box::pin(self.prepare_topics(site, &file)).await?;
+        if let Some(user) = &config.user {
+            let quotas = file.edge.quota.client_quotas();
+            let quotas = quotas.map(|(key, limit)| (key.to_owned(), Some(limit)));
+            self.producer
                 .client()
-                .topic_config_value(&site.positions_topic(), "retention.ms")
+                .set_quotas(&quota_entity(user), &quotas)
                 .await?;
-            let retention_ms = retention.and_then(|it| it.parse().ok());
-            for topic in file.edge.forward.keys() {
-                let local = file
-                    .sections
-                    .get("topics")
-                    .map_or(&Value::Null, |all| &all[topic]);
-                let partitions = local["partitions"]
-                    .as_i64()
-                    .and_then(|it| it.try_into().ok());
-                let configs = data_configs(&local["configs"], retention_ms);
-                let configs = configs
-                    .each_ref()
-                    .map(|(key, value)| (*key, value.as_str()));
-                self.create_topic(site.data_topic(topic), partitions.unwrap_or(1), &configs)
+        }
+        Ok(())
+    }
+
+    /// Creates and configures the topics that a file needs. Sites cannot, or one could use up the partitions.
+    async fn prepare_topics(&mut self, site: &SiteName, file: &SiteFile) -> Result<()> {
+        let client = self.producer.client();
+        // The positions topic has the cluster's default.
+        let retention = client
+            .topic_config_value(&site.positions_topic(), "retention.ms")
+            .await?;
+        let retention_ms = parse_limit(&retention.unwrap_or_default());
+        let existing = partition_counts(&client.describe(None).await?, site);
+        let mut counts = existing.clone();
+        for name in file.edge.forward.keys() {
+            let partitions = LocalTopic::new(file, name).partitions().into();
+            counts.entry(site.data_topic(name)).or_insert(partitions);
+        }
+        let mut limits = file.edge.quota.partition_limits(site, &counts);
+        for name in file.edge.forward.keys() {
+            let (local, topic) = (LocalTopic::new(file, name), site.data_topic(name));
+            let minimums = local.upstream_minimums(retention_ms);
+            let minimums = minimums.each_ref().map(|(key, it)| (*key, it.as_str()));
+            if existing.contains_key(&topic) {
+                self.raise_configs(&topic, &minimums).await?;
+            } else if let Some(limit) = limits.remove(&topic).map(|it| it.to_string()) {
+                let configs = [DATA_CONFIGS, &minimums, &[(PARTITION_LIMIT, &limit)]].concat();
+                self.create_topic(topic, local.partitions().into(), &configs)
                     .await?;
             }
-            config.file.clone_from(&file.text);
+        }
+        for (topic, limit) in limits {
+            let mut changes = vec![set((PARTITION_LIMIT, &limit.to_string()))];
+            if !counts.contains_key(&topic) {
+                changes.extend(COMPACTION_CONFIGS.map(set));
+            }
+            self.producer
+                .client()
+                .alter_configs(&topic, &changes, false)
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Sets the limits that are below their minimums. Lowering one could delete records.
+    async fn raise_configs(&mut self, topic: &str, minimums: &[(&str, &str)]) -> Result<()> {
+        let client = self.producer.client();
+        for &(key, minimum) in minimums {
+            let current = client.topic_config_value(topic, key).await?;
+            if parse_limit(&current.unwrap_or_default()) < parse_limit(minimum) {
+                client
+                    .alter_configs(topic, &[set((key, minimum))], false)
+                    .await?;
+            }
         }
         Ok(())
     }
@@ -280,27 +302,6 @@ fn changed_meanwhile(site: &SiteName) -> FleetError {
     ))
 }
 
-/// Returns the configuration of an upstream topic, given that of the site's topic and the cluster's retention, if limited.
-///
-/// Records keep their timestamps, so the retentions add up. Otherwise a backlog could expire as it arrives.
-fn data_configs(local: &Value, retention_ms: Option<u64>) -> [(&'static str, String); 2] {
-    const RETENTION_MS_DEFAULT: u64 = 7 * 24 * 3_600_000;
-    const MESSAGE_BYTES_DEFAULT: u64 = 1 << 20;
-    let limit = |key: &str, default: u64| match &local[key] {
-        Value::Null => Some(default),
-        Value::String(text) => text.parse().ok(),
-        other => other.as_u64(),
-    };
-    let local_ms = limit("retention.ms", RETENTION_MS_DEFAULT)
-        .filter(|_| local["cleanup.policy"] != "compact");
-    let total_ms = local_ms.and_then(|it| i64::try_from(it.checked_add(retention_ms?)?).ok());
-    // The largest record must still fit with the added headers.
-    let bytes = limit("max.message.bytes", 0)
-        .unwrap_or(0)
-        .max(MESSAGE_BYTES_DEFAULT);
-    let bytes = i32::try_from(bytes.saturating_mul(2)).unwrap_or(i32::MAX);
-    [
-        ("retention.ms", total_ms.unwrap_or(-1).to_string()),
-        ("max.message.bytes", bytes.to_string()),
-    ]
+fn set((key, value): (&str, &str)) -> ConfigChange {
+    ConfigChange::Set(key.to_owned(), value.to_owned())
 }

@@ -1,13 +1,14 @@
 //! A site's credentials and permissions.
 
 use tailwater_client::Cluster;
+use tailwater_security::site::{CONTROL_PREFIX, DATA_PREFIX};
 use tailwater_security::tls::Secret;
 use tailwater_security::{
     Acl, NamePattern, Operation, Permission, ResourceType, Scram, base64, random_bytes,
 };
 use tailwater_settings::properties::escape;
 
-use crate::names::{CONTROL_PREFIX, DATA_PREFIX, is_word};
+use crate::names::is_word;
 use crate::{FleetError, Result, SiteName};
 
 pub(crate) const MECHANISM: Scram = Scram::Sha512;

@@ -10,7 +10,7 @@ use tailwater_client::Codec;
 use tailwater_settings::{duration, size};
 
 use crate::names::is_word;
-use crate::{FleetError, Result};
+use crate::{FleetError, Result, SiteQuota};
 
 const FILE_BYTES_MAX: usize = 128 << 10;
 const TOPICS_MAX: usize = 256;
@@ -39,6 +39,8 @@ pub struct EdgeSettings {
     /// The average rate of forwarding, in bytes per second after compression.
     #[serde(deserialize_with = "bandwidth")]
     pub bandwidth: Option<u64>,
+    /// The limits that the upstream cluster enforces.
+    pub quota: SiteQuota,
     /// The codec of the forwarded batches.
     #[serde(deserialize_with = "codec")]
     pub compression: Codec,
@@ -61,6 +63,7 @@ impl Default for EdgeSettings {
         Self {
             forward: BTreeMap::new(),
             bandwidth: None,
+            quota: SiteQuota::default(),
             compression: Codec::Zstd,
             linger: Duration::from_secs(1),
             heartbeat: Duration::from_secs(10),

@@ -16,13 +16,17 @@
 mod admin;
 mod enrollment;
 mod file;
+mod isolation;
+mod limits;
 mod names;
 mod revisions;
 mod sites;
+mod topic_configs;
 
 pub use admin::{FleetAdmin, SiteUpdate};
 pub use enrollment::Enrollment;
 pub use file::{Delivery, EdgeSettings, ForwardedTopic, SchemaIds, SiteFile};
+pub use limits::SiteQuota;
 pub use names::{Labels, SiteName, format_labels, parse_labels};
 pub use revisions::{SiteConfig, read_config};
 pub use sites::{Incidents, Site, SiteState, SiteStatus, describe_site, list_sites, select_sites};

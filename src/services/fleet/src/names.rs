@@ -4,12 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use tailwater_security::site::{CONTROL_PREFIX, DATA_PREFIX, USER_PREFIX, site_of_user};
+
 use crate::{FleetError, Result};
 
-pub(crate) const DATA_PREFIX: &str = "sites.";
-/// The prefix of the fleet's own topics and transactional IDs, which the authorizer protects from wildcard ACLs.
-pub(crate) const CONTROL_PREFIX: &str = "_tailwater_fleet.";
-const USER_PREFIX: &str = "site.";
 const NAME_BYTES_MAX: usize = 63;
 const LABELS_MAX: usize = 32;
 
@@ -40,9 +38,7 @@ impl fmt::Display for SiteName {
 impl SiteName {
     /// Returns the site for which an enrollment has created this user.
     pub fn of_user(user: &str) -> Option<Self> {
-        let (name, suffix) = user.strip_prefix(USER_PREFIX)?.split_once('.')?;
-        let is_generated = suffix.len() == 8 && u32::from_str_radix(suffix, 16).is_ok();
-        name.parse().ok().filter(|_| is_generated)
+        site_of_user(user)?.parse().ok()
     }
 
     pub(crate) fn of_config_topic(topic: &str) -> Option<Self> {

@@ -9,6 +9,7 @@ use tailwater_client::{Client, Error, ErrorCode, OffsetQuery, Record, Runtime};
 use utoipa::ToSchema;
 
 use crate::file::INTERVAL_MAX;
+use crate::isolation::{Finding, UpstreamCheck};
 use crate::{FleetError, Labels, Result, SiteName, format_labels, read_config};
 
 /// A site is offline after this many heartbeat intervals without a status, plus the allowance for latency and clocks.
@@ -76,7 +77,7 @@ pub enum SiteState {
     Online,
     /// It is starting, or has yet to apply the current revision.
     Updating,
-    /// It reports errors.
+    /// It reports errors, or the cluster does not isolate or limit it.
     Failing,
     /// Several processes use its credentials.
     Conflict,
@@ -84,7 +85,7 @@ pub enum SiteState {
     Offline,
     /// Its credentials have been revoked.
     Revoked,
-    /// Its records cannot be read.
+    /// Its records cannot be read, or its isolation and limits cannot be checked.
     Unknown,
 }
 
@@ -116,7 +117,7 @@ pub struct Site {
     pub last_seen_ms: Option<i64>,
     /// The site's last report.
     pub status: Option<SiteStatus>,
-    /// The reason why the site's records cannot be read.
+    /// The reason why the site's records cannot be read, or why its isolation or limits may not hold.
     pub error: Option<String>,
 }
 
@@ -150,6 +151,19 @@ impl Site {
     /// Returns the incidents in the last report.
     pub fn incidents(&self) -> Option<&Incidents> {
         self.status.as_ref()?.incidents.as_ref()
+    }
+
+    fn add_finding(&mut self, finding: Finding) {
+        let (state, message) = match (finding, self.state) {
+            (Finding::Violated(message), _) => (SiteState::Failing, message),
+            (Finding::Unchecked(message), SiteState::Online) => (SiteState::Unknown, message),
+            (Finding::Unchecked(message), state) => (state, message),
+        };
+        self.state = state;
+        self.error = Some(match self.error.take() {
+            Some(error) => format!("{message}; {error}"),
+            None => message,
+        });
     }
 
     fn current_state(&self) -> SiteState {
@@ -225,7 +239,20 @@ fn unreadable(topic: &str, reason: &str) -> FleetError {
 /// # Errors
 /// Same as [`read_config`]. An unreadable status is [`Site::error`].
 pub async fn describe_site<R: Runtime>(client: &mut Client<R>, name: &SiteName) -> Result<Site> {
+    let upstream = UpstreamCheck::load(client).await?;
+    read_site(client, name, &upstream).await
+}
+
+async fn read_site<R: Runtime>(
+    client: &mut Client<R>,
+    name: &SiteName,
+    upstream: &UpstreamCheck,
+) -> Result<Site> {
     let (revision, config) = read_config(client, name).await?;
+    let checked = match &config.user {
+        Some(user) => Box::pin(upstream.check(client, name, user, &config.file)).await,
+        None => Ok(()),
+    };
     let mut site = Site {
         labels: config.labels,
         user: config.user,
@@ -242,6 +269,9 @@ pub async fn describe_site<R: Runtime>(client: &mut Client<R>, name: &SiteName) 
         Err(error) => site.error = Some(error.to_string()),
     }
     site.state = site.current_state();
+    if let Err(finding) = checked {
+        site.add_finding(finding);
+    }
     Ok(site)
 }
 
@@ -253,7 +283,8 @@ pub async fn list_sites<R: Runtime>(
     client: &mut Client<R>,
     selector: &Labels,
 ) -> Result<Vec<Site>> {
-    let topics = Box::pin(client.describe(None)).await?.topics;
+    let upstream = UpstreamCheck::load(client).await?;
+    let topics = &upstream.cluster.topics;
     let mut names: Vec<_> = topics
         .keys()
         .filter_map(|topic| SiteName::of_config_topic(topic))
@@ -261,7 +292,7 @@ pub async fn list_sites<R: Runtime>(
     names.sort();
     let mut sites = Vec::new();
     for name in names {
-        match describe_site(client, &name).await {
+        match read_site(client, &name, &upstream).await {
             Ok(site)
                 if selector
                     .iter()

@@ -1,0 +1,42 @@
+//! The limits on the users of edge sites, which no ACL, role or setting lifts.
+
+use crate::acl::{Operation, ResourceType};
+
+/// The prefix of a site's user, which is `site.SITE.` and eight hexadecimal digits.
+pub const USER_PREFIX: &str = "site.";
+/// The prefix of the topics to which sites forward.
+pub const DATA_PREFIX: &str = "sites.";
+/// The prefix of the fleet's own topics and transactional IDs.
+pub const CONTROL_PREFIX: &str = "_tailwater_fleet.";
+
+/// Returns the name of the site, if this user has the form that enrollment generates.
+pub fn site_of_user(user: &str) -> Option<&str> {
+    let (site, suffix) = user.strip_prefix(USER_PREFIX)?.split_once('.')?;
+    (suffix.len() == 8 && suffix.bytes().all(|it| it.is_ascii_hexdigit())).then_some(site)
+}
+
+/// Returns whether an ACL can allow this to a site: writing its own topics, and reading any but those of other sites.
+pub(crate) fn is_grantable(
+    site: &str,
+    operation: Operation,
+    resource: ResourceType,
+    name: &str,
+) -> bool {
+    use Operation::{Describe, DescribeConfigs, IdempotentWrite, Read, Write};
+    let after_site = |prefix: &str| name.strip_prefix(prefix)?.strip_prefix(site);
+    let is_own = |prefix: &str| after_site(prefix).is_some_and(|it| it.starts_with('.'));
+    match (resource, operation) {
+        // These give access to the delegation tokens of other users.
+        (ResourceType::User | ResourceType::DelegationToken, _) => false,
+        (_, Describe | DescribeConfigs | IdempotentWrite) | (ResourceType::Group, Read) => true,
+        (ResourceType::Topic, Read) => [DATA_PREFIX, CONTROL_PREFIX]
+            .into_iter()
+            .all(|prefix| !name.starts_with(prefix) || is_own(prefix)),
+        (ResourceType::Topic, Write) => {
+            is_own(DATA_PREFIX)
+                || matches!(after_site(CONTROL_PREFIX), Some(".status" | ".positions"))
+        }
+        (ResourceType::TransactionalId, Write) => after_site(CONTROL_PREFIX) == Some(""),
+        _ => false,
+    }
+}

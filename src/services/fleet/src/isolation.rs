@@ -1,0 +1,140 @@
+//! Checks that the upstream cluster isolates and limits its sites, at enrollment and whenever they are described.
+//!
+//! The authorizer confines the sites' own users. These checks find what would let a site act as someone else, or lift a limit.
+
+use tailwater_client::{Client, Cluster, QuotaEntity, Runtime};
+
+use crate::enrollment::exposes_sites;
+use crate::limits::{PARTITION_LIMIT, partition_counts, quota_entity};
+use crate::topic_configs::parse_limit;
+use crate::{FleetError, Result, SiteFile, SiteName};
+
+pub(crate) const EVERYONE: &str = "User:*";
+const ALLOW_EVERYONE: &str = "allow.everyone.if.no.acl.found";
+const AUTHORIZER: &str = "authorizer.class.name";
+
+/// Fails with [`FleetError::Conflict`] if the sites' topics are open to all clients.
+pub(crate) async fn check_isolation<R: Runtime>(client: &mut Client<R>) -> Result<()> {
+    let refuse = |reason: &str| {
+        Err(FleetError::Conflict(format!(
+            "other clients could read or forge the sites' data, because {reason}"
+        )))
+    };
+    let acls = client.acls().await?;
+    if let Some(acl) = acls
+        .iter()
+        .find(|acl| &*acl.principal == EVERYONE && exposes_sites(acl))
+    {
+        return refuse(&format!(
+            "an ACL allows User:* to {} `{}`; remove it",
+            acl.operation.name(),
+            acl.name
+        ));
+    }
+    for broker in client.describe(Some(&[])).await?.brokers.into_keys() {
+        let configs = client
+            .broker_configs(broker, &[ALLOW_EVERYONE, AUTHORIZER])
+            .await?;
+        if configs.get(AUTHORIZER).is_none_or(String::is_empty) {
+            return refuse(&format!("broker {broker} has no authorizer"));
+        }
+        match configs.get(ALLOW_EVERYONE) {
+            Some(value) if value.eq_ignore_ascii_case("false") => {}
+            Some(_) => return refuse(&format!("broker {broker} has {ALLOW_EVERYONE}=true")),
+            // Such a broker also lets `topic:*` write the sites' files.
+            None => {
+                return refuse(&format!(
+                    "broker {broker} is not a version of Tailwater that supports fleets"
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The reason why a site's isolation or limits are not known to hold.
+#[derive(Clone)]
+pub(crate) enum Finding {
+    Violated(String),
+    Unchecked(String),
+}
+
+impl From<FleetError> for Finding {
+    fn from(error: FleetError) -> Self {
+        match error {
+            FleetError::Conflict(reason) => Self::Violated(reason),
+            other => Self::Unchecked(format!("cannot check its isolation and limits: {other}")),
+        }
+    }
+}
+
+type ClientQuotas = Vec<(QuotaEntity, Vec<(String, f64)>)>;
+
+/// The state of the cluster against which sites are checked.
+pub(crate) struct UpstreamCheck {
+    pub(crate) cluster: Cluster,
+    /// The client quotas, or a finding that concerns all sites.
+    quotas: Result<ClientQuotas, Finding>,
+}
+
+impl UpstreamCheck {
+    pub(crate) async fn load<R: Runtime>(client: &mut Client<R>) -> Result<Self> {
+        let cluster = Box::pin(client.describe(None)).await?;
+        let quotas = match Box::pin(check_isolation(client)).await {
+            Ok(()) => Box::pin(client.quotas()).await.map_err(FleetError::from),
+            Err(error) => Err(error),
+        };
+        Ok(Self {
+            cluster,
+            quotas: quotas.map_err(Finding::from),
+        })
+    }
+
+    /// Fails unless a site is isolated, and is limited at least as strictly as its file says.
+    pub(crate) async fn check<R: Runtime>(
+        &self,
+        client: &mut Client<R>,
+        site: &SiteName,
+        user: &str,
+        file: &str,
+    ) -> Result<(), Finding> {
+        let lifted = |limit: String| {
+            Err(Finding::Violated(format!(
+                "{limit} is not set or exceeds `edge.quota`; assign the site's file again"
+            )))
+        };
+        let quotas = self.quotas.as_ref().map_err(Finding::clone)?;
+        let (quota, entity) = (SiteFile::parse(file)?.edge.quota, quota_entity(user));
+        // The quota of a user with a client ID takes precedence, and the site chooses its client IDs.
+        if quotas
+            .iter()
+            .any(|(it, _)| it.len() > 1 && it.contains(&entity[0]))
+        {
+            return Err(Finding::Violated(format!(
+                "a quota of {user} with a client ID overrides `edge.quota`; remove it"
+            )));
+        }
+        let own = quotas.iter().find(|(it, _)| *it == entity);
+        for (key, limit) in quota.client_quotas() {
+            if !own.is_some_and(|(_, all)| all.iter().any(|it| it.0 == key && it.1 <= limit)) {
+                return lifted(format!("{key} of {user}"));
+            }
+        }
+        let limits = quota.partition_limits(site, &partition_counts(&self.cluster, site));
+        let names = Vec::from_iter(limits.keys().map(String::as_str));
+        let values = client.topic_config_values(&names, PARTITION_LIMIT).await;
+        let values = values.map_err(FleetError::from)?;
+        for (topic, limit) in &limits {
+            match values.get(topic) {
+                Some(value) if parse_limit(value) <= *limit => {}
+                Some(_) => return lifted(format!("{PARTITION_LIMIT} of {topic}")),
+                None => {
+                    return Err(Finding::Unchecked(format!(
+                        "cannot read {PARTITION_LIMIT} of {topic}"
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+}
