@@ -42,7 +42,7 @@ pub struct BrokerViews {
     pub connections: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
     /// Lists partitions, with at least `partition`, `records`, `bytes_in` and `bytes_out`.
     pub partitions: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
-    /// Lists links and their topics, with `link`, `topic`, `lag_records`, `lag_seconds` and `stalled`. Must not block.
+    /// Lists links and their topics, with `link`, `topic`, `lag_records`, `lag_seconds`, `stalled` and `warnings`. Must not block.
     pub links: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
     /// Returns a cluster node's gauges as an object by metric name, or null on a standalone broker. Must not block.
     pub cluster_gauges: Box<dyn Fn() -> Value + Send + Sync>,

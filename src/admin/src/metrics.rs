@@ -357,6 +357,10 @@ fn links(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
             "stalled",
             "1 if the topic is not being mirrored. Without a topic, 1 if the link has an error. See `tailwater links status` for the error.",
         ),
+        (
+            "warnings",
+            "Number of topics that may lack records, deletions or configurations of their source.",
+        ),
     ] {
         let name = format!("tailwater_link_{field}");
         let mut family = out.encode_descriptor(&name, help, None, MetricType::Gauge)?;

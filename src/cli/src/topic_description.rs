@@ -101,6 +101,9 @@ impl Describe {
             cluster_args.show_present_columns(&PARTITIONS, |client| {
                 let topic = block_on(client.topic(&self.topic))?;
                 let rows = Self::partitions(client, &topic)?;
+                for (name, link) in block_on(client.mirror_links(&[&self.topic]))? {
+                    notice!("{name} is a read-only mirror: see `tailwater links status {link}`");
+                }
                 if !cluster_args.has_non_default_format() {
                     // Not every user may see the traffic; `--load` says why.
                     let load = block_on(client.topic_load(&topic)).unwrap_or_default();

@@ -180,7 +180,7 @@ pub(crate) struct Watch {
     cluster_args: ClusterArgs,
 }
 
-const LIST: [Column; 4] = [
+const LIST: [Column; 5] = [
     Column("topic", "topic name"),
     Column("partitions", "partition count"),
     Column("replicas", "replication factor"),
@@ -188,6 +188,7 @@ const LIST: [Column; 4] = [
         "unhealthy_partitions",
         "number of offline or under-replicated partitions",
     ),
+    Column("mirrored_by", "if there are read-only mirrors: their link"),
 ];
 
 const TRIMMED: [Column; 4] = [
@@ -249,9 +250,16 @@ impl List {
             let shown = cluster.topics.values();
             let shown = shown
                 .filter(|topic| (self.internal && !self.exclude_internal) || !topic.is_internal);
-            Ok(shown.map(|topic| listed(topic)).collect())
+            let names = Vec::from_iter(shown.clone().map(|topic| &*topic.name));
+            let links = block_on(client.mirror_links(&names))?;
+            let rows = shown.map(|topic| {
+                let mut row = listed(topic);
+                row.extend((!links.is_empty()).then(|| json!(links.get(&*topic.name))));
+                row
+            });
+            Ok(rows.collect())
         };
-        self.cluster_args.show(&LIST, rows)
+        self.cluster_args.show_present_columns(&LIST, rows)
     }
 }
 

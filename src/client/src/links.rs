@@ -91,6 +91,29 @@ impl<R: Runtime> Client<R> {
         self.config_value(TOPIC, topic, key).await
     }
 
+    /// Returns the link of each of `topics` that is a mirror, by topic. Needs only DESCRIBE on the topics.
+    ///
+    /// # Errors
+    /// Fails if no broker responds. A topic whose configuration is not readable is left out.
+    pub async fn mirror_links(
+        &mut self,
+        topics: &[&str],
+    ) -> Result<BTreeMap<String, String>, Error> {
+        const KEY: &str = "link.mirrored.by";
+        const TOPICS_PER_REQUEST: usize = 500;
+        let mut links = BTreeMap::new();
+        if !self.supports_api(LIST_CONFIG_RESOURCES, 1).await? {
+            return Ok(links);
+        }
+        for names in topics.chunks(TOPICS_PER_REQUEST) {
+            for (topic, entries) in self.describe_configs(TOPIC, names, Some(KEY)).await? {
+                let entry = entries.into_iter().flatten().find(|it| it.name == KEY);
+                links.extend(entry.and_then(|it| Some((topic, it.value?))));
+            }
+        }
+        Ok(links)
+    }
+
     async fn config_value(
         &mut self,
         kind: i8,

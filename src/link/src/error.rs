@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tailwater_broker::BrokerError;
 use tailwater_client::code_name;
 use tailwater_group::GroupError;
+use tailwater_metadata::link::IMPORTS_MAX;
 use tailwater_metadata::{MetadataError, error_code};
 
 /// An error that prevents a topic, partition or group from being mirrored.
@@ -49,7 +50,7 @@ pub(crate) enum LinkError {
     )]
     SourceLoss(i64),
     #[error(
-        "the source has another batch at offset {offset} (CRC {crc:08x}) in the same leader epoch, as after a restore; fail over to keep the mirror, or delete the local topic to mirror it again"
+        "the source has another batch at offset {offset} (CRC {crc:08x}), as after a restore or in a recreated topic; fail over to keep the mirror, or delete the local topic to mirror it again"
     )]
     Forked { offset: i64, crc: u32 },
     #[error(
@@ -58,6 +59,10 @@ pub(crate) enum LinkError {
     TombstonesMissed,
     #[error("cannot read the last batch from the bucket, to compare it with the source: {0}")]
     Bucket(String),
+    #[error(
+        "a link can copy at most {IMPORTS_MAX} ACLs, so it now adds none; a wildcard or prefix counts once for each topic or group, unless this cluster has the same ACL"
+    )]
+    TooManyAcls,
     #[error("{0} has no local leader")]
     NoLocalLeader(String),
     #[error("the batch at offset {offset} is corrupt ({what}); fetching it again")]

@@ -4,13 +4,13 @@
 //! response is used only if its [`Position`] is still current, and its fetcher then has exclusive access to the
 //! partition until the records are durable.
 
-use std::cell::RefCell;
+use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_broker::link::{LinkReport, LogEnd, MirrorPartition};
-use tailwater_metadata::link::PartitionStatus;
+use tailwater_metadata::link::{MirrorMarks, PartitionStatus, SourceEnd};
 use tailwater_partition::Truncation;
 use tailwater_shards::{Instant, now, wall_clock_ms};
 use uuid::Uuid;
@@ -84,10 +84,8 @@ struct FetchStateInner {
     /// Whether the source cluster has returned the same offset gap twice. The gap is then accepted as real: the topic
     /// was once compacted, or the source does not report that it is compacted.
     has_gaps: bool,
-    /// The last offsets that the source deleted before they were mirrored, as a half-open range.
-    skipped: Option<(i64, i64)>,
-    /// The last log end at which the logs could not be compared.
-    uncompared: Option<i64>,
+    /// The warnings from while the metadata format could not record them.
+    unrecorded: Option<MirrorMarks>,
     /// Whether the comparison is repeated once the source's high watermark reaches the log end.
     is_comparison_deferred: bool,
     /// The leader that was confirmed, on the current connection, to continue the local log.
@@ -107,6 +105,11 @@ impl PartitionFetch {
     /// Returns whether the requested position is still current, so that the response can be used.
     pub(crate) fn is_current(&self) -> bool {
         self.fetch_state.position() == Some(self.position)
+    }
+
+    /// Returns whether the requested leader was confirmed to continue the local log.
+    pub(crate) fn is_verified(&self) -> bool {
+        self.fetch_state.state.borrow().verified_leader == Some(self.position.leader)
     }
 
     /// Takes exclusive access to the partition, or returns `None` if the response is stale.
@@ -201,10 +204,6 @@ impl MirrorFetchState {
             .truncation_for(epoch, end, self.may_have_gaps())
     }
 
-    pub(crate) fn is_verified_against(&self, leader: Leader) -> bool {
-        self.state.borrow().verified_leader == Some(leader)
-    }
-
     pub(crate) fn set_verified(&self, leader: Option<Leader>) {
         self.state.borrow_mut().verified_leader = leader;
     }
@@ -221,14 +220,39 @@ impl MirrorFetchState {
         was_deferred
     }
 
-    pub(crate) fn record_uncompared(&self, end: i64) {
-        if self.state.borrow_mut().uncompared.replace(end) != Some(end) {
-            tracing::warn!(topic = %self.topic, partition = self.index(), end_offset = end, "link: cannot compare the last batch with the source");
+    /// Durably records the warning that `set` sets. Call it before the log changes, so that no crash can lose it.
+    pub(crate) async fn warn(&self, set: impl FnOnce(&mut MirrorMarks)) -> Result<(), LinkError> {
+        let (mut marks, stored) = (MirrorMarks::default(), self.replica.marks());
+        set(&mut marks);
+        if marks.or(stored) == stored {
+            return Ok(());
         }
+        if !self.replica.add_marks(marks).await? {
+            let unrecorded = &mut self.state.borrow_mut().unrecorded;
+            *unrecorded = Some(marks.or(unrecorded.unwrap_or_default()));
+        }
+        tracing::warn!(topic = %self.topic, warning = %self.describe(marks), "link: the mirror may lack changes of the source");
+        Ok(())
     }
 
-    pub(crate) fn record_skipped(&self, from: i64, upto: i64) {
-        self.state.borrow_mut().skipped = Some((from, upto));
+    fn describe(&self, marks: MirrorMarks) -> String {
+        Vec::from_iter(MirrorMarks::warnings(&[(self.index(), marks)].into())).join("; ")
+    }
+
+    /// Returns the marks that the metadata lacks, and whether it is time to record them.
+    pub(crate) fn pending_marks(&self) -> Option<(MirrorMarks, bool)> {
+        let is_compacted = self.may_have_gaps();
+        let (mut state, stored) = (self.state.borrow_mut(), self.replica.marks());
+        state.unrecorded.take_if(|it| it.or(stored) == stored);
+        if let Some(warnings) = state.unrecorded {
+            return Some((warnings, true));
+        }
+        let (reached, is_due) = state.tombstone_clock.progress(&self.replica)?;
+        let marks = MirrorMarks {
+            reached: Some(reached),
+            ..MirrorMarks::default()
+        };
+        is_compacted.then_some((marks, is_due))
     }
 
     pub(crate) fn has_failed_with(&self, problem: &LinkError) -> bool {
@@ -245,21 +269,16 @@ impl MirrorFetchState {
         let ends = ends.or(state.last_response.map(|(ends, _)| ends));
         state.last_response = ends.zip(Some(requested_at));
         if let Some(ends) = ends {
+            let offset = ends.high_watermark;
             let at_ms = wall_clock_ms() - requested_at.elapsed().as_millis() as i64;
             state
                 .tombstone_clock
-                .observe(ends.high_watermark, at_ms, self.replica.log_end());
+                .observe(&self.replica, SourceEnd { offset, at_ms });
         }
     }
 
-    /// Forgets what was known about the records, when mirroring starts from an empty log.
-    pub(crate) fn reset(&self) {
-        let mut state = self.state.borrow_mut();
-        (state.tombstone_clock, state.uncompared) = (TombstoneClock::start(), None);
-    }
-
-    pub(crate) fn tombstone_clock(&self) -> TombstoneClock {
-        self.state.borrow().tombstone_clock
+    pub(crate) fn tombstone_clock(&self) -> RefMut<'_, TombstoneClock> {
+        RefMut::map(self.state.borrow_mut(), |it| &mut it.tombstone_clock)
     }
 
     pub(crate) fn set_newest_timestamp(&self, timestamp: i64) {
@@ -291,29 +310,22 @@ impl MirrorFetchState {
             (_, Some(backoff)) => report.add_problem(&self.topic, index, &backoff.problem),
             _ => {}
         }
-        if let Some(end) = state.uncompared {
-            let note = format!(
-                "partition {index}: the batch before offset {end} was removed before it could be compared; if the source was restored, run `tailwater links verify`"
-            );
+        if let Some(marks) = state.unrecorded {
             report
                 .topic_notes
-                .entry(self.topic.to_string())
-                .or_insert(note);
-        }
-        if let Some((from, upto)) = state.skipped {
-            let note = format!(
-                "partition {index}: the source deleted offsets {from} to {} before they were mirrored",
-                upto - 1
-            );
-            report.topic_notes.insert(self.topic.to_string(), note);
+                .insert(self.topic.to_string(), self.describe(marks));
         }
         let Some((source, requested_at)) = state.last_response else {
             return;
         };
         let silent = requested_at.elapsed();
         let silent_ms = silent.as_millis() as u64;
-        let newest_ms = state
-            .newest_ms
+        // A record's timestamp may be in the future.
+        let times = [state.newest_ms, state.tombstone_clock.behind_since_ms()];
+        let newest_ms = times
+            .into_iter()
+            .flatten()
+            .min()
             .filter(|_| source.high_watermark > status.end);
         let age_ms = newest_ms.map_or(0, |newest_ms| (wall_clock_ms() - newest_ms).max(0) as u64);
         status.source_end = Some(source.high_watermark.max(status.end));

@@ -12,6 +12,7 @@
 //! - Records and topics that the source has lost are removed only with `on.source.loss=follow`: records in response to a
 //!   leader whose epoch is at least the highest seen so far, and a topic if every source broker confirms its deletion.
 
+mod acl_scope;
 mod backoff;
 mod error;
 mod fetch_state;

@@ -3,7 +3,7 @@
 //! A synced offset never exceeds the mirrored data. A local group's offset moves backwards only if the source group's
 //! offset did. A group with local members is not modified, and is reported if it is behind. After a topic is promoted,
 //! its offsets keep moving forward, up to the promotion offset, until this process exits, because a group may be the
-//! last client to leave the source.
+//! last client to leave the source. A share group's start offsets are treated as its committed offsets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -12,14 +12,16 @@ use std::time::Duration;
 
 use tailwater_broker::Broker;
 use tailwater_broker::link::LinkReport;
-use tailwater_client::Commit;
+use tailwater_client::{Client, Commit};
+use tailwater_client_shards::OnShard;
 use tailwater_group::{
-    CommitOffsets, FetchOffsets, GroupError, OffsetSelection, OffsetToCommit, Reply, Request,
-    TopicRef,
+    CommitOffsets, FetchOffsets, GroupError, ListGroups, OffsetSelection, OffsetToCommit,
+    OffsetsChange, Reply, Request, TopicRef,
 };
+use tailwater_metadata::SHARE_FEATURE;
 use tailwater_metadata::link::{Pattern, TopicState};
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{now, sleep};
+use tailwater_shards::{now, sleep, yield_now};
 use uuid::Uuid;
 
 use crate::error::LinkError;
@@ -71,6 +73,21 @@ impl SourceOffset {
     }
 }
 
+/// A group that this node coordinates.
+#[derive(Clone, Copy)]
+struct Group<'a> {
+    name: &'a str,
+    is_share: bool,
+}
+
+impl<'a> Group<'a> {
+    /// `kind` is the group's type in ListGroups.
+    fn new(name: &'a str, kind: &str) -> Self {
+        let is_share = kind.eq_ignore_ascii_case("share");
+        Self { name, is_share }
+    }
+}
+
 struct Offsets {
     link: Rc<ShardLink>,
     broker: Broker,
@@ -78,6 +95,8 @@ struct Offsets {
     topics: BTreeSet<Uuid>,
     /// The offsets seen by the previous sync, by group. Limited by the number of groups at the source.
     seen: BTreeMap<String, BTreeMap<Partition, SourceOffset>>,
+    /// A group with a local offset that is ahead of the source's, or that the source lacks, as found by this sync.
+    group_ahead: Option<String>,
 }
 
 /// Runs the offset sync until it is dropped.
@@ -87,6 +106,7 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
         broker: link.broker.clone(),
         topics: BTreeSet::new(),
         seen: BTreeMap::new(),
+        group_ahead: None,
     };
     let (rounds, mut client, mut ended) = (&link.offset_rounds, CachedClient::default(), now());
     loop {
@@ -102,9 +122,10 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
         rounds.start();
         let mut report = LinkReport::default();
         if let Some(groups) = config.as_ref().and_then(|it| it.groups.as_ref()) {
-            let result =
-                Box::pin(offsets.sync_groups(&mut client, groups, is_requested, &mut report.notes))
-                    .await;
+            let result = Box::pin(offsets.sync_groups(&mut client, groups, is_requested)).await;
+            report.notes.extend(offsets.group_ahead.take().map(|group| {
+                format!("some groups, such as {group}, have offsets here that are ahead of the source's or that it lacks; they keep them unless you delete the groups here")
+            }));
             (report.groups, report.groups_problem) =
                 (offsets.seen.len(), result.err().map(|it| it.to_string()));
         }
@@ -127,7 +148,6 @@ impl Offsets {
         cached: &mut CachedClient,
         groups: &Pattern,
         is_final: bool,
-        notes: &mut Vec<String>,
     ) -> Result<(), LinkError> {
         let routes = self.link.routes().ok_or(LinkError::NoMetadata)?;
         let mut copied = BTreeMap::new();
@@ -136,42 +156,45 @@ impl Offsets {
             return outcome;
         }
         let client = cached.get(&routes.source).await?;
-        let listed = client
-            .list_groups()
-            .await?
-            .into_iter()
-            .filter(|it| groups.matches(&it.group));
-        let (shares, listed): (Vec<_>, Vec<_>) =
-            listed.partition(|it| it.kind.eq_ignore_ascii_case("share"));
-        let share = shares.first().filter(|_| self.broker.manages_links());
-        notes.extend(share.map(|it| {
-            format!(
-                "the positions of share groups, such as {}, are not synced",
-                it.group
-            )
-        }));
+        let mut listed = client.list_groups().await?;
+        listed.retain(|it| groups.matches(&it.group));
         if !listed.is_empty() {
             self.broker.ensure_group_coordinators().await?;
         }
-        let mut names = BTreeSet::new();
-        for group in listed.into_iter().map(|it| it.group) {
-            match self.broker.group_coordinator_node(&group) {
-                Some(node) => names.extend(self.broker.has_broker_id(node).then_some(group)),
+        let mut own = BTreeMap::new();
+        for group @ Group { name, .. } in listed.iter().map(|it| Group::new(&it.group, &it.kind)) {
+            match self.broker.group_coordinator_node(name) {
+                Some(node) => own.extend(self.broker.has_broker_id(node).then_some((name, group))),
                 None => {
                     outcome = Err(LinkError::NoLocalLeader(format!(
-                        "the coordinator of group {group}"
+                        "the coordinator of group {name}"
                     )))
                 }
             }
         }
-        self.seen.retain(|name, _| names.contains(name));
+        self.seen.retain(|name, _| own.contains_key(name.as_str()));
         let stable = is_final.then(|| Vec::from_iter(copied.keys().cloned()));
-        for group in names {
-            let taken = match client.fetch_commits(&group, stable.as_deref()).await {
-                Ok(commits) => self.copy_commits(&group, commits, &copied).await,
-                Err(error) => Err(error.into()),
+        for &group in own.values() {
+            let taken = match fetch_source_offsets(client, group, stable.as_deref()).await {
+                Ok(commits) => self.copy_commits(group, commits, &copied).await,
+                Err(error) => Err(error),
             };
             outcome = outcome.and(taken);
+        }
+        // These are only reported. A coordinator that is loading lists its groups in a later sync.
+        let local = self.broker.list_groups(ListGroups::default()).await;
+        for group in local
+            .iter()
+            .flatten()
+            .map(|it| Group::new(&it.group, it.kind))
+        {
+            if self.group_ahead.is_none()
+                && groups.matches(group.name)
+                && !own.contains_key(group.name)
+            {
+                _ = self.copy_commits(group, BTreeMap::new(), &copied).await;
+                yield_now().await;
+            }
         }
         outcome
     }
@@ -228,21 +251,33 @@ impl Offsets {
 
     async fn copy_commits(
         &mut self,
-        group: &str,
+        group @ Group { name, is_share }: Group<'_>,
         mut commits: BTreeMap<Partition, Commit>,
         copied: &BTreeMap<Partition, MirroredEnd>,
     ) -> Result<(), LinkError> {
         commits.retain(|partition, _| copied.contains_key(partition));
+        let failed = |error| match error {
+            GroupError::UnknownMemberId | GroupError::NonEmptyGroup => {
+                LinkError::GroupInUse(name.to_owned())
+            }
+            error => LinkError::Group {
+                group: name.to_owned(),
+                error,
+            },
+        };
+        let local = self.fetch_local_offsets(group).await.map_err(failed)?;
+        let is_mirrored = |it: &Partition| copied.get(it).is_some_and(|it| !it.is_promoted);
+        if local
+            .keys()
+            .any(|it| is_mirrored(it) && !commits.contains_key(it))
+        {
+            self.group_ahead = Some(name.to_owned());
+        }
         if commits.is_empty() {
             return Ok(());
         }
-        let failed = |error| LinkError::Group {
-            group: group.to_owned(),
-            error,
-        };
-        let local = self.fetch_local_offsets(group).await.map_err(failed)?;
         let (mut all, mut due) = (BTreeMap::new(), Vec::new());
-        let had_members = self.had_members(group).await.map_err(failed)?;
+        let had_members = is_share || self.had_members(name).await.map_err(failed)?;
         for (partition, commit) in commits {
             let copied @ MirroredEnd { end, .. } = copied[&partition];
             let seen = SourceOffset {
@@ -253,7 +288,7 @@ impl Offsets {
                     |_| commit.offset,
                 ),
             };
-            let before = self.seen.get(group).and_then(|all| all.get(&partition));
+            let before = self.seen.get(name).and_then(|all| all.get(&partition));
             let committed = local.get(&partition).copied();
             if seen.is_due(before.copied(), committed, copied, had_members) {
                 // A consumer waits until its metadata reaches the leader epoch that was committed with its offset, so
@@ -267,18 +302,16 @@ impl Offsets {
                     leader_epoch: if has_epoch { commit.leader_epoch } else { -1 },
                     metadata: commit.metadata,
                 });
+            } else if !copied.is_promoted && committed > Some(seen.at_source) {
+                self.group_ahead = Some(name.to_owned());
             }
             all.insert(partition, seen);
         }
-        match self.commit_local_offsets(group, due).await {
-            Ok(()) => {}
-            Err(GroupError::UnknownMemberId) => {
-                return Err(LinkError::GroupInUse(group.to_owned()));
-            }
-            Err(error) => return Err(failed(error)),
-        }
+        self.commit_local_offsets(group, due)
+            .await
+            .map_err(failed)?;
         // Keep earlier entries: a partition can be missing from one sync, for example during a truncation.
-        let seen = self.seen.entry(group.to_owned()).or_default();
+        let seen = self.seen.entry(name.to_owned()).or_default();
         let image = self.broker.image();
         seen.retain(|(topic, _), _| image.topic(topic).is_some());
         seen.extend(all);
@@ -321,8 +354,14 @@ impl Offsets {
 
     async fn fetch_local_offsets(
         &self,
-        group: &str,
+        Group {
+            name: group,
+            is_share,
+        }: Group<'_>,
     ) -> Result<BTreeMap<Partition, i64>, GroupError> {
+        if is_share {
+            return self.fetch_start_offsets(group).await;
+        }
         let all = FetchOffsets {
             group: group.into(),
             member: None,
@@ -350,11 +389,17 @@ impl Offsets {
 
     async fn commit_local_offsets(
         &self,
-        group: &str,
+        Group {
+            name: group,
+            is_share,
+        }: Group<'_>,
         offsets: Vec<OffsetToCommit>,
     ) -> Result<(), GroupError> {
         if offsets.is_empty() {
             return Ok(());
+        }
+        if is_share {
+            return self.reset_start_offsets(group, &offsets).await;
         }
         let commit = CommitOffsets {
             group: group.into(),
@@ -375,6 +420,76 @@ impl Offsets {
         let deleted = Err(GroupError::UnknownTopicId);
         outcomes.into_iter().filter(|it| *it != deleted).collect()
     }
+
+    async fn fetch_start_offsets(
+        &self,
+        group: &str,
+    ) -> Result<BTreeMap<Partition, i64>, GroupError> {
+        let request = Request::ShareOffsets(group.into());
+        let Reply::ShareOffsets(offsets) = self.call_coordinator(group, request).await? else {
+            unreachable!("reply type does not match the request")
+        };
+        // A group that does not exist has no offsets.
+        let (offsets, image) = (offsets.unwrap_or_default(), self.broker.image());
+        let named = offsets
+            .iter()
+            .filter(|it| it.start_offset >= 0)
+            .filter_map(|it| {
+                let (id, index) = it.partition;
+                Some((
+                    (Arc::clone(&image.topic_by_id(id)?.name), index),
+                    it.start_offset,
+                ))
+            });
+        Ok(named.collect())
+    }
+
+    async fn reset_start_offsets(
+        &self,
+        group: &str,
+        offsets: &[OffsetToCommit],
+    ) -> Result<(), GroupError> {
+        if !self.broker.image().has_feature(SHARE_FEATURE, 1) {
+            return Err(GroupError::FeatureDisabled(SHARE_FEATURE));
+        }
+        let offsets = BTreeMap::from_iter(offsets.iter().filter_map(|it| match it.topic {
+            TopicRef::Id(id) => Some(((id, it.partition), it.offset)),
+            TopicRef::Name(_) => None,
+        }));
+        let partitions = offsets.keys().copied().collect();
+        let request = Request::ChangeShareOffsets(group.into(), OffsetsChange::Reset(offsets));
+        let Reply::ShareOffsets(result) = self.call_coordinator(group, request).await? else {
+            unreachable!("reply type does not match the request")
+        };
+        result?;
+        Box::pin(
+            self.broker
+                .refresh_share_partitions(&group.into(), partitions),
+        )
+        .await;
+        Ok(())
+    }
+}
+
+/// Returns a group's offsets on the source, after waiting for the transactions that commit those of `stable`.
+async fn fetch_source_offsets(
+    client: &mut Client<OnShard>,
+    group: Group<'_>,
+    stable: Option<&[Partition]>,
+) -> Result<BTreeMap<Partition, Commit>, LinkError> {
+    if !group.is_share {
+        return Ok(client.fetch_commits(group.name, stable).await?);
+    }
+    let offsets = client.share_offsets(group.name).await?.into_iter();
+    let commit = |offset| Commit {
+        offset,
+        leader_epoch: -1,
+        metadata: None,
+    };
+    let started = offsets.filter(|(_, it)| it.start_offset >= 0);
+    Ok(started
+        .map(|(partition, it)| (partition, commit(it.start_offset)))
+        .collect())
 }
 
 #[cfg(test)]

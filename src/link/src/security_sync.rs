@@ -1,7 +1,7 @@
 //! Copies ACLs and client quotas from the source, while the link has mirrors.
 //!
 //! An entry is removed only if the source once had it. The metadata records that before the entry is copied, so any node
-//! can remove it later.
+//! can remove it later. A grant on a wildcard or a prefix is narrowed to what is mirrored, and a denial is copied unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,115 +14,237 @@ use tailwater_client_shards::OnShard;
 use tailwater_metadata::link::{IMPORTS_MAX, ImportKind};
 use tailwater_metadata::request::MirrorRequest;
 use tailwater_security::{
-    Acl, AclFilter, Entity, EntityName, Filter, NamePattern, PatternFilter, Permission, QuotaKey,
-    ResourceType,
+    Acl, AclFilter, Entity, EntityName, Filter, PatternFilter, Permission, QuotaKey, ResourceType,
 };
 use tailwater_shards::{YieldBudget, YieldingIterator};
 
+use crate::acl_scope::{AclScope, Names, WILDCARD, broader, is_broad_grant, matching};
 use crate::error::LinkError;
 use crate::shard::ShardLink;
 
 /// The most ACLs in one request to the controller.
 const ACLS_PER_REQUEST: usize = 256;
 
-/// Syncs once. Returns a warning if local ACLs go beyond the source's.
+/// The longest resource name of an ACL.
+const NAME_BYTES_MAX: usize = 1024;
+
+/// Syncs once. Returns warnings about the differences from the source's ACLs.
 pub(crate) async fn run(
     link: &ShardLink,
     client: &mut Client<OnShard>,
-) -> Result<Option<String>, LinkError> {
+) -> Result<Vec<String>, LinkError> {
     let (Some(routes), image) = (link.routes(), link.broker.image()) else {
-        return Ok(None);
+        return Ok(Vec::new());
     };
-    let mirrors = image
-        .topics_of_link(&link.name)
-        .filter(|it| it.followed().is_some() && routes.source_of(it).is_some());
-    let (mirrors, config) = (
-        BTreeSet::from_iter(mirrors.map(|it| Arc::clone(&it.name))),
-        &routes.source.link,
-    );
+    let (config, cluster_id) = (&routes.source.link, routes.cluster.id.as_deref());
+    let (mut mirrors, mut former_mirrors) = (Names::new(), Names::new());
+    for topic in image.topics_of_link(&link.name) {
+        // A revocation also applies to a mirror that is held.
+        match topic
+            .followed()
+            .is_some_and(|it| *it.cluster_id == *cluster_id.unwrap_or_default())
+        {
+            true => mirrors.insert(Arc::clone(&topic.name)),
+            false => former_mirrors.insert(Arc::clone(&topic.name)),
+        };
+    }
     if mirrors.is_empty() {
-        return Ok(None);
+        return Ok(Vec::new());
     }
     if config.syncs_quotas {
         sync_quotas(link, client).await?;
     }
     if !config.syncs_acls {
-        return Ok(None);
+        return Ok(Vec::new());
     }
-    let is_copied = |acl: &Acl| match (acl.resource, acl.pattern) {
-        (ResourceType::Topic, NamePattern::Prefixed) => mirrors
-            .range(Arc::clone(&acl.name)..)
-            .next()
-            .is_some_and(|it| it.starts_with(&*acl.name)),
-        (ResourceType::Topic, _) => &*acl.name == "*" || mirrors.contains(&acl.name),
-        // A prefix may apply to a selected group without matching the pattern itself.
-        (ResourceType::Group, pattern) => config.groups.as_ref().is_some_and(|it| {
-            pattern == NamePattern::Prefixed || &*acl.name == "*" || it.matches(&acl.name)
-        }),
-        (resource, _) => resource == ResourceType::TransactionalId,
+    let scope = AclScope {
+        mirrors,
+        group_pattern: config.groups.as_ref(),
+        groups: Names::new(),
     };
-    let wanted = BTreeSet::from_iter(
-        client
-            .acls()
-            .await?
-            .into_iter()
-            .filter_yielding(is_copied)
-            .await,
-    );
-    let local = BTreeSet::from_iter(
-        image
-            .security()
-            .acls
-            .iter()
-            .filter_yielding(is_copied)
-            .await,
-    );
-    sync_acls(link, &local, &wanted).await
+    let mut sync = AclSync::new(link, scope, client.acls().await?).await;
+    let listed = sync.find_groups(client).await;
+    let notes = sync.apply(link, &former_mirrors).await?;
+    listed.map(|()| notes)
 }
 
-async fn sync_acls(
-    link: &ShardLink,
-    local: &BTreeSet<Acl>,
-    wanted: &BTreeSet<Acl>,
-) -> Result<Option<String>, LinkError> {
-    let imports = link
-        .broker
-        .image()
-        .link_imports(&link.name, ImportKind::Acls);
-    let (mut removed, mut extra, mut work) = (Vec::new(), Vec::new(), YieldBudget::default());
-    for acl in local.difference(wanted) {
-        work.spend(1).await;
-        match imports.contains(&fingerprint(acl)) {
-            true => removed.push(acl),
-            false => extra.push(acl),
+/// One round of the ACL sync, with the ACLs that concern the link.
+struct AclSync<'a> {
+    scope: AclScope<'a>,
+    source: BTreeSet<Acl>,
+    /// The local ACLs that the link has imported, and the others.
+    imported: BTreeSet<Acl>,
+    own: BTreeSet<Acl>,
+}
+
+impl<'a> AclSync<'a> {
+    async fn new(link: &ShardLink, scope: AclScope<'a>, source: Vec<Acl>) -> Self {
+        let source = source
+            .into_iter()
+            .filter_yielding(|it| scope.includes(it))
+            .await;
+        let (image, mut work) = (link.broker.image(), YieldBudget::default());
+        let imports = image.link_imports(&link.name, ImportKind::Acls);
+        let (mut imported, mut own) = (BTreeSet::new(), BTreeSet::new());
+        for acl in image.security().acls.iter() {
+            work.spend(1).await;
+            let is_included = scope.includes(&acl);
+            // The grant of a deleted mirror would apply to a local topic with its name.
+            let is_dangling = (acl.resource, acl.permission)
+                == (ResourceType::Topic, Permission::Allow)
+                && image.topic(&acl.name).is_none();
+            if (is_included || is_dangling) && imports.contains(&fingerprint(&acl)) {
+                imported.insert(acl);
+            } else if is_included {
+                own.insert(acl);
+            }
+        }
+        Self {
+            scope,
+            source: BTreeSet::from_iter(source),
+            imported,
+            own,
         }
     }
-    // In this order, no permission exists without its exceptions, and a failure to add does not delay a revocation.
-    let (denials, grants): (Vec<&Acl>, Vec<&Acl>) = removed
-        .into_iter()
-        .partition(|acl| acl.permission == Permission::Deny);
-    delete_acls(link, &grants).await?;
-    record_imports(
-        link,
-        ImportKind::Acls,
-        wanted.iter().chain(denials.iter().copied()),
-    )
-    .await?;
-    let mut added = Vec::from_iter(wanted.difference(local).cloned());
-    added.sort_by_key(|acl| acl.permission != Permission::Deny);
-    for acls in added.chunks(ACLS_PER_REQUEST) {
-        link.broker.create_acls(acls.to_vec()).await?;
+
+    /// Returns the source's broad grants, except those that an operator has also created here.
+    fn grants_to_narrow(&self) -> impl Iterator<Item = &Acl> {
+        self.source
+            .difference(&self.own)
+            .filter(|it| is_broad_grant(it))
     }
-    delete_acls(link, &denials).await?;
-    let note = extra.first().map(|acl| {
-        format!(
-            "local ACLs that the source does not have: {}, such as one of {} on {}",
-            extra.len(),
-            acl.principal,
-            acl.name
+
+    /// Sets the groups of the scope. After a failure, they include all that have narrowed grants.
+    async fn find_groups(&mut self, client: &mut Client<OnShard>) -> Result<(), LinkError> {
+        let is_of_group = |acl: &&Acl| acl.resource == ResourceType::Group;
+        let needs_groups = self.grants_to_narrow().any(|it| is_of_group(&it));
+        let Some(pattern) = self.scope.group_pattern.filter(|_| needs_groups) else {
+            return Ok(());
+        };
+        // Any user of the source can choose a group's name.
+        let is_selected = |name: &Arc<str>| {
+            (1..=NAME_BYTES_MAX).contains(&name.len())
+                && &**name != WILDCARD
+                && pattern.matches(name)
+        };
+        let narrowed = self.imported.difference(&self.source).filter(is_of_group);
+        let known = Names::from_iter(narrowed.map(|it| Arc::clone(&it.name)).filter(is_selected));
+        self.scope.groups.clone_from(&known);
+        let listed = client
+            .list_groups()
+            .await?
+            .into_iter()
+            .map(|it| Arc::<str>::from(it.group));
+        let listed = Names::from_iter(listed.filter_yielding(is_selected).await);
+        self.scope.groups.extend(listed.iter().cloned());
+        // A group is also missing from the list while it has no coordinator.
+        for group in known.difference(&listed) {
+            if client.fetch_commits(group, None).await?.is_empty() {
+                self.scope.groups.remove(group);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the ACLs to import, or `None` if there are too many.
+    async fn wanted(&self) -> Option<BTreeSet<Acl>> {
+        let narrowed = self.grants_to_narrow().flat_map(|it| self.scope.narrow(it));
+        let unchanged = self.source.iter().filter(|it| !is_broad_grant(it)).cloned();
+        let (mut wanted, mut work) = (BTreeSet::new(), YieldBudget::default());
+        for (index, acl) in narrowed.chain(unchanged).enumerate() {
+            work.spend(1).await;
+            if index == IMPORTS_MAX {
+                return None;
+            }
+            // After a switchover, narrowed grants must not return to the cluster that has the original.
+            if self.imported.contains(&acl) || !is_covered(&acl, &self.own, &mut work).await {
+                wanted.insert(acl);
+            }
+        }
+        Some(wanted)
+    }
+
+    async fn apply(
+        &self,
+        link: &ShardLink,
+        former_mirrors: &Names,
+    ) -> Result<Vec<String>, LinkError> {
+        let Some(wanted) = self.wanted().await else {
+            self.revoke(link).await?;
+            return Err(LinkError::TooManyAcls);
+        };
+        let (mut denials, grants): (Vec<&Acl>, Vec<&Acl>) = self
+            .imported
+            .difference(&wanted)
+            .partition(|acl| acl.permission == Permission::Deny);
+        // A promoted topic keeps its grants, and therefore their exceptions.
+        denials.retain(|it| {
+            it.resource != ResourceType::Topic || matching(it, former_mirrors).next().is_none()
+        });
+        // In this order, no permission exists without its exceptions, and a failure to add does not delay a revocation.
+        delete_acls(link, &grants).await?;
+        record_imports(
+            link,
+            ImportKind::Acls,
+            wanted.iter().chain(denials.iter().copied()),
         )
-    });
-    Ok(note)
+        .await?;
+        let added = wanted
+            .difference(&self.imported)
+            .filter(|it| !self.own.contains(it));
+        let mut added = Vec::from_iter(added.cloned());
+        added.sort_by_key(|acl| acl.permission != Permission::Deny);
+        for acls in added.chunks(ACLS_PER_REQUEST) {
+            link.broker.create_acls(acls.to_vec()).await?;
+        }
+        delete_acls(link, &denials).await?;
+        let extra = self
+            .own
+            .difference(&self.source)
+            .filter(|it| !wanted.contains(it));
+        let notes = [
+            note("local ACLs that the source does not have", extra),
+            note(
+                "wildcard or prefix ACLs that apply here only to mirrored topics and groups, and to no transactional ID",
+                self.grants_to_narrow(),
+            ),
+        ];
+        Ok(notes.into_iter().flatten().collect())
+    }
+
+    /// Removes the imported grants that the source no longer has in any form.
+    async fn revoke(&self, link: &ShardLink) -> Result<(), LinkError> {
+        let (mut revoked, mut work) = (Vec::new(), YieldBudget::default());
+        for acl in self.imported.difference(&self.source) {
+            if acl.permission == Permission::Allow
+                && !is_covered(acl, &self.source, &mut work).await
+            {
+                revoked.push(acl);
+            }
+        }
+        delete_acls(link, &revoked).await
+    }
+}
+
+/// Returns whether a broad grant in `acls` narrows to `literal`.
+async fn is_covered(literal: &Acl, acls: &BTreeSet<Acl>, work: &mut YieldBudget) -> bool {
+    for grant in broader(literal).take_while(|_| !acls.is_empty()) {
+        work.spend(1).await;
+        if acls.contains(&grant) {
+            return true;
+        }
+    }
+    false
+}
+
+fn note<'a>(what: &str, mut acls: impl Iterator<Item = &'a Acl>) -> Option<String> {
+    let Acl {
+        principal, name, ..
+    } = acls.next()?;
+    Some(format!(
+        "{what}: {}, such as one of {principal} on {name}",
+        1 + acls.count()
+    ))
 }
 
 async fn delete_acls(link: &ShardLink, acls: &[&Acl]) -> Result<(), LinkError> {

@@ -1,5 +1,6 @@
 //! The source and mirroring state of a topic that is, or was, a mirror of a topic in another cluster.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -7,9 +8,12 @@ use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
 use crate::MetadataError;
+use crate::link::MirrorMarks;
 
 /// The flag in the encoded phase which says that the fields of links follow. Older releases can read an origin without it.
 const HAS_LINK: u8 = 0x80;
+/// The flag which says that marks follow.
+const HAS_MARKS: u8 = 0x40;
 
 /// The source topic that a mirror topic mirrors.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +35,9 @@ pub struct Origin {
     pub epochs: Vec<i32>,
     /// The mirror's lifecycle phase.
     pub phase: Phase,
+    /// The marks of the partitions that have any, by index.
+    #[serde(skip)]
+    pub marks: BTreeMap<i32, MirrorMarks>,
 }
 
 /// The lifecycle of a mirror topic. Only a switchover returns it to the start.
@@ -97,6 +104,13 @@ impl Origin {
             .saturating_add(i32::try_from(local_epochs).unwrap_or(i32::MAX))
     }
 
+    pub(crate) fn clear_warnings(&mut self) {
+        self.marks.retain(|_, marks| {
+            *marks = marks.without_warnings();
+            *marks != MirrorMarks::default()
+        });
+    }
+
     pub(super) fn encode(&self, out: &mut Writer) {
         out.str(&self.source);
         out.str(&self.cluster_id);
@@ -104,6 +118,7 @@ impl Origin {
         out.count(self.epochs.len());
         self.epochs.iter().for_each(|epoch| out.i32(*epoch));
         let flag = if self.link.is_empty() { 0 } else { HAS_LINK };
+        let flag = flag | if self.marks.is_empty() { 0 } else { HAS_MARKS };
         match &self.phase {
             Phase::Following => out.u8(flag),
             Phase::Promoting { generation } => {
@@ -123,10 +138,17 @@ impl Origin {
                 }
             }
         }
-        if flag != 0 {
+        if flag & HAS_LINK != 0 {
             out.str(&self.link);
             out.str(self.held.as_deref().unwrap_or_default());
             out.i32(self.epoch_floor);
+        }
+        if flag & HAS_MARKS != 0 {
+            out.count(self.marks.len());
+            for (index, marks) in &self.marks {
+                out.i32(*index);
+                marks.encode(out);
+            }
         }
     }
 
@@ -136,7 +158,7 @@ impl Origin {
             .map(|_| from.i32())
             .collect::<Result<_, _>>()?;
         let tag = from.u8()?;
-        let phase = match tag & !HAS_LINK {
+        let phase = match tag & !(HAS_LINK | HAS_MARKS) {
             0 => Phase::Following,
             1 => Phase::Promoting {
                 generation: from.u64()?,
@@ -165,6 +187,12 @@ impl Origin {
             0 => ("", "", 0),
             _ => (from.str()?, from.str()?, from.i32()?),
         };
+        let mut marks = BTreeMap::new();
+        if tag & HAS_MARKS != 0 {
+            for _ in 0..from.count(10)? {
+                marks.insert(from.i32()?, MirrorMarks::decode(from)?);
+            }
+        }
         Ok(Arc::new(Self {
             link: link.into(),
             held: (!held.is_empty()).then(|| held.into()),
@@ -174,6 +202,7 @@ impl Origin {
             topic_id,
             epochs,
             phase,
+            marks,
         }))
     }
 }

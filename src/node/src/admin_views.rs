@@ -85,7 +85,8 @@ fn link_rows(links: &[LinkStatus], topics_max: usize) -> Vec<Value> {
     });
     let links = links.iter().map(|of| {
         let is_stalled = of.problem.is_some() || of.groups_problem.is_some();
-        json!({"link": of.link, "topic": "", "stalled": u8::from(is_stalled)})
+        let warnings = of.topics.iter().filter(|it| it.note.is_some()).count();
+        json!({"link": of.link, "topic": "", "stalled": u8::from(is_stalled), "warnings": warnings})
     });
     links.chain(topics).collect()
 }

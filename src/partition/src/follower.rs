@@ -28,11 +28,6 @@ impl Partition {
         self.log().last_epoch()
     }
 
-    /// Returns a lower bound on the time of the last append, in Unix ms.
-    pub fn last_append_ms(&self) -> Option<i64> {
-        self.log().appended_ms()
-    }
-
     /// Announces that a fetch has returned batches of `bytes` in total, which are about to be appended. Storage then
     /// writes a large run of small batches only once.
     pub fn expect_appends(&self, bytes: usize) {

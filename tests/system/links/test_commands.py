@@ -51,6 +51,19 @@ def test_link_is_corrected_paused_and_deleted(east, west):
     wait_for_records(west, "first", "second")
 
 
+def test_mirrors_are_marked_until_their_one_promotion(east, west):
+    def marks():
+        return {row["topic"]: row.get("mirrored_by") for row in west.cli.rows("topics", "list")}
+
+    west.topic(name="local")
+    mirror(west, east)
+    assert marks() == {"local": None, "orders": LINK}
+    west.cli.run("topics", "describe", "orders", says="read-only mirror")
+    links(west, "failover", says="promoted 1 topic")
+    links(west, "failover", says="(?s)^(?!.*promoted 1).*1 topic had already been promoted")
+    assert marks() == {"local": None, "orders": None}
+
+
 def test_apply_leaves_mirrors_and_a_failover_alone(east, west):
     def apply(file, *flags, **expected):
         west.cli.run("apply", "-f", "-", "--prune", *flags, stdin=json.dumps(file).encode(), **expected)
@@ -58,6 +71,7 @@ def test_apply_leaves_mirrors_and_a_failover_alone(east, west):
     section = {"links": {LINK: {"bootstrap.servers": east.bootstrap, "topics": "orders", "refresh.ms": 200}}}
     apply(section, "--diff", status=4)
     apply({"links": {LINK: {**section["links"][LINK], "misspelt": 1}}}, status=1, says="misspelt")
+    apply({"links": {LINK: {**section["links"][LINK], "sync.acls": True}}}, "--diff", status=4, says="does not enforce")
     apply(section, says="applied 1 change")
     west.wait("the topic is mirrored", lambda: status(west).get("lag") == 0)
     exported = west.cli.run("apply", "export")

@@ -1,6 +1,7 @@
 """Interrupted switchovers, failovers, and sources that lose records."""
 import contextlib
 import shutil
+import threading
 
 import pytest
 
@@ -8,27 +9,85 @@ from system.harness.proxy import Proxy
 from system.links.commands import LINK, assert_read_only, links, mirror, status, wait_for_records, write
 
 
-def interrupt_switchover(destination, source, marker):
-    """Kills the command when it sends the first request that contains `marker`, which is not delivered."""
+@contextlib.contextmanager
+def delayed_switchover(destination, source, action, *flags):
+    """Yields the command's process, whose first request for `action` is delayed meanwhile, and dropped if it is killed."""
+    reached, released = threading.Event(), threading.Event()
 
     def on_data(data):
-        if marker.encode() in data:
-            process.kill()
-            return True
+        if ('{"' + action).encode() in data:
+            reached.set()
+            released.wait()
+            return process.poll() is not None
 
     with contextlib.ExitStack() as stack:
         ports = (int(side.bootstrap.split(":")[1]) for side in (destination, source))
         own, other = (stack.enter_context(contextlib.closing(Proxy(port, on_data))).url for port in ports)
-        process = destination.cli.start("links", "switchover", LINK, "-b", own, "--from", other)
-        errors = process.communicate()[1]
-        assert process.returncode == -9, errors
+        process = destination.cli.start("links", "switchover", LINK, "-b", own, "--from", other, *flags)
+        stack.callback(process.communicate)
+        stack.callback(released.set)
+        destination.wait("the request is sent", lambda: reached.is_set() or process.poll() is not None)
+        assert reached.is_set(), process.stderr.read()
+        yield process
+
+
+def interrupt_switchover(destination, source, action):
+    with delayed_switchover(destination, source, action) as process:
+        process.kill()
+        process.wait()
+
+
+def test_cancelled_switchover_cannot_promote(east, west):
+    mirror(west, east)
+    with delayed_switchover(west, east, "promote") as switchover:
+        links(west, "switchover", "--cancel")
+        write(east, "second")
+    assert switchover.returncode == 1
+    assert_read_only(west)
+    wait_for_records(west, "first", "second")
+
+
+@pytest.mark.slow
+def test_late_cancellation_cannot_unfreeze_the_source_of_another_switchover(east, west):
+    mirror(west, east)
+    interrupt_switchover(west, east, "promote")
+    with delayed_switchover(west, east, "unfreeze", "--cancel") as cancellation:
+        interrupt_switchover(west, east, "reverse")
+    assert cancellation.returncode == 1
+    assert_read_only(east)
+    write(west, "west")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", ["freeze", "promote", "reverse"])
+@pytest.mark.parametrize("returns", [False, True])
+def test_overtaken_switchover_changes_nothing(east, west, step, returns):
+    mirror(west, east)
+    with delayed_switchover(west, east, step):
+        links(west, "switchover")
+        if returns:
+            links(east, "switchover")
+    active, standby = (east, west) if returns else (west, east)
+    assert_read_only(standby)
+    write(active, "second")
+    wait_for_records(standby, "first", "second")
+
+
+@pytest.mark.slow
+def test_switchover_is_not_cancelled_from_another_standby(east, west, new):
+    north = new("north").start()
+    for side in (west, north):
+        mirror(side, east)
+    interrupt_switchover(west, east, "reverse")
+    links(north, "switchover", "--cancel", status=1, says="not known to be this cluster")
+    assert_read_only(east)
 
 
 @pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("step", [pytest.param("freeze", marks=pytest.mark.slow), "promote", "reverse"])
 def test_interrupted_switchover_is_completed_by_repeating_it(east, west, step, restarts):
     mirror(west, east)
-    interrupt_switchover(west, east, f'"{step}"')
+    interrupt_switchover(west, east, step)
     for side in (east, west) if restarts else ():
         side.restart()
     writable = {"freeze": east, "reverse": west}.get(step)
@@ -48,11 +107,11 @@ def test_interrupted_switchover_is_completed_by_repeating_it(east, west, step, r
 @pytest.mark.slow
 def test_frozen_source_is_released_with_or_without_the_destination(east, west):
     mirror(west, east)
-    interrupt_switchover(west, east, '"promote"')
+    interrupt_switchover(west, east, "promote")
     links(west, "switchover", "--cancel")
     write(east, "second")
     wait_for_records(west, "first", "second")
-    interrupt_switchover(west, east, '"promote"')
+    interrupt_switchover(west, east, "promote")
     west.node.kill()
     links(east, "unfreeze", says="dry run")
     assert_read_only(east)

@@ -1,11 +1,12 @@
 """Changes on the source that a link did not see happen."""
 import os
 import shutil
+import time
 
 import pytest
 
 from cli import BINARY
-from system.links.commands import assert_read_only, links, mirror, status, wait_for_records, write
+from system.links.commands import LINK, assert_read_only, links, mirror, status, wait_for_records, write
 
 pytestmark = pytest.mark.slow
 
@@ -21,10 +22,13 @@ def compacting(new, retention_ms):
 
 
 def append(side, *keys):
-    """Writes one batch for each key, without a producer ID, so that compaction can remove it entirely."""
+    """Writes one batch for each key, without a producer ID, so that compaction can remove it entirely.
+
+    The timestamps are in the future, which must not hide a lag.
+    """
     producer = side.producer({"enable.idempotence": False, "batch.num.messages": 1})
     for key in keys:
-        producer.produce("orders", "x" * 10_000, key)
+        producer.produce("orders", "x" * 10_000, key, timestamp=int(time.time() + 1800) * 1000)
     assert producer.flush(60) == 0
 
 
@@ -53,6 +57,7 @@ def test_initial_copy_that_outlasts_a_tombstone_is_held(new, west):
     east = compacting(new, 1000)
     begin_slow_copy(west, east)
     delete_key(east, tombstones=0)
+    assert status(west)["lag_ms"] > 0
     links(west, "alter", "--rate", "1GiB")
     west.wait("the topic is held", lambda: status(west)["state"] == "held")
     links(west, "failover", "--dry-run", says="may have missed deletions")
@@ -76,8 +81,13 @@ def test_last_batch_that_the_source_has_compacted_is_reported(new, west):
     west.node.stop()
     delete_key(east, tombstones=1)
     west.start()
-    west.wait("the warning appears", lambda: "before it could be compared" in (status(west)["message"] or ""))
-    links(west, "switchover", says="before it could be compared")
+    west.wait("the mirror has caught up again", lambda: status(west).get("lag") == 0)
+    west.restart()
+    links(west, "switchover", says="be compared")
+    assert "be compared" in west.cli.rows("links", "list")[0]["message"]
+    west.wait("the warning is counted", lambda: west.node.metric("link_warnings", link=LINK))
+    links(west, "verify", "--clear-warnings")
+    assert not status(west)["message"]
 
 
 def test_restored_source_is_compared_with_the_bucket(east, new):

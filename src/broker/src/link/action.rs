@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tailwater_metadata::config::{Alteration, ConfigChange, ResourceKind, SET};
-use tailwater_metadata::link::{ACTION_CONFIG, LinkAction, PromotedTopic, TopicState};
+use tailwater_metadata::link::{
+    ACTION_CONFIG, LINK_MARKS_LEVEL, LinkAction, PromotedTopic, TopicState,
+};
 use tailwater_metadata::request::MirrorRequest;
 use tailwater_metadata::{MetadataError, Topic};
 use tailwater_shards::{now, sleep};
@@ -62,13 +64,27 @@ impl Broker {
                 action,
             })
         };
+        if action.uses_revisions() {
+            // An older controller could not decode the request.
+            self.image()
+                .require_level(LINK_MARKS_LEVEL, "This link action")?;
+        }
         if matches!(action, LinkAction::Sync | LinkAction::Reverse { .. }) {
             // This changes nothing, and brings this node's metadata up to date.
             act(LinkAction::Sync).await?;
         }
         match &action {
             LinkAction::Sync => self.sync_link(link).await,
-            LinkAction::Freeze(_) | LinkAction::Unfreeze(_) => act(action).await,
+            LinkAction::Freeze(_)
+            | LinkAction::Unfreeze(_)
+            | LinkAction::UnfreezeIf(_)
+            | LinkAction::Fence(_)
+            | LinkAction::ClearWarningsIf(_) => act(action).await,
+            LinkAction::PromoteIf(expected) => {
+                let topics = Vec::from_iter(expected.iter().map(|it| it.topic.clone()));
+                act(action).await?;
+                self.wait_until_promoted(link, &topics).await
+            }
             LinkAction::Promote(topics) | LinkAction::Failover(topics) => {
                 act(action.clone()).await?;
                 self.wait_until_promoted(link, topics).await

@@ -15,7 +15,9 @@ use tailwater_metadata::Topic;
 use tailwater_metadata::config::{
     ConfigEntry, ConfigSource, ConfigType, Listing, SET, alter_topic,
 };
-use tailwater_metadata::link::{HISTORY_CONFIG, SOURCE_CONFIG, history_of, is_local_config};
+use tailwater_metadata::link::{
+    HISTORY_CONFIG, MIRRORED_BY_CONFIG, SOURCE_CONFIG, history_of, is_local_config,
+};
 use tailwater_metadata::request::MirrorRequest;
 use tailwater_shards::sync::{Notify, Semaphore};
 
@@ -93,6 +95,8 @@ pub(crate) fn origin_entries(topic: &Topic, listing: Listing<'_>) -> Vec<ConfigE
     if topic.overrides.contains_key(HISTORY_CONFIG) || listing.names.is_some() {
         values.push((HISTORY_CONFIG, history_of(topic)));
     }
+    let link = topic.mirror().and(listing.names).and(topic.link());
+    values.extend(link.map(|it| (MIRRORED_BY_CONFIG, it.to_owned())));
     let wanted = values.into_iter().filter(|(name, _)| listing.wants(name));
     let entries = wanted.map(|(name, value)| ConfigEntry {
         name: name.to_owned(),

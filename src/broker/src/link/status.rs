@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tailwater_metadata::link::{LinkConfig, LinkStatus, PartitionStatus, TopicState, TopicStatus};
+use tailwater_metadata::link::{
+    LinkConfig, LinkStatus, MirrorMarks, PartitionStatus, TopicState, TopicStatus, revision_of,
+};
 use tailwater_metadata::{Handover, MetadataError, MetadataImage, Phase, Topic};
 use uuid::Uuid;
 
@@ -100,7 +102,12 @@ impl LinkReport {
             let mut status = stored_status(topic, config);
             let reported = |index| partitions.get(&(topic.id, index)).map(|it| it.status);
             status.partitions = (0..topic.partitions).map(reported).collect();
-            status.note = self.topic_notes.remove(&*topic.name);
+            let warnings = topic
+                .origin
+                .iter()
+                .flat_map(|it| MirrorMarks::warnings(&it.marks));
+            let notes = Vec::from_iter(warnings.chain(self.topic_notes.remove(&*topic.name)));
+            status.note = (!notes.is_empty()).then(|| notes.join("; "));
             let problem = self
                 .topic_problems
                 .remove(&*topic.name)
@@ -148,6 +155,7 @@ fn stored_status(topic: &Topic, config: &LinkConfig) -> TopicStatus {
         topic_id: topic.id,
         source_topic_id: topic.origin.as_ref().map_or(Uuid::nil(), |it| it.topic_id),
         state: TopicState::Frozen,
+        revision: revision_of(topic),
         ..TopicStatus::default()
     };
     let Some(origin) = topic.origin.as_ref().filter(|_| !topic.config.is_frozen) else {

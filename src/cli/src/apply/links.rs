@@ -111,6 +111,9 @@ pub(super) fn plan(
         let mut new = old.clone();
         new.retain(|key, _| !prunes || key == PAUSED);
         new.extend(values.clone());
+        if syncs_acls(&new) && !syncs_acls(old) {
+            crate::links::warn_of_unenforced_acls(client);
+        }
         changes.extend(difference(name, verb, old, &new));
     }
     // After the brokers' defaults, which mirrors inherit, and before ACLs that may take away a permission.
@@ -122,6 +125,11 @@ pub(super) fn plan(
         .unwrap_or(plan.changes.len());
     plan.changes.splice(index..index, changes);
     Ok(())
+}
+
+fn syncs_acls(values: &Values) -> bool {
+    let value = values.get("sync.acls");
+    value.is_some_and(|it| it.0.eq_ignore_ascii_case("true"))
 }
 
 fn difference(name: &str, verb: &'static str, old: &Values, new: &Values) -> Option<Change> {

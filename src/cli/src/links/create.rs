@@ -92,10 +92,8 @@ const PLAN_COLUMNS: [Column; 4] = [
 
 impl Settings {
     fn warn_of_unenforced_acls(&self, destination: &mut BlockingClient) {
-        if self.acls == Some(true) && lacks_authorizer(destination) {
-            notice!(
-                "warning: this cluster has no authorizer, so it does not enforce the mirrored ACLs: start it with --secure"
-            );
+        if self.acls == Some(true) {
+            warn_of_unenforced_acls(destination);
         }
     }
 
@@ -238,6 +236,15 @@ impl Alter {
                 &format!("changed link {}", link.name),
             ))
         })
+    }
+}
+
+/// Warns if a cluster that is to mirror ACLs has no authorizer.
+pub(crate) fn warn_of_unenforced_acls(destination: &mut BlockingClient) {
+    if lacks_authorizer(destination) {
+        notice!(
+            "warning: this cluster has no authorizer, so it does not enforce the mirrored ACLs: start it with --secure"
+        );
     }
 }
 

@@ -8,8 +8,9 @@ use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{counted, notice};
 
 use super::link::Link;
-use super::{LinkArgs, TopicSelection, print_notes, print_topic_warnings, set_paused};
-use crate::dry_run::report_change;
+use super::{
+    LinkArgs, TopicSelection, print_notes, print_topic_warnings, report_promotion, set_paused,
+};
 
 #[derive(Debug, Args)]
 pub(crate) struct Failover {
@@ -78,12 +79,10 @@ impl Failover {
             true => before.clone(),
             false => link.promote(LinkAction::Failover, &names)?,
         };
-        report_change(
-            self.dry_run,
-            &format!("promoted {}", counted(names.len(), "topic")),
-        );
+        report_promotion(&before, self.dry_run);
         // A source that returns must not add topics or move groups. The report matters more, since it cannot be repeated.
         if !self.dry_run
+            && !status.paused
             && status.mirrors().all(|it| names.contains(&it.topic))
             && let Err(error) = set_paused(link, true)
         {

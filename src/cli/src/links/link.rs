@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use tailwater_client::{ConfigChange, Error, LinkConfigs, block_on, split_config_value};
-use tailwater_metadata::link::{ACTION_CONFIG, LinkAction, LinkStatus, TopicState, TopicStatus};
+use tailwater_metadata::link::{
+    ACTION_CONFIG, LINK_MARKS_LEVEL, LinkAction, LinkStatus, TopicState, TopicStatus,
+};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::Progress;
 
@@ -15,6 +17,9 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// How long an action is retried, which outlasts the election of a controller or a leader.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// The state in which a switchover waits for mirrors.
+pub(super) const FOLLOWING: Option<TopicState> = Some(TopicState::Following);
 
 /// A link, and a client of the cluster that has it.
 pub(super) struct Link<'a> {
@@ -125,6 +130,14 @@ impl<'a> Link<'a> {
         )
     }
 
+    /// Checks that the cluster supports the actions with revisions. The next status shows every earlier action.
+    pub(super) fn require_revisions(&mut self) -> anyhow::Result<()> {
+        self.perform(&LinkAction::Fence(Vec::new()))
+            .with_context(|| {
+                format!("cannot confirm that both clusters have feature level {LINK_MARKS_LEVEL}")
+            })
+    }
+
     /// Waits until the link has copied the source's current topics, configurations and group offsets.
     pub(super) fn sync(&mut self, deadline: Instant) -> anyhow::Result<()> {
         wait_until(
@@ -137,16 +150,26 @@ impl<'a> Link<'a> {
         )
     }
 
-    /// Waits until `check` accepts all of `topics` in the same status. Returns its results in their order.
+    /// Waits until `check` accepts all of `topics` in the same status. Returns its results in their order. Fails at once
+    /// if a topic leaves `state`.
     pub(super) fn wait_for_topics<T>(
         &mut self,
         what: &str,
         topics: &[String],
+        state: Option<TopicState>,
         deadline: Instant,
         check: impl Fn(&TopicStatus) -> Attempt<T>,
     ) -> anyhow::Result<Vec<T>> {
         wait_until(what, deadline, || {
             let status = self.status()?;
+            for name in topics.iter().filter(|_| state.is_some()) {
+                let found = status.topic(name).map(|it| it.state);
+                ensure!(
+                    found == state,
+                    "{name} is now {}: see `tailwater links status`, and whether another command is running",
+                    found.map_or("not in the link", TopicState::name)
+                );
+            }
             let results = topics.iter().map(|name| {
                 let topic = status
                     .topic(name)
@@ -169,16 +192,24 @@ impl<'a> Link<'a> {
         topics: &[String],
     ) -> anyhow::Result<Vec<TopicStatus>> {
         self.perform(&action(topics.to_vec()))?;
+        self.wait_until_promoted(topics)
+    }
+
+    pub(super) fn wait_until_promoted(
+        &mut self,
+        topics: &[String],
+    ) -> anyhow::Result<Vec<TopicStatus>> {
         self.wait_for_topics(
             "promoting",
             topics,
+            None,
             Instant::now() + ACTION_TIMEOUT,
             |topic| require_state(topic, TopicState::Promoted).map(|()| topic.clone()),
         )
     }
 }
 
-pub(super) fn require_state(topic: &TopicStatus, state: TopicState) -> Attempt<()> {
+fn require_state(topic: &TopicStatus, state: TopicState) -> Attempt<()> {
     match topic.state == state {
         true => Ok(()),
         false => Err(format!("is {}", topic.state.name())),
@@ -187,7 +218,6 @@ pub(super) fn require_state(topic: &TopicStatus, state: TopicState) -> Attempt<(
 
 /// Checks that a mirror has committed exactly the records below the source's `ends`.
 pub(super) fn require_ends(mirror: &TopicStatus, ends: &[i64]) -> Attempt<()> {
-    require_state(mirror, TopicState::Following)?;
     // Equal offsets mean equal records only once the leaders have checked their logs against the source.
     let is_checked = mirror.problem.is_none() && mirror.lag_records().is_some();
     match is_checked && mirror.settled_ends().as_deref() == Some(ends) {

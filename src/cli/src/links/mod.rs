@@ -20,9 +20,10 @@ use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{counted, notice};
 
+pub(crate) use self::create::warn_of_unenforced_acls;
 use self::link::{Link, link_names, names_in};
 pub(crate) use self::source::SourceUnreachable;
-use crate::dry_run::Execute;
+use crate::dry_run::{Execute, report_change};
 use crate::output::ClusterArgs;
 
 /// The `links` subcommands.
@@ -92,7 +93,7 @@ const LIST_COLUMNS: [Column; 6] = [
     ),
     Column("mirrors", "number of topics that are read-only copies"),
     Column("lag", "number of offsets not yet copied, if known"),
-    Column("message", "the first error"),
+    Column("message", "the first error or warning"),
 ];
 
 const SETTING_COLUMNS: [Column; 2] = [
@@ -199,7 +200,7 @@ fn list_rows(client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
             json!(status.summary()),
             json!(status.mirrors().count()),
             json!(status.lag_records()),
-            json!(status.first_problem()),
+            json!(status.first_message()),
         ]);
     }
     Ok(rows)
@@ -243,12 +244,24 @@ fn print_notes(status: &LinkStatus) {
     }
 }
 
-/// Prints the topics' errors and warnings, which their promotion removes from the status.
+/// Prints the topics' errors and warnings.
 fn print_topic_warnings(topics: &[TopicStatus]) {
     for topic in topics {
         for message in topic.problem.iter().chain(&topic.note) {
             notice!("warning: {}: {message}", topic.topic);
         }
+    }
+}
+
+/// Prints what a command has promoted, given the status of its topics from before.
+fn report_promotion(before: &[TopicStatus], is_dry_run: bool) {
+    let earlier = names_in(before, &[TopicState::Promoted]).len();
+    if earlier > 0 {
+        notice!("{} had already been promoted", counted(earlier, "topic"));
+    }
+    if earlier < before.len() {
+        let count = counted(before.len() - earlier, "topic");
+        report_change(is_dry_run, &format!("promoted {count}"));
     }
 }
 

@@ -9,9 +9,10 @@ use anyhow::{Context as _, bail, ensure};
 use tailwater_client::{Error, OffsetQuery, block_on};
 use tailwater_metadata::link::{LinkAction, TopicState, TopicStatus};
 use tailwater_settings::client::BlockingClient;
-use tailwater_terminal::{counted, notice};
+use tailwater_terminal::notice;
 
-use super::link::{Link, names_in, require_ends};
+use super::link::{FOLLOWING, Link, names_in, require_ends};
+use super::report_promotion;
 
 /// The offset of each partition, by topic.
 type Ends = BTreeMap<String, Vec<i64>>;
@@ -30,7 +31,7 @@ pub(super) fn switch(
     }
     let names: Vec<_> = topics.iter().map(|it| it.topic.clone()).collect();
     let promoted = link.promote(LinkAction::Promote, &names)?;
-    notice!("promoted {}", counted(names.len(), "topic"));
+    report_promotion(topics, false);
     let ends = end_offsets(source, &names, OffsetQuery::HighWatermark)
         .context("cannot check the source for late writes: repeat the command")?;
     for topic in &promoted {
@@ -63,7 +64,7 @@ fn catch_up(
     sleep(quiet);
     check_idle(source, mirrors, &ends)?;
     let deadline = Instant::now() + timeout;
-    let caught_up = link.wait_for_topics("catching up", mirrors, deadline, |it| {
+    let caught_up = link.wait_for_topics("catching up", mirrors, FOLLOWING, deadline, |it| {
         require_ends(it, &ends[&it.topic])
     });
     let synced = caught_up.and_then(|_| link.sync(deadline));

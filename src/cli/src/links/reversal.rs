@@ -7,7 +7,12 @@
 //! | frozen | promoting or promoted | Reverse |
 //! | following | promoted | None |
 //!
-//! At most one side is writable in each row.
+//! At most one side is writable in each row. Concurrent commands are ordered by the topics' revisions:
+//!
+//! - A switchover reads the mirror's revision, raises the source's by freezing it, and promotes if the first is unchanged.
+//! - A cancellation reads the source's revision, raises the mirror's by fencing it, and unfreezes if the first is unchanged.
+//!
+//! So a cancellation that undoes a freeze has fenced the switchover that relies on it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,7 +24,9 @@ use tailwater_metadata::link::{LinkAction, LinkConfig, PromotedTopic, TopicState
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::{counted, notice};
 
-use super::link::{Link, names_in, require_ends, require_state};
+use super::link::{FOLLOWING, Link, names_in, require_ends};
+use super::report_promotion;
+use crate::NoResponse;
 
 /// The source is frozen only once each mirror is within one of these limits, so that writes are unavailable only briefly.
 const FREEZE_LAG_MAX_MS: u64 = 1000;
@@ -27,6 +34,7 @@ const FREEZE_LAG_MAX_OFFSETS: i64 = 10_000;
 /// How long the source may take to reach the destination.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
+const NOT_PROMOTED: &str = "nothing was promoted by this command";
 const INCOMPLETE: &str =
     "the switchover is incomplete, and the source may be read-only: repeat the command";
 
@@ -82,26 +90,24 @@ impl<'a> Reversal<'a> {
         self.check_not_diverged(topics)?;
         let mirrors = names_in(topics, &[TopicState::Following]);
         if !mirrors.is_empty() {
-            self.prepare(&cluster, &mirrors)
-                .context("nothing was promoted")?;
-            if let Err(error) = self.drain(&mirrors) {
-                return Err(match self.cancel(&mirrors) {
-                    Ok(_) => error.context("nothing was promoted"),
-                    Err(cause) => {
-                        error.context(format!("{INCOMPLETE} (cancelling failed: {cause:#})"))
-                    }
-                });
+            self.prepare(&cluster, &mirrors).context(NOT_PROMOTED)?;
+            self.drain(&mirrors)
+                .map_err(|error| self.roll_back(&mirrors, error))?;
+            let expected = topics.iter().map(TopicStatus::precondition).collect();
+            match self.destination.perform(&LinkAction::PromoteIf(expected)) {
+                Err(error) if !error.is::<NoResponse>() => {
+                    return Err(self.roll_back(&mirrors, error));
+                }
+                result => result.context(INCOMPLETE)?,
             }
         }
         let names: Vec<_> = topics.iter().map(|it| it.topic.clone()).collect();
         let promoted = self
             .destination
-            .promote(LinkAction::Promote, &names)
+            .wait_until_promoted(&names)
             .context(INCOMPLETE)?;
-        notice!(
-            "promoted {}: restart the applications with this cluster's address",
-            counted(names.len(), "topic")
-        );
+        report_promotion(topics, false);
+        notice!("restart the applications with this cluster's address");
         let topics = promoted.iter().map(promoted_topic).collect();
         self.source
             .perform(&LinkAction::Reverse { cluster_id, topics })
@@ -113,25 +119,51 @@ impl<'a> Reversal<'a> {
         Ok(promoted)
     }
 
-    /// Makes the frozen ones of `topics` writable on the source. Returns whether there were any.
+    /// Undoes the freeze after `error`, and adds the outcome to it.
+    fn roll_back(&mut self, mirrors: &[String], error: anyhow::Error) -> anyhow::Error {
+        match self.unfreeze(mirrors) {
+            Ok(_) => error.context(NOT_PROMOTED),
+            Err(cause) => error.context(format!("{INCOMPLETE} (cancelling failed: {cause:#})")),
+        }
+    }
+
+    /// Undoes another command's switchover to this cluster. Returns whether any of `topics` was frozen.
     pub(super) fn cancel(&mut self, topics: &[String]) -> anyhow::Result<bool> {
-        let mut frozen = names_in(&self.source_topics()?, &[TopicState::Frozen]);
-        frozen.retain(|it| topics.contains(it));
+        if self.source.exists()? {
+            // The link may belong to a switchover to a third cluster, which this command cannot fence.
+            let cluster = block_on(self.destination.client.describe(Some(&[])))?;
+            let (status, own) = (self.source.status()?, self.own_bootstrap(&cluster));
+            let is_reverse = match status.source_cluster_id {
+                None => own
+                    .split(',')
+                    .any(|own| status.source.split(',').any(|it| it == own)),
+                id => id == cluster.id,
+            };
+            ensure!(
+                is_reverse,
+                "the source's link {} reads {}, which is not known to be this cluster: see --reverse-link and --reverse-from",
+                status.link,
+                status.source
+            );
+        }
+        self.unfreeze(topics)
+    }
+
+    /// Makes the frozen ones of `topics` writable on the source. Returns whether there were any.
+    fn unfreeze(&mut self, topics: &[String]) -> anyhow::Result<bool> {
+        if self.source.exists()? {
+            self.source.require_revisions()?;
+        }
+        let mut frozen = self.source_topics()?;
+        frozen.retain(|it| it.state == TopicState::Frozen && topics.contains(&it.topic));
         if frozen.is_empty() {
             notice!("no topic is frozen on the source");
             return Ok(false);
         }
-        // This passes through the controller, so the status that follows shows every earlier promotion.
-        self.destination
-            .perform(&LinkAction::Unfreeze(Vec::new()))?;
-        let status = self.destination.status()?;
-        for name in &frozen {
-            ensure!(
-                status.topic(name).is_some_and(|it| it.state.is_mirror()),
-                "{name} is already promoted: complete the switchover, and then switch back"
-            );
-        }
-        self.source.perform(&LinkAction::Unfreeze(frozen))?;
+        let names = frozen.iter().map(|it| it.topic.clone()).collect();
+        self.destination.perform(&LinkAction::Fence(names))?;
+        let expected = frozen.iter().map(TopicStatus::precondition).collect();
+        self.source.perform(&LinkAction::UnfreezeIf(expected))?;
         notice!("the source is writable again");
         Ok(true)
     }
@@ -158,6 +190,7 @@ impl<'a> Reversal<'a> {
 
     /// Does all that is possible while the source is writable.
     fn prepare(&mut self, cluster: &Cluster, mirrors: &[String]) -> anyhow::Result<()> {
+        self.destination.require_revisions()?;
         let is_new = !self.source.exists()?;
         if is_new {
             self.create_reverse_link(cluster)
@@ -173,30 +206,33 @@ impl<'a> Reversal<'a> {
                 self.source.name
             )));
         }
+        self.source.require_revisions()?;
         let deadline = Instant::now() + self.timeout;
         self.destination
-            .wait_for_topics("catching up", mirrors, deadline, |topic| {
-                match (topic.lag_records(), topic.lag_ms(), &topic.problem) {
-                    (Some(..=FREEZE_LAG_MAX_OFFSETS), _, None)
-                    | (_, Some(..=FREEZE_LAG_MAX_MS), None) => Ok(()),
-                    (Some(lag), _, None) => Err(format!("is {} behind", counted(lag, "offset"))),
-                    _ => Err("is not being copied".to_owned()),
-                }
+            .wait_for_topics("catching up", mirrors, FOLLOWING, deadline, |topic| match (
+                topic.lag_records(),
+                topic.lag_ms(),
+                &topic.problem,
+            ) {
+                (Some(..=FREEZE_LAG_MAX_OFFSETS), _, None)
+                | (_, Some(..=FREEZE_LAG_MAX_MS), None) => Ok(()),
+                (Some(lag), _, None) => Err(format!("is {} behind", counted(lag, "offset"))),
+                _ => Err("is not being copied".to_owned()),
             })?;
         Ok(())
     }
 
-    fn create_reverse_link(&mut self, cluster: &Cluster) -> anyhow::Result<()> {
-        let advertised: Vec<_> = cluster
-            .brokers
-            .values()
-            .map(|it| it.addr.to_string())
-            .collect();
-        let bootstrap = self
-            .args
+    /// Returns the addresses at which the source reaches the destination.
+    fn own_bootstrap(&self, cluster: &Cluster) -> String {
+        let advertised = Vec::from_iter(cluster.brokers.values().map(|it| it.addr.to_string()));
+        self.args
             .reverse_from
             .clone()
-            .unwrap_or_else(|| advertised.join(","));
+            .unwrap_or_else(|| advertised.join(","))
+    }
+
+    fn create_reverse_link(&mut self, cluster: &Cluster) -> anyhow::Result<()> {
+        let bootstrap = self.own_bootstrap(cluster);
         let mut configs = self.destination.configs()?;
         configs.insert("bootstrap.servers".to_owned(), bootstrap);
         configs.remove("secret");
@@ -238,12 +274,15 @@ impl<'a> Reversal<'a> {
         self.source.perform(&LinkAction::Freeze(mirrors.to_vec()))?;
         let ends = self.frozen_ends(mirrors, deadline)?;
         let by_topic: BTreeMap<_, _> = mirrors.iter().zip(&ends).collect();
-        self.destination
-            .wait_for_topics("copying the last records", mirrors, deadline, |it| {
-                require_ends(it, by_topic[&it.topic])
-            })?;
+        self.destination.wait_for_topics(
+            "copying the last records",
+            mirrors,
+            FOLLOWING,
+            deadline,
+            |it| require_ends(it, by_topic[&it.topic]),
+        )?;
         self.destination.sync(deadline)?;
-        // Someone may have cancelled the switchover during these waits.
+        // `links unfreeze` does not fence the mirrors.
         ensure!(
             self.frozen_ends(mirrors, deadline)? == ends,
             "the source has accepted more records"
@@ -259,9 +298,9 @@ impl<'a> Reversal<'a> {
         self.source.wait_for_topics(
             "waiting for the source's last writes",
             topics,
+            Some(TopicState::Frozen),
             deadline,
             |topic| {
-                require_state(topic, TopicState::Frozen)?;
                 topic.settled_ends().ok_or_else(|| {
                     "has an open transaction, unreplicated records or no leader".to_owned()
                 })

@@ -14,7 +14,7 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use serde_json::json;
 use tailwater_client::{Client, Config, Consumer, OffsetQuery, Record, Thread, block_on};
-use tailwater_metadata::link::{TopicState, TopicStatus};
+use tailwater_metadata::link::{LinkAction, TopicState, TopicStatus};
 use tailwater_record::{BatchHeader, batches, computed_crc};
 use tailwater_settings::client::{BlockingClient, Target};
 use tailwater_terminal::table::{Column, Row};
@@ -28,6 +28,9 @@ use super::{LinkArgs, TopicSelection};
 pub(crate) struct Verify {
     #[command(flatten)]
     selection: TopicSelection,
+    /// Remove the stored warnings of the topics that are equal
+    #[arg(long)]
+    clear_warnings: bool,
     #[command(flatten)]
     source: SourceArgs,
     #[command(flatten)]
@@ -84,6 +87,8 @@ impl Verify {
             {
                 notice!("{}: {error:#}", topic.topic);
                 failed.push(topic.topic);
+            } else if self.clear_warnings && topic.note.is_some() {
+                link.perform(&LinkAction::ClearWarningsIf(vec![topic.precondition()]))?;
             }
         }
         Ok(rows)

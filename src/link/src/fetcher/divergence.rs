@@ -137,15 +137,19 @@ pub(super) async fn truncate(fetch: &PartitionFetch, back: Truncation) -> Result
     } = fetch;
     let replica = &fetch_state.replica;
     let had_records = !replica.is_empty();
+    if let Truncation::RestartAt(start) = back
+        && (1..start).contains(&position.offset)
+    {
+        fetch_state
+            .warn(|it| it.skipped = Some((position.offset, start)))
+            .await?;
+    }
     replica
         .truncate(position.end(), back, position.leader.epoch)
         .await?;
     let (before, after) = (position.offset, replica.log_end());
     if (after, replica.end().epoch) == (before, position.last_epoch) {
         return Err(LinkError::Diverged(before));
-    }
-    if after > before && before > 0 {
-        fetch_state.record_skipped(before, after);
     }
     if had_records {
         let reason = if after > before {

@@ -25,6 +25,7 @@ use crate::fetch_state::{Claim, MirrorFetchState, PartitionFetch, SourceOffsets}
 use crate::session::{FETCH_MAX_WAIT, IDS_FROM, Session};
 use crate::shard::ShardLink;
 use crate::shared_state::TICK;
+use crate::tombstones::{TombstoneClock, Tombstones};
 use crate::validate::{self, ValidationState};
 
 /// The number of bytes appended before yielding to other tasks on the shard. Each batch counts as `BATCH_COST_BYTES`
@@ -140,6 +141,9 @@ impl Fetcher {
         }
         let partition_responses = match_responses(fetches, &response, version);
         let bytes = record_bytes(&partition_responses);
+        if version < IDS_FROM {
+            Box::pin(self.verify_again(connection, fetches, &partition_responses, version)).await?;
+        }
         // A throttled response may also omit partitions that have new data.
         let is_complete = self.session.is_incremental() && throttle.is_zero();
         self.handle_responses(
@@ -183,7 +187,10 @@ impl Fetcher {
     ) -> Result<(), LinkError> {
         let (mut fetched_batches, mut others) = (Vec::new(), Vec::new());
         for (fetch, partition_data) in fetches.iter().zip(partition_responses) {
-            match (fetch.claim(), partition_data) {
+            match (
+                fetch.claim().filter(|_| fetch.is_verified()),
+                partition_data,
+            ) {
                 (None, _) => self.session.reset(),
                 (Some(_), None) if is_complete => {
                     fetch.fetch_state.record_response(None, requested_at)
@@ -373,6 +380,17 @@ impl<'a> FetchedBatches<'a> {
         (epoch > replica.source_epoch()).then(|| replica.epoch_change(epoch))
     }
 
+    /// Returns whether the mirror has lagged for too long. Records a warning if that is not known.
+    async fn have_tombstones_expired(&self) -> Result<bool, LinkError> {
+        let (fetch_state, end) = (&self.fetch.fetch_state, self.fetch.position.offset);
+        let tombstones = fetch_state.tombstone_clock().check(&fetch_state.replica);
+        if matches!(tombstones, Tombstones::Uncertain) {
+            fetch_state.warn(|it| it.compacted = Some(end)).await?;
+            fetch_state.tombstone_clock().mark_reported();
+        }
+        Ok(matches!(tombstones, Tombstones::Expired))
+    }
+
     /// Appends the validated batches. `spent` counts the bytes appended since the task last yielded.
     async fn append(&self, spent: &mut usize) -> Result<(), LinkError> {
         let (fetch_state, replica) = (&self.fetch.fetch_state, &self.fetch.fetch_state.replica);
@@ -380,14 +398,14 @@ impl<'a> FetchedBatches<'a> {
         replica.check_at(end)?;
         // Advance the log start offset first, so that a full disk regains the space freed by the source's retention.
         replica.follow_log_start(self.source.log_start)?;
-        let clock = fetch_state.tombstone_clock();
         if replica.is_empty() {
-            fetch_state.reset();
+            *fetch_state.tombstone_clock() = TombstoneClock::start(replica);
         } else if validate::are_compacted(&self.batches, replica.log_end())
-            && Box::pin(clock.has_expired(replica)).await?
+            && Box::pin(self.have_tombstones_expired()).await?
         {
             // Another initial copy would take as long. Followers and the bucket could not tell it from the old one.
-            if clock.is_initial_copy || replica.state().is_some() || replica.uses_tiering() {
+            let is_initial_copy = fetch_state.tombstone_clock().is_initial_copy;
+            if is_initial_copy || replica.state().is_some() || replica.uses_tiering() {
                 return Err(LinkError::TombstonesMissed);
             }
             tracing::warn!(topic = %fetch_state.topic, partition = fetch_state.index(), "link: partition lagged for longer than delete.retention.ms; mirroring it again from the start");

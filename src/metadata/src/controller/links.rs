@@ -6,12 +6,12 @@ use std::sync::Arc;
 use tailwater_mutant::{self as mutant, Mutant};
 
 use super::Controller;
-use crate::cluster::REGIONS_LEVEL;
+use crate::cluster::{LINK_MARKS_LEVEL, REGIONS_LEVEL};
 use crate::config::{ConfigChange, Overrides, ResourceKind};
 use crate::limits::{RESOURCE_CONFIGS, check_name};
 use crate::link::{
     FAILOVER_CONFIG, FROZEN_CONFIG, IMPORTS_MAX, ImportKind, LinkAction, LinkConfig, PromotedTopic,
-    imports_resource,
+    REVISION_CONFIG, TopicRevision, imports_resource, revision_of,
 };
 use crate::{
     MetadataError, MetadataRecord, Origin, PartitionState, Phase, Topic, check_topic_name,
@@ -21,13 +21,16 @@ use crate::{
 const LINKS_MAX: usize = 32;
 
 impl Controller {
-    /// Returns whether links make the metadata need [`REGIONS_LEVEL`].
-    pub(super) fn uses_links(&self) -> bool {
+    /// Returns the level of the metadata format that links need, or 0.
+    pub(super) fn level_of_links(&self) -> i16 {
         let image = self.state.image();
-        image.links().next().is_some()
-            || image
-                .topics()
-                .any(|topic| topic.is_read_only() || topic.link().is_some())
+        let of_topics = image.topics().map(|topic| match &topic.origin {
+            Some(origin) if !origin.marks.is_empty() => LINK_MARKS_LEVEL,
+            _ if topic.is_read_only() || topic.link().is_some() => REGIONS_LEVEL,
+            _ => 0,
+        });
+        let of_links = image.links().map(|_| REGIONS_LEVEL);
+        of_topics.chain(of_links).max().unwrap_or(0)
     }
 
     pub(super) fn check_link_alteration(&self, change: &ConfigChange) -> Result<(), MetadataError> {
@@ -96,7 +99,7 @@ impl Controller {
                 Some(new) if *origin.link == *name && was_holding && new.follows_loss => {
                     origin.held = None
                 }
-                None if *origin.link == *name => origin.link = Arc::default(),
+                None if *origin.link == *name => (origin.link, origin.marks) = Default::default(),
                 _ => {}
             });
         }
@@ -140,7 +143,10 @@ impl Controller {
         action: &LinkAction,
         records: &mut Vec<MetadataRecord>,
     ) -> Result<(), MetadataError> {
-        let config = Arc::clone(self.state.image().link(link)?);
+        self.state.image().link(link)?;
+        if action.uses_revisions() {
+            self.require_level(LINK_MARKS_LEVEL, "This link action")?;
+        }
         match action {
             LinkAction::Sync => {}
             LinkAction::Freeze(names) | LinkAction::Unfreeze(names) => {
@@ -150,6 +156,9 @@ impl Controller {
                     .try_for_each(|topic| check_freezable(topic, link))?;
                 let frozen_by = matches!(action, LinkAction::Freeze(_)).then_some(link);
                 for topic in topics {
+                    if frozen_by.is_some() {
+                        self.raise_revision(&topic, records);
+                    }
                     self.set_hidden(&topic, FROZEN_CONFIG, frozen_by, records);
                 }
             }
@@ -167,45 +176,97 @@ impl Controller {
                     self.begin_promotion(topic, records);
                 }
             }
-            LinkAction::Reverse {
-                cluster_id,
-                topics: copies,
-            } => {
-                check_name("source cluster ID", cluster_id)?;
-                let topics = self.named_topics(copies.iter().map(|copy| &copy.topic))?;
-                topics
-                    .iter()
-                    .zip(copies)
-                    .try_for_each(|(topic, copy)| check_reversible(topic, link, copy))?;
-                for (topic, copy) in topics
-                    .iter()
-                    .zip(copies)
-                    .filter(|(it, _)| it.config.is_frozen)
-                {
-                    let origin = Arc::new(Origin {
-                        link: link.into(),
-                        source: config.bootstrap.as_str().into(),
-                        cluster_id: cluster_id.as_str().into(),
-                        topic_id: copy.topic_id,
-                        epochs: vec![0; copy.ends.len()],
-                        epoch_floor: self.leader_epochs(topic).into_iter().max().unwrap_or(0),
-                        ..Origin::default()
-                    });
-                    // In this order, the topic is not writable even if only the first record becomes durable.
-                    if topic.followed().is_none() {
-                        self.write(
-                            MetadataRecord::SetOrigin {
-                                id: topic.id,
-                                origin,
-                            },
-                            records,
-                        );
-                    }
-                    self.set_hidden(topic, FROZEN_CONFIG, None, records);
+            LinkAction::Reverse { cluster_id, topics } => {
+                self.reverse(link, cluster_id, topics, records)?
+            }
+            LinkAction::Fence(names) => {
+                let topics = self.named_topics(names.iter())?;
+                if let Some(other) = topics.iter().find(|it| it.followed().is_none()) {
+                    let why = "is already promoted: complete the switchover, and then switch back";
+                    return Err(rejected(other, why));
+                }
+                for topic in topics {
+                    self.raise_revision(&topic, records);
+                }
+            }
+            LinkAction::PromoteIf(expected) => {
+                let names = self.check_revisions(expected)?;
+                self.act(link, &LinkAction::Promote(names), records)?;
+            }
+            LinkAction::UnfreezeIf(expected) => {
+                let names = self.check_revisions(expected)?;
+                self.act(link, &LinkAction::Unfreeze(names), records)?;
+            }
+            LinkAction::ClearWarningsIf(expected) => {
+                self.check_revisions(expected)?;
+                for topic in expected {
+                    self.edit_origin(topic.topic_id, records, Origin::clear_warnings);
                 }
             }
         }
         Ok(())
+    }
+
+    fn reverse(
+        &mut self,
+        link: &str,
+        cluster_id: &str,
+        copies: &[PromotedTopic],
+        records: &mut Vec<MetadataRecord>,
+    ) -> Result<(), MetadataError> {
+        let config = Arc::clone(self.state.image().link(link)?);
+        check_name("source cluster ID", cluster_id)?;
+        let topics = self.named_topics(copies.iter().map(|copy| &copy.topic))?;
+        topics
+            .iter()
+            .zip(copies)
+            .try_for_each(|(topic, copy)| check_reversible(topic, link, copy))?;
+        for (topic, copy) in topics
+            .iter()
+            .zip(copies)
+            .filter(|(it, _)| it.config.is_frozen)
+        {
+            let origin = Arc::new(Origin {
+                link: link.into(),
+                source: config.bootstrap.as_str().into(),
+                cluster_id: cluster_id.into(),
+                topic_id: copy.topic_id,
+                epochs: vec![0; copy.ends.len()],
+                epoch_floor: self.leader_epochs(topic).into_iter().max().unwrap_or(0),
+                ..Origin::default()
+            });
+            // In this order, the topic is not writable even if only the first record becomes durable.
+            if topic.followed().is_none() {
+                self.write(
+                    MetadataRecord::SetOrigin {
+                        id: topic.id,
+                        origin,
+                    },
+                    records,
+                );
+            }
+            self.set_hidden(topic, FROZEN_CONFIG, None, records);
+        }
+        Ok(())
+    }
+
+    /// Returns the topics' names, if all have the expected revisions.
+    fn check_revisions(&self, expected: &[TopicRevision]) -> Result<Vec<String>, MetadataError> {
+        let names = Vec::from_iter(expected.iter().map(|it| it.topic.clone()));
+        for (topic, expected) in self.named_topics(names.iter())?.iter().zip(expected) {
+            if (topic.id, revision_of(topic)) != (expected.topic_id, expected.revision) {
+                return Err(rejected(
+                    topic,
+                    "was changed by another command, or has a new warning",
+                ));
+            }
+        }
+        Ok(names)
+    }
+
+    pub(super) fn raise_revision(&mut self, topic: &Topic, records: &mut Vec<MetadataRecord>) {
+        let next = revision_of(topic).wrapping_add(1).to_string();
+        self.set_hidden(topic, REVISION_CONFIG, Some(&next), records);
     }
 
     fn named_topics<'a>(
@@ -221,17 +282,20 @@ impl Controller {
         topics.collect()
     }
 
-    /// Sets a hidden override to the name of a link, or removes it.
+    /// Sets or removes a hidden override in the current version of `topic`.
     fn set_hidden(
         &mut self,
         topic: &Topic,
         key: &str,
-        link: Option<&str>,
+        value: Option<&str>,
         records: &mut Vec<MetadataRecord>,
     ) {
+        let Some(topic) = self.state.image().topic_by_id(topic.id).cloned() else {
+            return;
+        };
         let mut overrides = topic.overrides.clone();
         overrides.remove(key);
-        overrides.extend(link.map(|link| (key.to_owned(), link.to_owned())));
+        overrides.extend(value.map(|value| (key.to_owned(), value.to_owned())));
         if overrides != topic.overrides {
             self.write(
                 MetadataRecord::SetTopicOverrides {

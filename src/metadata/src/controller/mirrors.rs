@@ -11,12 +11,12 @@ use tailwater_mutant::{self as mutant, Mutant};
 use uuid::Uuid;
 
 use super::{Controller, REQUEST_PARTITIONS_MAX, too_many_partitions};
-use crate::cluster::REGIONS_LEVEL;
+use crate::cluster::{LINK_MARKS_LEVEL, REGIONS_LEVEL};
 use crate::config::{Overrides, REMOTE_STORAGE_CONFIG, TopicConfig, check_stored_topic};
 use crate::limits::check_name;
 use crate::link::{
-    FAILOVER_CONFIG, FROZEN_CONFIG, HISTORY_CONFIG, LinkConfig, history_after_failover,
-    is_local_config,
+    FAILOVER_CONFIG, FROZEN_CONFIG, HISTORY_CONFIG, LinkConfig, MirrorMarks,
+    history_after_failover, is_local_config,
 };
 use crate::record::MetadataRecord;
 use crate::request::MirrorRequest;
@@ -93,6 +93,7 @@ impl Controller {
                     self.raise_source_epochs(epochs, records);
                 }
             }
+            MirrorRequest::Mark(id, marks) => self.add_marks(id, marks, records)?,
             MirrorRequest::Act { link, action } => self.act(&link, &action, records)?,
             MirrorRequest::SetImports(link, kind, all) => {
                 self.set_imports(&link, kind, &all, records)?
@@ -103,6 +104,29 @@ impl Controller {
                 }
             }
         }
+        Ok(())
+    }
+
+    fn add_marks(
+        &mut self,
+        id: Uuid,
+        mut marks: Vec<(i32, MirrorMarks)>,
+        records: &mut Vec<MetadataRecord>,
+    ) -> Result<(), MetadataError> {
+        self.require_level(LINK_MARKS_LEVEL, "A mirror mark")?;
+        let Some(topic) = self.followed(id) else {
+            return Ok(());
+        };
+        marks.retain(|(index, _)| (0..topic.partitions).contains(index));
+        if marks.iter().any(|(_, it)| *it != it.without_warnings()) {
+            self.raise_revision(&topic, records);
+        }
+        self.edit_origin(id, records, |origin| {
+            for (index, new) in marks {
+                let stored = origin.marks.entry(index).or_default();
+                *stored = new.or(*stored);
+            }
+        });
         Ok(())
     }
 

@@ -3,9 +3,14 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::Topic;
+
+/// The hidden topic override with the topic's [revision](revision_of).
+pub(crate) const REVISION_CONFIG: &str = "link.revision";
+
 /// An operation on the topics of a link. Each applies to all of its topics or to none, and can be repeated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 pub enum LinkAction {
     /// Syncs topics and group offsets now, on every node. Succeeds only if both were read after the request arrived,
     /// and stored without an error.
@@ -25,6 +30,41 @@ pub enum LinkAction {
         /// The promoted copies.
         topics: Vec<PromotedTopic>,
     },
+    /// Raises the revisions of mirrors, so that no running switchover can promote them. Fails if one already has.
+    Fence(Vec<String>),
+    /// Like `Promote`, if the topics still have these revisions.
+    PromoteIf(Vec<TopicRevision>),
+    /// Like `Unfreeze`, if the topics still have these revisions.
+    UnfreezeIf(Vec<TopicRevision>),
+    /// Removes the warnings from the topics' [marks](super::MirrorMarks), if they still have these revisions.
+    ClearWarningsIf(Vec<TopicRevision>),
+}
+
+impl LinkAction {
+    /// Returns whether the action needs [`LINK_MARKS_LEVEL`](super::LINK_MARKS_LEVEL).
+    pub fn uses_revisions(&self) -> bool {
+        matches!(
+            self,
+            Self::Fence(_) | Self::PromoteIf(_) | Self::UnfreezeIf(_) | Self::ClearWarningsIf(_)
+        )
+    }
+}
+
+/// The precondition of an action, from [`TopicStatus::precondition`](super::TopicStatus::precondition).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TopicRevision {
+    /// The topic's name.
+    pub topic: String,
+    /// The local topic's ID.
+    pub topic_id: Uuid,
+    /// The expected [revision](revision_of).
+    pub revision: u64,
+}
+
+/// Returns a counter that every `Freeze`, `Fence` and new warning of the topic raises.
+pub fn revision_of(topic: &Topic) -> u64 {
+    let stored = topic.overrides.get(REVISION_CONFIG);
+    stored.and_then(|it| it.parse().ok()).unwrap_or(0)
 }
 
 /// A promoted copy of a frozen topic, with values from the [`TopicStatus`](super::TopicStatus) of the copy.

@@ -6,15 +6,19 @@ mod action;
 mod config;
 mod history;
 mod imports;
+mod marks;
 mod pattern;
 mod status;
 
-pub use action::{LinkAction, PromotedTopic};
+pub use crate::cluster::LINK_MARKS_LEVEL;
+pub(crate) use action::REVISION_CONFIG;
+pub use action::{LinkAction, PromotedTopic, TopicRevision, revision_of};
 pub use config::{LinkConfig, is_local_config};
 pub(crate) use history::{FAILOVER_CONFIG, history_after_failover};
 pub use history::{HISTORY_CONFIG, history_of};
 pub(crate) use imports::imports_resource;
 pub use imports::{IMPORTS_MAX, ImportKind};
+pub use marks::{MirrorMarks, SourceEnd};
 pub use pattern::Pattern;
 pub use status::{LinkStatus, PartitionStatus, TopicState, TopicStatus};
 
@@ -27,6 +31,9 @@ pub const ACTION_CONFIG: &str = "action";
 /// The read-only topic key that names the source topic, as `CLUSTER_ID/TOPIC_UUID`. After a promotion, DescribeConfigs
 /// returns it only if it is requested by name.
 pub const SOURCE_CONFIG: &str = "link.source";
+
+/// The read-only topic key that names the link of a mirror. DescribeConfigs returns it only if it is requested by name.
+pub const MIRRORED_BY_CONFIG: &str = "link.mirrored.by";
 
 /// The hidden topic override that names the link for whose switchover the topic is frozen.
 pub(crate) const FROZEN_CONFIG: &str = "link.frozen";

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::TopicRevision;
 use crate::Handover;
 
 /// The status of one link.
@@ -62,6 +63,8 @@ pub struct TopicStatus {
     pub source_topic_id: Uuid,
     /// The topic's state.
     pub state: TopicState,
+    /// The topic's [revision](super::revision_of).
+    pub revision: u64,
     /// The partitions by index. `None` if no leader has reported.
     pub partitions: Vec<Option<PartitionStatus>>,
     /// Where mirroring ended in each partition of a promoted topic.
@@ -122,6 +125,14 @@ impl LinkStatus {
         problem.or_else(|| self.groups_problem.clone())
     }
 
+    /// Returns the first error, or else the first warning.
+    pub fn first_message(&self) -> Option<String> {
+        let of_topic = |it: &TopicStatus| Some(format!("{}: {}", it.topic, it.note.as_ref()?));
+        self.first_problem()
+            .or_else(|| self.topics.iter().find_map(of_topic))
+            .or_else(|| self.notes.first().cloned())
+    }
+
     /// Returns `switching`, `paused`, `failing`, `mirroring` or `idle`, whichever applies first.
     pub fn summary(&self) -> &'static str {
         let has = |state| self.topics.iter().any(|it| it.state == state);
@@ -160,6 +171,15 @@ impl TopicState {
 }
 
 impl TopicStatus {
+    /// Returns the precondition that the topic still has this revision.
+    pub fn precondition(&self) -> TopicRevision {
+        TopicRevision {
+            topic: self.topic.clone(),
+            topic_id: self.topic_id,
+            revision: self.revision,
+        }
+    }
+
     /// Returns the last known number of source offsets that are not committed locally, if known for every partition.
     pub fn lag_records(&self) -> Option<i64> {
         let lags = self

@@ -356,14 +356,6 @@ impl Log {
         self.inner.segments.borrow().bytes()
     }
 
-    /// Returns the time of the last append in Unix milliseconds, or `None` if the log has no segments. After a restart
-    /// the time may be earlier than the actual one.
-    #[must_use]
-    pub fn appended_ms(&self) -> Option<i64> {
-        let segments = self.inner.segments.borrow();
-        segments.active().map(|active| active.modified_ms)
-    }
-
     /// Returns the offset above which appended batches are contiguous.
     pub(crate) fn gaps_upto(&self) -> i64 {
         self.inner.offsets.gaps_upto()

@@ -1,19 +1,20 @@
 //! Scenarios in which a cluster mirrors a Tailwater broker, and the mutant that each of them catches.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tailwater_client::ConfigChange;
+use tailwater_metadata::METADATA_FORMAT_FEATURE;
 use tailwater_metadata::config::ResourceKind;
-use tailwater_metadata::link::{ACTION_CONFIG, LinkAction, TopicState};
-use tailwater_security::{Acl, NamePattern, Operation, Permission, ResourceType};
+use tailwater_metadata::link::{ACTION_CONFIG, LINK_MARKS_LEVEL, LinkAction, TopicState};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_sim::SimBucket;
-use tailwater_sim::cluster::{RequestError, ResponseError, WAIT_MAX, build_batch};
+use tailwater_sim::cluster::{RequestError, ResponseError, WAIT_MAX, build_batch, messages, text};
 
 use crate::sites::*;
 
-const SOURCE: Site = &[1];
-const MIRROR: Site = &[2, 3, 4];
+pub const SOURCE: Site = &[1];
+pub const MIRROR: Site = &[2, 3, 4];
 
 /// Returns sites that both have one record.
 fn linked() -> Sites {
@@ -24,7 +25,7 @@ fn linked() -> Sites {
     sites
 }
 
-fn try_act(sites: &mut Sites, site: Site, action: &LinkAction) -> Result<(), String> {
+pub fn try_act(sites: &mut Sites, site: Site, action: &LinkAction) -> Result<(), String> {
     let change = ConfigChange::Set(
         ACTION_CONFIG.to_owned(),
         serde_json::to_string(action).unwrap(),
@@ -303,112 +304,162 @@ fn mirror_is_tiered_across_restarts_and_its_promotion() {
     }
 }
 
-fn with_authorizers(mirror: Site) -> Sites {
-    Sites::new(1, [SOURCE, mirror], |cluster| {
+/// Pauses the link for a leader change and `outage`, during which the source compacts records that the mirror lacks.
+fn compact_during_outage(sites: &mut Sites, producers: std::ops::Range<i64>, outage: Duration) {
+    sites.set(MIRROR, "paused", "true");
+    sites.restart_leader(MIRROR);
+    for number in producers {
+        sites.produce(SOURCE, number);
+        sites.cluster.run_for(Duration::from_millis(500));
+    }
+    sites.cluster.run_for(outage);
+    sites.set(MIRROR, "paused", "false");
+}
+
+#[test]
+fn new_leader_holds_a_compacted_mirror_only_after_a_long_lag() {
+    // The short outage outlasts the interval of compaction, and ends when the mirror is older than the retention.
+    let [short, age, retention] = [16, 31, 45].map(Duration::from_secs);
+    let mut sites = Sites::new(1, [SOURCE, MIRROR], |_| {});
+    sites.on(SOURCE, async |client, node| {
         let configs = [
-            (
-                "authorizer.class.name",
-                "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
-            ),
-            ("super.users", "User:ANONYMOUS"),
+            ("cleanup.policy", "compact"),
+            ("delete.retention.ms", "45000"),
+            ("segment.ms", "100"),
+            ("min.cleanable.dirty.ratio", "0"),
         ];
-        for node in cluster.node_ids() {
-            cluster
-                .config_mut(node)
-                .broker
-                .extend(configs.map(|(key, value)| (key.to_owned(), value.to_owned())));
-        }
-    })
-}
-
-fn acl(prefix: &str) -> Acl {
-    Acl {
-        resource: ResourceType::Topic,
-        pattern: NamePattern::Prefixed,
-        name: prefix.into(),
-        principal: "User:app".into(),
-        host: "*".into(),
-        operation: Operation::Read,
-        permission: Permission::Allow,
-    }
-}
-
-#[test]
-fn changing_a_link_needs_the_permission_to_change_acls() {
-    let mirror: Site = &[2];
-    let mut sites = with_authorizers(mirror);
-    sites.link(mirror, SOURCE, &[]);
-    sites.act(mirror, &LinkAction::Sync);
-    let read = Acl {
-        principal: "User:ANONYMOUS".into(),
-        ..acl(TOPIC)
-    };
-    let configure = Acl {
-        resource: ResourceType::Cluster,
-        pattern: NamePattern::Literal,
-        name: "kafka-cluster".into(),
-        operation: Operation::AlterConfigs,
-        ..read.clone()
-    };
-    sites
-        .admin(mirror, async |client| {
-            client.add_acls(&[read, configure]).await
-        })
-        .unwrap();
-    sites
-        .cluster
-        .config_mut(mirror[0])
-        .broker
-        .insert("super.users".to_owned(), "User:admin".to_owned());
-    sites.restart_leader(mirror);
-    assert!(try_act(&mut sites, mirror, &LinkAction::Promote(topics())).is_err());
-    sites.wait_for(mirror, TopicState::Following, Some);
-    for (key, is_allowed) in [("link.source", true), ("retention.ms", false)] {
-        let value = sites.admin(mirror, async move |client| {
-            client.topic_config_value(TOPIC, key).await
-        });
-        assert_eq!(value.is_ok(), is_allowed, "{key}");
-    }
-}
-
-#[test]
-fn copies_acls_and_quotas_and_keeps_local_ones() {
-    let mirror: Site = &[2];
-    let mut sites = with_authorizers(mirror);
-    sites
-        .admin(mirror, async move |client| {
-            client.add_acls(&[acl("o")]).await
-        })
-        .unwrap();
-    sites.link(
-        mirror,
-        SOURCE,
-        &[("sync.acls", "true"), ("sync.quotas", "true")],
+        client.alter_topic(node, TOPIC, &configs).await
+    });
+    sites.produce(SOURCE, 0);
+    sites.link(MIRROR, SOURCE, &[]);
+    sites.cluster.run_for(age);
+    compact_during_outage(&mut sites, 1..5, short);
+    sites.wait_for(MIRROR, TopicState::Following, |it| {
+        it.partitions[0].filter(|it| it.end == 5)
+    });
+    compact_during_outage(&mut sites, 5..9, retention);
+    let held = sites.wait_for(MIRROR, TopicState::Held, Some);
+    assert!(held.problem.unwrap().contains("missed deletions"));
+    assert!(
+        held.note
+            .unwrap()
+            .contains("compacted records after offset 1")
     );
-    for (rate, acls) in [
-        (Some(1000.0), vec![acl("o"), acl("ord")]),
-        (None, vec![acl("o")]),
-    ] {
-        let changed = sites.admin(SOURCE, async move |client| {
-            match rate {
-                Some(_) => client.add_acls(&[acl("ord"), acl("unrelated")]).await?,
-                None => client.remove_acls(&[acl("ord")]).await?,
+}
+
+/// Tries every order of the steps of a switchover and of a cancellation, after an interrupted switchover.
+#[test]
+fn switchover_and_cancellation_never_leave_both_sides_writable() {
+    let (old, new): (Site, Site) = (SOURCE, &[2]);
+    let mut outcomes = BTreeSet::new();
+    for order in (0_u8..64).filter(|it| it.count_ones() == 3) {
+        let mut sites = Sites::new(1, [old, new], |_| {});
+        sites.link(new, old, &[]);
+        sites.link(old, new, &[]);
+        sites.act(old, &LinkAction::Freeze(topics()));
+        // The remaining actions of each command, last first.
+        let mut commands: [Option<Vec<(Site, LinkAction)>>; 2] = [None, None];
+        for step in 0..6 {
+            let is_switchover = (order >> step) & 1 == 1;
+            let mut read =
+                |site, state| sites.wait_for(site, state, |it| Some(vec![it.precondition()]));
+            match &mut commands[usize::from(is_switchover)] {
+                command @ None if is_switchover => {
+                    let promote = LinkAction::PromoteIf(read(new, TopicState::Following));
+                    *command = Some(vec![(new, promote), (old, LinkAction::Freeze(topics()))]);
+                }
+                command @ None => {
+                    let unfreeze = LinkAction::UnfreezeIf(read(old, TopicState::Frozen));
+                    *command = Some(vec![(old, unfreeze), (new, LinkAction::Fence(topics()))]);
+                }
+                Some(actions) => {
+                    if let Some((site, action)) = actions.pop()
+                        && try_act(&mut sites, site, &action).is_err()
+                    {
+                        actions.clear();
+                    }
+                }
             }
-            client
-                .set_quotas(
-                    &vec![("user".to_owned(), Some("app".to_owned()))],
-                    &[("producer_byte_rate".to_owned(), rate)],
-                )
-                .await?;
-            client.quotas().await
-        });
-        sites.act(mirror, &LinkAction::Sync);
-        let found = sites.admin(mirror, async |client| {
-            Ok((client.acls().await?, client.quotas().await?))
-        });
-        assert_eq!(found.unwrap(), (acls, changed.unwrap()));
+        }
+        let images = [old, new].map(|site| sites.cluster.image(site[0]).unwrap());
+        outcomes.insert(images.map(|it| !it.topic(TOPIC).unwrap().is_read_only()));
     }
-    assert_eq!(sites.wait_for_link(mirror, |it| Some(it.notes.len())), 1);
+    assert_eq!(
+        outcomes,
+        [[false, false], [false, true], [true, false]].into()
+    );
+}
+
+#[test]
+fn syncs_the_start_offsets_of_share_groups() {
+    let mut sites = linked();
+    for (at_source, expected) in [(50, 1), (0, 0)] {
+        let offsets = [((TOPIC.into(), 0), at_source)].into();
+        sites
+            .admin(SOURCE, async move |client| {
+                client.reset_share_offsets("queue", &offsets).await
+            })
+            .unwrap();
+        sites.act(MIRROR, &LinkAction::Sync);
+        let found = sites.admin(MIRROR, async |client| client.share_offsets("queue").await);
+        assert_eq!(found.unwrap()[&(TOPIC.into(), 0)].start_offset, expected);
+    }
+}
+
+#[test]
+fn reports_a_group_that_the_source_has_deleted() {
+    let mut sites = linked();
+    sites.commit(SOURCE, 1);
+    sites.act(MIRROR, &LinkAction::Sync);
+    assert_eq!(sites.wait_for_link(MIRROR, |it| Some(it.notes.len())), 0);
+    sites
+        .admin(SOURCE, async |client| client.delete_group("group").await)
+        .unwrap();
+    assert!(
+        sites
+            .wait_for_link(MIRROR, |mut it| it.notes.pop())
+            .contains("such as group")
+    );
+}
+
+#[test]
+fn warning_is_recorded_once_the_feature_level_allows() {
+    let set_level = |sites: &mut Sites, level| {
+        let update = messages::update_features_request::FeatureUpdateKey::default()
+            .with_feature(text(METADATA_FORMAT_FEATURE))
+            .with_max_version_level(level)
+            .with_upgrade_type(2);
+        let request = messages::UpdateFeaturesRequest::default().with_feature_updates(vec![update]);
+        sites.on(MIRROR, async move |client, node| {
+            Ok(client.call(node, 2, &request).await?.error_code == 0)
+        })
+    };
+    let mut sites = linked();
+    assert!(set_level(&mut sites, LINK_MARKS_LEVEL - 1));
+    sites.set(MIRROR, "paused", "true");
+    sites.cluster.run_for(Duration::from_secs(1));
+    sites.produce(SOURCE, 1);
+    sites.cluster.allow_data_loss(TOPIC);
+    sites.on(SOURCE, async |client, node| {
+        client.delete_records(node, PARTITION, 2).await
+    });
+    sites.set(MIRROR, "paused", "false");
+    let note = sites.wait_for(MIRROR, TopicState::Following, |it| it.note);
+    assert!(
+        try_act(&mut sites, MIRROR, &LinkAction::Fence(topics()))
+            .unwrap_err()
+            .contains("newer metadata format")
+    );
+    assert!(set_level(&mut sites, LINK_MARKS_LEVEL));
+    sites.wait_for(MIRROR, TopicState::Following, |it| {
+        (it.revision > 0).then_some(())
+    });
+    sites.restart_leader(MIRROR);
+    assert_eq!(
+        sites.wait_for(MIRROR, TopicState::Following, |it| it.note),
+        note
+    );
+    assert!(!set_level(&mut sites, LINK_MARKS_LEVEL - 1));
 }
 
 #[test]

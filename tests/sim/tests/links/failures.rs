@@ -75,7 +75,27 @@ fn reports_records_that_the_source_deleted_before_they_were_mirrored() {
         source.partitions[0].start = 7;
     });
     lab.catch_up().unwrap();
+    lab.sim.power_cut();
+    lab.restart();
+    lab.wait(1);
     assert!(lab.status().note.unwrap().contains("offsets 3 to 6"));
+}
+
+#[test]
+fn holds_a_topic_without_an_id_that_is_recreated_between_two_fetches() {
+    let mut lab = Fixture::new(1);
+    lab.change(|source| {
+        (source.is_old, source.topic_id) = (true, uuid::Uuid::nil());
+        source.partitions[0].produce(3, 8, None);
+    });
+    lab.link(&[]);
+    lab.catch_up().unwrap();
+    lab.change(|source| {
+        source.partitions[0] = Default::default();
+        (0..2).for_each(|_| source.partitions[0].produce(3, 8, None));
+    });
+    assert_stalled(&mut lab, "recreated");
+    assert_eq!(lab.status().state, TopicState::Held);
 }
 
 #[test]

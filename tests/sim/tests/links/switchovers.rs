@@ -88,7 +88,12 @@ fn write_and_switch(sites: &mut Sites, old: Site, new: Site) {
         "seed {}",
         sites.cluster.sim.seed()
     );
-    act(sites, new, &LinkAction::Promote(topics()));
+    let mirror = sites.wait_for(new, TopicState::Following, Some);
+    act(
+        sites,
+        new,
+        &LinkAction::PromoteIf(vec![mirror.precondition()]),
+    );
     disturb(sites);
     let reversal = sites.reversal(old, new);
     act(sites, old, &reversal);

@@ -38,7 +38,7 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
             Cell::badge(status.summary(), tone),
             Cell::count(status.mirrors().count()),
             Cell::integer(status.lag_records()),
-            message(status.first_problem().as_ref()),
+            message(status.first_message().as_ref()),
         ]);
     }
     let table = Table {

@@ -1,0 +1,109 @@
+//! Decides which ACLs concern a link, and narrows the source's grants to what the link mirrors. Performs no I/O.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tailwater_metadata::link::Pattern;
+use tailwater_security::{
+    Acl, NamePattern, Operation, Permission, ResourceType, belongs_to_services,
+};
+
+pub(crate) const WILDCARD: &str = "*";
+
+pub(crate) type Names = BTreeSet<Arc<str>>;
+
+/// The resources whose ACLs a link copies.
+pub(crate) struct AclScope<'a> {
+    pub(crate) mirrors: Names,
+    pub(crate) group_pattern: Option<&'a Pattern>,
+    /// The selected groups that exist on the source.
+    pub(crate) groups: Names,
+}
+
+impl AclScope<'_> {
+    /// Returns whether an ACL may apply to the clients of the mirrors.
+    pub(crate) fn includes(&self, acl: &Acl) -> bool {
+        match acl.resource {
+            ResourceType::Topic => matching(acl, &self.mirrors).next().is_some(),
+            ResourceType::Group => self
+                .group_pattern
+                .is_some_and(|it| is_broad(acl) || it.matches(&acl.name)),
+            resource => resource == ResourceType::TransactionalId,
+        }
+    }
+
+    /// Returns the literal ACLs that replace a [broad grant](is_broad_grant). Transactional IDs are not mirrored, and get none.
+    pub(crate) fn narrow(&self, grant: &Acl) -> impl Iterator<Item = Acl> {
+        let names = match grant.resource {
+            ResourceType::Topic => Some(&self.mirrors),
+            ResourceType::Group => Some(&self.groups),
+            _ => None,
+        };
+        let names = names.into_iter().flat_map(move |it| matching(grant, it));
+        names.flat_map(move |name| {
+            let literal = move |operation| Acl {
+                pattern: NamePattern::Literal,
+                name: Arc::clone(name),
+                operation,
+                ..grant.clone()
+            };
+            operations_on(grant, name).into_iter().map(literal)
+        })
+    }
+}
+
+/// Returns the operations that a grant allows on a name that it matches. A wildcard allows no change to a service's topic.
+fn operations_on(grant: &Acl, name: &str) -> Vec<Operation> {
+    use Operation::{All, Describe, DescribeConfigs, Read};
+    match grant.operation {
+        operation if !is_wildcard(grant) || !belongs_to_services(grant.resource, name) => {
+            vec![operation]
+        }
+        All => vec![Read, DescribeConfigs],
+        operation @ (Read | Describe | DescribeConfigs) => vec![operation],
+        _ => Vec::new(),
+    }
+}
+
+fn is_wildcard(acl: &Acl) -> bool {
+    acl.pattern == NamePattern::Literal && &*acl.name == WILDCARD
+}
+
+fn is_broad(acl: &Acl) -> bool {
+    acl.pattern == NamePattern::Prefixed || is_wildcard(acl)
+}
+
+/// Returns whether an ACL allows access by a wildcard or a prefix, which may also match local resources.
+pub(crate) fn is_broad_grant(acl: &Acl) -> bool {
+    acl.permission == Permission::Allow && is_broad(acl)
+}
+
+/// Returns the names that an ACL's pattern matches.
+pub(crate) fn matching<'n>(acl: &Acl, names: &'n Names) -> impl Iterator<Item = &'n Arc<str>> {
+    let prefix = if is_wildcard(acl) {
+        Arc::default()
+    } else {
+        Arc::clone(&acl.name)
+    };
+    let candidates = names.range(Arc::clone(&prefix)..);
+    candidates.take_while(move |it| **it == prefix || is_broad(acl) && it.starts_with(&*prefix))
+}
+
+/// Returns the broad grants that [narrow](AclScope::narrow) to `literal`, or would if they existed.
+pub(crate) fn broader(literal: &Acl) -> impl Iterator<Item = Acl> {
+    let name = &*literal.name;
+    let prefixes = (1..=name.len()).filter_map(move |end| name.get(..end));
+    let patterns = prefixes.map(move |it| (NamePattern::Prefixed, it, literal.operation));
+    let wildcards =
+        [literal.operation, Operation::All].map(|it| (NamePattern::Literal, WILDCARD, it));
+    let all = patterns
+        .chain(wildcards)
+        .map(move |(pattern, name, operation)| Acl {
+            pattern,
+            name: name.into(),
+            operation,
+            ..literal.clone()
+        });
+    let is_narrow_grant = literal.permission == Permission::Allow && !is_broad(literal);
+    all.filter(move |it| is_narrow_grant && operations_on(it, name).contains(&literal.operation))
+}
