@@ -1,4 +1,7 @@
-"""Installs the programs that these tests need into the user's cache, and runs commands."""
+"""Installs the programs that these tests need into the user's cache, and runs commands.
+
+As a script, prints the path of the named program.
+"""
 import functools
 import os
 import shutil
@@ -9,7 +12,18 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tailwater"
-CONDA_PACKAGES = {"helm": ("kubernetes-helm", "4.2.0"), "docker-compose": ("docker-compose", "5.5.1"), "weed": ("seaweedfs", "4.18")}
+CONDA_PACKAGES = {
+    "actionlint": ("actionlint", "1.7.12"),
+    "docker-compose": ("docker-compose", "5.5.1"),
+    "etcd": ("etcd", "3.4.16"),
+    "helm": ("kubernetes-helm", "4.2.0"),
+    "kube-apiserver": ("kubernetes-server", "1.34.3"),
+    "kube-controller-manager": ("kubernetes-server", "1.34.3"),
+    "lychee": ("lychee", "0.23.0"),
+    "mdbook": ("mdbook", "0.5.2"),
+    "syft": ("syft", "1.44.0"),
+    "weed": ("seaweedfs", "4.18"),
+}
 
 
 def run(*command, **options):
@@ -22,7 +36,7 @@ def run(*command, **options):
 
 @functools.cache
 def tool(name):
-    """Returns the path of helm, docker-compose, weed, prometheus or promtool, installing it if it is not on the PATH."""
+    """Returns the path of prometheus, promtool or one of CONDA_PACKAGES, installing it if it is not on the PATH."""
     return shutil.which(name) or (from_conda_forge(name) if name in CONDA_PACKAGES else from_debian(name))
 
 
@@ -52,3 +66,7 @@ def from_debian(name):
             run("apt-get", "download", package, cwd=work)
             run("dpkg-deb", "--extract", *Path(work).glob("*.deb"), CACHE / "prometheus")
     return path
+
+
+if __name__ == "__main__":
+    print(tool(sys.argv[1]))
