@@ -140,8 +140,8 @@ pub enum Error {
     /// The record's transaction was aborted before the record was acknowledged.
     #[error("the transaction was aborted")]
     Aborted,
-    /// The producer's background tasks have stopped, because their runtime has shut down.
-    #[error("the producer has stopped")]
+    /// The [`SharedClient`](crate::SharedClient) was closed, or the runtime of a producer has shut down.
+    #[error("the client is closed")]
     Closed,
     /// The consumer left its group because it was not polled in time. Its uncommitted records are consumed again.
     #[error(

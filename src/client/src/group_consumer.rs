@@ -226,6 +226,11 @@ impl GroupConsumer {
         Box::pin(self.member.commit_offsets(offsets))
     }
 
+    /// Leaves the group without committing.
+    pub(crate) fn abandon(self) -> BoxFuture<'static, Result<(), Error>> {
+        Box::pin(self.member.abandon())
+    }
+
     /// Leaves the group, after committing the current positions if [`GroupConfig::auto_commit`] is set.
     ///
     /// # Errors

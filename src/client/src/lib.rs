@@ -2,6 +2,7 @@
 //!
 //! | To | On tokio | On any [`Runtime`] |
 //! |---|---|---|
+//! | share and close an application's clients, and check their cluster | [`SharedClient`] | |
 //! | read metadata and administer | [`Client`] | [`Client`] |
 //! | write records | [`BackgroundProducer`] | [`Producer`] |
 //! | write in transactions | [`TransactionalProducer`] | |
@@ -62,6 +63,7 @@ mod decode;
 mod error;
 mod group_consumer;
 mod groups;
+mod health;
 mod links;
 mod lookup;
 mod member;
@@ -81,6 +83,7 @@ mod sasl;
 mod share_consumer;
 mod share_decoder;
 mod share_groups;
+mod shared_client;
 mod thread;
 mod tls;
 #[cfg(test)]
@@ -102,6 +105,7 @@ pub use decode::{DecodePermits, DecodeQueue, Undecodable};
 pub use error::{Error, ErrorResponse, code_name};
 pub use group_consumer::GroupConsumer;
 pub use groups::{Commit, Committed, Group, GroupMember, GroupType, Lag, Listed};
+pub use health::Health;
 pub use kafka_protocol;
 /// A Kafka error code. New codes may be added, so a `match` needs a wildcard.
 pub use kafka_protocol::error::ResponseError as ErrorCode;
@@ -123,6 +127,7 @@ pub use sasl::SaslCredentials;
 pub use share_consumer::{AcknowledgeType, ShareConsumer, ShareRecord};
 pub use share_decoder::SharePollReport;
 pub use share_groups::ShareOffsets;
+pub use shared_client::{SharedClient, SharedConsumer};
 pub use tailwater_codec::messages::ShareGap;
 pub use tailwater_record::{Codec, Compression};
 pub use tailwater_security as security;

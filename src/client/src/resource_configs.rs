@@ -69,6 +69,8 @@ pub struct DescribedConfig {
     pub is_read_only: bool,
     /// Whether the broker hides the value.
     pub is_sensitive: bool,
+    /// The broker's description of the key. It is requested only for a single resource.
+    pub documentation: Option<String>,
 }
 
 /// The configuration entries of one resource, by key.
@@ -143,6 +145,7 @@ impl DescribedConfig {
             override_value: own_value.and_then(|value| value.as_deref().map(str::to_owned)),
             is_read_only: entry.read_only,
             is_sensitive: entry.is_sensitive,
+            documentation: entry.documentation.as_deref().map(str::to_owned),
         }
     }
 }
@@ -196,11 +199,16 @@ impl<R: Runtime> Client<R> {
         let request = DescribeConfigsRequest::default()
             .with_resources(requested.collect())
             .with_include_synonyms(true);
+        let request = |version: i16| {
+            request
+                .clone()
+                .with_include_documentation(version >= 3 && resources.len() == 1)
+        };
         let response = retry!(self, |client| match first {
             ConfigResource::Broker(id) | ConfigResource::BrokerLoggers(id) => {
-                client.request_node(*id, 4, |_| request.clone()).await
+                client.request_node(*id, 4, request).await
             }
-            _ => client.request_any(4, |_| request.clone()).await,
+            _ => client.request_any(4, request).await,
         });
         let mut all = BTreeMap::new();
         for found in response.await?.results {

@@ -4,12 +4,15 @@ use kafka_protocol::messages::alter_user_scram_credentials_request::{
     ScramCredentialDeletion, ScramCredentialUpsertion,
 };
 use kafka_protocol::messages::create_delegation_token_request::CreatableRenewers;
+use kafka_protocol::messages::describe_user_scram_credentials_request::UserName;
+use kafka_protocol::messages::describe_user_scram_credentials_response::CredentialInfo;
 use kafka_protocol::messages::{
     AlterUserScramCredentialsRequest, CreateDelegationTokenRequest, DescribeDelegationTokenRequest,
     DescribeUserScramCredentialsRequest, ExpireDelegationTokenRequest,
 };
 use tailwater_security::tls::Secret;
-use tailwater_security::{Scram, base64, random_bytes};
+use tailwater_security::{Credential, ITERATIONS_MAX, ITERATIONS_MIN, Scram, base64, random_bytes};
+use tailwater_wire::credential_check::{CredentialCheck, with_candidate};
 
 use crate::client::text;
 use crate::{Client, Error, Runtime};
@@ -61,6 +64,62 @@ impl<R: Runtime> Client<R> {
                 })
         });
         Ok(all.collect())
+    }
+
+    /// Returns whether a user has a credential for `mechanism` with this password, which is hashed locally and never sent.
+    ///
+    /// Returns `None` if the broker does not tell: only Tailwater does, to a caller with `Alter` on the cluster.
+    ///
+    /// # Errors
+    /// Fails if the caller may not describe users.
+    pub async fn has_password(
+        &mut self,
+        user: &str,
+        password: &Secret,
+        mechanism: Scram,
+    ) -> Result<Option<bool>, Error> {
+        let Some(info) = self.compare_credential(user, mechanism, &[]).await? else {
+            return Ok(Some(false));
+        };
+        let (Some(check), ITERATIONS_MIN..=ITERATIONS_MAX) =
+            (CredentialCheck::of(&info), info.iterations)
+        else {
+            return Ok(None);
+        };
+        let candidate = Credential::with_salt(mechanism, &password.0, check.salt, info.iterations);
+        let info = self
+            .compare_credential(user, mechanism, &candidate.stored_key)
+            .await?;
+        Ok(info
+            .as_ref()
+            .and_then(CredentialCheck::of)
+            .map(|check| check.is_match))
+    }
+
+    async fn compare_credential(
+        &mut self,
+        user: &str,
+        mechanism: Scram,
+        key: &[u8],
+    ) -> Result<Option<CredentialInfo>, Error> {
+        let request = |_| {
+            let users = vec![UserName::default().with_name(text(user))];
+            with_candidate(
+                DescribeUserScramCredentialsRequest::default().with_users(Some(users)),
+                key,
+            )
+        };
+        let response = self.request_controller(0, request).await?;
+        Error::check(
+            response.error_code,
+            response.error_message.as_deref(),
+            || format!("describing user {user}"),
+        )?;
+        let mut infos = response
+            .results
+            .into_iter()
+            .flat_map(|it| it.credential_infos);
+        Ok(infos.find(|info| info.mechanism == mechanism.code()))
     }
 
     /// Sets a user's password for the given SCRAM mechanisms. The password is hashed locally and never sent.

@@ -19,6 +19,7 @@
 pub mod api;
 pub mod api_versions;
 pub mod cluster_rpc;
+pub mod credential_check;
 mod downgrade;
 pub mod error;
 pub mod fetch;

@@ -9,4 +9,5 @@ mod fixture;
 mod groups;
 mod producer;
 mod security;
+mod shared_client;
 mod transactions;

@@ -82,6 +82,7 @@ mod tests {
             override_value: None,
             is_read_only: false,
             is_sensitive: false,
+            documentation: None,
         };
         DescribedConfigs::from([(key.to_owned(), entry)])
     }

@@ -253,6 +253,7 @@ impl BackgroundProducer {
 
     async fn look_up(&self, topic: &Arc<str>) -> Result<(), Error> {
         let shared = self.shared();
+        shared.state().check_open()?;
         let found = retry_shared!(shared, |client| client.try_topic_to_write(topic).await).await?;
         shared.state().update_topic(&found);
         Ok(())
@@ -275,6 +276,15 @@ impl BackgroundProducer {
         shared.update(|state| state.accumulator.flush());
         let acquired = Arc::clone(&shared.buffer).acquire_many_owned(permits).await;
         acquired.map_err(|_| Error::Closed)
+    }
+
+    /// Makes all clones reject further records, flushes, and disconnects.
+    pub(crate) async fn close(self) -> Result<(), Error> {
+        let shared = self.shared();
+        shared.update(|state| state.is_closed = true);
+        let flushed = self.flush().await;
+        *shared.client.lock().await = Client::unconnected(Tokio, shared.config.clone());
+        flushed
     }
 
     /// Sends the buffered records without lingering, and waits until each has been acknowledged or has failed.

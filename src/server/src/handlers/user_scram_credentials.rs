@@ -9,9 +9,10 @@ use tailwater_metadata::Upsertion;
 use tailwater_metadata::error_code::{
     CLUSTER_AUTHORIZATION_FAILED, DUPLICATE_RESOURCE, RESOURCE_NOT_FOUND,
 };
-use tailwater_security::Operation;
+use tailwater_security::{Operation, same_secret};
 use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::Response;
+use tailwater_wire::credential_check::{self, CredentialCheck};
 use tailwater_wire::messages::alter_user_scram_credentials_response::AlterUserScramCredentialsResult;
 use tailwater_wire::messages::describe_user_scram_credentials_response::{
     CredentialInfo, DescribeUserScramCredentialsResult,
@@ -40,14 +41,24 @@ pub(crate) async fn describe(
             .with_error_message(Some(text("Cluster authorization failed.")));
         return Response::DescribeUserScramCredentials(denied);
     }
+    // A comparison allows guessing passwords, so it is only for those who could replace them.
+    let candidate = credential_check::candidate(&request).filter(|_| {
+        context
+            .authorizer(shard)
+            .is_allowed_on_cluster(Operation::Alter)
+    });
     let image = shard.broker.image();
     let mut known: BTreeMap<&str, Vec<CredentialInfo>> = BTreeMap::new();
     let mut work = YieldBudget::default();
     for ((user, mechanism), credential) in &image.security().credentials {
         work.spend(1).await;
-        let info = CredentialInfo::default()
+        let mut info = CredentialInfo::default()
             .with_mechanism(mechanism.code())
             .with_iterations(credential.iterations);
+        if let Some(key) = &candidate {
+            let (is_match, salt) = (same_secret(key, &credential.stored_key), &*credential.salt);
+            info = CredentialCheck { is_match, salt }.add_to(info);
+        }
         known.entry(user).or_default().push(info);
     }
     let requested = request.users.filter(|users| !users.is_empty());

@@ -157,7 +157,8 @@ api_table! {
         DeleteAcls: Exclusive, FromOthers, [Alter Cluster] => acls::delete.await;
         DescribeClientQuotas: Exclusive, FromImage, [DescribeConfigs Cluster] => client_quotas::describe.await;
         AlterClientQuotas: Exclusive, Small, [AlterConfigs Cluster] => client_quotas::alter.await;
-        DescribeUserScramCredentials: Exclusive, FromImage, [Describe Cluster] => user_scram_credentials::describe.await;
+        DescribeUserScramCredentials: Exclusive, FromImage, [Describe Cluster, Alter Cluster]
+            => user_scram_credentials::describe.await;
         AlterUserScramCredentials: Exclusive, Small, [Alter Cluster] => user_scram_credentials::alter.await;
         CreateDelegationToken: Exclusive, Small, [CreateTokens User] => delegation_tokens::create.await;
         RenewDelegationToken: Exclusive, Small, [] => delegation_tokens::renew.await;

@@ -4,6 +4,7 @@ use tailwater_codec::kafka::{LengthEncoding, Reader};
 use tailwater_codec::{DecodeError, MalformedReason};
 
 use super::schema::{Array, Schema, Struct};
+use crate::credential_check::CREDENTIAL_CHECK_TAG;
 use crate::forwarding::FORWARDING_TAG;
 use crate::partition_traffic::TRAFFIC_TAG;
 use crate::remote_status::REMOTE_STATUS_TAG;
@@ -101,6 +102,7 @@ fn struct_is_canonical(fields: &Struct, reader: &mut Reader<'_>) -> Result<bool,
                     TRAFFIC_TAG,
                     TOKEN_OWNER_TAG,
                     FORWARDING_TAG,
+                    CREDENTIAL_CHECK_TAG,
                 ]
                 .map(u32::from)
                 .contains(&tag)

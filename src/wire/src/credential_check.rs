@@ -1,0 +1,57 @@
+//! The comparison of a SCRAM credential with a password, as private tagged fields of DescribeUserScramCredentials.
+//!
+//! The request has a candidate for the `StoredKey` of RFC 5802. Each credential in the response has its salt, and says
+//! whether its key is that one. A first request with an empty candidate therefore yields the salts.
+
+use bytes::Bytes;
+
+use crate::messages::DescribeUserScramCredentialsRequest;
+use crate::messages::describe_user_scram_credentials_response::CredentialInfo;
+
+/// The tag of both fields. In the response, the value is a byte that is 1 for a match, and then the salt.
+pub(crate) const CREDENTIAL_CHECK_TAG: u16 = 10_030;
+
+/// The result of the comparison for one credential.
+#[derive(Debug)]
+pub struct CredentialCheck<'a> {
+    /// Whether the candidate is the credential's key.
+    pub is_match: bool,
+    /// The credential's salt.
+    pub salt: &'a [u8],
+}
+
+/// Adds a candidate to a request.
+pub fn with_candidate(
+    request: DescribeUserScramCredentialsRequest,
+    key: &[u8],
+) -> DescribeUserScramCredentialsRequest {
+    request.with_unknown_tagged_field(CREDENTIAL_CHECK_TAG.into(), Bytes::copy_from_slice(key))
+}
+
+/// Returns a request's candidate.
+pub fn candidate(request: &DescribeUserScramCredentialsRequest) -> Option<Bytes> {
+    request
+        .unknown_tagged_fields
+        .get(&CREDENTIAL_CHECK_TAG.into())
+        .cloned()
+}
+
+impl<'a> CredentialCheck<'a> {
+    /// Adds the result to a credential's description.
+    pub fn add_to(&self, info: CredentialInfo) -> CredentialInfo {
+        let value = [&[u8::from(self.is_match)][..], self.salt].concat();
+        info.with_unknown_tagged_field(CREDENTIAL_CHECK_TAG.into(), value.into())
+    }
+
+    /// Returns the result, if the broker has made the comparison.
+    pub fn of(info: &'a CredentialInfo) -> Option<Self> {
+        let (flag, salt) = info
+            .unknown_tagged_fields
+            .get(&CREDENTIAL_CHECK_TAG.into())?
+            .split_first()?;
+        Some(Self {
+            is_match: *flag == 1,
+            salt,
+        })
+    }
+}
