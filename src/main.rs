@@ -16,7 +16,7 @@ static ALLOCATOR: tailwater_shards::CachingAllocator = tailwater_shards::Caching
 /// Lists the services, each with its name, feature, implementation and the file with its keys. That file is compiled
 /// here even if the service's crate is not, so that all editions have the same flags and accept the same configuration.
 macro_rules! services {
-    ($($name:ident: $feature:literal, $service:path, $keys:literal;)+) => {
+    ($($name:ident: $feature:literal, $service:expr, $keys:literal;)+) => {
         $(#[path = $keys] mod $name;)+
         const KEYS_BY_SERVICE: &[&[tailwater_settings::Key]] = &[$($name::KEYS),+];
 
@@ -25,7 +25,7 @@ macro_rules! services {
             tailwater_service_host::Catalog {
                 names: &[$(stringify!($name)),+],
                 keys: binary::service_keys(),
-                built: &[$(#[cfg(feature = $feature)] &$service),+],
+                built: &[$(#[cfg(feature = $feature)] &const { $service }),+],
             }
         }
     };
@@ -34,7 +34,7 @@ macro_rules! services {
 services! {
     console: "tools", tailwater_console::ConsoleService, "services/console/src/keys.rs";
     registry: "tools", tailwater_registry::RegistryService, "services/registry/src/keys.rs";
-    http: "tools", tailwater_http::HttpService, "services/http/src/keys.rs";
+    http: "tools", tailwater_http::HttpService(tailwater_cli::apply_remote_file), "services/http/src/keys.rs";
     analytics: "analytics", tailwater_analytics::AnalyticsService, "services/analytics/src/keys.rs";
     edge: "edge", tailwater_edge::EdgeService, "services/edge/src/keys.rs";
     mqtt: "mqtt", tailwater_mqtt::MqttService, "services/mqtt/src/keys.rs";

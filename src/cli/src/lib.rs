@@ -53,6 +53,7 @@ mod schemas;
 mod service_url;
 mod share_groups;
 mod shell;
+mod shell_history;
 mod spellings;
 mod times;
 mod tokens;
@@ -74,6 +75,7 @@ use tailwater_schema::RegistryError;
 use tailwater_terminal::{Usage, notice};
 
 pub use crate::analytics::TransformLoader;
+pub use apply::apply_remote_file;
 pub use check::UNKNOWN;
 pub use cluster::Confirmation;
 pub use completions::complete;

@@ -147,6 +147,7 @@ def test_rejects_invalid_files_and_names(hub):
         "topicz: {}": "unknown field",
         "schemas: {a: {file: /etc/passwd}}": "other files",
         "pipelines: {a: {steps: [{wasm: /etc/passwd}]}}": "other files",
+        "users: {a: {password: 'env:HOME'}}": "cannot have `users`",
         "#" * 140_000: "exceeds",
         "[" * 5000: "exceeds",
         f"a: &a {'x' * 10_000}\nb: [{'*a,' * 1000}]": "aliases",
@@ -164,6 +165,7 @@ def test_assigns_files_by_label(hub, new_site):
         hub.command("fleet", "configure", "-l", "ring=1", "-f", "-", *flags, stdin="edge: {}")
         assert [it.status()["revision"] for it in sites] == revisions
     assert hub.command("fleet", "export", sites[0].name) == "edge: {}"
+    assert '"file": "edge: {}"' in hub.command("fleet", "export", sites[0].name, "--format", "json")
     hub.cli.run("fleet", "configure", "-l", "ring=3", "--labels", "a=b", status=1, says="no site has")
 
 

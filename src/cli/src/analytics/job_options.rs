@@ -204,11 +204,11 @@ pub(super) fn merge(settings: &mut JobSettings, options: &impl Serialize) -> any
     }
     settings.append(&mut given);
     settings.retain(|_, value| value != "" && *value != json!([""]));
-    resolve_paths(settings, Path::new(""))
+    resolve_paths(settings, Some(Path::new("")))
 }
 
 /// Resolves the paths in a part of a pipeline.
-fn resolve_nested_paths(value: &mut Value, directory: &Path) -> anyhow::Result<()> {
+fn resolve_nested_paths(value: &mut Value, directory: Option<&Path>) -> anyhow::Result<()> {
     match value {
         Value::Array(items) => items
             .iter_mut()
@@ -222,13 +222,17 @@ fn resolve_nested_paths(value: &mut Value, directory: &Path) -> anyhow::Result<(
 }
 
 /// Makes paths that are relative to `directory` absolute, because the service has another working directory. Replaces the
-/// path of a module with its digest and its content.
-pub(crate) fn resolve_paths(settings: &mut JobSettings, directory: &Path) -> anyhow::Result<()> {
+/// path of a module with its digest and its content. Without a directory, both kinds of path are errors.
+pub(crate) fn resolve_paths(
+    settings: &mut JobSettings,
+    directory: Option<&Path>,
+) -> anyhow::Result<()> {
     if let Some(file) = settings
         .get("wasm")
         .and_then(Value::as_str)
         .filter(|it| !it.starts_with("sha256:"))
     {
+        let directory = directory.context("this file cannot refer to other files with `wasm`")?;
         let module =
             std::fs::read(directory.join(file)).with_context(|| format!("cannot read {file}"))?;
         anyhow::ensure!(
@@ -255,6 +259,8 @@ pub(crate) fn resolve_paths(settings: &mut JobSettings, directory: &Path) -> any
             _ => false,
         };
         if is_relative {
+            let directory =
+                directory.with_context(|| format!("`{key}` must be an absolute path"))?;
             let mut path = PathBuf::new();
             for component in std::path::absolute(directory.join(&*text))?.components() {
                 match component {

@@ -12,6 +12,7 @@ use super::jobs::JobChange;
 use super::links::LinkChange;
 use super::schemas::SubjectChange;
 use super::spec::Problem;
+use super::users::UserChange;
 use crate::acls::format_acl;
 use crate::quotas::format_entity;
 
@@ -26,6 +27,7 @@ pub(super) enum Action {
     AlterQuotas(QuotaEntity, Vec<(String, Option<f64>)>),
     AddAcl(Acl),
     RemoveAcl(Acl),
+    User(UserChange),
     Link(LinkChange),
     Subject(Box<SubjectChange>),
     Job(Box<JobChange>),
@@ -59,6 +61,9 @@ impl Change {
         let destructive = match &action {
             Action::DeleteTopic(_) => Some("this deletes all its records"),
             Action::RemoveAcl(_) => Some("this changes what clients may do"),
+            Action::User(change) if change.verb == "delete" => {
+                Some("its clients can then no longer authenticate")
+            }
             Action::Link(change) => change.why_destructive(),
             Action::Subject(change) if change.verb() == "delete" => {
                 Some("producers can then no longer use its schemas")
@@ -86,6 +91,7 @@ impl Change {
 
     pub(super) fn verb(&self) -> &'static str {
         match &self.action {
+            Action::User(change) => change.verb,
             Action::Link(change) => change.verb,
             Action::Subject(change) => change.verb(),
             Action::Job(change) => change.verb(),
@@ -118,6 +124,7 @@ impl Change {
             Action::AlterConfigs(resource, _) => resource.to_string(),
             Action::AlterQuotas(entity, _) => format!("quotas {}", format_entity(entity)),
             Action::AddAcl(acl) | Action::RemoveAcl(acl) => format!("ACL {}", format_acl(acl)),
+            Action::User(change) => format!("user {}", change.name),
             Action::Link(change) => format!("link {}", change.name),
             Action::Subject(change) => format!("subject {}", change.subject),
             Action::Connector(change) => format!("connector {}", change.name),
@@ -169,7 +176,7 @@ impl Change {
         Problem { path, message }
     }
 
-    /// Sends the change, or only validates it. Deletions, ACLs and jobs cannot be validated, and connectors were with the plan.
+    /// Sends the change, or only validates it. Deletions, users, ACLs and jobs cannot be validated, and connectors were with the plan.
     pub(super) fn send(
         &self,
         client: &mut BlockingClient,
@@ -177,7 +184,8 @@ impl Change {
     ) -> anyhow::Result<()> {
         Ok(match &self.action {
             Action::Subject(change) => return Ok(change.send(only_validate)?),
-            Action::Job(_) | Action::Connector(_) if only_validate => Ok(()),
+            Action::Job(_) | Action::Connector(_) | Action::User(_) if only_validate => Ok(()),
+            Action::User(change) => change.send(client),
             Action::Connector(change) => return Ok(change.send()?),
             Action::Job(change) => return Ok(change.send()?),
             Action::Link(change) => {

@@ -15,8 +15,8 @@ use super::file::{
     TopicEntry, Values,
 };
 use super::spec::Limits;
-use super::state::{ClusterState, is_secret, managed_values, warn_of_fenced_brokers};
-use super::{jobs, links, schemas};
+use super::state::{ClusterState, fenced_broker_warnings, is_secret, managed_values};
+use super::{jobs, links, schemas, users};
 use crate::{acls, quotas};
 
 /// Prints the file. A registry that the user has not named is skipped if it fails.
@@ -26,6 +26,7 @@ pub(super) fn run(
     is_named: bool,
     [sinks, indexes, transforms, views, cdc, pipelines]: [Option<JobEntries>; 6],
     connectors: Option<ConnectorEntries>,
+    is_json: bool,
 ) -> anyhow::Result<()> {
     let schemas = match registry.map(schemas::export).transpose() {
         Err(RegistryError::Unreachable(_)) if !is_named => None,
@@ -38,7 +39,9 @@ pub(super) fn run(
         schemas => schemas?.filter(|all| !all.is_empty()),
     };
     let state = ClusterState::read(client, None)?;
-    warn_of_fenced_brokers(client)?;
+    for warning in fenced_broker_warnings(client)? {
+        notice!("warning: {warning}");
+    }
     let mirrors = links::mirrors(client)?;
     let topics = state
         .topics
@@ -66,6 +69,7 @@ pub(super) fn run(
     let file = ClusterFile {
         topics: Some(topics.collect()),
         brokers: Some(brokers.filter(|(_, values)| !values.is_empty()).collect()),
+        users: users::export(client)?,
         acls: state.acls.as_ref().map(acl_entries),
         quotas: Some(quotas.collect()),
         links: links::export(client)?,
@@ -78,7 +82,10 @@ pub(super) fn run(
         pipelines,
         connectors,
     };
-    let text = serde_yaml_ng::to_string(&file)?;
+    let text = match is_json {
+        true => serde_json::to_string(&file)? + "\n",
+        false => serde_yaml_ng::to_string(&file)?,
+    };
     Ok(TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?)
 }
 

@@ -14,7 +14,7 @@ pub(super) const DEFAULT: &str = "default";
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(
     deny_unknown_fields,
-    expecting = "a mapping with topics, brokers, acls, quotas, links, schemas, sinks, indexes, transforms, pipelines, views, cdc or connectors"
+    expecting = "a mapping with topics, brokers, users, acls, quotas, links, schemas, sinks, indexes, transforms, pipelines, views, cdc or connectors"
 )]
 pub(super) struct ClusterFile {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -22,6 +22,8 @@ pub(super) struct ClusterFile {
     /// Configurations by broker ID or [`DEFAULT`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) brokers: Option<BTreeMap<Scalar, Values>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) users: Option<UserEntries>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) acls: Option<Vec<AclEntry>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -46,6 +48,9 @@ pub(super) struct ClusterFile {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) connectors: Option<ConnectorEntries>,
 }
+
+/// The users by name. `users` parses the entries, so that no error quotes them.
+pub(super) type UserEntries = BTreeMap<String, serde_yaml_ng::Value>;
 
 /// The settings of each link.
 pub(super) type LinkEntries = BTreeMap<String, Values>;

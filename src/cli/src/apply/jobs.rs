@@ -50,7 +50,7 @@ impl JobChange {
 pub(super) fn parse(
     kind: JobKind,
     entries: JobEntries,
-    directory: &Path,
+    directory: Option<&Path>,
     problems: &mut Vec<Problem>,
 ) -> Vec<JobSpec> {
     let parse_entry = |name: &str, mut settings| {

@@ -1,7 +1,8 @@
-//! `apply`: makes a cluster's topics, configurations, ACLs, quotas, links, schemas and jobs match a YAML file.
+//! `apply`: makes a cluster's topics, configurations, users, ACLs, quotas, links, schemas and jobs match a YAML file.
 //!
 //! The command parses the file (`file`, `spec`), reads the cluster (`state`) and computes the changes (`plan`). It
 //! changes nothing unless all of them pass its own checks (`data_loss`, `lockout`) and the cluster's validation.
+//! `reconciler` has these steps, which the command shares with the HTTP API (`remote`).
 
 mod change;
 mod connectors;
@@ -12,43 +13,40 @@ mod jobs;
 mod links;
 mod location;
 mod lockout;
+mod origin;
 mod plan;
+mod reconciler;
+mod remote;
 mod schemas;
 mod spec;
 mod state;
+mod users;
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use tailwater_analytics_api::{AnalyticsClient, AnalyticsError, JobKind};
-use tailwater_client::{Error, block_on};
-use tailwater_schema::RegistryError;
+use tailwater_analytics_api::AnalyticsClient;
+use tailwater_apply_api::{ApplyOptions, ChangeOutcome};
+use tailwater_schema::RegistryClient;
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::Column;
 use tailwater_terminal::{TerminalSafe, Usage, counted, notice, one_line};
 
-use self::change::{Action, Change};
+use self::change::Change;
+use self::origin::Origin;
 use self::plan::Plan;
+use self::reconciler::{Reconciler, Services};
+pub use self::remote::apply_remote_file;
 use self::spec::{Problem, Spec};
-use self::state::ClusterState;
 use super::analytics::AnalyticsArgs;
 use super::output::ClusterArgs;
 use super::registry::RegistryArgs;
 
 /// The most problems that are listed. Finding the line of each parses the file again.
 const PROBLEMS_SHOWN_MAX: usize = 20;
-/// How long to wait for the brokers to report the applied changes.
-const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
-const PROPAGATION_POLL: Duration = Duration::from_millis(100);
-
-const REQUEST_TIMED_OUT: i16 = 7;
-const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
-const CLUSTER_AUTHORIZATION_FAILED: i16 = 31;
-const INVALID_REQUEST: i16 = 42;
 
 /// Arguments of `apply`.
 #[derive(Debug, Args)]
@@ -56,7 +54,7 @@ const INVALID_REQUEST: i16 = 42;
 pub(crate) struct Apply {
     #[command(subcommand)]
     export: Option<Export>,
-    /// YAML file with topics, brokers, acls, quotas, links, schemas and jobs, or - for standard input
+    /// YAML file with topics, brokers, users, acls, quotas, links, schemas and jobs, or - for standard input
     #[arg(short, long = "file", value_name = "FILE", required = true)]
     filename: Option<PathBuf>,
     /// Only show and validate the changes. Exits with 4 if there are any
@@ -65,12 +63,15 @@ pub(crate) struct Apply {
     /// Also remove what the file's sections do not list. Internal topics and secrets are never removed
     #[arg(long)]
     prune: bool,
-    /// Allow changes that delete topics, ACLs, subjects or jobs, lower retention or the minimum compaction lag, or change a cleanup policy
+    /// Allow changes that delete topics, users, ACLs, subjects or jobs, lower retention or the minimum compaction lag, or change a cleanup policy
     #[arg(long)]
     allow_destructive: bool,
-    /// Allow ACL changes that may take away your own permission to change ACLs
+    /// Allow changes that delete your own user, or may take away your permission to change ACLs
     #[arg(long)]
     allow_lockout: bool,
+    /// Reject a file that refers to this host's files or environment variables, or to a broker's files
+    #[arg(long)]
+    untrusted: bool,
     #[command(flatten)]
     registry: RegistryArgs,
     #[command(flatten)]
@@ -81,7 +82,7 @@ pub(crate) struct Apply {
 
 #[derive(Debug, Subcommand)]
 enum Export {
-    /// Print the cluster's topics, broker configurations, ACLs, quotas, links, schemas and jobs as a file for `apply`, without secrets
+    /// Print the cluster's topics, broker configurations, users, ACLs, quotas, links, schemas and jobs as a file for `apply`, without secrets
     Export,
 }
 
@@ -94,7 +95,7 @@ const COLUMNS: [Column; 4] = [
     Column("action", "create, update or delete"),
     Column(
         "resource",
-        "topic, broker, ACL, quota entity, link, subject, job or connector",
+        "topic, broker, user, ACL, quota entity, link, subject, job or connector",
     ),
     Column("changes", "the values that change"),
     Column(
@@ -128,30 +129,33 @@ impl Source {
         text
     }
 
-    fn parse(&self, directory: &Path) -> Result<Spec, Usage> {
+    fn parse(&self, origin: Origin<'_>) -> Result<Spec, Usage> {
         let file = file::parse(&self.text).map_err(|error| {
             Usage(format!(
                 "{}: {error}; `tailwater apply export` shows the format",
                 self.name
             ))
         })?;
-        Spec::new(file, directory).map_err(|problems| Usage(self.describe(&problems)))
+        Spec::new(file, origin).map_err(|problems| Usage(self.describe(&problems)))
     }
 }
 
-/// Checks the text of a file without a cluster.
+/// Checks the text of a file for another host, without a cluster.
 pub(crate) fn validate(name: &str, text: String) -> Result<(), Usage> {
     let name = name.to_owned();
-    Source { name, text }.parse(Path::new("")).map(drop)
+    Source { name, text }
+        .parse(Origin::WITHOUT_SECRETS)
+        .map(drop)
 }
 
 impl Apply {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         if self.export.is_some() {
-            if self.cluster_args.has_non_default_format() {
-                return Err(
-                    Usage("`apply export` prints only YAML: omit --format".to_owned()).into(),
-                );
+            if self.cluster_args.output.is_help() {
+                return Err(Usage(
+                    "`apply export` prints a file for `apply`, as YAML or JSON".to_owned(),
+                )
+                .into());
             }
             let target = &self.cluster_args.target;
             let registry = self.registry.client_if_known(target)?;
@@ -169,18 +173,27 @@ impl Apply {
                 is_named,
                 jobs,
                 connectors,
+                self.cluster_args.has_non_default_format(),
             );
         }
         let source = self.read()?;
         let directory = self.filename.as_deref().and_then(Path::parent);
-        let spec = source.parse(directory.unwrap_or(Path::new("")))?;
-        let Some((mut client, mut plan)) = self.show_plan(&spec)? else {
+        let spec = source.parse(match self.untrusted {
+            true => Origin::WITHOUT_SECRETS,
+            false => Origin::Local(directory.unwrap_or(Path::new(""))),
+        })?;
+        let reconciler = Reconciler {
+            spec: &spec,
+            options: self.options(),
+            caller: lockout::caller(&self.cluster_args.target.config()?),
+            services: self,
+        };
+        let Some((mut client, mut plan)) = self.show_plan(&reconciler)? else {
             return Ok(());
         };
-        if self.prune && spec.brokers.is_some() {
-            state::warn_of_fenced_brokers(&mut client)?;
+        for warning in reconciler.check(&mut client, &mut plan)? {
+            notice!("warning: {warning}");
         }
-        self.check(&mut client, &mut plan)?;
         if !plan.problems.is_empty() {
             bail!("{}", source.describe(&plan.problems));
         }
@@ -190,11 +203,24 @@ impl Apply {
         } else if self.diff {
             return Err(Differs(count).into());
         } else {
-            execute(&mut client, &plan.changes)?;
-            self.wait_until_visible(&mut client, &spec);
+            reconciler::execute(&mut client, &plan.changes, |index, outcome| {
+                print_outcome(&plan.changes[index], outcome)
+            })?;
+            if let Some(warning) = reconciler.wait_until_visible(&mut client) {
+                notice!("warning: {warning}");
+            }
             notice!("applied {count}");
         }
         Ok(())
+    }
+
+    fn options(&self) -> ApplyOptions {
+        ApplyOptions {
+            diff: self.diff,
+            prune: self.prune,
+            allow_destructive: self.allow_destructive,
+            allow_lockout: self.allow_lockout,
+        }
     }
 
     fn read(&self) -> anyhow::Result<Source> {
@@ -210,60 +236,15 @@ impl Apply {
         Ok(Source { name, text })
     }
 
-    /// Returns the analytics service, which must belong to the cluster even if that is only the default.
-    fn service(&self) -> anyhow::Result<AnalyticsClient> {
-        let service = self.analytics.client(&self.cluster_args.target)?;
-        self.analytics.verify(&service, &self.cluster_args.target)?;
-        Ok(service)
-    }
-
-    fn plan(&self, client: &mut BlockingClient, spec: &Spec) -> anyhow::Result<Plan> {
-        let state = ClusterState::read(client, Some(spec))?;
-        let caller = lockout::caller(&self.cluster_args.target.config()?);
-        let mut plan = Plan::new(spec, &state, self.prune, caller.as_deref());
-        if let Some(desired) = &spec.links {
-            links::plan(client, desired, self.prune, &mut plan)?;
-        }
-        if self.prune && spec.topics.is_some() {
-            let mirrors = links::mirrors(client)?;
-            plan.changes.retain(
-                |it| !matches!(&it.action, Action::DeleteTopic(name) if mirrors.contains(name)),
-            );
-        }
-        if let Some(subjects) = &spec.schemas {
-            let registry = self.registry.client(&self.cluster_args.target)?;
-            // Schemas come first, so that they exist when a topic begins to require them.
-            plan.changes
-                .splice(..0, schemas::plan(&registry, subjects, self.prune)?);
-        }
-        for (kind, specs) in &spec.jobs {
-            jobs::plan(&self.service()?, *kind, specs, self.prune, &mut plan)?;
-        }
-        if let Some(entries) = &spec.connectors {
-            connectors::plan(&self.service()?, entries, self.prune, &mut plan)?;
-        }
-        jobs::order(&mut plan.changes);
-        // A view's topic is deleted only with the view. Without the service, the plan shows it as any other deletion.
-        if plan
-            .changes
-            .iter()
-            .any(|it| matches!(it.action, Action::DeleteTopic(_)))
-            && let Some(service) = self.analytics.client_if_known(&self.cluster_args.target)?
-            && let Ok(Some(views)) = jobs::export(&service, JobKind::View)
-        {
-            plan.changes.retain(
-                |it| !matches!(&it.action, Action::DeleteTopic(name) if views.contains_key(name)),
-            );
-        }
-        Ok(plan)
-    }
-
     /// Connects, and computes and prints the plan. Returns `None` with `--format help`.
-    fn show_plan(&self, spec: &Spec) -> anyhow::Result<Option<(BlockingClient, Plan)>> {
+    fn show_plan(
+        &self,
+        reconciler: &Reconciler<'_>,
+    ) -> anyhow::Result<Option<(BlockingClient, Plan)>> {
         if self.cluster_args.has_non_default_format() {
             let mut plan = None;
             let client = self.cluster_args.query(&COLUMNS, |client| {
-                let changes = plan.insert(self.plan(client, spec)?).changes.iter();
+                let changes = plan.insert(reconciler.plan(client)?).changes.iter();
                 let rows = changes.map(|it| {
                     vec![
                         json!(it.verb()),
@@ -277,87 +258,29 @@ impl Apply {
             return Ok(client.map_err(unapplied)?.zip(plan));
         }
         let mut client = self.cluster_args.target.connect()?;
-        let plan = self.plan(&mut client, spec)?;
+        let plan = reconciler.plan(&mut client)?;
         let mut out = TerminalSafe::stdout(std::io::stdout().lock());
         for line in plan.changes.iter().flat_map(Change::diff_lines) {
             writeln!(out, "{}", one_line(&line)).map_err(|error| unapplied(error.into()))?;
         }
         Ok(Some((client, plan)))
     }
-
-    /// Adds a problem for each change that is not allowed, or that the cluster would reject.
-    fn check(&self, client: &mut BlockingClient, plan: &mut Plan) -> anyhow::Result<()> {
-        let mut unvalidated = 0;
-        let changes_acls =
-            |it: &Change| matches!(it.action, Action::AddAcl(_) | Action::RemoveAcl(_));
-        if !self.diff
-            && plan.changes.iter().any(changes_acls)
-            && !block_on(client.may_alter_cluster())?
-        {
-            let message = "changing ACLs needs the ALTER permission on the cluster".to_owned();
-            plan.problems.push(Problem::new(&["acls"], message));
-        }
-        for change in &plan.changes {
-            if let Some(reason) = change.destructive.filter(|_| !self.allow_destructive) {
-                let message =
-                    format!("{change}: {reason}; add --allow-destructive if that is intended");
-                plan.problems.push(change.problem(message));
-            }
-            let Err(error) = change.send(client, true) else {
-                continue;
-            };
-            match rejection_code(&error) {
-                // A pipeline may compare with credentials that can only read.
-                Some(TOPIC_AUTHORIZATION_FAILED | CLUSTER_AUTHORIZATION_FAILED) if self.diff => {
-                    unvalidated += 1
-                }
-                Some(_) => plan.problems.push(change.problem(error.to_string())),
-                None => {
-                    return Err(error).context("cannot validate the changes, nothing was changed");
-                }
-            }
-        }
-        if unvalidated > 0 {
-            notice!(
-                "warning: this user may not make or validate {}",
-                counted(unvalidated, "change")
-            );
-        }
-        if !self.allow_lockout {
-            plan.problems.extend(plan.lockout.take());
-        }
-        Ok(())
-    }
-
-    /// Waits until the cluster reports the applied state. Kafka's brokers learn of a change after it is acknowledged.
-    fn wait_until_visible(&self, client: &mut BlockingClient, spec: &Spec) {
-        let deadline = Instant::now() + PROPAGATION_TIMEOUT;
-        loop {
-            let difference = match self.plan(client, spec) {
-                Ok(plan) if plan.changes.is_empty() => return,
-                Ok(plan) => format!("it still needs this change: {}", plan.changes[0]),
-                Err(error) => format!("{error:#}"),
-            };
-            if Instant::now() >= deadline {
-                notice!(
-                    "warning: cannot confirm that the cluster now matches the file: {difference}"
-                );
-                return;
-            }
-            std::thread::sleep(PROPAGATION_POLL);
-        }
-    }
 }
 
-/// Returns Kafka's error code, or the closest one for a service's error, if a change was rejected.
-fn rejection_code(error: &anyhow::Error) -> Option<i16> {
-    if let Some(AnalyticsError::Rejected { status: ..500, .. }) = error.downcast_ref() {
-        return Some(INVALID_REQUEST);
+impl Services for Apply {
+    fn registry(&self) -> anyhow::Result<RegistryClient> {
+        self.registry.client(&self.cluster_args.target)
     }
-    match error.downcast_ref() {
-        Some(RegistryError::Rejected { status: 403, .. }) => Some(TOPIC_AUTHORIZATION_FAILED),
-        Some(RegistryError::Rejected { status: ..500, .. }) => Some(INVALID_REQUEST),
-        _ => error.downcast_ref::<Error>()?.code(),
+
+    /// The service must belong to the cluster even if that is only the default.
+    fn analytics(&self) -> anyhow::Result<AnalyticsClient> {
+        let service = self.analytics.client(&self.cluster_args.target)?;
+        self.analytics.verify(&service, &self.cluster_args.target)?;
+        Ok(service)
+    }
+
+    fn analytics_if_known(&self) -> anyhow::Result<Option<AnalyticsClient>> {
+        self.analytics.client_if_known(&self.cluster_args.target)
     }
 }
 
@@ -369,30 +292,11 @@ fn unapplied(error: anyhow::Error) -> anyhow::Error {
     }
 }
 
-/// Applies the changes in order and reports each one. Stops at the first failure.
-fn execute(client: &mut BlockingClient, changes: &[Change]) -> anyhow::Result<()> {
-    for (index, change) in changes.iter().enumerate() {
-        let Err(error) = change.send(client, false) else {
-            notice!("applied: {change}");
-            continue;
-        };
-        let is_rejected = match error.downcast_ref::<Error>() {
-            Some(error) => {
-                matches!(error, Error::Broker(_)) && error.code() != Some(REQUEST_TIMED_OUT)
-            }
-            None => rejection_code(&error).is_some(),
-        };
-        match is_rejected {
-            true => notice!("failed: {change}"),
-            false => notice!("outcome unknown: {change}"),
-        }
-        for skipped in &changes[index + 1..] {
-            notice!("not applied: {skipped}");
-        }
-        let all = counted(changes.len(), "change");
-        return Err(error).context(format!(
-            "stopped after applying {index} of {all}; apply the file again to continue"
-        ));
+fn print_outcome(change: &Change, outcome: ChangeOutcome) {
+    match outcome {
+        ChangeOutcome::Applied => notice!("applied: {change}"),
+        ChangeOutcome::Failed => notice!("failed: {change}"),
+        ChangeOutcome::Unknown => notice!("outcome unknown: {change}"),
+        ChangeOutcome::NotApplied => notice!("not applied: {change}"),
     }
-    Ok(())
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tailwater_client::security::site::site_of_user;
 use tailwater_client::security::{Acl, Operation, Permission, ResourceType};
 use tailwater_client::{ConfigChange, ConfigResource, DescribedConfigs, NewTopic, QuotaEntity};
 use tailwater_terminal::counted;
@@ -21,6 +22,8 @@ use crate::quotas::short_name;
 pub(super) struct Plan {
     pub(super) changes: Vec<Change>,
     pub(super) problems: Vec<Problem>,
+    /// Whether one of the problems is a missing permission.
+    pub(super) is_denied: bool,
     /// The problem that `--allow-lockout` overrides.
     pub(super) lockout: Option<Problem>,
     prunes: bool,
@@ -46,6 +49,11 @@ pub(super) fn transition(key: &str, old: Option<&str>, new: Option<&str>) -> Str
         old.unwrap_or("(unset)"),
         new.unwrap_or("(unset)")
     )
+}
+
+/// Returns whether a user is an edge site, whose ACLs and quotas `tailwater fleet` manages.
+fn is_site(user: Option<&str>) -> bool {
+    user.is_some_and(|name| site_of_user(name).is_some())
 }
 
 impl Plan {
@@ -279,7 +287,12 @@ impl Plan {
             .iter()
             .filter(|(entity, _)| !listed.contains(*entity))
         {
-            self.limits(entity, &nothing, current, &[]);
+            if !entity
+                .iter()
+                .any(|(kind, name)| kind == "user" && is_site(name.as_deref()))
+            {
+                self.limits(entity, &nothing, current, &[]);
+            }
         }
     }
 
@@ -309,9 +322,8 @@ impl Plan {
         let mut after: BTreeSet<Acl> = desired.iter().cloned().collect();
         let mut added: Vec<Acl> = after.difference(current).cloned().collect();
         let mut removed: Vec<Acl> = current.difference(&after).cloned().collect();
-        if !self.prunes {
-            after.extend(removed.drain(..));
-        }
+        let is_kept = |acl: &mut Acl| !self.prunes || is_site(acl.principal.strip_prefix("User:"));
+        after.extend(removed.extract_if(.., is_kept));
         // The first ACL on the cluster denies everyone else, so the caller's own permission must be first to come.
         let is_callers = |acl: &Acl| {
             (acl.resource, acl.permission) == (ResourceType::Cluster, Permission::Allow)
@@ -347,10 +359,10 @@ impl Plan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apply::file;
+    use crate::apply::{Origin, file};
 
     fn spec(text: &str) -> Spec {
-        Spec::new(file::parse(text).unwrap(), "".as_ref()).unwrap()
+        Spec::new(file::parse(text).unwrap(), Origin::WITHOUT_SECRETS).unwrap()
     }
 
     fn steps(text: &str, state: &ClusterState, prunes: bool) -> Vec<String> {

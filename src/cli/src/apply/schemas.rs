@@ -81,7 +81,7 @@ impl SubjectChange {
 /// Reads the schemas' files, which are relative to `directory`. Returns each subject after those that it references.
 pub(super) fn parse(
     entries: BTreeMap<String, SchemaEntry>,
-    directory: &Path,
+    directory: Option<&Path>,
     problems: &mut Vec<Problem>,
 ) -> Vec<SubjectSpec> {
     let mut waiting = BTreeMap::new();
@@ -114,11 +114,15 @@ pub(super) fn parse(
     ordered
 }
 
-fn source(entry: &SchemaEntry, directory: &Path) -> Result<SchemaSource, String> {
+fn source(entry: &SchemaEntry, directory: Option<&Path>) -> Result<SchemaSource, String> {
     let schema = match (&entry.schema, &entry.file) {
         (Some(text), None) => text.clone(),
-        (None, Some(file)) => std::fs::read_to_string(directory.join(file))
-            .map_err(|error| format!("cannot read {}: {error}", file.display()))?,
+        (None, Some(file)) => {
+            let directory = directory
+                .ok_or("this file cannot refer to other files: put the text in `schema`")?;
+            std::fs::read_to_string(directory.join(file))
+                .map_err(|error| format!("cannot read {}: {error}", file.display()))?
+        }
         _ => return Err("a subject needs either `schema` or `file`".to_owned()),
     };
     let schema_type: Option<SchemaType> = match &entry.schema_type {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::Path;
 
 use tailwater_analytics_api::{JobKind, JobSpec};
 use tailwater_client::security::{Acl, NamePattern, Operation, Permission};
@@ -14,7 +13,9 @@ use super::file::{
     TopicEntry, Values,
 };
 use super::jobs;
+use super::origin::Origin;
 use super::schemas::{self, SubjectSpec};
+use super::users::{self, UserSpecs};
 use crate::{acls, configs, quotas};
 
 /// A reason why the file cannot be applied.
@@ -44,8 +45,11 @@ pub(super) type Limits = BTreeMap<String, f64>;
 /// The desired state. A section that is `None` is not managed.
 #[derive(Debug, Default)]
 pub(super) struct Spec {
+    /// Whether the origin is [`Origin::Remote`].
+    pub(super) is_remote: bool,
     pub(super) topics: Option<BTreeMap<String, TopicEntry>>,
     pub(super) brokers: Option<BTreeMap<ConfigResource, Values>>,
+    pub(super) users: Option<UserSpecs>,
     pub(super) acls: Option<Vec<Acl>>,
     /// The entities in the order of the file. The parts of an entity are sorted.
     pub(super) quotas: Option<Vec<(QuotaEntity, Limits)>>,
@@ -63,9 +67,9 @@ pub(super) fn is_broker_topic(name: &str) -> bool {
 }
 
 impl Spec {
-    /// Checks a file whose relative paths start at `directory`. Returns all of its problems, if there are any.
-    pub(super) fn new(file: ClusterFile, directory: &Path) -> Result<Self, Vec<Problem>> {
-        let mut problems = Vec::new();
+    /// Checks a file. Returns all of its problems, if there are any.
+    pub(super) fn new(file: ClusterFile, origin: Origin<'_>) -> Result<Self, Vec<Problem>> {
+        let (directory, mut problems) = (origin.directory(), Vec::new());
         for (name, topic) in file.topics.iter().flatten() {
             if is_broker_topic(name) {
                 let message = format!("topic {name} is internal: remove it from the file");
@@ -101,6 +105,10 @@ impl Spec {
         });
         let spec = Self {
             jobs: jobs.collect(),
+            is_remote: directory.is_none(),
+            users: file
+                .users
+                .map(|all| users::parse(all, origin, &mut problems)),
             connectors: file.connectors,
             links: file.links,
             topics: file.topics,
@@ -113,6 +121,7 @@ impl Spec {
         };
         if spec.topics.is_none()
             && spec.brokers.is_none()
+            && spec.users.is_none()
             && spec.acls.is_none()
             && spec.quotas.is_none()
             && spec.links.is_none()
@@ -120,7 +129,7 @@ impl Spec {
             && spec.jobs.is_empty()
             && spec.connectors.is_none()
         {
-            let message = "the file has no topics, brokers, acls, quotas, links, schemas, sinks, indexes, transforms, pipelines, views, cdc or connectors: start with `tailwater apply export`";
+            let message = "the file has no topics, brokers, users, acls, quotas, links, schemas, sinks, indexes, transforms, pipelines, views, cdc or connectors: start with `tailwater apply export`";
             problems.push(Problem::new(&[], message.to_owned()));
         }
         if problems.is_empty() {

@@ -7,7 +7,6 @@ use tailwater_client::security::Acl;
 use tailwater_client::{ConfigResource, DescribedConfig, DescribedConfigs, QuotaEntity, block_on};
 use tailwater_metadata::config::{CORDON_CONFIG, MAINTENANCE_CONFIG};
 use tailwater_settings::client::BlockingClient;
-use tailwater_terminal::notice;
 
 use super::spec::{Limits, Spec, is_broker_topic};
 use crate::configs;
@@ -59,12 +58,13 @@ pub(super) fn managed_values<'a>(
         .collect()
 }
 
-/// Warns of each fenced broker, because only a running broker can describe its own configuration.
-pub(super) fn warn_of_fenced_brokers(client: &mut BlockingClient) -> anyhow::Result<()> {
-    for id in block_on(client.fenced_brokers())?.into_keys() {
-        notice!("warning: broker {id} is not running, so its own configuration is unknown");
-    }
-    Ok(())
+/// Returns a warning for each fenced broker, because only a running broker can describe its own configuration.
+pub(super) fn fenced_broker_warnings(client: &mut BlockingClient) -> anyhow::Result<Vec<String>> {
+    let warning = |id| format!("broker {id} is not running, so its own configuration is unknown");
+    Ok(block_on(client.fenced_brokers())?
+        .into_keys()
+        .map(warning)
+        .collect())
 }
 
 impl ClusterState {

@@ -90,7 +90,8 @@ pub use origin::{HostCheck, header_text, is_same_origin};
 pub use permissions::is_legal_topic_name;
 pub use pool::{ClientPool, PooledClient};
 pub use process::{
-    ProcessPool, WorkerChannel, WorkerExit, WorkerProcess, WorkerReceiver, WorkerSender,
+    ProcessPool, WorkerChannel, WorkerCredentials, WorkerExit, WorkerProcess, WorkerReceiver,
+    WorkerSender,
 };
 pub use proxies::TrustedProxies;
 pub use quota::{Quota, QuotaPermit};

@@ -16,6 +16,9 @@ use crate::error::{EdgeError, Result};
 /// The sections that can keep the service from reading its topics, and that hold no records.
 const ACCESS_SECTIONS: [&str; 3] = ["acls", "brokers", "quotas"];
 
+/// The flag for files from upstream, which must not read the site's files or environment.
+const UNTRUSTED: &str = "--untrusted";
+
 /// The sections of a file for `apply`.
 pub(crate) type Sections = Map<String, Value>;
 
@@ -49,8 +52,10 @@ impl ApplyCommand {
     }
 
     pub(crate) async fn apply(&self, file: &SiteFile) -> Result<()> {
-        self.apply_sections(&file.sections, file.edge.prune, file.edge.allow_destructive)
-            .await
+        let mut flags = vec![UNTRUSTED];
+        flags.extend(file.edge.prune.then_some("--prune"));
+        flags.extend(file.edge.allow_destructive.then_some("--allow-destructive"));
+        self.apply_sections(&file.sections, &flags).await
     }
 
     /// Returns the current state of those [`ACCESS_SECTIONS`] that `file` can change.
@@ -68,26 +73,20 @@ impl ApplyCommand {
 
     /// Returns to the result of [`Self::export_access`].
     pub(crate) async fn restore_access(&self, access: &Sections) -> Result<()> {
-        self.apply_sections(access, true, true).await
+        self.apply_sections(access, &["--prune", "--allow-destructive"])
+            .await
     }
 
     /// Applies an earlier file again, unless that would delete something.
     pub(crate) async fn reapply(&self, previous: &SiteFile) -> Result<()> {
-        self.apply_sections(&previous.sections, false, false).await
+        self.apply_sections(&previous.sections, &[UNTRUSTED]).await
     }
 
-    async fn apply_sections(
-        &self,
-        sections: &Sections,
-        prunes: bool,
-        is_destructive: bool,
-    ) -> Result<()> {
+    async fn apply_sections(&self, sections: &Sections, flags: &[&str]) -> Result<()> {
         if sections.is_empty() {
             return Ok(());
         }
-        let mut words = vec!["--file", "-"];
-        words.extend(prunes.then_some("--prune"));
-        words.extend(is_destructive.then_some("--allow-destructive"));
+        let words = [&["--file", "-"][..], flags].concat();
         self.run(
             &words,
             serde_yaml_ng::to_string(sections).map_err(io::Error::other)?,

@@ -217,6 +217,11 @@ impl SiteFile {
                 "`registry` is sent the site's password, so it must be https:// or on loopback",
             ));
         }
+        if self.sections.contains_key("users") {
+            return Err(invalid(
+                "it cannot have `users`, whose passwords would be read from the site's host",
+            ));
+        }
         // `apply` would read them from the site's host.
         let schemas = self.sections.get("schemas").and_then(Value::as_object);
         if schemas

@@ -5,12 +5,13 @@
 //!
 //! ```no_run
 //! # async fn run(service: tailwater_service::ServiceConfig) -> std::io::Result<()> {
-//! let config = tailwater_http::HttpConfig { service, registry: None };
+//! let config = tailwater_http::HttpConfig { service, registry: None, peers: Default::default() };
 //! let listener = tokio::net::TcpListener::bind("127.0.0.1:8082").await?;
 //! tailwater_http::serve(config, listener, std::future::pending()).await
 //! # }
 //! ```
 
+mod apply;
 mod fleet;
 mod groups;
 mod idempotency;
@@ -33,6 +34,7 @@ use std::sync::Arc;
 use axum::Router;
 use tailwater_schema::RegistryClient;
 use tailwater_service::{ServerOptions, ServiceConfig, ServiceContext};
+use tailwater_service_host::Peers;
 use tokio::net::TcpListener;
 
 pub use crate::service::HttpService;
@@ -47,6 +49,8 @@ pub struct HttpConfig {
     pub service: ServiceConfig,
     /// The schema registry, without authorization: each request uses its caller's credentials.
     pub registry: Option<RegistryClient>,
+    /// The brokers and services, for the worker processes of `/v1/apply`.
+    pub peers: Peers,
 }
 
 /// Serves the HTTP API on `listener` until `shutdown` completes.
@@ -61,7 +65,7 @@ pub async fn serve(
     let is_tls = config.service.tls.is_some();
     let context = ServiceContext::new("http", config.service, listener.local_addr()?)
         .map_err(io::Error::other)?;
-    let state = Arc::new(HttpState::new(&context, config.registry));
+    let state = Arc::new(HttpState::new(&context, config.registry, config.peers));
     let options = ServerOptions {
         connections_max: 20_000,
         connections_per_address_max: 10_000,

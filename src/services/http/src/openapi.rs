@@ -10,7 +10,7 @@ use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{Content, Ref, RefOr, ResponseBuilder, Schema};
 use utoipa::{Modify, OpenApi};
 
-use crate::{fleet, groups, produce, read, stream, topics};
+use crate::{apply, fleet, groups, produce, read, stream, topics};
 
 pub(crate) const PATH: &str = "/v1/openapi.json";
 
@@ -51,6 +51,7 @@ const COMMON_ERRORS: [(&str, &str); 13] = [
         stream::sse::stream_events, stream::websocket::stream_websocket,
         topics::list_topics, topics::create_topic, topics::describe_topic, topics::alter_topic, topics::delete_topic,
         groups::list_groups, groups::describe_group, groups::set_group_offsets, groups::delete_group,
+        apply::apply_file,
         fleet::list_sites, fleet::enroll_site, fleet::describe_site, fleet::configure_site, fleet::configure_sites, fleet::revoke_site,
     ),
     components(schemas(ApiError)),

@@ -9,7 +9,7 @@ use tailwater_feed::api::error::{ApiError, METHOD_NOT_ALLOWED, UNKNOWN_PATH};
 
 use crate::state::HttpState;
 use crate::stream::{sse, websocket};
-use crate::{fleet, groups, openapi, produce, read, topics};
+use crate::{apply, fleet, groups, openapi, produce, read, topics};
 
 pub(crate) fn router(state: Arc<HttpState>) -> Router {
     let topics = get(topics::list_topics).post(topics::create_topic);
@@ -35,6 +35,7 @@ pub(crate) fn router(state: Arc<HttpState>) -> Router {
         .route("/v1/groups", get(groups::list_groups))
         .route("/v1/groups/{group}", group)
         .route("/v1/groups/{group}/offsets", put(groups::set_group_offsets))
+        .route("/v1/apply", post(apply::apply_file))
         .route("/v1/sites", sites)
         .route("/v1/sites/{site}", site)
         .route("/v1/sites/{site}/credentials", delete(fleet::revoke_site))

@@ -6,7 +6,9 @@ use tailwater_feed::api::own_clients;
 use tailwater_feed::api::streams::Streams;
 use tailwater_schema::RegistryClient;
 use tailwater_service::{Caller, Quota, ServiceContext};
+use tailwater_service_host::Peers;
 
+use crate::apply::ApplyWorkers;
 use crate::idempotency::Idempotency;
 use crate::metrics::Metrics;
 
@@ -18,17 +20,23 @@ pub(crate) struct HttpState {
     /// The requests that have a Kafka client of their own, by user. A read counts until its response has been sent.
     pub(crate) readers: Quota<String>,
     pub(crate) idempotency: Idempotency,
+    pub(crate) apply: ApplyWorkers,
     pub(crate) streams: Arc<Streams>,
     pub(crate) websocket_memory: Quota<String>,
     registry: Option<RegistryClient>,
 }
 
 impl HttpState {
-    pub(crate) fn new(context: &ServiceContext, registry: Option<RegistryClient>) -> Self {
+    pub(crate) fn new(
+        context: &ServiceContext,
+        registry: Option<RegistryClient>,
+        peers: Peers,
+    ) -> Self {
         let metrics = Metrics::register(context);
         Self {
             readers: own_clients(),
             idempotency: Idempotency::new(metrics.clone()),
+            apply: ApplyWorkers::new(peers),
             streams: Streams::new(context),
             websocket_memory: Quota::new(WEBSOCKET_BYTES_MAX, WEBSOCKET_BYTES_MAX / 2),
             metrics,

@@ -4,10 +4,8 @@ use std::io;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use tailwater_client::{Config, SaslCredentials};
-use tailwater_security::Scram;
-use tailwater_security::tls::Secret;
-use tailwater_service::client_config;
+use tailwater_client::Config;
+use tailwater_service::{WorkerCredentials, client_config};
 use tailwater_source::RegistryClient;
 
 /// How to start a worker.
@@ -29,7 +27,7 @@ pub struct WorkerLogin {
     /// See [`WorkerCommand::settings`].
     pub settings: String,
     brokers: Vec<String>,
-    credentials: Option<Credentials>,
+    credentials: Option<WorkerCredentials>,
     forwarded_for: Option<IpAddr>,
 }
 
@@ -67,64 +65,5 @@ impl WorkerLogin {
             },
             registry,
         ))
-    }
-}
-
-/// The serializable form of a caller's [`SaslCredentials`].
-#[derive(Clone, Serialize, Deserialize)]
-enum Credentials {
-    Scram {
-        mechanism: String,
-        user: String,
-        password: String,
-        by_token: bool,
-    },
-    Plain(String, String),
-    Bearer(String),
-}
-
-impl From<SaslCredentials> for Credentials {
-    fn from(credentials: SaslCredentials) -> Self {
-        match credentials {
-            SaslCredentials::Scram {
-                mechanism,
-                user,
-                password,
-                by_token,
-            } => Self::Scram {
-                mechanism: mechanism.name().to_owned(),
-                user,
-                password: password.0,
-                by_token,
-            },
-            SaslCredentials::Plain { user, password } => Self::Plain(user, password.0),
-            SaslCredentials::OAuthBearer(token) => Self::Bearer(token.0),
-            SaslCredentials::SaltedScram { .. } => {
-                unreachable!("callers log in with a password or a token")
-            }
-        }
-    }
-}
-
-impl From<Credentials> for SaslCredentials {
-    fn from(credentials: Credentials) -> Self {
-        match credentials {
-            Credentials::Scram {
-                mechanism,
-                user,
-                password,
-                by_token,
-            } => Self::Scram {
-                mechanism: Scram::from_name(&mechanism).expect("it is the name of a mechanism"),
-                user,
-                password: Secret(password),
-                by_token,
-            },
-            Credentials::Plain(user, password) => Self::Plain {
-                user,
-                password: Secret(password),
-            },
-            Credentials::Bearer(token) => Self::OAuthBearer(Secret(token)),
-        }
     }
 }

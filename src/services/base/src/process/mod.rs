@@ -5,6 +5,7 @@
 //! the worker's. Both are the same binary. A message is a 32-bit big-endian length and a CBOR value.
 
 mod child;
+mod credentials;
 mod pool;
 
 use std::io;
@@ -13,6 +14,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use self::child::WorkerChannel;
+pub use self::credentials::WorkerCredentials;
 pub use self::pool::{ProcessPool, WorkerExit, WorkerProcess, WorkerReceiver, WorkerSender};
 
 /// The largest message, which bounds the memory that a worker takes in the service's process.

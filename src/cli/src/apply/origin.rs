@@ -1,0 +1,72 @@
+//! The origin of a file, which decides what it may refer to.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use tailwater_client::security::tls::Secret;
+use tailwater_client::{ConfigChange, ConfigResource};
+use tailwater_settings::client::credentials;
+
+use super::change::{Action, Change};
+
+static NO_SECRETS: BTreeMap<String, String> = BTreeMap::new();
+
+#[derive(Clone, Copy)]
+pub(super) enum Origin<'a> {
+    /// The user of this process. Relative paths start at this directory.
+    Local(&'a Path),
+    /// Somebody who must not read this host's files or environment, with the values of the references to secrets.
+    Remote(&'a BTreeMap<String, String>),
+}
+
+impl<'a> Origin<'a> {
+    pub(super) const WITHOUT_SECRETS: Origin<'static> = Origin::Remote(&NO_SECRETS);
+
+    /// Returns the start of relative paths, or `None` if no file may be read.
+    pub(super) fn directory(self) -> Option<&'a Path> {
+        match self {
+            Self::Local(directory) => Some(directory),
+            Self::Remote(_) => None,
+        }
+    }
+
+    /// Resolves `env:NAME` or `file:PATH`. There is no `command:`, because a diff of a proposed file must not run it.
+    pub(super) fn secret(self, reference: &str) -> Result<Secret, String> {
+        let resolved = match (self, reference.split_once(':')) {
+            (Self::Local(_), Some(("env", _))) => credentials::secret(reference),
+            (Self::Local(directory), Some(("file", path))) => {
+                credentials::secret(&format!("file:{}", directory.join(path).display()))
+            }
+            (Self::Remote(secrets), Some(("env" | "file", _))) => {
+                let missing = || {
+                    format!(
+                        "`{reference}` is not read on this host: an HTTP request must have its value in `secrets`"
+                    )
+                };
+                return secrets
+                    .get(reference)
+                    .cloned()
+                    .map(Secret)
+                    .ok_or_else(missing);
+            }
+            // The text may be the secret itself.
+            _ => return Err("a password must be a reference: env:NAME or file:PATH".to_owned()),
+        };
+        resolved.map_err(|error| format!("{error:#}"))
+    }
+}
+
+/// Returns a key with which the change makes a broker open a file, such as a keystore.
+pub(super) fn broker_file_key(change: &Change) -> Option<&str> {
+    let Action::AlterConfigs(ConfigResource::ClusterDefault | ConfigResource::Broker(_), changes) =
+        &change.action
+    else {
+        return None;
+    };
+    changes.iter().find_map(|change| match change {
+        ConfigChange::Set(key, value) if key.ends_with(".location") || value.contains("file:") => {
+            Some(key.as_str())
+        }
+        _ => None,
+    })
+}

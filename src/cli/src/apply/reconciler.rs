@@ -1,0 +1,227 @@
+//! The steps of `apply`: planning, validation and execution. They print nothing.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use tailwater_analytics_api::{AnalyticsClient, AnalyticsError, JobKind};
+use tailwater_apply_api::{ApplyOptions, ChangeOutcome};
+use tailwater_client::{Error, block_on};
+use tailwater_schema::{RegistryClient, RegistryError};
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::counted;
+
+use super::change::{Action, Change};
+use super::plan::Plan;
+use super::spec::{Problem, Spec};
+use super::state::{ClusterState, fenced_broker_warnings};
+use super::{connectors, jobs, links, origin, schemas, users};
+
+/// How long to wait for the brokers to report the applied changes.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
+const PROPAGATION_POLL: Duration = Duration::from_millis(100);
+
+const REQUEST_TIMED_OUT: i16 = 7;
+const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
+const CLUSTER_AUTHORIZATION_FAILED: i16 = 31;
+const INVALID_REQUEST: i16 = 42;
+
+/// The clients of a cluster's services. Each is requested only if the file needs it.
+pub(super) trait Services {
+    fn registry(&self) -> anyhow::Result<RegistryClient>;
+    fn analytics(&self) -> anyhow::Result<AnalyticsClient>;
+    fn analytics_if_known(&self) -> anyhow::Result<Option<AnalyticsClient>>;
+}
+
+/// One run of `apply`.
+pub(super) struct Reconciler<'a> {
+    pub(super) spec: &'a Spec,
+    pub(super) options: ApplyOptions,
+    /// The principal of the client, if it is known.
+    pub(super) caller: Option<String>,
+    pub(super) services: &'a dyn Services,
+}
+
+impl Reconciler<'_> {
+    /// Reads the cluster, and computes the changes.
+    pub(super) fn plan(&self, client: &mut BlockingClient) -> anyhow::Result<Plan> {
+        let (spec, prunes, caller) = (self.spec, self.options.prune, self.caller.as_deref());
+        let state = ClusterState::read(client, Some(spec))?;
+        let mut plan = Plan::new(spec, &state, prunes, caller);
+        if let Some(desired) = &spec.links {
+            links::plan(client, desired, prunes, &mut plan)?;
+        }
+        if prunes && spec.topics.is_some() {
+            let mirrors = links::mirrors(client)?;
+            plan.changes.retain(
+                |it| !matches!(&it.action, Action::DeleteTopic(name) if mirrors.contains(name)),
+            );
+        }
+        if let Some(subjects) = &spec.schemas {
+            let registry = self.services.registry()?;
+            // Schemas come first, so that they exist when a topic begins to require them.
+            plan.changes
+                .splice(..0, schemas::plan(&registry, subjects, prunes)?);
+        }
+        for (kind, specs) in &spec.jobs {
+            jobs::plan(&self.services.analytics()?, *kind, specs, prunes, &mut plan)?;
+        }
+        if let Some(entries) = &spec.connectors {
+            connectors::plan(&self.services.analytics()?, entries, prunes, &mut plan)?;
+        }
+        jobs::order(&mut plan.changes);
+        if let Some(desired) = &spec.users {
+            users::plan(client, desired, prunes, caller, &mut plan)?;
+        }
+        // A view's topic is deleted only with the view. Without the service, the plan shows it as any other deletion.
+        if plan
+            .changes
+            .iter()
+            .any(|it| matches!(it.action, Action::DeleteTopic(_)))
+            && let Some(service) = self.services.analytics_if_known()?
+            && let Ok(Some(views)) = jobs::export(&service, JobKind::View)
+        {
+            plan.changes.retain(
+                |it| !matches!(&it.action, Action::DeleteTopic(name) if views.contains_key(name)),
+            );
+        }
+        Ok(plan)
+    }
+
+    /// Adds a problem for each change that is not allowed, or that the cluster would reject. Returns warnings.
+    pub(super) fn check(
+        &self,
+        client: &mut BlockingClient,
+        plan: &mut Plan,
+    ) -> anyhow::Result<Vec<String>> {
+        let (options, mut warnings, mut unvalidated) = (self.options, Vec::new(), 0);
+        if options.prune && self.spec.brokers.is_some() {
+            warnings = fenced_broker_warnings(client)?;
+        }
+        let needs_alter = plan.changes.iter().find_map(|it| match it.action {
+            Action::AddAcl(_) | Action::RemoveAcl(_) => Some(("acls", "ACLs")),
+            Action::User(_) => Some(("users", "users")),
+            _ => None,
+        });
+        if let Some((section, what)) = needs_alter.filter(|_| !options.diff)
+            && !block_on(client.may_alter_cluster())?
+        {
+            let message = format!("changing {what} needs the ALTER permission on the cluster");
+            plan.problems.push(Problem::new(&[section], message));
+            plan.is_denied = true;
+        }
+        for change in &plan.changes {
+            if let Some(reason) = change.destructive.filter(|_| !options.allow_destructive) {
+                let message =
+                    format!("{change}: {reason}; add --allow-destructive if that is intended");
+                plan.problems.push(change.problem(message));
+            }
+            // Even the validation would open the file.
+            if let Some(key) = origin::broker_file_key(change).filter(|_| self.spec.is_remote) {
+                let message =
+                    format!("{key} names a file of the broker: use `tailwater configs set`");
+                plan.problems.push(change.problem(message));
+                continue;
+            }
+            match change.send(client, true) {
+                Ok(()) => {}
+                // A pipeline may compare with credentials that can only read.
+                Err(error) if options.diff && is_denial(&error) => unvalidated += 1,
+                Err(error) if rejection_code(&error).is_some() => {
+                    plan.is_denied |= is_denial(&error);
+                    plan.problems.push(change.problem(error.to_string()));
+                }
+                Err(error) => {
+                    return Err(error).context("cannot validate the changes, nothing was changed");
+                }
+            }
+        }
+        if unvalidated > 0 {
+            warnings.push(format!(
+                "this user may not make or validate {}",
+                counted(unvalidated, "change")
+            ));
+        }
+        if !options.allow_lockout {
+            plan.problems.extend(plan.lockout.take());
+        }
+        Ok(warnings)
+    }
+
+    /// Waits until the cluster reports the applied state, or returns a warning. Kafka's brokers learn of a change after
+    /// it is acknowledged.
+    pub(super) fn wait_until_visible(&self, client: &mut BlockingClient) -> Option<String> {
+        let deadline = Instant::now() + PROPAGATION_TIMEOUT;
+        let is_pending =
+            |it: &&Change| !matches!(&it.action, Action::User(user) if user.is_unverifiable);
+        loop {
+            let difference = match self.plan(client) {
+                Ok(plan) => format!(
+                    "it still needs this change: {}",
+                    plan.changes.iter().find(is_pending)?
+                ),
+                Err(error) => format!("{error:#}"),
+            };
+            if Instant::now() >= deadline {
+                return Some(format!(
+                    "cannot confirm that the cluster now matches the file: {difference}"
+                ));
+            }
+            std::thread::sleep(PROPAGATION_POLL);
+        }
+    }
+}
+
+/// Returns Kafka's error code, or the closest one for a service's error, if a change was rejected.
+fn rejection_code(error: &anyhow::Error) -> Option<i16> {
+    match (error.downcast_ref(), error.downcast_ref()) {
+        (Some(AnalyticsError::Rejected { status, .. }), _)
+        | (_, Some(RegistryError::Rejected { status, .. })) => match *status {
+            403 => Some(TOPIC_AUTHORIZATION_FAILED),
+            ..500 => Some(INVALID_REQUEST),
+            _ => None,
+        },
+        _ => error.downcast_ref::<Error>()?.code(),
+    }
+}
+
+/// Returns whether a request failed for lack of a permission.
+pub(super) fn is_denial(error: &anyhow::Error) -> bool {
+    matches!(
+        rejection_code(error),
+        Some(TOPIC_AUTHORIZATION_FAILED | CLUSTER_AUTHORIZATION_FAILED)
+    )
+}
+
+/// Returns whether a request that failed is known to have had no effect.
+pub(super) fn is_rejection(error: &anyhow::Error) -> bool {
+    match error.downcast_ref::<Error>() {
+        Some(error) => matches!(error, Error::Broker(_)) && error.code() != Some(REQUEST_TIMED_OUT),
+        None => rejection_code(error).is_some(),
+    }
+}
+
+/// Applies the changes in order, and reports the outcome of each with its index. Stops at the first failure.
+pub(super) fn execute(
+    client: &mut BlockingClient,
+    changes: &[Change],
+    mut report: impl FnMut(usize, ChangeOutcome),
+) -> anyhow::Result<()> {
+    for (index, change) in changes.iter().enumerate() {
+        let Err(error) = change.send(client, false) else {
+            report(index, ChangeOutcome::Applied);
+            continue;
+        };
+        match is_rejection(&error) {
+            true => report(index, ChangeOutcome::Failed),
+            false => report(index, ChangeOutcome::Unknown),
+        }
+        for skipped in index + 1..changes.len() {
+            report(skipped, ChangeOutcome::NotApplied);
+        }
+        let all = counted(changes.len(), "change");
+        return Err(error).context(format!(
+            "stopped after applying {index} of {all}; apply the file again to continue"
+        ));
+    }
+    Ok(())
+}

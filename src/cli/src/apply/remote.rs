@@ -1,0 +1,113 @@
+//! `apply` for a caller of the HTTP API.
+
+use anyhow::Context as _;
+use tailwater_analytics_api::AnalyticsClient;
+use tailwater_apply_api::{
+    ApplyOptions, ApplyReport, ApplyRequest, ApplyStatus, ApplyTarget, ChangeOutcome, PlannedChange,
+};
+use tailwater_client::{Client, Thread, block_on};
+use tailwater_schema::RegistryClient;
+use tailwater_terminal::{Usage, counted, one_line};
+
+use super::change::Change;
+use super::origin::Origin;
+use super::reconciler::{self, Reconciler, Services};
+use super::{Source, lockout};
+
+impl Services for ApplyTarget {
+    fn registry(&self) -> anyhow::Result<RegistryClient> {
+        self.registry.clone().with_context(|| missing("registry"))
+    }
+
+    fn analytics(&self) -> anyhow::Result<AnalyticsClient> {
+        self.analytics.clone().with_context(|| missing("analytics"))
+    }
+
+    fn analytics_if_known(&self) -> anyhow::Result<Option<AnalyticsClient>> {
+        Ok(self.analytics.clone())
+    }
+}
+
+fn missing(service: &str) -> Usage {
+    Usage(format!(
+        "the file needs the {service} service: start the HTTP API with it, or with --services-{service}-url"
+    ))
+}
+
+/// Applies a file from another host. This is the implementation of [`tailwater_apply_api::ApplyFile`].
+pub fn apply_remote_file(
+    request: &ApplyRequest,
+    options: ApplyOptions,
+    target: &ApplyTarget,
+) -> ApplyReport {
+    let mut report = ApplyReport::default();
+    (report.status, report.message) =
+        run(request, options, target, &mut report).unwrap_or_else(|error| {
+            let status = match &error {
+                error if error.is::<Usage>() => ApplyStatus::Invalid,
+                error if reconciler::is_denial(error) => ApplyStatus::Denied,
+                error if reconciler::is_rejection(error) => ApplyStatus::Rejected,
+                _ => ApplyStatus::Unavailable,
+            };
+            (status, format!("{error:#}"))
+        });
+    report
+}
+
+/// Returns the status and the message, and fills in the rest of `report` as far as it gets.
+fn run(
+    request: &ApplyRequest,
+    options: ApplyOptions,
+    target: &ApplyTarget,
+    report: &mut ApplyReport,
+) -> anyhow::Result<(ApplyStatus, String)> {
+    let source = Source {
+        name: "file".to_owned(),
+        text: request.file.clone(),
+    };
+    let spec = source.parse(Origin::Remote(&request.secrets))?;
+    let reconciler = Reconciler {
+        spec: &spec,
+        options,
+        caller: lockout::caller(&target.kafka),
+        services: target,
+    };
+    let mut client = block_on(Client::connect(Thread::default(), target.kafka.clone()))?;
+    let mut plan = reconciler.plan(&mut client)?;
+    report.changes = plan.changes.iter().map(planned).collect();
+    for line in plan.changes.iter().flat_map(Change::diff_lines) {
+        report.diff.extend([&*one_line(&line), "\n"]);
+    }
+    report.warnings = reconciler.check(&mut client, &mut plan)?;
+    let count = counted(plan.changes.len(), "change");
+    Ok(if plan.is_denied {
+        (ApplyStatus::Denied, source.describe(&plan.problems))
+    } else if !plan.problems.is_empty() {
+        (ApplyStatus::Rejected, source.describe(&plan.problems))
+    } else if plan.changes.is_empty() {
+        (
+            ApplyStatus::InSync,
+            "the cluster matches the file".to_owned(),
+        )
+    } else if options.diff {
+        (ApplyStatus::Differs, format!("{count} to apply"))
+    } else {
+        reconciler::execute(&mut client, &plan.changes, |index, outcome| {
+            report.changes[index].outcome = outcome
+        })?;
+        report
+            .warnings
+            .extend(reconciler.wait_until_visible(&mut client));
+        (ApplyStatus::Applied, format!("applied {count}"))
+    })
+}
+
+fn planned(change: &Change) -> PlannedChange {
+    PlannedChange {
+        action: change.verb().to_owned(),
+        resource: change.resource(),
+        changes: change.details.clone(),
+        destructive: change.destructive.map(str::to_owned),
+        outcome: ChangeOutcome::NotApplied,
+    }
+}
