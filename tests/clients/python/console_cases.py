@@ -17,6 +17,7 @@ from urllib.parse import urlencode
 import brokers
 from browser import Browser
 from cli import BINARY, Cli
+from local_cluster import LocalCluster
 from security_cases.sasl import CREATE_TOPICS, Connection, array, string
 from visitor import MARKUP, Visitor, field
 from waiting import wait_until
@@ -79,10 +80,10 @@ class Site:
 
 
 @contextlib.contextmanager
-def own_broker(work, *flags):
+def own_broker(work, *flags, services="console"):
     """Runs another Tailwater with the console as its service. Yields the console's and the broker's address."""
     console = f"127.0.0.1:{brokers.free_port()}"
-    process, address = brokers.start_ours(work, ["--shards", "1", "--wal-size", "32MiB", "--services", "console", "--console", console, *flags])
+    process, address = brokers.start_ours(work, ["--shards", "1", "--wal-size", "32MiB", "--services", services, "--console", console, *flags])
     try:
         brokers.wait_port(process, console)
         yield console, address
@@ -203,6 +204,132 @@ def settings_and_offsets_are_changed(site):
     wait_until("the user is gone", lambda: "leaver" not in visitor.get("/security"))
 
 
+def menu_has_only_pages_that_work(site):
+    site.visit("/")
+    paths = site.browser.evaluate("[...document.querySelectorAll('aside nav a')].map(link => link.pathname)")
+    assert "/messages" in paths
+    for path in paths:
+        site.open.get(path)
+
+
+def broker_configuration_is_edited(site):
+    browser, page = site.browser, "/broker?id=1&configs.q=num.io.threads"
+    assert ("No effect" in site.visit(page)) == bool(site.admin)
+    browser.click("[data-open=set-config]")
+    site.screenshot("broker-edit")
+    browser.submit("#set-config form", value="9", scope="cluster")
+    browser.wait_for("Set num.io.threads=9 on all brokers?", "#review")
+    site.screenshot("broker-confirm")
+    browser.submit("#review form")
+    browser.wait_for("on all brokers.")
+    site.open.shows(page, "reset-config")
+    assert "num.io.threads" in site.cli.text("configs", "describe")
+    site.visit(page)
+    browser.click("[formaction*=reset-config]")
+    browser.submit("#review form")
+    wait_until("the value is reset", lambda: "num.io.threads" not in site.cli.text("configs", "describe"))
+    if site.admin:
+        assert "No effect" in site.open.get("/topic?name=orders&tab=configs&configs.q=preallocate")
+        assert "No effect" not in site.open.get("/topic?name=orders&tab=configs&configs.q=retention.ms")
+    else:
+        # Only Kafka has dynamic secrets.
+        site.open.change("set-config", broker=1, key="listener.name.plaintext.ssl.key.password", value="hunter2")
+        shown = site.open.get(site.open.headers["Location"]) + site.log.read_text()
+        assert "plaintext.ssl.key.password" in shown and "hunter2" not in shown
+
+
+def download_has_the_shown_messages_or_fails(site):
+    shown = re.findall(r"\bk\d+", site.visit("/messages?topic=orders&match=json&filter=odd%3D1"))
+    link = site.browser.evaluate("document.querySelector('[href*=download]').getAttribute('href')")
+    lines = site.open.get(link).splitlines()
+    assert site.open.headers["Content-Disposition"] == 'attachment; filename="orders.jsonl"'
+    assert len(lines) == 50 and {json.loads(line)["key"] for line in lines} == set(shown)
+    assert set(lines) < set(site.cli.text("consume", "orders", "--format", "jsonl").splitlines())
+    site.open.get("/messages/download?topic=orders&records=0-0.0-999", 404)
+    site.open.get("/messages/download?topic=orders&records=" + ".".join(f"0-{n}" for n in range(51)), 400)
+    Visitor(site.secured).get(link, 303)
+
+
+def download_is_limited_in_size(site):
+    site.create("huge", 1)
+    site.cli.run("produce", "huge", stdin=(b"x" * 900_000 + b"\n") * 20)
+    assert len(json.loads(site.open.get("/messages/download?topic=huge&records=0-7"))["value"]) == 900_000
+    assert "16 MiB" in site.open.get("/messages/download?topic=huge&records=" + ".".join(f"0-{n}" for n in range(20)), 400)
+
+
+def schema_is_edited_and_used_to_produce(site):
+    def order(*fields):
+        return json.dumps({"type": "record", "name": "Order", "fields": [{"name": "id", "type": "int"}, *fields]})
+
+    def review(form, text, **values):
+        browser.submit(f"#{form} form", **values)
+        browser.wait_for(text, "#review")
+
+    def confirm(text):
+        browser.submit("#review form")
+        browser.wait_for(text)
+
+    flags = ["--registry", f"127.0.0.1:{brokers.free_port()}", "--console-messages"]
+    with tempfile.TemporaryDirectory() as work, own_broker(work, *flags, services="console,registry") as (console, _):
+        browser, visitor = site.browser, Visitor(console)
+        visitor.shows("/schemas", "There are no subjects")
+        visitor.change("create-topic", topic="typed")
+        browser.open(f"{visitor.origin}/schemas")
+        browser.click("[data-open=register-schema]")
+        review("register-schema", "Register a new version", subject="typed-value", schema=order())
+        confirm("Schema ID")
+        browser.click("[data-open=register-schema]")
+        site.screenshot("schema-edit")
+        review("register-schema", "already version 1")
+        review("register-schema", "incompatible", schema=order({"name": "note", "type": "string"}))
+        review("register-schema", '+       "name": "note"', schema=order({"name": "note", "type": "string", "default": ""}))
+        site.screenshot("schema-confirm")
+        confirm("Changes from version 1")
+        site.screenshot("schema")
+
+        browser.open(f"{visitor.origin}/messages?topic=typed")
+        browser.click("[data-open=produce]")
+        site.screenshot("produce")
+        review("produce", "does not match the schema", value='{"id":"text"}')
+        review("produce", "typed-value, ID 2", key="k", value='{"id":100,"note":"a"}')
+        confirm('{"id":100,"note":"a"}')
+        site.screenshot("decoded")
+        link = "/messages/download?topic=typed&records=0-0"
+        assert json.loads(visitor.get(link))["value"] == '{"id":100,"note":"a"}'
+        assert base64.b64decode(json.loads(visitor.get(f"{link}&raw=true"))["value"]["base64"]) == b"\0\0\0\0\2\xc8\1\2a"
+
+        visitor.change("set-compatibility", subject="typed-value", level="FULL")
+        visitor.change("delete-schema", subject="typed-value", version=2)
+        page = visitor.get("/schema?subject=typed-value")
+        assert "<dd>FULL</dd>" in page and "Version</dt><dd>1</dd>" in page
+        visitor.change("register-schema", subject="list", format="AVRO", schema='["null","Order"]', references="Order=typed-value:1")
+        visitor.change("delete-schema", 400, subject="typed-value")
+        visitor.change("delete-schema", subject="list")
+        visitor.get("/schema?subject=list", 404)
+
+
+def overview_shows_maintenance_and_a_failed_node(site):
+    with tempfile.TemporaryDirectory() as work, contextlib.ExitStack() as stack:
+        cluster = LocalCluster(work, flags=["--shards", "1"])
+        stack.callback(cluster.wait)
+        stack.callback(cluster.kill)
+        cluster.form()
+        cli, visitor = Cli("cluster", cluster.address, work), Visitor(site.start_console(cluster.address, False))
+        cli.run("topics", "create", "orders", "-p", "7", "-r", "3")
+        cli.run("consume", "orders", "-G", "billing")
+        cli.run("cluster", "maintenance", "2", "-y")
+        visitor.shows("/broker?id=2", "This broker is in maintenance")
+        cluster.processes[3].kill()
+        visitor.shows("/", "1 fenced broker")
+        visitor.shows("/", ">7 under-replicated partitions")
+        text = site.browser.open(visitor.origin)
+        site.screenshot("degraded")
+        [internal] = re.findall(r"Internal partitions\s+(\d+)", text)
+        assert re.search(r"Partitions\s+7\s", text) and f"{internal} under-replicated internal partitions" in text, text
+        assert re.findall("Running|Maintenance|Fenced|Not responding", text) == ["Running", "Maintenance", "Fenced"], text
+        site.visit("/topics")
+
+
 def forged_requests_are_rejected(site):
     visitor = site.open
     planned = visitor.plan("create-topic", topic="forged")
@@ -230,7 +357,7 @@ def broker_authorizes_each_user(site):
     assert browser.evaluate("document.cookie") == ""
 
     alice = Visitor(site.secured).sign_in("alice")
-    for path in ("/topic?name=orders", "/group?name=billing", "/latency", "/message?topic=orders&partition=0&offset=0"):
+    for path in ("/topic?name=orders", "/group?name=billing", "/latency", "/messages/download?topic=orders&records=0-0", "/message?topic=orders&partition=0&offset=0"):
         alice.get(path, 403)
     assert all(name not in alice.get(path) for path in ("/", "/groups", "/brokers") for name in ("orders", "billing", "Stalls", "p99"))
     assert "Not authorized" in alice.get("/security")
@@ -379,6 +506,12 @@ CASES = [
     records_are_text_and_tailed_live,
     pages_contain_every_match_once,
     settings_and_offsets_are_changed,
+    menu_has_only_pages_that_work,
+    broker_configuration_is_edited,
+    download_has_the_shown_messages_or_fails,
+    download_is_limited_in_size,
+    schema_is_edited_and_used_to_produce,
+    overview_shows_maintenance_and_a_failed_node,
     forged_requests_are_rejected,
     broker_authorizes_each_user,
     password_guessing_locks_nobody_out,
@@ -391,3 +524,4 @@ CASES = [
 ]
 # These take more than about three seconds, and run only with --long.
 LONG_CASES = {stalled_browsers_do_not_block_others, ten_thousand_topics_are_searched_and_sorted, hung_broker_gives_an_error_page_until_it_resumes}
+LONG_CASES |= {download_is_limited_in_size, schema_is_edited_and_used_to_produce, overview_shows_maintenance_and_a_failed_node}

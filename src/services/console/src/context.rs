@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tailwater_analytics_api::{AnalyticsClient, AnalyticsError};
 use tailwater_client::{Client, Consumer, Tokio};
-use tailwater_schema::RegistryClient;
 use tailwater_schema::rest::authorization;
+use tailwater_schema::{RegistryClient, RegistryError};
 use tailwater_service::{
     Budget, HostCheck, PooledClient, Quota, QuotaPermit, SignInAttempts, WorkerPool,
     supported_mechanisms,
@@ -146,6 +146,20 @@ impl Console {
     pub(crate) fn registry(&self, session: &Session) -> Option<RegistryClient> {
         let registry = self.config.registry.as_ref()?;
         Some(registry.with_credentials(session.credentials.as_ref()))
+    }
+
+    /// Calls the schema registry as the session's user.
+    pub(crate) async fn call_registry<T: Send + 'static>(
+        &self,
+        session: &Session,
+        call: impl FnOnce(&RegistryClient) -> std::result::Result<T, RegistryError> + Send + 'static,
+    ) -> Result<T> {
+        let registry = self.registry(session).ok_or(ConsoleError::Disabled(
+            "This console has no schema registry. Start it with `--services console,registry` or `--services-registry-url`.",
+        ))?;
+        let user = session.user.as_deref().unwrap_or_default();
+        let result = WorkerPool::Calls.run(user, move |_| call(&registry)).await;
+        Ok(result.map_err(|_| ConsoleError::Busy("schema registry requests"))??)
     }
 
     /// Calls the analytics service as the session's user.

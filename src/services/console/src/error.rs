@@ -67,7 +67,7 @@ impl From<RegistryError> for ConsoleError {
                 ..
             } => Self::Forbidden(message),
             RegistryError::Rejected {
-                status: 422,
+                status: 409 | 422,
                 message,
                 ..
             } => Self::Invalid(message),
@@ -111,7 +111,7 @@ impl ConsoleError {
                 status: ..=499 | 501,
                 ..
             }) => false,
-            Self::TimedOut | Self::Analytics(_) => true,
+            Self::TimedOut | Self::Analytics(_) | Self::Registry(_) => true,
             _ => self.response_error() == Some(ResponseError::RequestTimedOut),
         }
     }

@@ -3,17 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tailwater_client::kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use tailwater_client::kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
 use tailwater_client::kafka_protocol::messages::{
-    DescribeClusterRequest, DescribeConfigsRequest, DescribeLogDirsRequest, GroupId,
-    OffsetFetchRequest,
+    DescribeClusterRequest, DescribeLogDirsRequest, GroupId, OffsetFetchRequest,
 };
 use tailwater_client::kafka_protocol::protocol::{Request, StrBytes};
 use tailwater_client::{
-    Client, Cluster, Committed, ConfigEntry, Error, OffsetQuery, Position, RemoteStatus, Tokio,
+    Client, Cluster, Committed, DescribedConfig, Error, OffsetQuery, Position, RemoteStatus, Tokio,
     Topic,
 };
+use tailwater_metadata::config::MAINTENANCE_CONFIG;
 use tailwater_security::{Numbered, Operation};
 
 use crate::error::{ConsoleError, Result};
@@ -223,25 +222,20 @@ pub(crate) async fn committed(
     all
 }
 
-pub(crate) async fn broker_configs(client: &mut Kafka, broker: i32) -> Result<Vec<ConfigEntry>> {
-    const BROKER: i8 = 4;
-    const DEFAULT_CONFIG: i8 = 5;
-    let resource = DescribeConfigsResource::default()
-        .with_resource_type(BROKER)
-        .with_resource_name(StrBytes::from_string(broker.to_string()))
-        .with_configuration_keys(None);
-    let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
-    let mut entries = Vec::new();
-    for result in query(client, Some(broker), 4, &request).await?.results {
-        Error::check(result.error_code, result.error_message.as_deref(), || {
-            format!("describing the configuration of broker {broker}")
-        })?;
-        entries.extend(result.configs.into_iter().map(|config| ConfigEntry {
-            name: config.name.to_string(),
-            value: config.value.map(|value| value.to_string()),
-            is_override: false,
-            is_set: config.config_source != DEFAULT_CONFIG,
-        }));
-    }
-    Ok(entries)
+/// Returns the reason if the broker ignores a key. Tailwater says so in the key's documentation.
+pub(crate) fn why_without_effect(entry: &DescribedConfig) -> Option<&str> {
+    entry
+        .documentation
+        .as_deref()
+        .filter(|text| text.starts_with("Has no effect:"))
+}
+
+/// Returns whether a broker is known to be in maintenance.
+pub(crate) async fn is_in_maintenance(client: &mut Kafka, broker: i32) -> bool {
+    let values = Box::pin(client.broker_configs(broker, &[MAINTENANCE_CONFIG])).await;
+    values.is_ok_and(|values| {
+        values
+            .get(MAINTENANCE_CONFIG)
+            .is_some_and(|it| it == "true")
+    })
 }

@@ -35,6 +35,10 @@ impl Location {
         Self::new("/group").with("name", name)
     }
 
+    pub(crate) fn subject(name: &str) -> Self {
+        Self::new("/schema").with("subject", name)
+    }
+
     pub(crate) fn broker(id: i32) -> Self {
         Self::new("/broker").with("id", id)
     }

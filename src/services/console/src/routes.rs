@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::context::{Console, Context};
 use crate::error::{ConsoleError, Result};
 use crate::location::Location;
-use crate::records::tail;
+use crate::records::{download, tail};
 use crate::session::Session;
 use crate::view::layout::{self, Page};
 use crate::{changes, guard, pages, sign_in, unsent};
@@ -112,6 +112,14 @@ async fn show(
     let Some(session) = session_of(&console, &headers) else {
         return to_sign_in(&location);
     };
+    if location.path == download::PATH {
+        let file = console.limited(Box::pin(async {
+            download::file(&mut Context::open(&console, &session, &location).await?).await
+        }));
+        return file
+            .await
+            .unwrap_or_else(|error| respond(&console, &session, &location, Err(error)));
+    }
     console.history.mark_viewed();
     let page = console.limited(Box::pin(async {
         let mut cx = Context::open(&console, &session, &location.clone().without("notice")).await?;

@@ -25,13 +25,18 @@ pub(super) async fn apply(
         Change::AddPartitions { topic, total } => {
             client.add_partitions(topic, *total, false).await?
         }
-        Change::AlterConfig { topic, change } => {
-            client.alter_configs(topic, from_ref(change), false).await?
+        Change::Config(config) => config.send(&mut client, false).await?,
+        Change::Schema(schema) => {
+            let schema = schema.clone();
+            console
+                .call_registry(session, |it| schema.apply(it))
+                .await?;
         }
         Change::Produce {
             topic,
             partition,
             record,
+            ..
         } => return Box::pin(produce(client, topic, *partition, record)).await,
         Change::ResetOffsets {
             group,

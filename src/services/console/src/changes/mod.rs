@@ -4,21 +4,25 @@
 //! change, at most once, and logs it.
 
 mod apply;
+mod config;
 mod connector;
 mod job;
 mod parse;
+mod schema;
 mod site;
 
 use std::sync::Arc;
 
 use maud::html;
-use tailwater_client::{Committed, ConfigChange, NewTopic, QuotaEntity, Record};
+use tailwater_client::{Committed, NewTopic, QuotaEntity, Record};
 use tailwater_security::tls::Secret;
 use tailwater_security::{Acl, Scram, escape};
 use tailwater_service::Peer;
 
+use self::config::ConfigEdit;
 use self::connector::ConnectorChange;
 use self::job::JobChange;
+use self::schema::SchemaChange;
 use self::site::SiteChange;
 use crate::context::{Console, Context};
 use crate::error::{ConsoleError, Result};
@@ -39,14 +43,14 @@ pub(crate) enum Change {
         topic: String,
         total: i32,
     },
-    AlterConfig {
-        topic: String,
-        change: ConfigChange,
-    },
+    Config(ConfigEdit),
+    Schema(SchemaChange),
     Produce {
         topic: String,
         partition: Option<i32>,
         record: Record,
+        /// The schemas with which it was encoded, as lines of the confirmation.
+        schemas: Vec<(String, String)>,
     },
     ResetOffsets {
         group: String,
@@ -111,18 +115,8 @@ impl Change {
                 "Increased",
                 format!("the partition count of `{topic}` to {total}"),
             ),
-            Self::AlterConfig {
-                topic,
-                change: ConfigChange::Set(key, value),
-            } => ("Set", "Set", format!("`{key}={value}` on topic `{topic}`")),
-            Self::AlterConfig {
-                topic,
-                change: ConfigChange::Reset(key),
-            } => (
-                "Reset",
-                "Reset",
-                format!("`{key}` of topic `{topic}` to its default"),
-            ),
+            Self::Config(config) => config.describe(),
+            Self::Schema(schema) => schema.describe(),
             Self::Produce { topic, .. } => {
                 ("Produce", "Produced", format!("a message to `{topic}`"))
             }
@@ -169,12 +163,8 @@ impl Change {
             Self::AddPartitions { .. } => {
                 "Keys will map to other partitions, and the count cannot be reduced again."
             }
-            Self::AlterConfig {
-                change: ConfigChange::Set(key, _) | ConfigChange::Reset(key),
-                ..
-            } if key.contains("retention") || key == "cleanup.policy" => {
-                "This setting can make the broker delete messages."
-            }
+            Self::Config(config) => config.warning()?,
+            Self::Schema(schema) => schema.warning()?,
             Self::ResetOffsets { .. } => {
                 "The group's consumers will skip messages or read them again."
             }
@@ -220,8 +210,11 @@ impl Change {
                     .collect()
             }
             Self::Produce {
-                partition, record, ..
-            } => vec![
+                partition,
+                record,
+                schemas,
+                ..
+            } => [
                 line(
                     "Partition",
                     partition.map(|index| index.to_string()),
@@ -230,7 +223,10 @@ impl Change {
                 line("Key", size(&record.key), "null"),
                 line("Value", size(&record.value), "null (a tombstone)"),
                 ("Headers".to_owned(), record.headers.len().to_string()),
-            ],
+            ]
+            .into_iter()
+            .chain(schemas.clone())
+            .collect(),
             Self::ResetOffsets { before, after, .. } => {
                 let moves = after.iter().map(|(partition, offset)| {
                     let before = before
@@ -243,6 +239,7 @@ impl Change {
                 });
                 moves.collect()
             }
+            Self::Config(config) => config.details.clone(),
             Self::Job(job) => job.details(),
             Self::Connector(connector) => connector.details.clone(),
             _ => Vec::new(),
@@ -263,7 +260,8 @@ impl Change {
         match self {
             Self::CreateTopic(_) | Self::DeleteTopic(_) => Location::new("/topics"),
             Self::AddPartitions { topic, .. } => Location::topic(topic),
-            Self::AlterConfig { topic, .. } => Location::topic(topic).with("tab", "configs"),
+            Self::Config(config) => config.destination.clone(),
+            Self::Schema(schema) => schema.destination(),
             Self::Produce { topic, .. } => Location::messages(topic),
             Self::ResetOffsets { group, .. } => Location::group(group),
             Self::DeleteGroup(_) => Location::new("/groups"),
@@ -285,13 +283,18 @@ pub(crate) async fn plan(
     fields: &Location,
 ) -> Result<Page> {
     let mut cx = Context::open(console, session, fields).await?;
-    let change = parse::change(&mut cx, kind, fields).await?;
+    let mut change = parse::change(&mut cx, kind, fields).await?;
+    let preview = match &mut change {
+        Change::Site(site) => Some(site.preview()),
+        Change::Schema(schema) => schema.preview.take(),
+        _ => None,
+    };
     let ((verb, _, object), details) = (change.describe(), change.details());
     let body = html! {
         form.card.confirm #result method="post" action="/confirm" data-change {
             h2 { (verb) " " (prose(&object)) "?" }
             @if let Some(warning) = change.warning() { p.banner.warning { (warning) } }
-            @if let Change::Site(site) = &change { (site.preview()) }
+            @if let Some(preview) = preview { (preview) }
             @if !details.is_empty() {
                 dl { @for (label, value) in details.iter().take(DETAILS_MAX) { dt { (label) } dd { (value) } } }
                 @if details.len() > DETAILS_MAX { p.muted { "And " (details.len() - DETAILS_MAX) " more." } }

@@ -1,19 +1,19 @@
 //! Turns a submitted form into a [`Change`]. Where Kafka can validate a request without applying it, it is asked to.
 
-use std::slice::from_ref;
-
 use bytes::Bytes;
-use tailwater_client::{
-    ConfigChange, Header, NewTopic, OffsetQuery, Position, QuotaEntity, Record,
-};
+use tailwater_client::{Header, NewTopic, OffsetQuery, Position, QuotaEntity, Record};
+use tailwater_schema::EncodeOptions;
 use tailwater_security::tls::Secret;
 use tailwater_security::{Acl, NamePattern, Operation, Permission, ResourceType};
 
-use super::{Change, ConnectorChange, JobChange, SiteChange};
+use super::{Change, ConfigEdit, ConnectorChange, JobChange, SchemaChange, SiteChange};
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
 use crate::kafka::{self, Kafka};
 use crate::location::Location;
+
+/// The largest encoded key or value, which a schema's defaults can make larger than its form.
+const ENCODED_BYTES_MAX: usize = 512 << 10;
 
 pub(super) async fn change(cx: &mut Context, kind: &str, fields: &Location) -> Result<Change> {
     let text = |name: &str| fields.required(name).map(str::to_owned);
@@ -36,24 +36,11 @@ pub(super) async fn change(cx: &mut Context, kind: &str, fields: &Location) -> R
             Change::AddPartitions { topic, total }
         }
         "set-config" | "reset-config" => {
-            let change = match kind {
-                "set-config" => ConfigChange::Set(text("key")?, text("value").unwrap_or_default()),
-                _ => ConfigChange::Reset(text("key")?),
-            };
-            let topic = text("topic")?;
-            client
-                .alter_configs(&topic, from_ref(&change), true)
-                .await?;
-            Change::AlterConfig { topic, change }
+            let edit = Box::pin(ConfigEdit::parse(client, kind, fields)).await?;
+            edit.send(client, true).await?;
+            Change::Config(edit)
         }
-        "produce" => {
-            cx.console.check_shows_messages()?;
-            Change::Produce {
-                topic: text("topic")?,
-                partition: fields.number("partition")?,
-                record: record(fields)?,
-            }
-        }
+        "produce" => produce(cx, fields).await?,
         "reset-offsets" => Box::pin(reset_offsets(client, fields)).await?,
         "delete-group" => Change::DeleteGroup(text("group")?),
         "set-password" => Change::SetPassword {
@@ -92,6 +79,9 @@ pub(super) async fn change(cx: &mut Context, kind: &str, fields: &Location) -> R
         _ if SiteChange::FORMS.contains(&kind) => {
             Change::Site(Box::new(SiteChange::parse(cx, kind, fields).await?))
         }
+        _ if SchemaChange::FORMS.contains(&kind) => {
+            Change::Schema(SchemaChange::parse(cx, kind, fields).await?)
+        }
         _ if JobChange::FORMS.contains(&kind) => Change::Job(JobChange::parse(kind, fields)?),
         _ => {
             return Err(ConsoleError::NotFound(format!(
@@ -102,7 +92,7 @@ pub(super) async fn change(cx: &mut Context, kind: &str, fields: &Location) -> R
 }
 
 /// Parses a field with one `key=value` per line.
-fn pairs(fields: &Location, name: &str) -> Result<Vec<(String, String)>> {
+pub(super) fn pairs(fields: &Location, name: &str) -> Result<Vec<(String, String)>> {
     let lines = fields
         .get(name)
         .unwrap_or_default()
@@ -115,6 +105,48 @@ fn pairs(fields: &Location, name: &str) -> Result<Vec<(String, String)>> {
         ))),
     };
     lines.map(pair).collect()
+}
+
+/// Parses a record, and encodes its key and value with the latest schemas of the subjects that the form names.
+async fn produce(cx: &mut Context, fields: &Location) -> Result<Change> {
+    cx.console.check_shows_messages()?;
+    let (mut record, mut schemas) = (record(fields)?, Vec::new());
+    for (part, bytes) in [("key", &mut record.key), ("value", &mut record.value)] {
+        let field = |suffix: &str| fields.get(&format!("{part}{suffix}")).map(str::to_owned);
+        let (Some(json), Some(subject)) = (field(""), field("-subject")) else {
+            continue;
+        };
+        let options = EncodeOptions {
+            message: field("-message"),
+            ..EncodeOptions::default()
+        };
+        let call = cx.console.call_registry(&cx.session, move |registry| {
+            let schema = registry.latest(&subject)?;
+            Ok((
+                format!("{subject}, ID {}", schema.id),
+                schema.encode(&json, &options),
+            ))
+        });
+        let (schema, encoded) = call.await?;
+        let encoded = encoded.map_err(|error| {
+            ConsoleError::Invalid(format!(
+                "The {part} does not match the schema {schema}: {error}"
+            ))
+        })?;
+        if encoded.len() > ENCODED_BYTES_MAX {
+            return Err(ConsoleError::Invalid(format!(
+                "The encoded {part} is too large. Use `tailwater produce --schema`."
+            )));
+        }
+        *bytes = Some(encoded.into());
+        schemas.push((format!("Schema of the {part}"), schema));
+    }
+    Ok(Change::Produce {
+        topic: fields.required("topic")?.to_owned(),
+        partition: fields.number("partition")?,
+        record,
+        schemas,
+    })
 }
 
 fn record(fields: &Location) -> Result<Record> {

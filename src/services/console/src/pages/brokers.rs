@@ -1,12 +1,12 @@
 //! The brokers: disks, shards, reassignments and configuration.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use maud::{Markup, html};
 use tailwater_client::{Broker, Cluster};
 
-use super::topics::config_value;
+use super::configs;
 use crate::admin_api::Shards;
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
@@ -14,24 +14,35 @@ use crate::kafka::{self, Disk, Kafka};
 use crate::location::Location;
 use crate::view::layout::Page;
 use crate::view::table::{Cell, Table};
-use crate::view::{Tone, card, format, or_problem, problem, stats};
+use crate::view::{Tone, card, format, or_problem, stats};
 
 /// The cluster's metadata, with the state of each broker.
 pub(super) struct Brokers {
     pub(super) cluster: Cluster,
     pub(super) fenced: BTreeMap<i32, Broker>,
     pub(super) disks: BTreeMap<i32, Disk>,
+    pub(super) in_maintenance: BTreeSet<i32>,
 }
 
 impl Brokers {
     pub(super) async fn load(client: &mut Kafka) -> Result<Self> {
-        let cluster = client.describe(None).await?;
+        let mut cluster = client.describe(None).await?;
         let fenced = client.fenced_brokers().await?;
+        // The metadata lists a fenced broker for a few more seconds.
+        cluster.brokers.retain(|id, _| !fenced.contains_key(id));
         let disks = kafka::disks(client, &cluster).await;
+        let mut in_maintenance = BTreeSet::new();
+        // Only the brokers that have just responded, so that a hung one delays the page once.
+        for id in disks.keys() {
+            if kafka::is_in_maintenance(client, *id).await {
+                in_maintenance.insert(*id);
+            }
+        }
         Ok(Self {
             cluster,
             fenced,
             disks,
+            in_maintenance,
         })
     }
 
@@ -53,6 +64,9 @@ impl Brokers {
                 .iter()
                 .map(|broker| match self.is_unresponsive(*broker.0) {
                     true => (broker, "Not responding", Tone::Warning),
+                    false if self.in_maintenance.contains(broker.0) => {
+                        (broker, "Maintenance", Tone::Warning)
+                    }
                     false => (broker, "Running", Tone::Good),
                 });
         let fenced = self
@@ -206,27 +220,8 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let broker =
         broker.ok_or_else(|| ConsoleError::NotFound(format!("Broker {id} is not running.")))?;
     let disk = kafka::disk(&mut cx.client, id).await.ok();
-    let configs = match kafka::broker_configs(&mut cx.client, id).await {
-        Err(error) => problem(&error),
-        Ok(entries) => {
-            let rows = entries.iter().map(|entry| {
-                let source = if entry.is_set {
-                    Cell::badge("Set", Tone::Good)
-                } else {
-                    Cell::text("Default")
-                };
-                vec![Cell::code(&entry.name), config_value(entry), source]
-            });
-            let columns = &["Key", "Value", "Source"];
-            Table {
-                id: "configs",
-                columns,
-                order: "Key",
-                if_empty: "The broker reports no configuration.",
-            }
-            .render(&cx.location, rows.collect())
-        }
-    };
+    let configs = or_problem(configs::of_broker(cx, id).await);
+    let is_in_maintenance = kafka::is_in_maintenance(&mut cx.client, id).await;
     let summary = stats(&[
         ("Address", broker.addr.to_string()),
         (
@@ -244,6 +239,10 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     ]);
     Ok(Page::new(
         &format!("Broker {id}"),
-        html! { (summary) (card("Configuration", "", &configs)) },
+        html! {
+            @if is_in_maintenance { p.banner.warning { "This broker is in maintenance. It leads only the partitions that no other broker can." } }
+            (summary)
+            (card("Configuration", "", &configs))
+        },
     ))
 }

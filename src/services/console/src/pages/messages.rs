@@ -4,15 +4,16 @@ use std::time::Duration;
 
 use maud::{Markup, html};
 use tailwater_client::{Cluster, Topic};
-use tailwater_schema::RecordDecoder;
+use tailwater_schema::{RecordDecoder, RegistryClient, subject_name};
 use tokio::task::block_in_place;
+use tokio::time::timeout;
 
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
 use crate::kafka;
 use crate::location::Location;
 use crate::records::scan::{SCAN_TIME_MAX, scan};
-use crate::records::{encode_cursor, filter, render, search};
+use crate::records::{download, encode_cursor, filter, render, search};
 use crate::view::layout::Page;
 use crate::view::{empty, form, format, or_problem, stats};
 
@@ -23,8 +24,10 @@ const STARTS: [(&str, &str); 5] = [
     ("time", "Time"),
     ("live", "Live tail"),
 ];
-/// The most topic names that the topic field suggests.
+/// The most names that a field suggests.
 const SUGGESTIONS_MAX: usize = 10_000;
+/// The time by which a slow registry may delay the page.
+const SUBJECTS_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
     cx.console.check_shows_messages()?;
@@ -49,10 +52,12 @@ pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
         (Ok(topic), None) => results(cx, &topic).await,
         (Err(error), _) => Err(error),
     };
+    let schemas = schema_fields(cx, &name).await;
     let fields = html! {
         (form::hidden("topic", &name))
         div.fields { (form::optional("Key", "key", "null")) (form::optional("Partition", "partition", "automatic")) }
         (form::textarea("Value", "value", "null", 8))
+        (schemas)
         (form::textarea("Headers, one key=value per line", "headers", "", 2))
     };
     let body = html! {
@@ -70,6 +75,32 @@ pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
     Ok(Page::new(&name, body)
         .with_actions(actions)
         .without_refresh())
+}
+
+/// Renders the fields that select schemas for a new record. The topic's own subjects are filled in.
+async fn schema_fields(cx: &mut Context, topic: &str) -> Markup {
+    if cx.console.config.registry.is_none() {
+        return html! {};
+    }
+    let listed = timeout(
+        SUBJECTS_TIMEOUT,
+        cx.console
+            .call_registry(&cx.session, RegistryClient::subjects),
+    );
+    let listed = listed.await.ok().and_then(Result::ok);
+    let subjects = listed.as_deref().unwrap_or_default();
+    html! {
+        @if listed.is_none() { p.banner.warning { "The registry did not list its subjects, so no schema is filled in." } }
+        div.fields {
+            @for (label, name, is_key) in [("Key subject", "key-subject", true), ("Value subject", "value-subject", false)] {
+                @let own = Some(subject_name(topic, is_key)).filter(|it| subjects.contains(it));
+                label { span { (label) } input name=(name) list="subjects" value=[own] placeholder="no schema" autocomplete="off"; }
+            }
+            (form::optional("Protobuf message", "value-message", "the first"))
+        }
+        p.muted { "With a subject, write JSON. It is encoded with the latest schema." }
+        datalist #subjects { @for name in subjects.iter().take(SUGGESTIONS_MAX) { option value=(name) {} } }
+    }
 }
 
 fn controls(cluster: &Cluster, location: &Location, has_search: bool) -> Markup {
@@ -129,6 +160,7 @@ async fn results(cx: &mut Context, topic: &Topic) -> Result<Markup> {
                 (format::counted(page.rows.len(), "message"))
                 @if is_filtered { " of " (format::count(page.examined)) " scanned" }
             }
+            @if !page.rows.is_empty() { (download::links(&cx.console, &topic.name, &page.positions)) }
             @if cx.location.get("cursor").is_some() { a.button href=(cx.location.clone().without("cursor")) { "First page" } }
             @if let Some(cursor) = &page.next {
                 a.button rel="next" href=(cx.location.clone().with("cursor", encode_cursor(cursor))) { (if page.is_backward { "Older" } else { "Newer" }) }
@@ -170,7 +202,11 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         .with("partition", partition)
         .with("from", "offset")
         .with("at", offset);
+    let actions = html! {
+        (download::links(&cx.console, &topic.name, &[(partition, offset)]))
+        a.button href=(following) { "Browse from here" }
+    };
     Ok(Page::new(&topic.name, body)
-        .with_actions(html! { a.button href=(following) { "Browse from here" } })
+        .with_actions(actions)
         .without_refresh())
 }

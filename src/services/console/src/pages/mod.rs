@@ -1,6 +1,7 @@
 //! The pages. Each queries the cluster as the signed-in user and returns its content.
 
 mod brokers;
+mod configs;
 mod connectors;
 mod fleet;
 mod gateways;
@@ -12,7 +13,7 @@ mod links;
 mod messages;
 mod overview;
 pub(crate) mod query;
-mod schemas;
+pub(crate) mod schemas;
 mod security;
 mod topic_load;
 mod topics;

@@ -23,6 +23,13 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
     let groups = cx.client.list_groups().await.ok();
     let cluster = &brokers.cluster;
     let topics = || cluster.topics.values().filter(|topic| !topic.is_internal);
+    let partitions = |is_internal: bool| {
+        let topics = cluster
+            .topics
+            .values()
+            .filter(|topic| topic.is_internal == is_internal);
+        format::count(topics.map(|topic| topic.partitions.len()).sum())
+    };
     let log_bytes = brokers
         .disks
         .values()
@@ -31,10 +38,8 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
     let summary = stats(&[
         ("Brokers", format::count(cluster.brokers.len())),
         ("Topics", format::count(topics().count())),
-        (
-            "Partitions",
-            format::count(topics().map(|topic| topic.partitions.len()).sum()),
-        ),
+        ("Partitions", partitions(false)),
+        ("Internal partitions", partitions(true)),
         (
             "Consumer groups",
             groups.map_or_else(
@@ -67,23 +72,35 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
 }
 
 fn health(cx: &Context, brokers: &Brokers) -> Markup {
-    let topics = brokers
-        .cluster
-        .topics
-        .values()
-        .map(|topic| Replication::of(topic));
-    let (offline, under_replicated) = topics.fold((0, 0), |sum, one| {
-        (sum.0 + one.offline, sum.1 + one.under_replicated)
-    });
+    let replication = |is_internal: bool| {
+        let topics = brokers
+            .cluster
+            .topics
+            .values()
+            .filter(|topic| topic.is_internal == is_internal);
+        topics
+            .map(|topic| Replication::of(topic))
+            .fold((0, 0), |sum, one| {
+                (sum.0 + one.offline, sum.1 + one.under_replicated)
+            })
+    };
+    let (offline, under_replicated) = replication(false);
+    let (internal_offline, internal_under_replicated) = replication(true);
     let ids = brokers.cluster.brokers.keys();
     let unresponsive = ids.filter(|id| brokers.is_unresponsive(**id)).count();
     let counts = [
         (Tone::Warning, unresponsive, "unresponsive broker"),
         (Tone::Bad, offline, "offline partition"),
+        (Tone::Bad, internal_offline, "offline internal partition"),
         (
             Tone::Warning,
             under_replicated,
             "under-replicated partition",
+        ),
+        (
+            Tone::Warning,
+            internal_under_replicated,
+            "under-replicated internal partition",
         ),
         (Tone::Warning, brokers.fenced.len(), "fenced broker"),
     ];
@@ -91,6 +108,9 @@ fn health(cx: &Context, brokers: &Brokers) -> Markup {
     let mut problems: Vec<_> = counts
         .map(|(tone, count, noun)| (tone, format::counted(count, noun)))
         .collect();
+    for id in &brokers.in_maintenance {
+        problems.push((Tone::Warning, format!("Broker {id} is in maintenance")));
+    }
     for (id, disk) in &brokers.disks {
         if let Some(ratio) = disk
             .used_ratio()

@@ -1,16 +1,19 @@
 //! The subjects of the schema registry, their versions, and the differences between two versions.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use maud::{Markup, html};
 use similar::{ChangeTag, TextDiff};
-use tailwater_schema::{Json, RegistryClient, RegistryError, SubjectVersion};
-use tailwater_service::WorkerPool;
+use tailwater_schema::{
+    CompatibilityLevel, Json, RegistryClient, SchemaSource, SchemaType, SubjectVersion,
+};
 
 use crate::context::Context;
-use crate::error::{ConsoleError, Result};
+use crate::error::Result;
 use crate::location::Location;
 use crate::records::render::visible;
+use crate::session::Session;
 use crate::view::layout::Page;
 use crate::view::table::{Cell, Table};
 use crate::view::{card, form, stats};
@@ -20,21 +23,11 @@ const DIFF_TIME_MAX: Duration = Duration::from_millis(500);
 /// Maximum lines that are shown of a schema or a diff.
 const LINES_MAX: usize = 10_000;
 
-/// Calls the registry as the signed-in user.
-async fn query<T: Send + 'static>(
-    cx: &mut Context,
-    call: impl FnOnce(&RegistryClient) -> std::result::Result<T, RegistryError> + Send + 'static,
-) -> Result<T> {
-    let registry = cx.console.registry(&cx.session).ok_or(ConsoleError::Disabled(
-        "This console has no schema registry. Start it with `--services console,registry` or `--services-registry-url`.",
-    ))?;
-    let user = cx.session.user.clone().unwrap_or_default();
-    let result = WorkerPool::Calls.run(&user, move |_| call(&registry)).await;
-    Ok(result.map_err(|_| ConsoleError::Busy("schema registry requests"))??)
-}
-
 pub(super) async fn list(cx: &mut Context) -> Result<Page> {
-    let subjects = query(cx, RegistryClient::subjects).await?;
+    let subjects = cx
+        .console
+        .call_registry(&cx.session, RegistryClient::subjects)
+        .await?;
     let rows = subjects.iter().map(|subject| {
         let topic = subject
             .strip_suffix("-value")
@@ -43,7 +36,7 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
             || Cell::text(""),
             |name| Cell::link(name, &Location::topic(name)),
         );
-        vec![Cell::link(subject, &link(subject)), topic]
+        vec![Cell::link(subject, &Location::subject(subject)), topic]
     });
     let table = Table {
         id: "subjects",
@@ -51,19 +44,64 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
         order: "Subject",
         if_empty: "There are no subjects that you may see.",
     };
-    let body = html! { section.card { (table.render(&cx.location, rows.collect())) } };
-    Ok(Page::new("Schemas", body))
+    let body = html! {
+        section.card { (table.render(&cx.location, rows.collect())) }
+        (register_dialog(&cx.session, "Register a schema", &form::required("Subject", "subject", "orders-value")))
+    };
+    Ok(Page::new("Schemas", body).with_actions(form::open_button(
+        "register-schema",
+        "Register schema",
+        "primary",
+        &[],
+    )))
 }
 
-fn link(subject: &str) -> Location {
-    Location::new("/schema").with("subject", subject)
+/// Renders the dialog that registers a schema. `subject` is the field that names the subject.
+fn register_dialog(session: &Session, title: &str, subject: &Markup) -> Markup {
+    let formats = SchemaType::ALL.map(|it| (it.name(), it.name()));
+    let fields = html! {
+        div.fields { (subject) (form::select("Format", "format", &formats, None)) }
+        (form::textarea("Schema", "schema", "", 16))
+        (form::textarea("References, one name=subject:version per line", "references", "", 2))
+    };
+    form::dialog(session, "register-schema", title, &fields)
+}
+
+/// Renders the buttons and dialogs that change a subject.
+fn actions(session: &Session, shown: &SubjectVersion, level: CompatibilityLevel) -> Markup {
+    let (source, subject) = (&shown.source, ("subject", shown.subject.as_str()));
+    let references = Vec::from_iter(
+        source
+            .references
+            .iter()
+            .map(|it| format!("{}={}:{}", it.name, it.subject, it.version)),
+    );
+    let (schema, references) = (indented(source), references.join("\n"));
+    let filled = [
+        ("format", source.schema_type.name()),
+        ("schema", &schema),
+        ("references", &references),
+    ];
+    let levels = CompatibilityLevel::ALL.map(|it| (it.name(), it.name()));
+    let name = form::hidden("subject", &shown.subject);
+    let level =
+        html! { (name) (form::select("Compatibility", "level", &levels, Some(level.name()))) };
+    html! {
+        (form::change_button("delete-schema", "Delete subject", "danger", &[subject]))
+        (form::change_button("delete-schema", "Delete version", "danger", &[subject, ("version", &shown.version.to_string())]))
+        (form::open_button("set-compatibility", "Set compatibility", "", &[]))
+        (form::open_button("register-schema", "Edit", "primary", &filled))
+        (form::dialog(session, "set-compatibility", "Set the compatibility level", &level))
+        (register_dialog(session, "Register a new version", &name))
+    }
 }
 
 /// Shows a version, by default the latest, and how it differs from another, by default the one before it.
 pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let subject = cx.location.required("subject")?.to_owned();
     let (version, base) = (cx.location.number("version")?, cx.location.number("base")?);
-    let body = query(cx, move |registry| {
+    let session = Arc::clone(&cx.session);
+    let page = cx.console.call_registry(&cx.session, move |registry| {
         let versions = registry.versions(&subject)?;
         let shown = registry.version(&subject, version)?;
         let previous = versions.iter().copied().rfind(|one| *one < shown.version);
@@ -72,7 +110,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
             .map(|one| registry.version(&subject, Some(one)));
         let base = base.transpose()?;
         let level = registry.compatibility(Some(&subject))?;
-        Ok(html! {
+        let body = html! {
             (stats(&[
                 ("Version", shown.version.to_string()),
                 ("Schema ID", shown.id.to_string()),
@@ -81,13 +119,13 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
             ]))
             (controls(&shown, base.as_ref(), &versions))
             @if let Some(base) = &base {
-                (card(&format!("Changes from version {}", base.version), "", &diff(&text(base), &text(&shown))))
+                (card(&format!("Changes from version {}", base.version), "", &diff(&text(&base.source), &text(&shown.source))))
             }
             (card("Schema", "", &schema(&shown)))
-        })
+        };
+        Ok(Page::new(&subject, body).with_actions(actions(&session, &shown, level)))
     });
-    let body = body.await?;
-    Ok(Page::new(cx.location.required("subject")?, body).without_refresh())
+    Ok(page.await?.without_refresh())
 }
 
 fn controls(shown: &SubjectVersion, base: Option<&SubjectVersion>, versions: &[i32]) -> Markup {
@@ -104,33 +142,36 @@ fn controls(shown: &SubjectVersion, base: Option<&SubjectVersion>, versions: &[i
     }
 }
 
+fn indented(source: &SchemaSource) -> String {
+    let json = Json::parse(&source.schema).and_then(|json| serde_json::to_string_pretty(&json));
+    json.unwrap_or_else(|_| source.schema.clone())
+}
+
 /// Returns a schema's text, with JSON indented, after a line for each reference.
-fn text(version: &SubjectVersion) -> String {
-    let references = version.source.references.iter();
+pub(crate) fn text(source: &SchemaSource) -> String {
+    let references = source.references.iter();
     let references = references.map(|one| {
         format!(
             "// {} is {} version {}\n",
             one.name, one.subject, one.version
         )
     });
-    let schema = &version.source.schema;
-    let indented = Json::parse(schema).and_then(|json| serde_json::to_string_pretty(&json));
-    let lines = references.collect::<String>() + indented.as_deref().unwrap_or(schema);
+    let lines = references.collect::<String>() + &indented(source);
     visible(lines.trim_end()) + "\n"
 }
 
 fn schema(version: &SubjectVersion) -> Markup {
-    let text = text(version);
+    let text = text(&version.source);
     let references = version.source.references.iter();
     html! {
         pre { (lines(text.split_inclusive('\n').map(|line| html! { (line) }))) }
         @for one in references {
-            p { "References " a href=(link(&one.subject).with("version", one.version)) { (visible(&one.subject)) } }
+            p { "References " a href=(Location::subject(&one.subject).with("version", one.version)) { (visible(&one.subject)) } }
         }
     }
 }
 
-fn diff(old: &str, new: &str) -> Markup {
+pub(crate) fn diff(old: &str, new: &str) -> Markup {
     let diff = TextDiff::configure()
         .timeout(DIFF_TIME_MAX)
         .diff_lines(old, new);

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use maud::{Markup, html};
-use tailwater_client::{Cluster, ConfigEntry, OffsetQuery, Position, RemoteStatus, Topic};
+use tailwater_client::{Cluster, OffsetQuery, Position, RemoteStatus, Topic};
 
 use super::groups::GroupLags;
 use super::overview::throughput_charts;
-use super::topic_load;
+use super::{configs, topic_load};
 use crate::context::Context;
 use crate::error::Result;
 use crate::history::Rate;
@@ -182,7 +182,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
                 .await
                 .map(|lags| lags.of_topic(&topic.name, &cx.location)),
         ),
-        "configs" => or_problem(configs(cx, &name).await),
+        "configs" => or_problem(configs::of_topic(cx, &name).await),
         "load" => topic_load::tab(cx, &topic).await,
         _ => {
             let advice = topic_load::advice(cx, &topic).await;
@@ -233,7 +233,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         (form::open_button("add-partitions", "Add partitions", "", &[]))
         (form::change_button("delete-topic", "Delete", "danger", &[("topic", &name)]))
         @if cx.console.config.analytics.is_some() { a.button href=(Location::new("/lineage").with("topic", &name)) { "Lineage" } }
-        a.button.primary href=(Location::messages(&name)) { "Messages" }
+        @if cx.console.config.shows_messages { a.button.primary href=(Location::messages(&name)) { "Messages" } }
     }))
 }
 
@@ -285,27 +285,6 @@ fn partitions(cx: &Context, topic: &Topic, logs: &Logs) -> Markup {
     .render(&cx.location, rows.collect())
 }
 
-/// Renders a configuration value, with a readable form of sizes and durations.
-pub(super) fn config_value(entry: &ConfigEntry) -> Cell {
-    let Some(value) = &entry.value else {
-        return Cell::text("");
-    };
-    let readable =
-        value
-            .parse::<f64>()
-            .ok()
-            .and_then(|number| match entry.name.rsplit('.').next()? {
-                "ms" | "bytes" if !(0.0..9e18).contains(&number) => Some("unlimited".to_owned()),
-                "ms" if number >= 1000.0 => Some(format::millis(number)),
-                "bytes" if number >= 1000.0 => Some(format::bytes(number)),
-                _ => None,
-            });
-    Cell::custom(
-        value,
-        html! { span.mono { (value) } @if let Some(readable) = readable { " " span.muted { "(" (readable) ")" } } },
-    )
-}
-
 /// Returns a topic's `storage.mode`, if the user may read it.
 async fn storage_mode(cx: &mut Context, topic: &str) -> String {
     let entries = cx.client.configs(topic).await.unwrap_or_default();
@@ -313,30 +292,4 @@ async fn storage_mode(cx: &mut Context, topic: &str) -> String {
     entry
         .and_then(|it| it.value)
         .unwrap_or_else(|| format::UNKNOWN.to_owned())
-}
-
-async fn configs(cx: &mut Context, topic: &str) -> Result<Markup> {
-    let entries = cx.client.configs(topic).await?;
-    let rows = entries.iter().map(|entry| {
-        let source = match (entry.is_override, entry.is_set) {
-            (true, _) => Cell::badge("Topic", Tone::Good),
-            (false, true) => Cell::text("Broker"),
-            (false, false) => Cell::text("Default"),
-        };
-        let actions = html! {
-            @if entry.is_override { (form::change_button("reset-config", "Reset", "link", &[("topic", topic), ("key", &entry.name)])) }
-            (form::open_button("set-config", "Edit", "link", &[("key", &entry.name), ("value", entry.value.as_deref().unwrap_or_default())]))
-        };
-        vec![Cell::code(&entry.name), config_value(entry), source, Cell::actions(actions)]
-    });
-    let table = Table {
-        id: "configs",
-        columns: &["Key", "Value", "Source", ""],
-        order: "-Source",
-        if_empty: "The broker reports no configuration.",
-    };
-    let fields = html! { (form::hidden("topic", topic)) (form::required("Key", "key", "")) (form::optional("Value", "value", "")) };
-    Ok(
-        html! { (table.render(&cx.location, rows.collect())) (form::dialog(&cx.session, "set-config", "Edit the configuration", &fields)) },
-    )
 }

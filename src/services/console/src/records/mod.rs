@@ -1,5 +1,6 @@
 //! Reading, filtering and rendering records.
 
+pub(crate) mod download;
 pub(crate) mod filter;
 mod json;
 pub(crate) mod render;
@@ -22,25 +23,30 @@ pub(crate) type Cursor = BTreeMap<i32, i64>;
 
 /// Encodes a cursor as `0-17.1-4`.
 pub(crate) fn encode_cursor(cursor: &Cursor) -> String {
-    let pairs = cursor
-        .iter()
+    encode_positions(cursor.clone())
+}
+
+fn encode_positions(positions: impl IntoIterator<Item = (i32, i64)>) -> String {
+    let pairs = positions
+        .into_iter()
         .map(|(partition, offset)| format!("{partition}-{offset}"));
     pairs.collect::<Vec<_>>().join(".")
 }
 
 fn cursor_of(location: &Location) -> Result<Option<Cursor>> {
+    location.get("cursor").map(decode_positions).transpose()
+}
+
+fn decode_positions<T: FromIterator<(i32, i64)>>(text: &str) -> Result<T> {
     let pair = |text: &str| {
         let (partition, offset) = text.split_once('-')?;
         Some((partition.parse().ok()?, offset.parse().ok()?))
     };
-    let invalid = || ConsoleError::Invalid("The link's cursor is malformed.".to_owned());
-    let parse = |text: &str| {
-        text.split('.')
-            .map(pair)
-            .collect::<Option<_>>()
-            .ok_or_else(invalid)
-    };
-    location.get("cursor").map(parse).transpose()
+    let invalid = || ConsoleError::Invalid("The link's offsets are malformed.".to_owned());
+    text.split('.')
+        .map(pair)
+        .collect::<Option<_>>()
+        .ok_or_else(invalid)
 }
 
 /// Returns the online partitions that the URL selects.

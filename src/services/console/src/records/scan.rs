@@ -20,7 +20,7 @@ use crate::context::Context;
 use crate::error::Result;
 use crate::kafka;
 
-const PAGE_RECORDS: usize = 50;
+pub(super) const PAGE_RECORDS: usize = 50;
 /// A scan returns what it has found after this time, and the user can continue it.
 pub(crate) const SCAN_TIME_MAX: Duration = Duration::from_secs(4);
 /// Partitions that are read at once. Each holds up to a page of matches.
@@ -32,6 +32,8 @@ const POLL_WAIT: Duration = Duration::from_millis(100);
 /// One page of a scan.
 pub(crate) struct ScanResult {
     pub(crate) rows: Vec<Markup>,
+    /// The partition and offset of each row.
+    pub(crate) positions: Vec<(i32, i64)>,
     /// The position to continue from, or `None` if everything was read.
     pub(crate) next: Option<Cursor>,
     pub(crate) examined: usize,
@@ -101,9 +103,10 @@ pub(crate) async fn scan(cx: &mut Context, topic: &Topic) -> Result<ScanResult> 
     let next: Cursor = unfinished
         .map(|(index, scan)| (*index, scan.position))
         .collect();
-    let row = |(index, rank): &(i32, usize)| scanner.partitions[index].matches[*rank].row.clone();
+    let found = |(index, rank): (i32, usize)| &scanner.partitions[&index].matches[rank];
     Ok(ScanResult {
-        rows: order.iter().map(row).collect(),
+        rows: order.iter().map(|it| found(*it).row.clone()).collect(),
+        positions: order.iter().map(|it| (it.0, found(*it).offset)).collect(),
         is_timed_out: !next.is_empty() && Instant::now() >= deadline,
         next: (!next.is_empty()).then_some(next),
         examined: scanner.examined,

@@ -207,12 +207,30 @@ pub(crate) fn render(
     document(page.status, title, &body)
 }
 
+/// Returns whether the console was started with what the section at `path` needs.
+fn is_available(console: &Console, path: &str) -> bool {
+    let config = &console.config;
+    match path {
+        "/messages" => config.shows_messages,
+        "/query" => config.shows_messages && config.analytics.is_some(),
+        "/schemas" => config.registry.is_some(),
+        "/connectors" | "/cdc" | "/transforms" | "/pipelines" | "/views" | "/sinks"
+        | "/indexes" => config.analytics.is_some(),
+        "/gateways" => !config.gateways.is_empty(),
+        "/latency" => !console.admin_apis.all().is_empty(),
+        _ => true,
+    }
+}
+
 fn sidebar(console: &Console, session: &Session, current: Option<&str>) -> Markup {
+    let sections = SECTIONS
+        .into_iter()
+        .filter(|(_, paths, _)| is_available(console, paths[0]));
     html! {
         aside {
             (brand())
             nav aria-label="Main" {
-                @for (label, paths, icon) in SECTIONS {
+                @for (label, paths, icon) in sections {
                     a href=(paths[0]) aria-current=[(Some(label) == current).then_some("page")] {
                         svg viewBox="0 0 22 22" aria-hidden="true" { path d=(icon) {} }
                         (label)

@@ -1,0 +1,116 @@
+//! Changes to the configuration of a topic, a broker or all brokers.
+
+use std::slice::from_ref;
+
+use tailwater_client::{ConfigChange, ConfigResource};
+use tailwater_metadata::config::BrokerSettings;
+
+use crate::error::{ConsoleError, Result};
+use crate::kafka::{Kafka, why_without_effect};
+use crate::location::Location;
+
+/// A change to one key.
+#[derive(Clone)]
+pub(crate) struct ConfigEdit {
+    resource: ConfigResource,
+    change: ConfigChange,
+    is_secret: bool,
+    pub(super) details: Vec<(String, String)>,
+    pub(super) destination: Location,
+}
+
+impl ConfigEdit {
+    /// Parses the form `set-config` or `reset-config`.
+    pub(super) async fn parse(client: &mut Kafka, form: &str, fields: &Location) -> Result<Self> {
+        let (key, broker) = (fields.required("key")?.trim(), fields.number("broker")?);
+        let (mut resource, destination) = match broker {
+            Some(id) => (ConfigResource::Broker(id), Location::broker(id)),
+            None => {
+                let topic = fields.required("topic")?;
+                (
+                    ConfigResource::Topic(topic.to_owned()),
+                    Location::topic(topic).with("tab", "configs"),
+                )
+            }
+        };
+        let entry = client.resource_configs(&resource).await?.remove(key);
+        // Kafka stores a misspelled key without an error.
+        if broker.is_some() && entry.is_none() && BrokerSettings::base_name(key).is_none() {
+            return Err(ConsoleError::Invalid(format!(
+                "The broker has no key `{key}`."
+            )));
+        }
+        let mut notes = Vec::from_iter(entry.as_ref().and_then(why_without_effect));
+        if broker.is_some() && fields.get("scope") == Some("cluster") {
+            resource = ConfigResource::ClusterDefault;
+            if entry.as_ref().is_some_and(|it| it.is_override) {
+                notes.push("This broker keeps its own value until you reset that.");
+            }
+        }
+        let current = entry
+            .as_ref()
+            .and_then(|it| it.value.as_deref())
+            .map(|value| ("Current value", value));
+        let details = current
+            .into_iter()
+            .chain(notes.into_iter().map(|note| ("Note", note)));
+        let details = details
+            .map(|(label, text)| (label.to_owned(), text.to_owned()))
+            .collect();
+        let change = match form {
+            "set-config" => ConfigChange::Set(
+                key.to_owned(),
+                fields.get("value").unwrap_or_default().to_owned(),
+            ),
+            _ => ConfigChange::Reset(key.to_owned()),
+        };
+        let is_secret = entry
+            .as_ref()
+            .map_or_else(|| BrokerSettings::is_secret(key), |it| it.is_sensitive);
+        Ok(Self {
+            resource,
+            change,
+            is_secret,
+            details,
+            destination,
+        })
+    }
+
+    pub(super) async fn send(&self, client: &mut Kafka, only_validate: bool) -> Result<()> {
+        Ok(Box::pin(client.alter_resource_configs(
+            &self.resource,
+            from_ref(&self.change),
+            only_validate,
+        ))
+        .await?)
+    }
+
+    pub(super) fn describe(&self) -> (&'static str, &'static str, String) {
+        let owner = match &self.resource {
+            ConfigResource::Topic(name) => format!("topic `{name}`"),
+            ConfigResource::ClusterDefault => "all brokers".to_owned(),
+            other => other.to_string(),
+        };
+        match &self.change {
+            ConfigChange::Set(key, _) if self.is_secret => {
+                ("Set", "Set", format!("`{key}` on {owner}"))
+            }
+            ConfigChange::Set(key, value) => ("Set", "Set", format!("`{key}={value}` on {owner}")),
+            ConfigChange::Reset(key) => (
+                "Reset",
+                "Reset",
+                format!("`{key}` of {owner} to its default"),
+            ),
+        }
+    }
+
+    pub(super) fn warning(&self) -> Option<&'static str> {
+        let (ConfigChange::Set(key, _) | ConfigChange::Reset(key)) = &self.change;
+        let mentions = |words: &[&str]| words.iter().any(|word| key.contains(word));
+        if mentions(&["retention", "cleanup.policy"]) {
+            return Some("This setting can make the broker delete messages.");
+        }
+        mentions(&["listener", "ssl.", "sasl.", "max.connection"])
+            .then_some("A mistake here can keep clients, and this console, from connecting.")
+    }
+}

@@ -1,0 +1,154 @@
+//! Changes to the subjects of the schema registry.
+
+use maud::Markup;
+use tailwater_schema::{
+    CompatibilityLevel, Reference, RegistryClient, RegistryError, SchemaSource,
+};
+
+use super::parse::pairs;
+use crate::context::Context;
+use crate::error::{ConsoleError, Result};
+use crate::location::Location;
+use crate::pages::schemas::{diff, text};
+
+/// A change to one subject.
+#[derive(Clone)]
+pub(crate) struct SchemaChange {
+    subject: String,
+    operation: Operation,
+    /// The differences from the latest version. They are taken for the confirmation, so the session does not keep them.
+    pub(super) preview: Option<Markup>,
+}
+
+#[derive(Clone)]
+enum Operation {
+    Register(SchemaSource),
+    SetCompatibility(CompatibilityLevel),
+    /// A soft deletion of one version, or of all.
+    Delete(Option<i32>),
+}
+
+impl SchemaChange {
+    pub(super) const FORMS: [&str; 3] = ["register-schema", "set-compatibility", "delete-schema"];
+
+    /// Parses and validates one of [`Self::FORMS`].
+    pub(super) async fn parse(cx: &mut Context, form: &str, fields: &Location) -> Result<Self> {
+        let subject = fields.required("subject")?.to_owned();
+        let operation = match form {
+            "register-schema" => Operation::Register(source(fields)?),
+            "set-compatibility" => Operation::SetCompatibility(
+                fields
+                    .required("level")?
+                    .parse()
+                    .map_err(ConsoleError::Invalid)?,
+            ),
+            _ => Operation::Delete(fields.number("version")?),
+        };
+        let mut preview = None;
+        if let Operation::Register(source) = operation.clone() {
+            let subject = subject.clone();
+            let validated = cx
+                .console
+                .call_registry(&cx.session, move |it| Ok(validate(it, &subject, &source)));
+            preview = Some(validated.await??);
+        }
+        Ok(Self {
+            subject,
+            operation,
+            preview,
+        })
+    }
+
+    pub(super) fn apply(self, registry: &RegistryClient) -> std::result::Result<(), RegistryError> {
+        match self.operation {
+            Operation::Register(source) => registry.register(&self.subject, &source).map(drop),
+            Operation::SetCompatibility(level) => {
+                registry.set_compatibility(Some(&self.subject), level)
+            }
+            Operation::Delete(version) => registry.delete(&self.subject, version, false).map(drop),
+        }
+    }
+
+    pub(super) fn describe(&self) -> (&'static str, &'static str, String) {
+        let subject = format!("subject `{}`", self.subject);
+        match self.operation {
+            Operation::Register(_) => (
+                "Register",
+                "Registered",
+                format!("a new version of {subject}"),
+            ),
+            Operation::SetCompatibility(level) => (
+                "Set",
+                "Set",
+                format!("the compatibility of {subject} to {level}"),
+            ),
+            Operation::Delete(Some(version)) => (
+                "Delete",
+                "Deleted",
+                format!("version {version} of {subject}"),
+            ),
+            Operation::Delete(None) => ("Delete", "Deleted", subject),
+        }
+    }
+
+    pub(super) fn warning(&self) -> Option<&'static str> {
+        matches!(self.operation, Operation::Delete(_)).then_some(
+            "Producers can no longer look it up. Existing messages can still be decoded.",
+        )
+    }
+
+    pub(super) fn destination(&self) -> Location {
+        match self.operation {
+            Operation::Delete(_) => Location::new("/schemas"),
+            _ => Location::subject(&self.subject),
+        }
+    }
+}
+
+fn source(fields: &Location) -> Result<SchemaSource> {
+    let reference = |(name, target): (String, String)| {
+        let (subject, version) = target.rsplit_once(':')?;
+        Some(Reference {
+            name,
+            subject: subject.to_owned(),
+            version: version.parse().ok()?,
+        })
+    };
+    let references: Option<_> = pairs(fields, "references")?
+        .into_iter()
+        .map(reference)
+        .collect();
+    Ok(SchemaSource {
+        schema_type: fields
+            .required("format")?
+            .parse()
+            .map_err(ConsoleError::Invalid)?,
+        schema: fields.required("schema")?.replace("\r\n", "\n"),
+        references: references.ok_or_else(|| {
+            ConsoleError::Invalid("Write each reference as `name=subject:version`.".to_owned())
+        })?,
+    })
+}
+
+/// Checks that a schema would become the subject's latest version. Returns its differences from the current one.
+fn validate(registry: &RegistryClient, subject: &str, source: &SchemaSource) -> Result<Markup> {
+    // Registering it again would succeed without making it the latest.
+    if let Some(found) = registry.lookup(subject, source)? {
+        return Err(ConsoleError::Invalid(format!(
+            "This schema is already version {}.",
+            found.version
+        )));
+    }
+    let reasons = registry.check(subject, source)?;
+    if !reasons.is_empty() {
+        return Err(ConsoleError::Invalid(format!(
+            "The schema is incompatible with `{subject}`.\n{}",
+            reasons.join("\n")
+        )));
+    }
+    let latest = match registry.version(subject, None) {
+        Err(RegistryError::Rejected { status: 404, .. }) => String::new(),
+        latest => text(&latest?.source),
+    };
+    Ok(diff(&latest, &text(source)))
+}

@@ -1,0 +1,108 @@
+//! The configuration of a topic or a broker, and the dialog that edits it.
+
+use maud::{Markup, html};
+use tailwater_client::{ConfigResource, ConfigSource, DescribedConfig};
+
+use crate::context::Context;
+use crate::error::Result;
+use crate::kafka::why_without_effect;
+use crate::view::table::{Cell, Table};
+use crate::view::{Tone, badge, form, format};
+
+const TABLE: Table<'static> = Table {
+    id: "configs",
+    columns: &["Key", "Value", "Source", ""],
+    order: "Source",
+    if_empty: "The broker reports no configuration.",
+};
+
+pub(super) async fn of_topic(cx: &mut Context, topic: &str) -> Result<Markup> {
+    let resource = ConfigResource::Topic(topic.to_owned());
+    editor(
+        cx,
+        &resource,
+        ("topic", topic),
+        form::hidden("topic", topic),
+    )
+    .await
+}
+
+pub(super) async fn of_broker(cx: &mut Context, id: i32) -> Result<Markup> {
+    let name = id.to_string();
+    let fields = html! {
+        (form::hidden("broker", &name))
+        (form::select("Apply to", "scope", &[("broker", "This broker"), ("cluster", "All brokers without a value of their own")], None))
+    };
+    editor(cx, &ConfigResource::Broker(id), ("broker", &name), fields).await
+}
+
+/// Renders the table and its dialog. `owner` and `fields` name the resource in a reset and in the dialog.
+async fn editor(
+    cx: &mut Context,
+    resource: &ConfigResource,
+    owner: (&str, &str),
+    fields: Markup,
+) -> Result<Markup> {
+    let entries = Box::pin(cx.client.resource_configs(resource)).await?;
+    let is_broker = matches!(resource, ConfigResource::Broker(_));
+    let rows = entries.iter().map(|(key, entry)| {
+        let is_shared = is_broker && entry.source == ConfigSource::ClusterDefault;
+        let mut selected = vec![owner, ("key", key.as_str())];
+        selected.extend(is_shared.then_some(("scope", "cluster")));
+        let filled = [&selected[..], &[("value", entry.value.as_deref().unwrap_or_default())][..]].concat();
+        let actions = html! {
+            @if entry.is_override || is_shared { (form::change_button("reset-config", "Reset", "link", &selected)) }
+            @if entry.is_read_only { span.muted title="It can be set only at startup" { "Read-only" } }
+            @else { (form::open_button("set-config", "Edit", "link", &filled)) }
+        };
+        vec![key_cell(key, entry), value_cell(key, entry), source_cell(entry), Cell::actions(actions)]
+    });
+    let fields = html! { (form::required("Key", "key", "")) (form::optional("Value", "value", "")) (fields) };
+    Ok(
+        html! { (TABLE.render(&cx.location, rows.collect())) (form::dialog(&cx.session, "set-config", "Edit the configuration", &fields)) },
+    )
+}
+
+fn key_cell(key: &str, entry: &DescribedConfig) -> Cell {
+    let mark = why_without_effect(entry).map(|_| "No effect");
+    let markup = html! {
+        span title=[entry.documentation.as_deref()] { span.mono { (key) } @if let Some(mark) = mark { " " (badge(mark, Tone::Neutral)) } }
+    };
+    Cell::custom(&format!("{key} {}", mark.unwrap_or_default()), markup)
+}
+
+/// Renders a value, with a readable form of sizes and durations.
+fn value_cell(key: &str, entry: &DescribedConfig) -> Cell {
+    let Some(value) = &entry.value else {
+        let is_hidden = entry.is_sensitive && entry.source != ConfigSource::Default;
+        return Cell::text(if is_hidden { "(hidden)" } else { "" });
+    };
+    let readable = value
+        .parse::<f64>()
+        .ok()
+        .and_then(|number| match key.rsplit('.').next()? {
+            "ms" | "bytes" if !(0.0..9e18).contains(&number) => Some("unlimited".to_owned()),
+            "ms" if number >= 1000.0 => Some(format::millis(number)),
+            "bytes" if number >= 1000.0 => Some(format::bytes(number)),
+            _ => None,
+        });
+    Cell::custom(
+        value,
+        html! { span.mono { (value) } @if let Some(readable) = readable { " " span.muted { "(" (readable) ")" } } },
+    )
+}
+
+/// Renders a value's source. Sources sort by precedence.
+fn source_cell(entry: &DescribedConfig) -> Cell {
+    let (rank, name) = match entry.source {
+        ConfigSource::Topic | ConfigSource::Resource => ('a', "Topic"),
+        ConfigSource::Broker => ('b', "Broker"),
+        ConfigSource::ClusterDefault => ('c', "All brokers"),
+        ConfigSource::Static => ('d', "Startup"),
+        ConfigSource::Default => ('e', "Default"),
+    };
+    Cell::custom(
+        &format!("{rank} {name}"),
+        html! { @if entry.is_override { (badge(name, Tone::Good)) } @else { (name) } },
+    )
+}
