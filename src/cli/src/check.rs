@@ -10,7 +10,7 @@ use tailwater_terminal::counted;
 use tailwater_terminal::table::Column;
 
 use crate::admin_api::{AdminApiClient, duration};
-use crate::cluster::check_health;
+use crate::cluster::{ExpectedBrokers, check_health};
 use crate::latency::seconds;
 use crate::nodes::NodeArgs;
 use crate::output::Output;
@@ -64,6 +64,13 @@ pub(crate) enum Check {
     ///
     /// UNKNOWN: something could not be checked, as without Describe and DescribeConfigs on the cluster.
     Cluster {
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Check which brokers are running or have replicas, before or after scaling a cluster
+    Brokers {
+        #[command(flatten)]
+        expected: ExpectedBrokers,
         #[command(flatten)]
         target: Target,
     },
@@ -215,6 +222,7 @@ impl Check {
                 ))
             }
             Check::Cluster { target } => check_health(target),
+            Check::Brokers { expected, target } => expected.check(target),
             Check::Ready { in_sync, admin_api } => {
                 let path = if *in_sync {
                     "/readyz/in-sync"

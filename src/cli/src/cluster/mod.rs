@@ -3,6 +3,7 @@
 mod balancer;
 mod brokers;
 mod bucket;
+mod expected;
 mod health;
 mod mover;
 mod planner_input;
@@ -17,6 +18,7 @@ use tailwater_metadata::planner::Goal;
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::notice;
 
+pub(crate) use self::expected::ExpectedBrokers;
 pub(crate) use self::health::check_health;
 use self::mover::{MoveOptions, Moves};
 use self::snapshot::Snapshot;

@@ -1,0 +1,60 @@
+//! `check brokers`: compares a cluster with the brokers that a deployment expects.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use tailwater_settings::client::Target;
+use tailwater_terminal::counted;
+
+use super::snapshot::Snapshot;
+use crate::check::{CRITICAL, OK};
+
+/// The conditions of `check brokers`.
+#[derive(Debug, Args)]
+#[group(required = true, multiple = true)]
+pub(crate) struct ExpectedBrokers {
+    /// Require that these brokers are running and not fenced
+    #[arg(long, value_name = "ID,...", value_delimiter = ',')]
+    running: Vec<i32>,
+    /// Require that no other broker has a replica. Covers only the topics that you may describe
+    #[arg(long, value_name = "ID,...", value_delimiter = ',')]
+    replicas_on: Option<Vec<i32>>,
+}
+
+impl ExpectedBrokers {
+    /// Returns the check's exit code and message.
+    pub(crate) fn check(&self, target: &Target) -> anyhow::Result<(u8, String)> {
+        let snapshot = Snapshot::read(&mut target.connect()?)?;
+        let mut findings = Vec::new();
+        for id in &self.running {
+            if !snapshot.cluster.brokers.contains_key(id) {
+                findings.push(format!("broker {id} is not running"));
+            }
+        }
+        let mut replica_counts = BTreeMap::<i32, usize>::new();
+        for id in snapshot.partitions().flat_map(|(_, it)| it.replicas.iter()) {
+            *replica_counts.entry(*id).or_default() += 1;
+        }
+        for (id, count) in replica_counts {
+            if self
+                .replicas_on
+                .as_ref()
+                .is_some_and(|ids| !ids.contains(&id))
+            {
+                let replicas = counted(count, "replica");
+                findings.push(format!(
+                    "broker {id} has {replicas}: run `tailwater cluster decommission {id}`"
+                ));
+            }
+        }
+        if !findings.is_empty() {
+            return Ok((CRITICAL, findings.join("; ")));
+        }
+        let brokers = counted(snapshot.cluster.brokers.len(), "running broker");
+        let partitions = counted(snapshot.partitions().count(), "partition");
+        Ok((
+            OK,
+            format!("{brokers}, {partitions} that this user may describe"),
+        ))
+    }
+}
