@@ -10,7 +10,7 @@ use signal_hook::flag::register_conditional_shutdown;
 use signal_hook::iterator::{Handle, Signals};
 use tailwater_admin::{AdminAuth, OtlpConfig, StatusHandle};
 use tailwater_server::{Counters, RunningServer, Server, ServerConfig, Shutdown};
-use tailwater_settings::logging::{self, COUNTERS_TARGET, LogFormat};
+use tailwater_settings::logging::{self, COUNTERS_TARGET, LogConfig, LogFormat};
 use tailwater_settings::{CommandLine, Settings};
 use tailwater_shards::MemoryDir;
 use tailwater_terminal::{print_banner, to_message};
@@ -60,7 +60,10 @@ impl Node {
         let memory_dir = boot::in_memory::create_dir(&mut settings)?;
         let secure = secure.then(|| secure::prepare(&mut settings)).transpose()?;
         let mut config = boot::server_config(&settings)?;
-        config.security.services_user = secure.as_ref().and_then(|it| it.services_user.clone());
+        if let Some(secure) = &secure {
+            let user = &mut config.security.services_user;
+            user.clone_from(&secure.services_user);
+        }
         Ok(Self {
             admin_address: boot::admin_address(&settings)?,
             admin_auth: boot::admin_auth(&settings, &config)?,
@@ -79,11 +82,11 @@ impl Node {
     /// # Errors
     /// A port, the data directory or the host is unusable. The error is a message for the user.
     pub fn start(mut self) -> Result<RunningNode, String> {
-        let log_format = LogFormat::of(&self.settings)?;
-        let log = logging::start(log_format)?;
+        let log_config = LogConfig::of(&self.settings)?;
+        let log = logging::start(&log_config)?;
         self.config.process.loggers = Some(Arc::new(ProcessLoggers(log.levels)));
         // A collector of JSON events does not see the banner.
-        if log_format == LogFormat::Json {
+        if log_config.format == LogFormat::Json {
             logging::log_build();
         }
         panic_hook::abort_on_panic();

@@ -310,6 +310,18 @@ impl ServerExchange {
     /// # Errors
     /// The message is malformed, the proof is wrong, or the account is unknown.
     pub fn finish(&self, message: &[u8]) -> Result<(Principal, String), ScramError> {
+        self.finish_as(&self.account, message)
+    }
+
+    /// Verifies the proof against `account`, which must have the challenge's salt and iteration count.
+    ///
+    /// # Errors
+    /// Fails like [`Self::finish`].
+    pub fn finish_as(
+        &self,
+        account: &Account,
+        message: &[u8],
+    ) -> Result<(Principal, String), ScramError> {
         let message = text(message)?;
         let (without_proof, proof) = message.rsplit_once(",p=").ok_or(ScramError::Malformed)?;
         let mut parts = without_proof.split(',');
@@ -322,7 +334,7 @@ impl ServerExchange {
         }
         let auth_message = format!("{},{},{without_proof}", self.first.bare, self.challenge());
         // An unknown account takes the same steps, so that timing does not reveal it.
-        let expected_key = self.account.stored_key(self.mechanism);
+        let expected_key = account.stored_key(self.mechanism);
         let signature = self.mechanism.hmac(expected_key, auth_message.as_bytes());
         let mut client_key = decoded(proof)?;
         if client_key.len() != signature.as_ref().len() {
@@ -331,7 +343,7 @@ impl ServerExchange {
         mix(&mut client_key, signature.as_ref());
         let stored_key = self.mechanism.digest(&client_key);
         let matches = bool::from(stored_key.as_ref().ct_eq(expected_key));
-        let (true, Account::Known(principal, credential)) = (matches, &self.account) else {
+        let (true, Account::Known(principal, credential)) = (matches, account) else {
             return Err(ScramError::InvalidCredentials);
         };
         let proof = self

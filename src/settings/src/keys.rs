@@ -64,7 +64,7 @@ const LEADING_KEYS: &[Key] = &[
         name: "admin",
         shape: "HOST:PORT",
         default: None,
-        doc: "Address of the admin HTTP API, which serves /metrics, /healthz, /readyz, /v1/latency and /v1/slow. Remote clients must authenticate with a bearer token or a client certificate. /healthz and /readyz need no authentication. Default: disabled.",
+        doc: "Address of the admin HTTP API, which serves /metrics, /healthz (or /health), /readyz (or /ready), /v1/latency and /v1/slow. Remote clients must authenticate with a bearer token or a client certificate. The health and readiness checks need no authentication. Default: disabled.",
     },
     Key {
         name: "admin-token",
@@ -149,6 +149,12 @@ const LEADING_KEYS: &[Key] = &[
         shape: "NAME,...",
         default: None,
         doc: "Services to run in a separate process: `console`, `registry`, `http` and, in the full edition, `analytics`, `edge` and the gateways `mqtt`, `amqp`, `redis`, `grpc` and `graphql`, or `none`. Default: none for a broker; all for the playground and for `tailwater services`.",
+    },
+    Key {
+        name: "services-user",
+        shape: "NAME=FILE",
+        default: None,
+        doc: "SASL user for the client-config files of the registry, analytics and mqtt services, whose password is the first line of FILE. It is created once, and every startup gives it the ACLs that the enabled ones need.",
     },
     Key {
         name: "services-listener",
@@ -261,6 +267,12 @@ const TRAILING_KEYS: &[Key] = &[
         shape: "N",
         default: Some("1"),
         doc: "Requests per second and shard that are exported as traces even if they are not slow, from 0 to 100.",
+    },
+    Key {
+        name: "log-level",
+        shape: "LEVEL,...",
+        default: None,
+        doc: "Log level: off, error, warn, info, debug or trace. LOGGER=LEVEL applies to one logger, as in info,tailwater_storage=debug. TAILWATER_LOG also sets it. Default: warn, and info for state changes, elections and the console.",
     },
     Key {
         name: "log-format",
@@ -407,6 +419,12 @@ const TRAILING_KEYS: &[Key] = &[
         doc: "File whose first line is the secret with which nodes authenticate each other: at least 32 random characters, the same on all nodes. Required in a cluster that uses TLS, SASL or ACLs.",
     },
     Key {
+        name: "cluster-secondary-secret-file",
+        shape: "FILE",
+        default: None,
+        doc: "File with another secret that this node accepts from other nodes, while the cluster secret is rotated.",
+    },
+    Key {
         name: "cluster-ca",
         shape: "FILE",
         default: None,
@@ -453,6 +471,12 @@ const TRAILING_KEYS: &[Key] = &[
         shape: "LIST",
         default: None,
         doc: "CPUs to pin shards to, such as 0,2-3. Default: the CPUs available to this process, in order.",
+    },
+    Key {
+        name: "no-cpu-pinning",
+        shape: SWITCH,
+        default: Some("false"),
+        doc: "Let the kernel run the shards on any CPU available to this process. Use it where other programs share the CPUs, as in a container without exclusive cores.",
     },
     Key {
         name: "poll",

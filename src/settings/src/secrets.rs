@@ -20,6 +20,7 @@ const CERTIFICATE_KEYS: [&str; 2] = [
 pub(super) fn is_hidden(name: &str, value: &str) -> bool {
     // These keys take a file path, but a user may pass the secret itself by mistake.
     matches!(name, "admin-token" | "cluster-secret-file" | "first-user" | "otlp-headers")
+        || matches!(name, "cluster-secondary-secret-file" | "services-user")
         || matches!(name, "encryption-key" | "encryption-previous-key")
         // A URL may have credentials in its user information or its query.
         || (matches!(name, "otlp-endpoint" | "remote-storage" | "read-only") && value.contains(['@', '?']))

@@ -8,7 +8,9 @@ import time
 import pytest
 from clients.diff.batches import batch
 
+from system.cluster import faults, replicas
 from system.cluster.rpc import IDENTIFY, rpc_frame, send_to_cluster_listener
+from system.cluster.workload import Workload
 from system.harness.cluster import VOTERS
 from system.harness.node import AuthenticationFailed, Login, NamespaceNode
 
@@ -105,3 +107,35 @@ def test_secure(cluster):
     on_all_nodes(cluster, "the removed ACL is gone", lambda node: (produce(node, ALICE, "orders") or [0])[0] == TOPIC_AUTHORIZATION_FAILED)
     cluster.command("users", "remove", ALICE.name, "-y", at=second)
     on_all_nodes(cluster, "the removed user is rejected", lambda node: not can_authenticate(node, ALICE))
+
+
+def test_secret_is_rotated_under_load(cluster):
+    old, new, wrong = files = [cluster.work / f"{name}.secret" for name in ("old", "new", "wrong")]
+    for file in files:
+        file.write_text(os.urandom(24).hex())
+
+    def check_rejected(secret, node_id):
+        outsider = NamespaceNode(cluster, node_id, ["--voters", VOTERS, "--cluster-advertise", f"h{node_id}:9093"])
+        outsider.start("--cluster-secret-file", secret)
+        outsider.wait_for_log("different cluster secret")
+        outsider.kill()
+
+    def restart_in_turn(*flags):
+        for node in cluster.running():
+            node.stop()
+            # The other two must form a quorum, also when they are at different steps.
+            workload.wait_for_acknowledgements()
+            node.start(*flags)
+            faults.recover(cluster, workload)
+
+    for node in cluster.add_voters():
+        node.start("--cluster-secret-file", old)
+    cluster.wait_until_replicated()
+    workload = Workload(cluster, producers_only=True)
+    restart_in_turn("--cluster-secret-file", old, "--cluster-secondary-secret-file", new)
+    check_rejected(wrong, 4)
+    restart_in_turn("--cluster-secret-file", new, "--cluster-secondary-secret-file", old)
+    restart_in_turn("--cluster-secret-file", new)
+    check_rejected(old, 5)
+    assert not [node for node in cluster.running() if "different cluster secret" in node.log.read_text()]
+    replicas.finish(cluster, workload)

@@ -45,6 +45,7 @@ pub(crate) fn cluster_config(settings: &Settings) -> Result<Option<ClusterConfig
             "cluster-listen",
             "cluster-advertise",
             "cluster-secret-file",
+            "cluster-secondary-secret-file",
             "cluster-ca",
         ];
         let values = values.map(|name| (name, settings.value(name).is_some()));

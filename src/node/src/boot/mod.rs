@@ -34,6 +34,7 @@ pub(crate) use cluster::voters;
 pub(crate) use otlp::otlp_config;
 
 use crate::machine;
+use crate::secure::services;
 use tailwater_settings::{
     BrokerKeys, CommandLine, Settings, SettingsError, Source, cpu_list, duration, number,
     parse_listen_address, size, words,
@@ -183,6 +184,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         node_id: required(settings, "node-id", |text| number(text, 0, i32::MAX))?,
         cpus,
         poll,
+        is_pinned: is_pinned(settings)?,
         napi_busy_poll_us: napi_busy_poll_us(settings, poll)?,
         engine: settings.parse("engine", |text| {
             words(text, &Engine::REAL.map(|engine| (engine.name(), engine)))
@@ -225,6 +227,14 @@ fn series_limits(settings: &Settings) -> Result<SeriesLimits, SettingsError> {
     })
 }
 
+fn user_with_password(text: &str) -> Result<FirstUser, String> {
+    let (name, file) = text.split_once('=').ok_or("expected NAME=FILE")?;
+    Ok(FirstUser {
+        name: name.to_owned(),
+        password: first_line(file)?,
+    })
+}
+
 fn security(settings: &Settings) -> Result<SecurityConfig, SettingsError> {
     let token_secret = settings.value("delegation.token.secret.key");
     // As in Kafka, the delegation token secret is trimmed, and an empty secret disables delegation tokens.
@@ -233,18 +243,17 @@ fn security(settings: &Settings) -> Result<SecurityConfig, SettingsError> {
         .filter(|secret| !secret.is_empty());
     Ok(SecurityConfig {
         cluster_secret: settings.parse("cluster-secret-file", first_line)?,
+        cluster_secondary_secret: settings.parse("cluster-secondary-secret-file", first_line)?,
         cluster_trust: settings
             .value("cluster-ca")
             .map(|(file, _)| Keystore::file(file)),
         token_secret: token_secret.map(|secret| Secret(secret.to_owned())),
-        first_user: settings.parse("first-user", |text| {
-            let (name, file) = text.split_once('=').ok_or("expected NAME=FILE")?;
-            Ok(FirstUser {
-                name: name.to_owned(),
-                password: first_line(file)?,
-            })
+        first_user: settings.parse("first-user", user_with_password)?,
+        services_user: settings.parse("services-user", |text| {
+            let user = user_with_password(text)?;
+            let acls = services::acls(&user.name, &services::with_own_user(settings), settings);
+            Ok((user, acls))
         })?,
-        services_user: None,
         audit_log: settings.parse("audit-log", |text| match text {
             "" | "topic:" => Err("expected a file, or topic:NAME".to_owned()),
             topic if topic.starts_with("topic:") => Ok(topic.to_owned()),
@@ -410,6 +419,15 @@ fn poll(settings: &Settings) -> Result<PollMode, SettingsError> {
             ],
         )
     })
+}
+
+fn is_pinned(settings: &Settings) -> Result<bool, SettingsError> {
+    let is_pinned = !settings.switch("no-cpu-pinning")?;
+    if !is_pinned && settings.is_set("cpus") {
+        let reason = "conflicts with `no-cpu-pinning`: remove one, or restrict the whole process with taskset";
+        return Err(settings.reject("cpus", reason.to_owned()));
+    }
+    Ok(is_pinned)
 }
 
 /// Returns one CPU per shard, taken from `cpus` if set, otherwise from the CPUs available to this process.

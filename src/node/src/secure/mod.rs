@@ -5,7 +5,7 @@
 //!
 //! Passwords are never printed, only the paths of the files that contain them. Only their owner can read those files.
 
-mod services;
+pub(crate) mod services;
 
 use std::fmt::Write as _;
 use std::fs;
@@ -52,6 +52,7 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
     for set in [
         "tls-cert",
         "first-user",
+        "services-user",
         "ssl.keystore.location",
         "authorizer.class.name",
     ] {

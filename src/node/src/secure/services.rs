@@ -1,4 +1,5 @@
-//! The Kafka user with which the schema registry, the jobs and the MQTT gateway of a `--secure` broker use their topics.
+//! The Kafka user with which the schema registry, the jobs and the MQTT gateway use their topics. It comes from
+//! `--secure` or `--services-user`.
 
 use std::path::Path;
 use std::{fs, io};
@@ -81,19 +82,10 @@ pub(super) fn prepare(
     if settings.value(TOKEN_SECRET).is_none() {
         settings.put(TOKEN_SECRET, derive(TOKEN_SECRET), source());
     }
-    let enabled = settings.value("services").map_or("", |(names, _)| names);
-    let needs_user = |service: &str| {
-        enabled.split(',').any(|name| name.trim() == service)
-            && !settings.is_set(&format!("{service}-client-config"))
-    };
-    let routes = settings.value("services-routes");
-    let routes = routes.map_or("", |(routes, _)| routes).to_owned();
-    let mut grants = GRANTS.to_vec();
-    for (_, topic) in routes.split(',').filter_map(|route| route.rsplit_once('=')) {
-        grants.push(("mqtt", ResourceType::Topic, topic.trim(), TOPIC_OPERATIONS));
-    }
-    grants.retain(|grant| needs_user(grant.0));
-    if grants.is_empty() {
+    let config_key = |service: &str| format!("{service}-client-config");
+    let mut services = with_own_user(settings);
+    services.retain(|service| !settings.is_set(&config_key(service)));
+    if services.is_empty() {
         return Ok(None);
     }
     let (file, password) = (dir.join("services.properties"), derive(USER));
@@ -101,10 +93,36 @@ pub(super) fn prepare(
         "security.protocol=SASL_SSL\nsasl.mechanism=SCRAM-SHA-512\nsasl.username={USER}\nsasl.password={password}\n"
     );
     super::write(&file, &properties, true)?;
+    for service in &services {
+        settings.put(&config_key(service), file.display().to_string(), source());
+    }
+    let user = FirstUser {
+        name: USER.to_owned(),
+        password: Secret(password),
+    };
+    Ok(Some((user, acls(USER, &services, settings))))
+}
+
+/// Returns the enabled services that need a Kafka user.
+pub(crate) fn with_own_user(settings: &Settings) -> Vec<&'static str> {
+    let enabled = settings.value("services").map_or("", |(names, _)| names);
+    let mut services = Vec::from(GRANTS.map(|grant| grant.0));
+    services.dedup();
+    services.retain(|service| enabled.split(',').any(|name| name.trim() == *service));
+    services
+}
+
+/// Returns the ACLs with which `user` can run `services`.
+pub(crate) fn acls(user: &str, services: &[&str], settings: &Settings) -> Vec<Acl> {
+    let routes = settings.value("services-routes");
+    let routes = routes.map_or("", |(routes, _)| routes);
+    let mut grants = GRANTS.to_vec();
+    for (_, topic) in routes.split(',').filter_map(|route| route.rsplit_once('=')) {
+        grants.push(("mqtt", ResourceType::Topic, topic.trim(), TOPIC_OPERATIONS));
+    }
+    grants.retain(|grant| services.contains(&grant.0));
     let mut acls = Vec::new();
-    for (service, resource, name, operations) in grants {
-        let key = format!("{service}-client-config");
-        settings.put(&key, file.display().to_string(), source());
+    for (_, resource, name, operations) in grants {
         acls.extend(operations.iter().map(|&operation| Acl {
             resource,
             pattern: match name {
@@ -112,15 +130,11 @@ pub(super) fn prepare(
                 _ => NamePattern::Literal,
             },
             name: name.into(),
-            principal: format!("User:{USER}").into(),
+            principal: format!("User:{user}").into(),
             host: "*".into(),
             operation,
             permission: Permission::Allow,
         }));
     }
-    let user = FirstUser {
-        name: USER.to_owned(),
-        password: Secret(password),
-    };
-    Ok(Some((user, acls)))
+    acls
 }

@@ -60,6 +60,13 @@ impl ServerConfig {
         cluster: &ClusterConfig,
         settings: &BrokerSettings,
     ) -> Result<(), String> {
+        if let Some(secondary) = &self.security.cluster_secondary_secret
+            && (secondary.0.len() < SECRET_BYTES_MIN || self.security.cluster_secret.is_none())
+        {
+            return Err(format!(
+                "--cluster-secondary-secret-file needs a secret of at least {SECRET_BYTES_MIN} bytes, and --cluster-secret-file"
+            ));
+        }
         if let Some(secret) = &self.security.cluster_secret {
             return match secret.0.len() {
                 bytes @ ..SECRET_BYTES_MIN => Err(format!(

@@ -20,6 +20,8 @@ pub struct SecurityConfig {
     pub audit_log: Option<String>,
     /// The secret with which the nodes of a cluster authenticate each other.
     pub cluster_secret: Option<Secret>,
+    /// Another secret that is accepted from other nodes, during a rotation. This node never connects with it.
+    pub cluster_secondary_secret: Option<Secret>,
     /// The truststore for the certificates of other nodes; `None` means that of the first TLS listener.
     pub cluster_trust: Option<Keystore>,
 }

@@ -22,8 +22,8 @@ pub(crate) struct ListenerSecurity {
     /// Whether the listener overrides the global keystore.
     pub(crate) has_own_keystore: bool,
     pub(crate) sasl: Option<Sasl>,
-    /// On the cluster listener, the account that replaces all users and delegation tokens.
-    pub(crate) only_account: Option<Account>,
+    /// On the cluster listener, the accounts of the cluster secrets, which replace all users and delegation tokens.
+    pub(crate) peer_accounts: Vec<Account>,
     /// The token validator, if OAUTHBEARER is enabled.
     pub(crate) tokens: Option<Arc<Validator>>,
     /// The time of the last attempt to load the JWKS, and whether it succeeded.
@@ -89,7 +89,7 @@ impl ListenerSecurity {
             has_own_keystore: config.has_own_keystore,
             tls: tls.transpose()?,
             sasl: config.sasl.clone(),
-            only_account: None,
+            peer_accounts: Vec::new(),
             tokens: tokens.map(|sasl| Arc::new(Validator::new(sasl.oauth.expected.clone()))),
             keys_read: Mutex::default(),
             mapping: Mapping::parse(&config.principal_mapping).map_err(in_listener)?,

@@ -27,7 +27,8 @@ const MECHANISM: Scram = Scram::Sha512;
 /// The user name under which peers appear in logs.
 const PEER_USER: &str = "tailwater-node";
 
-/// The salt of the peers' credential. It is fixed so that each process derives the key only once.
+/// The salt of the peers' credential. It is fixed so that each process derives the key only once, and so that one
+/// challenge serves both secrets during a rotation.
 const SALT: &[u8] = b"tailwater cluster secret";
 
 /// The security state of the cluster listener and of the connections to other nodes. Clones share state.
@@ -46,7 +47,8 @@ impl PeerSecurity {
     pub(crate) fn new(config: &ServerConfig, cluster: &ClusterConfig) -> Result<Self, String> {
         let secret = config.security.cluster_secret.as_ref();
         let iterations = ITERATIONS_DEFAULT.unsigned_abs();
-        let salted = secret.map(|secret| MECHANISM.salted(secret.0.as_bytes(), SALT, iterations));
+        let [salted, secondary] = [secret, config.security.cluster_secondary_secret.as_ref()]
+            .map(|secret| secret.map(|it| MECHANISM.salted(it.0.as_bytes(), SALT, iterations)));
         let tls = config.listeners.iter().find_map(|of| of.tls.clone());
         let tls = tls.map(|tls| ServerTls {
             client_auth: ClientAuth::None,
@@ -69,11 +71,12 @@ impl PeerSecurity {
             }),
             ..ListenerConfig::plaintext(cluster.listen)
         })?;
-        listener.only_account = salted.as_ref().map(|salted| {
+        let accounts = salted.iter().chain(&secondary).map(|salted| {
             let credential = Credential::from_salted(MECHANISM, SALT, salted, ITERATIONS_DEFAULT);
             let principal = Principal::user(PEER_USER).expect("the name is valid");
             Account::Known(principal, credential)
         });
+        listener.peer_accounts = accounts.collect();
         let sasl = salted.map(|salted| SaslCredentials::SaltedScram {
             mechanism: MECHANISM,
             user: PEER_USER.to_owned(),

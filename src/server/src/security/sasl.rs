@@ -203,7 +203,7 @@ impl SaslAuthenticator {
             (_, Mechanism::OAuthBearer) => self.verify_bearer(shard, access, message).await,
             _ if message.len() > SASL_MESSAGE_BYTES_MAX => Err("the SASL message is too large"),
             (Phase::AwaitingProof(exchange, source), _) => {
-                finish_scram(shard, &exchange, source, message)
+                finish_scram(shard, &self.listener, &exchange, source, message)
                     .map(|(identity, last)| self.complete(access, mechanism, identity, last))
             }
             (_, Mechanism::Scram(scram)) => self.begin_scram(shard, scram, message).await,
@@ -236,7 +236,7 @@ impl SaslAuthenticator {
             .map_err(|_| "the SASL message is malformed, or its authzid is another user")?;
         let name = &*first.name;
         self.attempt.borrow_mut().name = Box::from(name);
-        let (account, source) = match (&self.listener.only_account, first.by_token) {
+        let (account, source) = match (self.listener.peer_accounts.first(), first.by_token) {
             (Some(account), _) => (account.clone(), CredentialSource::ClusterSecret),
             (None, true) => {
                 let account = token_account(shard, name, scram).await;
@@ -375,11 +375,18 @@ impl SaslAuthenticator {
 /// until after the credential has changed.
 fn finish_scram(
     shard: &Shard,
+    listener: &ListenerSecurity,
     exchange: &ServerExchange,
     source: CredentialSource,
     message: &[u8],
 ) -> Result<(Identity, Vec<u8>), &'static str> {
-    let (principal, last) = exchange.finish(message).map_err(|_| INVALID_CREDENTIALS)?;
+    let verified = if matches!(source, CredentialSource::ClusterSecret) {
+        let mut accounts = listener.peer_accounts.iter();
+        accounts.find_map(|account| exchange.finish_as(account, message).ok())
+    } else {
+        exchange.finish(message).ok()
+    };
+    let (principal, last) = verified.ok_or(INVALID_CREDENTIALS)?;
     let mut identity = Identity {
         principal,
         expires_ms: None,

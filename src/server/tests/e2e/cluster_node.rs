@@ -184,6 +184,12 @@ fn unsafe_or_unsupported_configurations_are_rejected() {
     };
     for (message, expected) in [
         (
+            rejection(secure(), &|it| {
+                it.security.cluster_secondary_secret = Some(Secret("short".into()));
+            }),
+            "--cluster-secondary-secret-file",
+        ),
+        (
             rejection(secure(), &|it| it.security.cluster_secret = None),
             "--cluster-secret-file",
         ),

@@ -17,8 +17,8 @@ use crate::settings::KafkaSecurity;
 /// Returns the keys of `serve` that `services` also accepts, as flags and as environment variables.
 fn keys(catalog: Catalog) -> impl Iterator<Item = &'static Key> {
     tailwater_settings::keys(catalog.keys).filter(move |key| match key.name {
-        "admin-token" | "log-format" => true,
-        "services-listener" => false,
+        "admin-token" | "log-format" | "log-level" => true,
+        "services-listener" | "services-user" => false,
         name => catalog.is_services_key(name),
     })
 }
@@ -69,7 +69,7 @@ pub fn run(
         is_exposed: kafka.tls.is_none() && !kafka.bootstrap.iter().all(|one| is_local(&one.host)),
     };
     let mut plan = ServicesPlan::new(&settings, &services, &security, None, false)?;
-    logging::start(plan.handoff.log_format)?;
+    logging::start(&plan.handoff.log)?;
     logging::log_warnings(&settings);
     let stop = Stop::on_signals(&[SIGINT, SIGTERM]).map_err(to_message)?;
     let bootstrap: Vec<String> = kafka.bootstrap.iter().map(ToString::to_string).collect();
