@@ -1,6 +1,7 @@
 # A cluster of three brokers on one machine, for development: docker compose -f packaging/compose.yaml up --wait
 # Clients on this machine bootstrap from localhost:9092, and containers in this network from tailwater-1:19092.
-# The console is at http://localhost:8080. There is no authentication, so the ports are published on loopback only.
+# The first broker runs the services on their usual ports, with the console at http://localhost:8080.
+# There is no authentication, so the ports are published on loopback only.
 name: tailwater
 
 x-broker: &broker
@@ -39,12 +40,38 @@ services:
       <<: *environment
       TAILWATER_NODE_ID: 1
       TAILWATER_ADVERTISE: INTERNAL://tailwater-1:19092,HOST://localhost:9092
-      TAILWATER_SERVICES: console
-      TAILWATER_CONSOLE: 0.0.0.0:8080
-      # The console has no sign-in. Its port is published on loopback only.
+      TAILWATER_MEMORY: 512MiB
+      # For an edge site, add `edge`, mount the file from `tailwater fleet enroll`, and name it in TAILWATER_EDGE_UPSTREAM.
+      TAILWATER_SERVICES: ${TAILWATER_SERVICES:-console,registry,http,analytics,mqtt,amqp,redis,grpc,graphql}
+      TAILWATER_SERVICES_MEMORY: 1GiB
+      TAILWATER_SERVICES_HOSTS: tailwater-1
+      TAILWATER_SERVICES_ALLOW_INSECURE: "true"
       TAILWATER_CONSOLE_ALLOW_INSECURE: "true"
       TAILWATER_CONSOLE_MESSAGES: "true"
-    ports: ["127.0.0.1:9092:9092", "127.0.0.1:8080:8080"]
+      TAILWATER_CONSOLE: 0.0.0.0:8080
+      TAILWATER_REGISTRY: 0.0.0.0:8081
+      TAILWATER_HTTP: 0.0.0.0:8082
+      TAILWATER_ANALYTICS: 0.0.0.0:8084
+      TAILWATER_ANALYTICS_POSTGRES: 0.0.0.0:5433
+      TAILWATER_MQTT: 0.0.0.0:1883
+      TAILWATER_AMQP: 0.0.0.0:5672
+      TAILWATER_REDIS: 0.0.0.0:6379
+      TAILWATER_GRPC: 0.0.0.0:50051
+      TAILWATER_GRAPHQL: 0.0.0.0:4000
+    mem_limit: 2g
+    ports:
+      - 127.0.0.1:9092:9092
+      - 127.0.0.1:8080:8080
+      - 127.0.0.1:8081:8081
+      - 127.0.0.1:8082:8082
+      - 127.0.0.1:8084:8084
+      # Other servers often have these ports.
+      - 127.0.0.1:${POSTGRES_PORT:-5433}:5433
+      - 127.0.0.1:${MQTT_PORT:-1883}:1883
+      - 127.0.0.1:${AMQP_PORT:-5672}:5672
+      - 127.0.0.1:${REDIS_PORT:-6379}:6379
+      - 127.0.0.1:${GRPC_PORT:-50051}:50051
+      - 127.0.0.1:${GRAPHQL_PORT:-4000}:4000
     volumes: ["data-1:/data"]
 
   tailwater-2:

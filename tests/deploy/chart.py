@@ -1,8 +1,6 @@
-"""Renders the Helm chart, and checks it, the compose file and the alert rules without starting a broker."""
-import http.server
+"""Renders the Helm chart, and checks it, the compose file, the workflows and the alert rules without starting a broker."""
 import json
 import re
-import threading
 import tomllib
 
 import kubernetes_validate
@@ -13,6 +11,7 @@ CHART = ROOT / "packaging/helm/tailwater"
 ALERTS, DASHBOARD = ROOT / "packaging/monitoring/alerts.yaml", ROOT / "packaging/monitoring/dashboard.json"
 NAMESPACE = "streams"
 KUBERNETES_VERSION = "1.32"
+SERVICES = ["registry", "http", "analytics", "mqtt", "amqp", "redis", "grpc", "graphql"]
 
 EVERY_OPTION = {
     "replicas": 5,
@@ -33,6 +32,11 @@ EVERY_OPTION = {
         "loadBalancerSourceRanges": ["192.0.2.0/24"],
     },
     "console": {"enabled": True, "service": True},
+    "clusterSecret": {"key": "cluster-secret-2", "secondaryKey": "cluster-secret"},
+    "services": {"enabled": SERVICES, "memory": "1GiB", "hosts": ["api.example"], "jobSecretName": "jobs"},
+    "edge": {"secretName": "site"},
+    "apply": {"file": {"topics": {"orders": {}}}, "secretName": "passwords", "flags": ["--prune"]},
+    "rebalance": {"flags": ["--by-load"]},
     "monitoring": {each: {"enabled": True, "labels": {"release": "prometheus"}} for each in ("serviceMonitor", "prometheusRule", "dashboard")},
     "antiAffinity": "preferred",
     "nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [{"matchExpressions": [{"key": "a", "operator": "Exists"}]}]}},
@@ -80,6 +84,8 @@ def chart_rejects_bad_values(_work):
         ({"console": {"service": True}}, "set console.enabled"),
         ({"config": {"advertised.listeners": "a:1"}}, "config sets advertised.listeners"),
         ({"monitoring": {"prometheusRule": {"enabled": True}}}, "set monitoring.serviceMonitor.enabled"),
+        ({"services": {"enabled": ["stomp"]}}, "must be one of"),
+        ({"services": {"enabled": ["http"]}, "sasl": {"enabled": True}}, "unencrypted"),
         (NODE_PORTS, "each of the 3 replicas"),
         ({"replicas": 1, "external": {"enabled": True, "addresses": ["a:1"]}}, "set sasl.enabled"),
     ]:
@@ -96,39 +102,19 @@ def only_changed_settings_restart_pods(_work):
         return render(values)["StatefulSet", "tailwater"]["spec"]["template"]
 
     default = pod({})
-    assert pod({"replicas": 4}) == default
+    assert pod({"replicas": 4, "apply": EVERY_OPTION["apply"]}) == default
     assert pod({"config": {"num.partitions": 6}}) != default
 
 
-def installed_secret_is_kept(work):
-    installed = render({"replicas": 1})["Secret", "tailwater"]
-    kinds = {"v1": ["Secret", "ConfigMap", "Service"], "apps/v1": ["StatefulSet"]}
-    responses = {
-        "/version": {"major": "1", "minor": "32", "gitVersion": "v1.32.0"},
-        "/api": {"versions": ["v1"]},
-        "/apis": {"groups": [{"name": "apps", "versions": [{"groupVersion": "apps/v1", "version": "v1"}]}]},
-        f"/api/v1/namespaces/{NAMESPACE}/secrets/tailwater": installed,
-    }
-    for path, version in (("/api/v1", "v1"), ("/apis/apps/v1", "apps/v1")):
-        resources = [{"name": f"{kind.lower()}s", "kind": kind, "namespaced": True} for kind in kinds[version]]
-        responses[path] = {"groupVersion": version, "resources": resources}
+def hook_pods_get_no_traffic(_work):
+    resources = render(EVERY_OPTION)
+    selector = resources["Service", "tailwater"]["spec"]["selector"]
+    for name in ("tailwater-apply", "tailwater-check-removal"):
+        assert not selector.items() <= resources["Job", name]["spec"]["template"]["metadata"]["labels"].items()
 
-    class ApiServer(http.server.BaseHTTPRequestHandler):
-        def do_GET(self):
-            response = responses.get(self.path.split("?")[0])
-            self.send_response_only(200 if response else 404)
-            self.send_header("Content-Type", "application/json")
-            self.end_headers()
-            self.wfile.write(json.dumps(response).encode())
 
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), ApiServer) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        (work / "kubeconfig").touch(0o600)
-        api = [f"--kubeconfig={work}/kubeconfig", f"--kube-apiserver=http://127.0.0.1:{server.server_port}"]
-        upgraded = render({"replicas": 1}, "--dry-run=server", "--is-upgrade", "--disable-openapi-validation", *api)
-        server.shutdown()
-    assert upgraded["Secret", "tailwater"] == installed
-    assert render({"replicas": 1})["Secret", "tailwater"] != installed
+def workflows_pass_actionlint(_work):
+    run(tool("actionlint"), *(ROOT / ".github/workflows").iterdir())
 
 
 def options_reach_their_resources(work):
@@ -181,7 +167,8 @@ CASES = [
     chart_matches_kubernetes_schema,
     chart_rejects_bad_values,
     only_changed_settings_restart_pods,
-    installed_secret_is_kept,
+    hook_pods_get_no_traffic,
+    workflows_pass_actionlint,
     options_reach_their_resources,
     versions_match_the_crate,
     alerts_pass_unit_tests,

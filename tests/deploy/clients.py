@@ -1,12 +1,17 @@
 """The clients of the scenarios: kcat as the producer and for metadata, and the command line for the rest."""
 import itertools
 import json
+import os
 import subprocess
 import threading
 
 from brokers import binary
-from tools import run
+from tools import ROOT, run
 from waiting import wait_until
+
+
+def use_every_service(*arguments):
+    run(os.environ["SYSTEM_PYTHON"], "-B", ROOT / "tests/deploy/use_services.py", *arguments, env={**os.environ, "BROKER_BIN": str(binary())})
 
 
 class Clients:

@@ -55,11 +55,19 @@ class Container:
         outside.touch()
         return outside
 
-    def add_file(self, path, content, mode):
-        file = self.create(path)
-        file.write_bytes(content)
-        os.chown(file, 0, USER)
-        file.chmod(mode)
+    def set_files(self, path, files, mode):
+        """Mounts or updates a volume of files. As in Kubernetes, they are symbolic links."""
+        volume = self.root / path.lstrip("/")
+        if not volume.exists():
+            volume.mkdir(parents=True)
+            run("mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", volume)
+        for name, content in files.items():
+            file = self.create(f"{path}/..data/{name}")
+            file.write_bytes(content)
+            os.chown(file, 0, USER)
+            file.chmod(mode)
+            (volume / name).unlink(missing_ok=True)
+            (volume / name).symlink_to(f"..data/{name}")
 
     def add_disk(self, path):
         """Mounts a volume that outlives restarts. Needs Linux 6.6, for direct I/O on tmpfs."""

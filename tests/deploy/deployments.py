@@ -1,7 +1,7 @@
 """Scenarios that start brokers from the chart and from the compose file."""
 from system.harness import network
 from chart import compose_services
-from clients import Clients, Producer
+from clients import Clients, Producer, use_every_service
 from containers import Container, forward, publish
 from release import DOMAIN, Release, http_get
 from tools import run
@@ -139,6 +139,7 @@ def compose(work):
     producer.finish()
     assert "orders" in containers["tailwater-1"].execute(["tailwater", "topics", "list"]).stdout
     wait_for_console("http://localhost:8080")
+    use_every_service("localhost", "/data/analytics/tables")
 
 
 CASES = [standalone, rolling_restart, secure_external, compose]

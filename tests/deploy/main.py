@@ -22,10 +22,11 @@ sys.path += [str(ROOT / "tests"), str(ROOT / "tests/clients/python")]
 import chart  # noqa: E402
 import deployments  # noqa: E402
 import monitoring  # noqa: E402
+import upgrades  # noqa: E402
 from brokers import binary  # noqa: E402
 from system.harness import network  # noqa: E402
 
-CASES = {case.__name__: case for case in chart.CASES + deployments.CASES + monitoring.CASES}
+CASES = {case.__name__: case for case in chart.CASES + deployments.CASES + upgrades.CASES + monitoring.CASES}
 STATIC = [case.__name__ for case in chart.CASES]
 
 
@@ -64,6 +65,10 @@ def main():
         tool(name)
     if set(names) - set(STATIC):
         binary()
+        venv = run("python3", "-m", "system.harness.installation", cwd=ROOT / "tests").strip()
+        os.environ["SYSTEM_PYTHON"] = f"{venv}/bin/python"
+        for name in ("etcd", "kube-apiserver", "kube-controller-manager"):
+            tool(name)
         run(ROOT / "tests/tools", "ip", "unshare", "kcat", "openssl")
     failed = 0
     for name in names:

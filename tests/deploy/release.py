@@ -27,6 +27,15 @@ def http_get(url):
         return 0, str(error)
 
 
+def environment_of(container, pod_name, labels):
+    fields = {"metadata.name": pod_name, **{f"metadata.labels['{key}']": value for key, value in labels.items()}}
+    variables = {}
+    for each in container.get("env", []):
+        value = each["value"] if "value" in each else fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
+        variables[each["name"]] = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], value)
+    return variables
+
+
 class Pod:
     def __init__(self, release, work, ordinal):
         self.release, self.ordinal, self.name = release, ordinal, f"tailwater-{ordinal}"
@@ -45,17 +54,7 @@ class Pod:
             if mount["name"] in claims:
                 self.container.add_disk(mount["mountPath"])
                 continue
-            files, mode = release.files_of(volumes[mount["name"]])
-            for name, content in files.items():
-                self.container.add_file(f"{mount['mountPath']}/{name}", content, mode)
-
-    def environment(self):
-        fields = {"metadata.name": self.name, **{f"metadata.labels['{key}']": value for key, value in self.labels.items()}}
-        variables = {}
-        for each in self.spec["env"]:
-            value = each["value"] if "value" in each else fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
-            variables[each["name"]] = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], value)
-        return variables
+            self.container.set_files(mount["mountPath"], *release.files_of(volumes[mount["name"]]))
 
     def start(self):
         """Starts the pod. Like a replaced pod, it has another IP address than before."""
@@ -64,7 +63,7 @@ class Pod:
         headless = self.release.resources["Service", self.release.stateful_set["serviceName"]]
         if headless["spec"].get("publishNotReadyAddresses") and self.is_selected_by(headless):
             publish(f"{self.name}.{headless['metadata']['name']}.{DOMAIN}", host)
-        self.container.start(host, self.spec["args"], self.environment())
+        self.container.start(host, self.spec["args"], environment_of(self.spec, self.name, self.labels))
 
     def is_selected_by(self, service):
         return service["spec"]["selector"].items() <= self.labels.items()

@@ -48,10 +48,15 @@ encryption:
   key: key
   previousKey: ""
 
-# A Secret with the keys admin-token, cluster-secret (for a cluster; at least 32 characters) and admin-password (for
-# SASL). Default: the chart generates one. Set this if you render the chart with `helm template` or Argo CD, which would
-# generate new values every time.
+# A Secret with the keys admin-token, cluster-secret (for a cluster; at least 32 characters), admin-password (for SASL),
+# and services-password and token-key (for services with SASL). Default: the chart generates one. Set this if you render
+# the chart with `helm template` or Argo CD, which would generate new values every time.
 existingSecret: ""
+
+# That Secret's keys that hold the cluster secret and, during a rotation, the other accepted one.
+clusterSecret:
+  key: cluster-secret
+  secondaryKey: ""
 
 tls:
   # A Secret with tls.crt, tls.key and ca.crt. Enables TLS for clients and between nodes.
@@ -81,6 +86,36 @@ console:
   enabled: false
   # Also serve it over HTTPS through the Service NAME-console. Needs SASL and TLS.
   service: false
+
+# These run in every pod, on their usual ports of the bootstrap Service. Their other settings go in `config`.
+services:
+  # Any of registry, http, analytics, mqtt, amqp, redis, grpc and graphql.
+  enabled: []
+  # The limit for all services of a pod. Keep it below the half of the pod's memory that the broker's buffers leave.
+  memory: 768MiB
+  # Further host names under which clients reach them without TLS, such as that of an Ingress.
+  hosts: []
+  # A Secret whose keys are the secrets that jobs can name.
+  jobSecretName: ""
+
+edge:
+  # A Secret whose key upstream.properties is the file from `tailwater fleet enroll`. Runs the edge service in the first
+  # pod. With SASL or TLS, the key client.properties must have the client properties with which it uses this cluster.
+  secretName: ""
+
+apply:
+  # The contents of a file for `tailwater apply`, which runs after each installation and upgrade.
+  file: {}
+  # A Secret whose keys become environment variables, which the file can refer to as env:NAME.
+  secretName: ""
+  # Further flags, such as --prune.
+  flags: []
+
+rebalance:
+  # Run `tailwater cluster rebalance` after an upgrade that raises `replicas`.
+  enabled: true
+  # Further flags, such as --throttle=200MiB.
+  flags: []
 
 # The first two need the Prometheus Operator, and labels that match its selectors.
 monitoring:

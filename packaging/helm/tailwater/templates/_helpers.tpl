@@ -44,6 +44,30 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{ if .Values.sasl.enabled }}SASL_{{ end }}{{ if .Values.tls.secretName }}SSL{{ else }}PLAINTEXT{{ end }}
 {{- end }}
 
+{{- define "tailwater.image" -}}
+{{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+{{- end }}
+
+{{/* The flags with which a command in a pod connects as the administrator, separated by spaces. */}}
+{{- define "tailwater.clientFlags" -}}
+-b {{ include "tailwater.bootstrapHost" . }}:9092
+{{- if or .Values.sasl.enabled .Values.tls.secretName }} -X security.protocol={{ include "tailwater.protocol" . }}{{ end }}
+{{- if .Values.tls.secretName }} -X ssl.truststore.location=/etc/tailwater/tls/ca.crt{{ end }}
+{{- if .Values.sasl.enabled }} -X sasl.username=admin -X sasl.password=file:/etc/tailwater/secrets/admin-password{{ end }}
+{{- end }}
+
+{{/* The Secrets that a broker mounts, by their directory in /etc/tailwater, as YAML. */}}
+{{- define "tailwater.mountedSecrets" -}}
+secrets: {{ include "tailwater.secretName" . | quote }}
+{{- with .Values }}
+{{- range $directory, $secret := dict "tls" .tls.secretName "encryption" .encryption.secretName "jobs" .services.jobSecretName "edge" .edge.secretName }}
+{{- if $secret }}
+{{ $directory }}: {{ quote $secret }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- define "tailwater.voters" -}}
 {{- range $id := until (int .Values.voters) -}}
 {{ if $id }},{{ end }}{{ $id }}@{{ include "tailwater.name" $ }}-{{ $id }}.{{ include "tailwater.domain" $ }}:9093
@@ -72,36 +96,22 @@ admin-tls: {{ .Values.tls.admin }}
 first-user: admin=/etc/tailwater/secrets/admin-password
 authorizer.class.name: org.apache.kafka.metadata.authorizer.StandardAuthorizer
 {{- end }}
-{{- if .Values.external.enabled }}
 config.providers.chart.class: org.apache.kafka.common.config.provider.DirectoryConfigProvider
-{{- end }}
-{{- if .Values.console.enabled }}
-services: console
-console: {{ .Values.console.service | ternary "0.0.0.0" "127.0.0.1" }}:8080
-console-admin: {{ include "tailwater.adminUrls" . | quote }}
-{{- if .Values.tls.secretName }}
-services-ca: /etc/tailwater/tls/ca.crt
-{{- end }}
-{{- if .Values.console.service }}
-console-tls-cert: /etc/tailwater/tls/tls.crt
-console-tls-key: /etc/tailwater/tls/tls.key
-{{- end }}
-{{- end }}
+{{- include "tailwater.serviceSettings" . }}
 {{- end }}
 
-{{/* The data of the ConfigMap: the configuration file, and each pod's external address. */}}
+{{/* The data of the ConfigMap: the configuration file, the services' files, and each pod's external address. */}}
 {{- define "tailwater.configData" -}}
 {{- $settings := merge (include "tailwater.settings" . | fromYaml) .Values.config -}}
 {{- if .Values.sasl.enabled -}}
 {{- $_ := list "User:admin" (get $settings "super.users") | compact | join ";" | set $settings "super.users" -}}
 {{- end -}}
-{{- if .Values.external.enabled -}}
 {{- $_ := list "chart" (get $settings "config.providers") | compact | join "," | set $settings "config.providers" -}}
-{{- end -}}
 tailwater.toml: |
   {{- range $key, $value := $settings }}
   {{ toJson $key }} = {{ toJson $value }}
   {{- end }}
+{{- include "tailwater.serviceFiles" . }}
 {{- if .Values.external.enabled }}
 {{- range $id, $address := .Values.external.addresses }}
 external-{{ $id }}: {{ quote $address }}
@@ -121,6 +131,10 @@ external-{{ $id }}: {{ quote $address }}
 {{- if and .Values.console.service (not (and .Values.console.enabled .Values.sasl.enabled .Values.tls.secretName)) -}}
 {{- fail "console.service needs a console with sign-in and HTTPS: set console.enabled, sasl.enabled and tls.secretName" -}}
 {{- end -}}
+{{- $isPlaintext := and .Values.sasl.enabled (not .Values.tls.secretName) -}}
+{{- if and (or .Values.services.enabled .Values.edge.secretName) $isPlaintext (not (get .Values.config "services-allow-insecure")) -}}
+{{- fail "clients would send their passwords to the services unencrypted: set tls.secretName, or services-allow-insecure in config" -}}
+{{- end -}}
 {{- if and .Values.monitoring.prometheusRule.enabled (not .Values.monitoring.serviceMonitor.enabled) -}}
 {{- fail "monitoring.prometheusRule selects the job of the ServiceMonitor: set monitoring.serviceMonitor.enabled" -}}
 {{- end -}}
@@ -132,7 +146,7 @@ external-{{ $id }}: {{ quote $address }}
 {{- fail "external access without authentication gives full access to anyone who can connect: set sasl.enabled, or external.allowUnauthenticated" -}}
 {{- end -}}
 {{- end -}}
-{{- $inEnvironment := list "listen" "listeners" "advertise" "advertised.listeners" "node-id" "node.id" "broker.id" "data-dir" "log.dir" "log.dirs" "voters" "cluster-advertise" "cluster-listen" "cluster-secret-file" "cluster-ca" -}}
+{{- $inEnvironment := list "listen" "listeners" "advertise" "advertised.listeners" "node-id" "node.id" "broker.id" "data-dir" "log.dir" "log.dirs" "voters" "cluster-advertise" "cluster-listen" "cluster-secret-file" "cluster-secondary-secret-file" "cluster-ca" "services" "services-hosts" "analytics-advertise" -}}
 {{- range $key := include "tailwater.settings" . | fromYaml | keys | concat $inEnvironment -}}
 {{- if hasKey $.Values.config $key -}}
 {{- fail (printf "config sets %s, which the chart derives from other values: remove it from config" $key) -}}

@@ -12,7 +12,9 @@ metadata:
     helm.sh/resource-policy: keep
 type: Opaque
 data:
-  {{- range $key := list "admin-token" "cluster-secret" "admin-password" }}
+  {{- $keys := list "admin-token" "admin-password" "services-password" "token-key" }}
+  {{- /* Earlier cluster secrets stay, for the pods that a rolling update has not yet replaced. */}}
+  {{- range $key := concat $keys (values .Values.clusterSecret) (keys $installed) | compact | uniq | sortAlpha }}
   {{ $key }}: {{ get $installed $key | default (randAlphaNum 43 | b64enc) | quote }}
   {{- end }}
 {{- end }}

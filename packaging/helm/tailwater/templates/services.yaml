@@ -11,6 +11,14 @@ spec:
     {{- include "tailwater.selector" . | nindent 4 }}
   ports:
     - {name: kafka, port: 9092, targetPort: kafka}
+    {{- range $setting, $port := include "tailwater.servicePorts" . | fromYaml }}
+    {{- $name := trimPrefix "analytics-" $setting }}
+    - {name: {{ $name }}, port: {{ $port }}, targetPort: {{ $name }}, appProtocol: tcp}
+    {{- end }}
+  {{- if has "http" .Values.services.enabled }}
+  # A consumer of the REST Proxy exists in one pod.
+  sessionAffinity: ClientIP
+  {{- end }}
 ---
 # Gives each pod its DNS name. Nodes must find each other before they can be ready.
 apiVersion: v1

@@ -1,6 +1,7 @@
 {{- include "tailwater.validate" . }}
 {{- $isCluster := include "tailwater.isCluster" . }}
 {{- $host := printf "$(POD_NAME).%s" (include "tailwater.domain" .) }}
+{{- $secrets := include "tailwater.mountedSecrets" . | fromYaml }}
 {{- $scheme := .Values.tls.admin | ternary "HTTPS" "HTTP" -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -75,7 +76,7 @@ spec:
             {{- end }}
       containers:
         - name: tailwater
-          image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+          image: {{ include "tailwater.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args: [serve, --config, /etc/tailwater/config/tailwater.toml]
           env:
@@ -95,7 +96,11 @@ spec:
             - name: TAILWATER_VOTERS
               value: {{ include "tailwater.voters" . | quote }}
             - name: TAILWATER_CLUSTER_SECRET_FILE
-              value: /etc/tailwater/secrets/cluster-secret
+              value: /etc/tailwater/secrets/{{ .Values.clusterSecret.key }}
+            {{- with .Values.clusterSecret.secondaryKey }}
+            - name: TAILWATER_CLUSTER_SECONDARY_SECRET_FILE
+              value: /etc/tailwater/secrets/{{ . }}
+            {{- end }}
             {{- if .Values.tls.secretName }}
             - name: TAILWATER_CLUSTER_CA
               value: /etc/tailwater/tls/ca.crt
@@ -113,6 +118,7 @@ spec:
               value: file:/etc/tailwater/encryption/{{ . }}
             {{- end }}
             {{- end }}
+            {{- include "tailwater.serviceEnv" . | nindent 12 }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -131,6 +137,9 @@ spec:
             {{- end }}
             {{- if .Values.console.enabled }}
             - {name: console, containerPort: 8080}
+            {{- end }}
+            {{- range $name, $port := include "tailwater.servicePorts" . | fromYaml }}
+            - {name: {{ trimPrefix "analytics-" $name }}, containerPort: {{ $port }}}
             {{- end }}
           # Rolling updates and the disruption budget wait for this, so no second broker stops before the first is back
           # in all its ISRs.
@@ -152,12 +161,8 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: config, mountPath: /etc/tailwater/config, readOnly: true}
-            - {name: secrets, mountPath: /etc/tailwater/secrets, readOnly: true}
-            {{- if .Values.tls.secretName }}
-            - {name: tls, mountPath: /etc/tailwater/tls, readOnly: true}
-            {{- end }}
-            {{- if .Values.encryption.secretName }}
-            - {name: encryption, mountPath: /etc/tailwater/encryption, readOnly: true}
+            {{- range $name, $_ := $secrets }}
+            - {name: {{ $name }}, mountPath: /etc/tailwater/{{ $name }}, readOnly: true}
             {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
@@ -165,15 +170,9 @@ spec:
       volumes:
         - name: config
           configMap: {name: {{ include "tailwater.name" . }}}
-        - name: secrets
-          secret: {secretName: {{ include "tailwater.secretName" . }}, defaultMode: 0440}
-        {{- with .Values.tls.secretName }}
-        - name: tls
-          secret: {secretName: {{ . }}, defaultMode: 0440}
-        {{- end }}
-        {{- with .Values.encryption.secretName }}
-        - name: encryption
-          secret: {secretName: {{ quote . }}, defaultMode: 0440}
+        {{- range $name, $secret := $secrets }}
+        - name: {{ $name }}
+          secret: {secretName: {{ quote $secret }}, defaultMode: 0440}
         {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}

@@ -1,0 +1,90 @@
+"""A real Kubernetes control plane: etcd, the API server and the controllers. kubelet.py runs its pods."""
+import base64
+import contextlib
+import http.client
+import json
+import ssl
+import subprocess
+
+from chart import NAMESPACE, helm
+from deployments import certificate
+from system.harness import network
+from tools import run, tool
+from waiting import wait_until
+
+TOKEN = "test"
+CORE, APPS = f"/api/v1/namespaces/{NAMESPACE}", f"/apis/apps/v1/namespaces/{NAMESPACE}"
+
+
+class ControlPlane:
+    """Its processes end with the test's PID namespace."""
+
+    def __init__(self, work):
+        self.work, self.directory = work, work / "control-plane"
+        self.directory.mkdir()
+        run("mount", "-t", "tmpfs", "tmpfs", self.directory)
+        certificate(self.directory, ["localhost"])
+        self.tls = ssl.create_default_context(cafile=self.directory / "ca.crt")
+        (self.directory / "tokens.csv").write_text(f"{TOKEN},admin,1,system:masters\n")
+        config = {
+            "clusters": [{"name": "test", "cluster": {"server": "https://localhost:6443", "certificate-authority": "ca.crt"}}],
+            "users": [{"name": "test", "user": {"token": TOKEN}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+            "current-context": "test",
+        }
+        (self.directory / "kubeconfig").write_text(json.dumps(config))
+        self.kubeconfig = f"--kubeconfig={self.directory}/kubeconfig"
+        self.spawn("etcd")
+        self.spawn(
+            "kube-apiserver",
+            "--etcd-servers=http://127.0.0.1:2379",
+            f"--advertise-address={network.address(network.BRIDGE)}",
+            "--service-cluster-ip-range=10.96.0.0/24",
+            "--token-auth-file=tokens.csv",
+            "--tls-cert-file=tls.crt",
+            "--tls-private-key-file=tls.key",
+            "--service-account-issuer=https://localhost",
+            "--service-account-key-file=tls.crt",
+            "--service-account-signing-key-file=tls.key",
+        )
+        wait_until("the API server is ready", self.is_ready, 240, 1)
+        controllers = "statefulset,job,serviceaccount,garbagecollector"
+        self.spawn("kube-controller-manager", self.kubeconfig, f"--controllers={controllers}", "--leader-elect=false", "--secure-port=0")
+        self.create("/api/v1/namespaces", {"metadata": {"name": NAMESPACE, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}})
+
+    def spawn(self, name, *flags):
+        with (self.work / f"{name}.log").open("w") as log:
+            subprocess.Popen([tool(name), *flags], cwd=self.directory, stdout=log, stderr=log)
+
+    def request(self, method, path, body=None):
+        """Returns the status and the body."""
+        kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
+        with contextlib.closing(http.client.HTTPSConnection("localhost", 6443, context=self.tls)) as connection:
+            connection.request(method, path, body and json.dumps(body), {"Authorization": f"Bearer {TOKEN}", "Content-Type": kind})
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+
+    def is_ready(self):
+        with contextlib.suppress(OSError):
+            return self.request("GET", "/readyz")[0] == 200
+
+    def get(self, path):
+        status, body = self.request("GET", path)
+        assert status == 200, body
+        return json.loads(body)
+
+    def create(self, path, resource):
+        status, body = self.request("POST", path, resource)
+        assert status == 201, body
+
+    def secret(self, name):
+        return {key: base64.b64decode(value) for key, value in self.get(f"{CORE}/secrets/{name}")["data"].items()}
+
+    def create_secret(self, name, files):
+        self.create(f"{CORE}/secrets", {"metadata": {"name": name}, "stringData": {key: value.decode() for key, value in files.items()}})
+
+    def helm(self, command, *arguments):
+        return run(tool("helm"), command, "tailwater", *arguments, self.kubeconfig, "--namespace", NAMESPACE)
+
+    def upgrade(self, values, *flags):
+        helm("upgrade", "--install", "tailwater", self.kubeconfig, "--timeout=9m", *flags, values=values)
