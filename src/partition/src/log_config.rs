@@ -4,11 +4,15 @@ use tailwater_metadata::Topic;
 use tailwater_metadata::config::TopicConfig;
 use tailwater_storage::{Compaction, LogConfig};
 
+/// The least number of segments into which `max.partition.bytes` is divided, and their least size.
+const SEGMENTS_PER_LIMIT: u64 = 8;
+const LIMITED_SEGMENT_BYTES_MIN: u64 = 16 << 10;
+
 /// Converts a topic's configuration to the storage configuration of its logs.
 pub fn log_config(topic: &Topic) -> LogConfig {
     let config = &topic.config;
     LogConfig {
-        segment_bytes: u64::try_from(config.segment_bytes).expect("config minimum is positive"),
+        segment_bytes: segment_bytes(config),
         segment_ms: config.segment_ms,
         // Retention is disabled for a mirror topic, whose log start offset follows that of the source cluster.
         delete: config.delete && topic.mirror().is_none(),
@@ -18,6 +22,14 @@ pub fn log_config(topic: &Topic) -> LogConfig {
         flush_ms: u64::try_from(config.flush_ms).expect("config minimum is 0"),
         flush_bytes: u64::try_from(config.flush_bytes).expect("config minimum is positive"),
     }
+}
+
+/// Keeps the active segment from filling a limited partition. Only an append rolls it, so neither compaction nor the
+/// deletion of older records could make room again.
+fn segment_bytes(config: &TopicConfig) -> u64 {
+    let configured = u64::try_from(config.segment_bytes).expect("config minimum is positive");
+    let part = config.partition_bytes_max.unwrap_or(u64::MAX) / SEGMENTS_PER_LIMIT;
+    configured.min(part.max(LIMITED_SEGMENT_BYTES_MIN))
 }
 
 fn compaction(config: &TopicConfig) -> Compaction {

@@ -112,3 +112,19 @@ def test_checks_alter_configs_before_it_creates_the_topic(deployment):
     assert not node.partitions("copy")
     deployment.command("acls", "allow", "ANONYMOUS", "alter-configs", "topic:copy")
     assert restore(deployment, "events", *into)[0]["records"] == 1
+
+
+def test_backup_that_exceeds_the_partition_limit(deployment):
+    deployment.start_standalone()
+    deployment.create_tiered("events", 1)
+    sequence = Sequence(deployment.bootstrap, "events", [0])
+    sequence.write(3)
+    deployment.command("configs", "set", "--topic", "events", "max.partition.bytes=1000")
+    # A backup that has this topic also has the limit.
+    deployment.create_tiered("later", 1)
+    deployment.wait_until_offloaded("events")
+    deployment.wait("the limit is backed up", lambda: "later" in deployment.restore("unused", "--dry-run"))
+    assert [it["records"] for it in restore(deployment, "events", "--as", "copy", "-b", deployment.bootstrap)] == sequence.ends
+    assert overrides(deployment, "copy")["max.partition.bytes"] == "1000"
+    deployment.create("small", 1, {"max.partition.bytes": 1000, "retention.ms": -1})
+    restore(deployment, "events", "--as", "small", "-b", deployment.bootstrap, status=1, says="max.partition.bytes")
