@@ -65,7 +65,7 @@ pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
     families
 }
 
-fn broker(totals: &BrokerTotals) -> [MetricFamily; 5] {
+fn broker(totals: &BrokerTotals) -> [MetricFamily; 6] {
     let memory = totals.memory.iter();
     let memory = memory.map(|(pool, bytes)| ([(*pool).to_owned()], *bytes));
     let errors = totals.errors.iter();
@@ -82,6 +82,11 @@ fn broker(totals: &BrokerTotals) -> [MetricFamily; 5] {
             "Errors in responses to clients, one for each failed partition, topic, group or request.",
         )
         .samples(["api", "error"], errors),
+        MetricFamily::counter(
+            "tailwater_share_gaps",
+            "Times that a share group passed records that were deleted or compacted before it had consumed them.",
+        )
+        .value(Some(totals.share_gaps)),
     ]
 }
 

@@ -4,6 +4,7 @@ import re
 
 import pytest
 from clients.diff.batches import record
+from metrics_cases import Scrape
 from proton import ConnectionException, Delivery
 
 from system.gateways.amqp_support import AmqpGateway, Client, body_of, detached
@@ -134,6 +135,31 @@ def test_queue_reports_compacted_records_once(broker, client):
     receiver = client.receiver(topic)
     while receiver.receive().body != "last":
         receiver.accept()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cause", ["DeleteRecords", "compaction"])
+def test_broker_reports_the_gap_that_a_kafka_consumer_passes(broker, client, cause):
+    def gaps():
+        return Scrape(broker.node.admin).values("share_gaps_total")
+
+    assert client.bodies(topic := broker.topic()) == []
+    if cause == "compaction":
+        compact_once(broker, topic)
+    else:
+        broker.produce(topic, "abc")
+        broker.delete_records(topic, 1)
+    before = gaps()
+    broker.cli.run("consume", topic, "--share-group", f"amqp.{topic}", "--follow", "-n", 2)
+    broker.wait("it is counted", lambda: gaps() > before)
+    broker.wait("it is logged", lambda: re.search(f"deleted before the share group.*{topic}.*{cause}", broker.node.log.read_text()))
+
+
+@pytest.mark.brokers("standalone", "kafka")
+def test_gateway_warns_if_the_broker_does_not_stop_at_gaps(broker, amqp, client):
+    client.send(topic := broker.topic(), 1)
+    assert client.receiver(topic).receive().body == 1
+    broker.wait("only Kafka causes a warning", lambda: ("a loss can go unreported" in amqp.log.read_text()) != broker.is_tailwater)
 
 
 def test_delivery_limit_applies_with_a_dead_letter_topic(broker, client):

@@ -50,6 +50,8 @@ pub struct TopicMetrics {
     pub journal_pending_bytes: usize,
     /// The number of diskless partitions that wait for their takeover.
     pub recovering_partitions: usize,
+    /// The number of times that a share group has passed deleted records.
+    pub share_gaps: u64,
 }
 
 impl Broker {
@@ -59,6 +61,7 @@ impl Broker {
         TopicMetrics {
             snapshot_lag: self.snapshot_lag(),
             journal_pending_bytes: self.inner.journal_pending_bytes(),
+            share_gaps: self.inner.shares.gaps.get(),
             ..metrics
         }
     }

@@ -174,16 +174,12 @@ pub(super) async fn acquire(
     if read.bytes == 0 && !read.starved {
         return Ok(result);
     }
-    (result.records, result.gap) = share.change(broker, |window, rules| {
-        lock_batches(
-            window,
-            rules,
-            from,
-            &read,
-            &mut result.fetch,
-            request.gap_check,
-        )
+    let compacted = share.change(broker, |window, rules| {
+        lock_batches(window, rules, from, &read, request.gap_check, &mut result)
     });
+    if let Some(offsets) = compacted {
+        share.report_gap(broker, offsets, "compaction");
+    }
     if !result.records.is_empty() {
         result.retained_bytes = read.retained_bytes.max(read.bytes);
         broker.count_traffic(request.key.1, result.traffic());
@@ -191,19 +187,25 @@ pub(super) async fn acquire(
     Ok(result.with(Readiness::Ready))
 }
 
-/// Acquires what is still available of a read that began at `from`. Returns the batches that contain it, and the gap
-/// that stopped it.
+/// Acquires what is still available of a read that began at `from`, and sets the batches and the gap of `result`.
+/// Returns the range of the compacted offsets that it has passed.
 fn lock_batches(
     window: &mut DeliveryWindow,
     rules: &DeliveryRules,
     mut from: i64,
     read: &ReadOutcome,
-    fetch: &mut Acquisition,
     gap_check: Option<GapCheck>,
-) -> (Vec<Bytes>, Option<ShareGap>) {
-    // Compaction leaves many gaps, so one report covers the rest of the log.
-    let find_gap = |window: &DeliveryWindow, sparse: Range<i64>| {
-        gap_check?.unreported(window.first_available(sparse)?..read.high_watermark, true)
+    result: &mut Acquired,
+) -> Option<Range<i64>> {
+    let (fetch, mut compacted) = (&mut result.fetch, None::<Range<i64>>);
+    let mut find_gap = |window: &DeliveryWindow, sparse: Range<i64>| {
+        let first = window.first_available(sparse.clone())?;
+        // Compaction leaves many gaps, so one report covers the rest of the log.
+        let gap = gap_check.and_then(|it| it.unreported(first..read.high_watermark, true));
+        if gap.is_none() {
+            compacted.get_or_insert(first..first).end = sparse.end;
+        }
+        gap
     };
     let (mut checked_end, mut gap) = (from, None);
     let (mut cursor, at) = (BatchCursor::new(&read.records), since_start(now()));
@@ -251,7 +253,8 @@ fn lock_batches(
     let batches = kept
         .into_iter()
         .flat_map(|range| slices_in(&read.records, range));
-    (batches.collect(), gap)
+    (result.records, result.gap) = (batches.collect(), gap);
+    compacted
 }
 
 /// Returns a range of the bytes in consecutive slices.

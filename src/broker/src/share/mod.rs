@@ -97,6 +97,8 @@ pub(crate) struct Shares {
     sequence: Cell<i64>,
     /// Their part of the coordinators' memory.
     pub(crate) bytes: Rc<Cell<u64>>,
+    /// The number of times that a group has passed deleted records.
+    pub(crate) gaps: Cell<u64>,
     waiting_calls: Semaphore,
     /// Limited apart from the acknowledgements in `waiting_calls`, which wait for them.
     coordinator_calls: Semaphore,
@@ -111,6 +113,7 @@ impl Shares {
             usage: RefCell::default(),
             sequence: Cell::new(0),
             bytes: Rc::default(),
+            gaps: Cell::new(0),
             waiting_calls: Semaphore::new(WAITING_CALLS_MAX),
             coordinator_calls: Semaphore::new(WAITING_CALLS_MAX),
             dead_letter_batches: Semaphore::new(DEAD_LETTER_BATCHES_MAX),

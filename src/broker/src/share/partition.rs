@@ -11,6 +11,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -135,19 +136,26 @@ impl SharePartition {
         if self.window.borrow().start() >= log_start {
             return;
         }
-        if let Some(first_offset) = self.window.borrow().first_available(0..log_start)
-            && now() >= self.next_gap_warning.get()
-        {
+        if let Some(first) = self.window.borrow().first_available(0..log_start) {
+            self.report_gap(broker, first..log_start, "retention or DeleteRecords");
+        }
+        self.change(broker, |window, _| window.skip(0..log_start));
+    }
+
+    /// Counts and logs that the group passes offsets from which records were deleted.
+    pub(super) fn report_gap(&self, broker: &BrokerShard, offsets: Range<i64>, cause: &str) {
+        broker.shares.gaps.set(broker.shares.gaps.get() + 1);
+        if now() >= self.next_gap_warning.get() {
             self.next_gap_warning.set(now() + GAP_WARNING_INTERVAL);
             tracing::warn!(
                 group = &*self.key.0,
                 partition = self.log.name(),
-                first_offset,
-                log_start,
+                first_offset = offsets.start,
+                last_offset = offsets.end - 1,
+                cause,
                 "records were deleted before the share group had consumed them"
             );
         }
-        self.change(broker, |window, _| window.skip(0..log_start));
     }
 
     pub(super) fn is_closed(&self) -> bool {

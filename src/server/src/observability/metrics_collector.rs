@@ -85,6 +85,8 @@ pub struct BrokerTotals {
     pub journal_pending_bytes: usize,
     /// The number of diskless partitions that wait for their takeover.
     pub recovering_partitions: usize,
+    /// The number of times that a share group has passed deleted records.
+    pub share_gaps: u64,
 }
 
 /// The lag of the groups that this broker coordinates.
@@ -173,6 +175,7 @@ impl MetricsCollector {
             }
             totals.journal_pending_bytes += report.topics.journal_pending_bytes;
             totals.recovering_partitions += report.topics.recovering_partitions;
+            totals.share_gaps += report.topics.share_gaps;
             totals.snapshot_lag = totals.snapshot_lag.max(report.topics.snapshot_lag);
             for (pool, bytes) in report.memory {
                 *totals.memory.entry(pool).or_default() += bytes;

@@ -159,6 +159,7 @@ impl QueueMember {
     ) -> Result<Vec<ShareRecord>, Error> {
         let result = self.consumer.poll_once(records_max, wait).await;
         self.log_undecodable();
+        self.warn_if_gaps_are_skipped();
         let awaits_notice = self.gaps.handle_poll(&mut self.consumer);
         if awaits_notice && self.consumer.report().acquired.is_empty() {
             // The leader has responded without waiting.
@@ -198,6 +199,15 @@ impl QueueMember {
             let lookup = Box::pin(read_delivery_limit(&self.caller, &self.group));
             let limit = timeout(LIMIT_LOOKUP_TIMEOUT, lookup).await.ok().flatten();
             self.limit = Some((limit.unwrap_or(DELIVERY_LIMIT_MIN), Instant::now()));
+        }
+    }
+
+    fn warn_if_gaps_are_skipped(&self) {
+        static WARNING: Once = Once::new();
+        if self.consumer.report().may_skip_gaps {
+            WARNING.call_once(|| {
+                tracing::warn!("the broker skips deleted records of queues without notice, so a loss can go unreported, as when this gateway fails; give the topics more retention than the longest backlog, and do not compact them");
+            });
         }
     }
 
