@@ -1,12 +1,16 @@
 """The quotas of sites, and later changes to the upstream cluster that would lift them or the sites' isolation."""
+import contextlib
 import os
 import time
 
 import pytest
+from clients.diff import protocol
 from confluent_kafka.admin import ConfigResource
 
 from system.edge.sites import site_file
+from system.edge.test_fleet import settings_of
 from system.harness.cluster import Standalone
+from system.harness.node import APIS, Login
 from system.harness.web import request
 
 slow = pytest.mark.slow
@@ -16,6 +20,30 @@ DAY_MS = 86_400_000
 def config(hub, topic, key="max.partition.bytes"):
     (configs,) = hub.admin.describe_configs([ConfigResource("topic", topic)]).values()
     return int(configs.result()[key].value)
+
+
+def call_as(site, key, version, body):
+    settings = settings_of(site.credentials.read_text())
+    with contextlib.closing(protocol.Connection(site.hub.sasl_bootstrap, APIS)) as connection:
+        Login(settings["sasl.username"], settings["sasl.password"]).authenticate(connection)
+        return connection.call(key, version, body)
+
+
+def test_site_cannot_create_delegation_tokens(hub, new_site):
+    request_not_allowed = 64
+    assert call_as(new_site(hub), 38, 2, {"renewers": [], "max_lifetime_ms": -1})["error_code"] == request_not_allowed
+
+
+def test_one_download_does_not_use_up_the_rate(hub, new_site):
+    producer, topic = hub.producer({"batch.num.messages": 1, "enable.idempotence": False}), hub.topic()
+    for _ in range(60):
+        producer.produce(topic, bytes(50_000))
+    assert producer.flush(120) == 0
+    site = new_site(hub, site_file({"quota": {"rate": "100KB"}}), ["--read", topic])
+    wanted = {"topic": topic, "partitions": [{"partition": 0, "fetch_offset": 0, "partition_max_bytes": 8 << 20}]}
+    response = call_as(site, 1, 4, {"replica_id": -1, "max_bytes": 8 << 20, "topics": [wanted]})
+    assert response["throttle_time_ms"] == 0
+    assert response["responses"][0]["partitions"][0]["records"]
 
 
 def test_default_storage_is_divided_among_all_topics_that_a_site_can_write(hub, new_site):

@@ -7,6 +7,7 @@ use tailwater_metadata::error_code::{
     DELEGATION_TOKEN_AUTH_DISABLED, DELEGATION_TOKEN_AUTHORIZATION_FAILED,
     DELEGATION_TOKEN_NOT_FOUND, DELEGATION_TOKEN_REQUEST_NOT_ALLOWED, INVALID_PRINCIPAL_TYPE, NONE,
 };
+use tailwater_security::site::site_of_user;
 use tailwater_security::{Operation, Principal, ResourceType, Token, roles_of, same_secret};
 use tailwater_shards::{YieldingIterator, random_uuid, spawn_blocking, wall_clock_ms};
 use tailwater_wire::messages::describe_delegation_token_response::{
@@ -32,11 +33,12 @@ const REQUESTER_FROM: i16 = 3;
 const NO_TIME: i64 = -1;
 
 /// Returns whether the client may use the token APIs: it must be authenticated, and not with a delegation token.
+/// An edge site may not, because tokens need no ACL, and no quota covers their metadata.
 fn can_use_token_apis(shard: &Shard, context: &RequestContext) -> bool {
     let principal = context.session.access.principal();
     let protocol = shard.listener_security.protocol;
     let is_known = protocol.uses_sasl || (protocol.uses_tls && !principal.is_anonymous());
-    is_known && !principal.by_token
+    is_known && !principal.by_token && site_of_user(principal.name()).is_none()
 }
 
 /// Whether the requester has a role through an OAuth group. A delegation token carries no groups, so its holder

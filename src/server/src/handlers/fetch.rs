@@ -58,6 +58,7 @@ pub(crate) async fn handle(
         return Box::pin(handle_follower(shard, context, request, stages)).await;
     }
     let mut request = translate(shard, header.version, request);
+    request.max_bytes = context.limit_site_fetch(shard, request.max_bytes);
     // Each stage below takes time proportional to the number of partitions, so yield periodically.
     let mut work = YieldBudget::default();
     work.spend(request.partitions.len()).await;

@@ -113,6 +113,18 @@ impl RequestContext {
         }
     }
 
+    /// Limits an edge site's fetch to one second of its quota. The throttle time after a larger download would also apply
+    /// to its heartbeats and its forwarding, and exceed their timeouts.
+    pub(crate) fn limit_site_fetch(&self, shard: &Shard, max_bytes: i32) -> i32 {
+        let session = &self.session;
+        if !shard.broker.has_quotas() || site_of_user(session.access.principal().name()).is_none() {
+            return max_bytes;
+        }
+        let image = shard.broker.image();
+        let quota = session.quotas.quota(&image, self, shard, QuotaKey::Fetch);
+        quota.map_or(max_bytes, |(_, rate)| max_bytes.min(rate as i32))
+    }
+
     /// Charges the request's CPU time and its produced or fetched bytes to the quotas, and mutes the connection if one
     /// is exceeded. Returns `throttle_time_ms`.
     pub(crate) fn throttle(&self, shard: &Shard, bytes: Option<(QuotaKey, usize)>) -> i32 {
