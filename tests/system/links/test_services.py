@@ -116,6 +116,20 @@ def test_failover_fences_other_sinks_until_the_topic_returns(new, lakehouse, cle
     assert [len(table.rows()) for table in tables] == [20] * 3
 
 
+def test_one_way_switchover_fences_the_sink_of_a_source_that_takes_writes(east, west, cleanup):
+    old, moved = (Lake(AnalyticsService(side).start(), None, cleanup) for side in (east, west))
+    east.produce(topic := east.topic(), orders(5))
+    [table] = old.caught_up(old.create(topic, [Delta(old)]))
+    mirror(west, east)
+    links(west, "switchover", "--one-way", "--quiet", "100ms")
+    east.produce(topic, orders(5, 7))
+    old.caught_up([table])
+    west.produce(topic, orders(7, 10))
+    assert sorted(moved.caught_up(moved.create(topic, [table]))[0].column("id")) == list(range(10))
+    east.produce(topic, orders(10, 20))
+    old.service.wait_for_state("sinks", table.name, "failed", "has taken over the table", seconds=30)
+
+
 def test_job_starts_over_on_a_moved_topic_only_on_request(east, west, cleanup):
     def assert_needs_consent(jobs, **settings):
         jobs.post(**settings).rejected(40002, "--start-over")

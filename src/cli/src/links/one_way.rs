@@ -30,7 +30,8 @@ pub(super) fn switch(
         catch_up(link, source, &mirrors, quiet, timeout).context("nothing was promoted")?;
     }
     let names: Vec<_> = topics.iter().map(|it| it.topic.clone()).collect();
-    let promoted = link.promote(LinkAction::Promote, &names)?;
+    // The source stays writable, so its later offsets may have other records.
+    let promoted = link.promote(LinkAction::Failover, &names)?;
     report_promotion(topics, false);
     let ends = end_offsets(source, &names, OffsetQuery::HighWatermark)
         .context("cannot check the source for late writes: repeat the command")?;
