@@ -3,8 +3,14 @@ import pytest
 
 from system.analytics.lake import Iceberg, Parquet
 from system.analytics.pipelines import database_source, written
+from system.analytics.processors import suspended
 
 pytestmark = [pytest.mark.slow, pytest.mark.brokers("standalone")]
+
+
+@pytest.fixture(scope="module")
+def broker(unstarted_broker):
+    return unstarted_broker.configure({"log.cleaner.backoff.ms": 100}).start()
 
 
 @pytest.fixture(scope="module")
@@ -75,12 +81,15 @@ def test_merge_of_several_topics_needs_consent(broker, pipelines, lake):
 
 
 @pytest.mark.slow
-def test_running_merge_stops_at_a_gap_that_may_have_been_a_tombstone(broker, pipelines, lake):
-    topic, producer = broker.topic(configs={"cleanup.policy": "compact", "delete.retention.ms": 0}), broker.producer({"transactional.id": "gap"})
+def test_running_merge_stops_at_a_gap_that_may_have_been_a_tombstone(broker, service, pipelines, lake):
+    def is_compacted():
+        broker.produce(topic, [("a", {"n": 2})])
+        return broker.consume(topic)[0].offset() > 3
+
+    eager = {"segment.ms": 200, "max.compaction.lag.ms": 200, "min.cleanable.dirty.ratio": 0}
+    topic = broker.topic(configs={"cleanup.policy": "compact", "delete.retention.ms": 0, **eager})
     broker.produce(topic, [("a", {"n": 1})])
     written(pipelines, name := pipelines.create(source={"topics": [topic]}, output=output(Iceberg(lake), mode="merge")), 1)
-    producer.init_transactions()
-    producer.begin_transaction()
-    producer.produce(topic, '{"n": 2}', "b")
-    producer.commit_transaction()
+    with suspended(service):
+        broker.wait("the topic is compacted", is_compacted)
     pipelines.wait_for_state(name, "failed", "was behind")

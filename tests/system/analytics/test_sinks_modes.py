@@ -320,6 +320,27 @@ def test_primary_key_changes_only_after_a_truncate(lake):
     assert sinks.select("n") == [(2,)]
 
 
+def test_warns_of_empty_partition_values_that_read_as_null(service, lake):
+    sinks = Sinks(lake, [change("c", id=1, region="")], partition_by="region")
+    statuses = [service.wait_until_caught_up("sinks", it.name)["status"] for it in sinks.tables]
+    assert ["read as null" in str(it["warning"]) for it in statuses] == [False, True]
+
+
+@pytest.mark.slow
+def test_transaction_markers_are_not_missed_tombstones(broker, lake):
+    topic, producer = broker.topic(configs={"cleanup.policy": "compact", "delete.retention.ms": 0}), broker.producer({"transactional.id": "markers"})
+    producer.init_transactions()
+    tables = [Delta(lake)]
+    for n, end in enumerate([producer.commit_transaction, producer.abort_transaction, producer.commit_transaction]):
+        producer.begin_transaction()
+        producer.produce(topic, json.dumps({"n": n}), str(n))
+        producer.flush()
+        end()
+        broker.wait("the marker is written", lambda: len(broker.consume(topic)) == n // 2 + 1)
+        lake.delete(lake.caught_up(lake.create(topic, tables, mode="merge")))
+    assert tables[0].column("n") == [0, 2]
+
+
 def test_warns_of_decimals_without_a_schema(service, lake):
     sinks = Sinks(lake, [change("c", id=1, state="paid", price="fQ==")])
     assert "field price has no schema" in service.wait_until_caught_up("sinks", sinks.delta.name)["status"]["warning"]

@@ -61,7 +61,7 @@ impl From<tailwater_client::Error> for JobError {
 impl From<SourceError> for JobError {
     fn from(error: SourceError) -> Self {
         match error {
-            SourceError::Deleted { .. } => Self::Fatal(format!(
+            SourceError::Deleted { .. } | SourceError::Diverged { .. } => Self::Fatal(format!(
                 "{error}; to accept the loss, resume the job with --skip-deleted"
             )),
             SourceError::Truncated { .. } | SourceError::Undecodable(_) => {

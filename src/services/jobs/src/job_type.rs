@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use tailwater_analytics_api::{ErrorPolicy, JobKind, JobSpec};
 use tailwater_client::{Client, Config, Record, Tokio};
 use tailwater_service::Caller;
-use tailwater_source::{Offsets, RecordChunk, RegistryClient, TopicSnapshot};
+use tailwater_source::{Fingerprints, Offsets, RecordChunk, RegistryClient, TopicSnapshot};
 use uuid::Uuid;
 
 use crate::{JobError, Secrets};
@@ -42,6 +42,14 @@ pub trait JobType: Send + Sync {
 pub trait JobWriter: Send {
     /// Returns the offsets that the output had when it was opened. They are empty for a new output.
     fn committed(&self) -> Offsets;
+
+    /// Returns the last records before those offsets, if the output stores them.
+    fn fingerprints(&self) -> Fingerprints {
+        Fingerprints::new()
+    }
+
+    /// Sets the fingerprints that the next commit stores.
+    fn set_fingerprints(&mut self, _last: Fingerprints) {}
 
     /// Returns the time between commits.
     fn commit_interval(&self) -> Duration;

@@ -9,7 +9,10 @@ use tailwater_analytics_api::{
     JobOutput, JobSpec, JobState, JobStatus, PartitionProgress, SinkMode,
 };
 use tailwater_service::lock;
-use tailwater_source::{Offsets, Record, RecordChunk, SourceError, TopicReader, TopicSnapshot};
+use tailwater_source::{
+    Fingerprint, Fingerprints, Offsets, Record, RecordChunk, SourceError, TopicReader,
+    TopicSnapshot,
+};
 use tokio::time::Instant;
 
 use crate::counts::{CommitId, RecordCounts};
@@ -46,6 +49,8 @@ pub(crate) struct Session<'a> {
     dead_letters: Option<DeadLetters>,
     committed: Offsets,
     positions: Offsets,
+    /// The last records before `positions`.
+    fingerprints: Fingerprints,
     /// The records after `positions` that wait for the rest of their change, by partition.
     held: BTreeMap<i32, Vec<Record>>,
     /// The counts since the last commit.
@@ -121,6 +126,7 @@ impl<'a> Session<'a> {
             dead_letters: None,
             committed,
             positions: Offsets::new(),
+            fingerprints: writer.fingerprints(),
             held: BTreeMap::new(),
             counts: RecordCounts::default(),
             commit_due: Instant::now() + writer.commit_interval(),
@@ -132,6 +138,7 @@ impl<'a> Session<'a> {
 
     /// Processes records until the job is stopped, needs a new token, or must read another topic.
     pub(crate) async fn run(mut self) -> Result<(), JobError> {
+        self.check_output().await?;
         // The backlog is committed as soon as it has been read, without waiting for the commit interval.
         let mut backlog = Some(self.context.topic.end_offsets());
         // A job that was retrying keeps that state until it has made progress.
@@ -169,7 +176,9 @@ impl<'a> Session<'a> {
                 }
                 Ok(_) => {}
                 // The next session finds the output ahead of the log, and rebuilds it.
-                Err(error @ SourceError::Truncated { .. }) if self.mirrors_topic => {
+                Err(error @ (SourceError::Truncated { .. } | SourceError::Diverged { .. }))
+                    if self.mirrors_topic =>
+                {
                     return self
                         .commit_and_fail(JobError::Unavailable(error.to_string()))
                         .await;
@@ -200,6 +209,31 @@ impl<'a> Session<'a> {
         self.commit().await?;
         self.report_caught_up(0);
         Ok(())
+    }
+
+    /// Fails if the log has replaced records of the output, unless a user has accepted that.
+    async fn check_output(&mut self) -> Result<(), JobError> {
+        if let Some(loss) = self.reader.continue_after(&mut self.fingerprints).await? {
+            let settings = &self.runner.job.settings;
+            if settings.skip_to.is_empty() && settings.skip_to_by_topic.is_empty() {
+                return Err(loss.into());
+            }
+            lock(&self.runner.status).warning = Some(loss.to_string());
+        }
+        self.report_warning();
+        Ok(())
+    }
+
+    fn report_warning(&mut self) {
+        if let Some(latest) = self.writer.take_warning() {
+            let mut status = lock(&self.runner.status);
+            status.warning = Some(add_warning(status.warning.as_deref(), shorten(&latest)));
+        }
+    }
+
+    fn note_written(&mut self, partition: i32, records: &[Record]) {
+        self.fingerprints
+            .extend(records.last().map(|it| (partition, Fingerprint::of(it))));
     }
 
     async fn check_tombstones(&mut self, chunk: &RecordChunk) -> Result<(), JobError> {
@@ -325,6 +359,7 @@ impl<'a> Session<'a> {
         {
             self.positions
                 .insert(chunk.partition, chunk.records[first.index].offset);
+            self.note_written(chunk.partition, &chunk.records[..first.index]);
             self.counts.written += first.index as u64;
             let rejection = self.describe(&chunk, first);
             let error = JobError::Fatal(format!("{rejection}; {}", remedy(&self.context.spec)));
@@ -355,6 +390,7 @@ impl<'a> Session<'a> {
             .get(done)
             .map_or(chunk.next_offset, |it| it.offset);
         self.positions.insert(chunk.partition, position);
+        self.note_written(chunk.partition, &chunk.records[..done]);
         self.counts.written += (done - rejections.len()) as u64;
         self.counts.rejected += rejections.len() as u64;
         match interruption.map(|it| it.error) {
@@ -414,6 +450,7 @@ impl<'a> Session<'a> {
         self.runner
             .prepare_commit(id, std::mem::take(&mut self.counts))
             .await;
+        self.writer.set_fingerprints(self.fingerprints.clone());
         let turn = self.runner.committing.lock().await;
         self.writer.commit(&offsets).await?;
         drop(turn);
@@ -422,13 +459,8 @@ impl<'a> Session<'a> {
         self.committed = offsets;
         self.report_caught_up(0);
         self.commit_due = Instant::now() + self.writer.commit_interval();
-        {
-            let mut status = lock(&self.runner.status);
-            status.bytes_rewritten += self.writer.take_rewritten_bytes();
-            if let Some(latest) = self.writer.take_warning() {
-                status.warning = Some(add_warning(status.warning.as_deref(), shorten(&latest)));
-            }
-        }
+        lock(&self.runner.status).bytes_rewritten += self.writer.take_rewritten_bytes();
+        self.report_warning();
         self.report_committed();
         self.runner.runtime.changed.notify_one();
         Ok(())

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tailwater_client::{Client, OffsetQuery, Tokio};
+use tailwater_source::is_uncompacted;
 
 use crate::{InputPartition, JobError, now_ms};
 
@@ -92,10 +93,11 @@ impl TombstoneWatch {
             // Then a recent record must precede the gap.
             None => {
                 let query = [(Arc::clone(topic), *partition, OffsetQuery::At(horizon_ms))];
-                Box::pin(client.offsets_or_end(&query)).await?[0] < offsets.start
+                Box::pin(client.offsets_or_end(&query)).await?[0] <= offsets.start
             }
         };
-        if is_recent {
+        // Transaction markers and aborted records leave gaps too.
+        if is_recent || is_uncompacted(client, topic, *partition, offsets).await? {
             return Ok(None);
         }
         let loss = format!(

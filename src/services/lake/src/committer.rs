@@ -93,6 +93,11 @@ pub(crate) trait Committer: Send + Sync {
     /// Sets that property with the next commit, before which [`Self::set_schema`] must not be called. There must be a schema.
     fn set_key_state(&mut self, _json: String) {}
 
+    /// Returns whether the opening, or a commit since the last call, has found that the table was rolled back.
+    fn take_rollback(&mut self) -> bool {
+        false
+    }
+
     /// Replaces storage credentials that could expire during the next uploads.
     async fn renew_credentials(&mut self) -> Result<()> {
         Ok(())

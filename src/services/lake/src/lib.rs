@@ -17,6 +17,7 @@ mod delta;
 mod error;
 mod failover;
 mod files;
+mod fingerprints;
 mod iceberg;
 mod location;
 mod merge;

@@ -14,7 +14,7 @@ use tailwater_table::{
 
 use crate::error::{OrFatal, Result};
 use crate::files::PartitionedBatch;
-use crate::partitioning::{Partition, PartitionField, parse_fields};
+use crate::partitioning::{Partition, PartitionField, PartitionValue, parse_fields};
 
 /// The number of following records that help to choose the types of new columns.
 const LOOKAHEAD_RECORDS: usize = 256;
@@ -147,7 +147,8 @@ impl RowDecoder {
             self.warning = self
                 .warning
                 .take()
-                .or_else(|| self.options.missing_time_warning(&rows.batch));
+                .or_else(|| self.options.missing_time_warning(&rows.batch))
+                .or_else(|| self.options.empty_string_warning(&rows));
             (decoded.rows, decoded.indices) = (Some(rows), indices);
         }
         decoded.rejections.sort_by_key(|rejection| rejection.index);
@@ -325,6 +326,18 @@ impl RowOptions {
         Some(format!(
             "some records are in the null partition, because their {0} is not an ISO 8601 or Unix time. For Unix times close to 1970, name the unit: --type '{0}=timestamp(ms)'",
             field.column
+        ))
+    }
+
+    fn empty_string_warning(&self, rows: &PartitionedBatch) -> Option<String> {
+        let empty = PartitionValue::Text(String::new());
+        let index = rows
+            .partitions
+            .keys()
+            .find_map(|values| values.iter().position(|it| *it == empty))?;
+        self.omits_partition_columns.then(|| format!(
+            "empty strings in partition column {} read as null; to keep them, use Iceberg or partition by another column",
+            self.partitioning[index].column
         ))
     }
 

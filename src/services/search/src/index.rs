@@ -10,7 +10,7 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::IndexSpec;
 use tailwater_service::lock;
-use tailwater_source::Offsets;
+use tailwater_source::{Fingerprints, Offsets};
 use tantivy::directory::META_LOCK;
 use tantivy::index::SegmentComponent::{
     Delete, FastFields, FieldNorms, Positions, Postings, Store, Terms,
@@ -51,6 +51,9 @@ pub(crate) struct CommitPayload {
     pub(crate) identity: IndexIdentity,
     /// The first offsets that are not indexed.
     pub(crate) offsets: Offsets,
+    /// The last records before `offsets`, or earlier ones.
+    #[serde(default)]
+    pub(crate) fingerprints: Fingerprints,
     /// The offsets below which all documents are deleted.
     pub(crate) log_start: Offsets,
     /// The length of all vectors, which the first one sets.

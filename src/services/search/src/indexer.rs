@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tailwater_jobs::Rejection;
-use tailwater_source::{Offsets, Record, RecordChunk, SourceError};
+use tailwater_source::{Fingerprints, Offsets, Record, RecordChunk, SourceError};
 use tantivy::{IndexWriter, Term};
 
 use crate::decoder::RecordDecoder;
@@ -231,6 +231,10 @@ impl Indexer {
             self.writer.add_document(document)?;
         }
         Ok(())
+    }
+
+    pub(crate) fn set_fingerprints(&mut self, last: Fingerprints) {
+        self.payload.fingerprints = last;
     }
 
     /// Commits all written records. `offsets` can be past them, because of aborted records and transaction markers.

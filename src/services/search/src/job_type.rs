@@ -9,7 +9,7 @@ use tailwater_analytics_api::{IndexSpec, JobKind, JobOutput, JobSpec};
 use tailwater_client::{Client, ErrorCode, Tokio};
 use tailwater_jobs::{JobContext, JobError, JobType, JobWriter, Rejection};
 use tailwater_service::Caller;
-use tailwater_source::{Offsets, RecordChunk};
+use tailwater_source::{Fingerprints, Offsets, RecordChunk};
 use tokio::sync::{OwnedMutexGuard, Semaphore, SemaphorePermit};
 use uuid::Uuid;
 
@@ -77,11 +77,8 @@ impl JobType for SearchService {
             is_compacted,
             model_digest: embedder.as_ref().and_then(|embedder| embedder.digest()),
         };
-        let (store, id, log_end) = (
-            Arc::clone(&self.store),
-            context.id,
-            context.topic.end_offsets(),
-        );
+        let (store, id) = (Arc::clone(&self.store), context.id);
+        let log_end = shared_ends(self, &mut client, &context).await?;
         let index = blocking(move || store.get_or_create(id, identity, &log_end)).await?;
         index.embedder.get_or_init(|| async { embedder }).await;
         let guards = (Arc::clone(&index.writer_lock).lock_owned().await, permit);
@@ -107,6 +104,29 @@ impl JobType for SearchService {
             tracing::warn!(%error, "cannot delete unused indexes");
         }
     }
+}
+
+/// Returns the end offsets of the partitions that have not replaced records of the job's index.
+async fn shared_ends(
+    service: &SearchService,
+    client: &mut Client<Tokio>,
+    context: &JobContext,
+) -> Result<Offsets, JobError> {
+    let (store, id, topic) = (Arc::clone(&service.store), context.id, &context.topic);
+    let index = blocking(move || store.get(id)).await?;
+    let last = index.map(|it| it.last_commit().fingerprints.clone());
+    let mut ends = topic.end_offsets();
+    for (partition, record) in last.unwrap_or_default() {
+        if ends.contains_key(&partition)
+            && record
+                .divergence(client, &topic.name, partition)
+                .await?
+                .is_some()
+        {
+            ends.remove(&partition);
+        }
+    }
+    Ok(ends)
 }
 
 async fn is_compacted(client: &mut Client<Tokio>, topic: &str) -> Result<bool, JobError> {
@@ -179,6 +199,16 @@ impl IndexJob {
 impl JobWriter for IndexJob {
     fn committed(&self) -> Offsets {
         self.index.last_commit().offsets.clone()
+    }
+
+    fn fingerprints(&self) -> Fingerprints {
+        self.index.last_commit().fingerprints.clone()
+    }
+
+    fn set_fingerprints(&mut self, last: Fingerprints) {
+        if let Some(writer) = &mut self.writer {
+            writer.indexer.set_fingerprints(last);
+        }
     }
 
     fn commit_interval(&self) -> Duration {

@@ -39,6 +39,18 @@ pub enum SourceError {
         /// The last stable offset.
         end: i64,
     },
+    /// The log was truncated, and has grown again.
+    #[error(
+        "{topic}-{partition} no longer has the record that was read at offset {offset}: the log has been truncated and has grown again, so the records that replace the lost ones were not read"
+    )]
+    Diverged {
+        /// The topic.
+        topic: Arc<str>,
+        /// The partition.
+        partition: i32,
+        /// The offset of the last record that was read.
+        offset: i64,
+    },
     /// One record is malformed, or its schema does not exist or may not be read.
     #[error("{0}")]
     Undecodable(String),

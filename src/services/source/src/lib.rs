@@ -16,12 +16,14 @@
 //! # Ok(()) }
 //! ```
 
+mod continuity;
 mod decoder;
 mod error;
 mod reader;
 mod search;
 mod snapshot;
 
+pub use continuity::{Fingerprint, Fingerprints, is_uncompacted};
 pub use decoder::{DecodedValue, ValueDecoder, caller_registry};
 pub use error::SourceError;
 pub use reader::{RecordChunk, TopicReader, detach};

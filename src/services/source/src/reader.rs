@@ -8,6 +8,7 @@ use std::time::Duration;
 use tailwater_client::{Client, Consumer, Error, ErrorCode, Record, Tokio};
 use tokio::time::Instant;
 
+use crate::continuity::{DivergenceWatch, Fingerprints};
 use crate::snapshot::describe;
 use crate::{Offsets, SourceError, TopicSnapshot};
 
@@ -59,6 +60,7 @@ pub struct TopicReader {
     topic: TopicSnapshot,
     ends: Offsets,
     ready: VecDeque<RecordChunk>,
+    watch: Option<DivergenceWatch>,
 }
 
 impl TopicReader {
@@ -72,7 +74,30 @@ impl TopicReader {
             topic: topic.clone(),
             ends: Offsets::new(),
             ready: VecDeque::new(),
+            watch: None,
         }
+    }
+
+    /// Makes fetches fail with [`SourceError::Diverged`] if the log has replaced the `last` records or any that are read
+    /// later. Those that it has replaced already are removed from `last`, and the error for one of them is returned.
+    ///
+    /// # Errors
+    /// Fails if a partition cannot be read.
+    pub async fn continue_after(
+        &mut self,
+        last: &mut Fingerprints,
+    ) -> Result<Option<SourceError>, SourceError> {
+        let mut divergence = None;
+        last.retain(|partition, _| self.topic.partitions.contains_key(partition));
+        for (partition, record) in last.clone() {
+            let found = record.divergence(self.consumer.client(), &self.topic.name, partition);
+            if let Some(error) = Box::pin(found).await? {
+                last.remove(&partition);
+                divergence = Some(error);
+            }
+        }
+        self.watch = Some(DivergenceWatch::new(last.clone()));
+        Ok(divergence)
     }
 
     /// Returns the underlying client.
@@ -202,14 +227,21 @@ impl TopicReader {
         let polled = self.consumer.poll(wait).await;
         // One compressed record can grow the buffers to 128 MiB, which a job would otherwise keep.
         self.consumer.release_buffers();
+        if let Some(watch) = &mut self.watch {
+            watch.note_response();
+        }
         let all = match polled {
             Ok(all) if all.is_empty() => return Ok(()),
             Ok(all) => all,
             Err(error) => return Err(self.explain(error).await),
         };
         // The fetch was by name. If the ID is the same after it, the records are from the expected topic.
-        if describe(self.consumer.client(), &self.topic.name).await?.id != self.topic.id {
+        let topic = describe(self.consumer.client(), &self.topic.name).await?;
+        if topic.id != self.topic.id {
             return Err(SourceError::Recreated(Arc::clone(&self.topic.name)));
+        }
+        if let Some(watch) = &mut self.watch {
+            watch.check(self.consumer.client(), &topic, &all).await?;
         }
         for mut fetched in all {
             let end = self.ends[&fetched.partition];

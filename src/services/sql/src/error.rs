@@ -245,6 +245,7 @@ impl From<SourceError> for QueryError {
             SourceError::UnknownTopic(_) => ErrorKind::UnknownTable,
             SourceError::Recreated(_)
             | SourceError::Deleted { .. }
+            | SourceError::Diverged { .. }
             | SourceError::Truncated { .. } => ErrorKind::TopicChanged,
             SourceError::Undecodable(_) => ErrorKind::InvalidRecord,
             SourceError::Registry(_) => ErrorKind::Unavailable,

@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::{ErrorPolicy, JobOutput, JobStatus};
 use tailwater_client::{Config, Record, TransactionConfig, TransactionalProducer};
 use tailwater_service::WorkerChannel;
-use tailwater_source::{Offsets, SourceError, TopicReader, TopicSnapshot};
+use tailwater_source::{
+    Fingerprint, Fingerprints, Offsets, SourceError, TopicReader, TopicSnapshot,
+};
 
 use super::buffer::{BufferUsage, FULL_WARNING};
 use super::inputs::REFRESH_INTERVAL;
@@ -38,6 +40,9 @@ const CHECKPOINT_KEY: &str = "checkpoint";
 #[derive(Default, Serialize, Deserialize)]
 struct Checkpoint {
     offsets: BTreeMap<String, Offsets>,
+    /// The last records before `offsets`.
+    #[serde(default)]
+    fingerprints: BTreeMap<String, Fingerprints>,
     output_ids: BTreeMap<String, uuid::Uuid>,
     #[serde(default)]
     buffer: BufferUsage,
@@ -269,6 +274,16 @@ impl<'a> Driver<'a> {
             self.check_tombstones(name, positions != topic.end_offsets())
                 .await?;
             self.inputs.add(&topic, positions).await?;
+            let last = self
+                .checkpoint
+                .fingerprints
+                .entry(name.clone())
+                .or_default();
+            match self.inputs.reader(name).continue_after(last).await? {
+                Some(loss) if input.skip_to.is_empty() => return Err(loss.into()),
+                Some(loss) => self.checkpoint.status.warning = Some(loss.to_string()),
+                None => {}
+            }
         }
         Ok(())
     }
@@ -400,7 +415,9 @@ impl<'a> Driver<'a> {
                     if is_stopping() {
                         return self.commit().await;
                     }
-                    rest = &rest[self.process(&input, rest).await?..];
+                    let count = self.process(&input, rest).await?;
+                    self.note_processed(&input, &rest[..count]);
+                    rest = &rest[count..];
                     self.inputs
                         .advance(&input, rest.first().map_or(next_offset, |it| it.offset));
                     if self.outputs.is_full()
@@ -425,6 +442,12 @@ impl<'a> Driver<'a> {
             }
         }
         self.commit().await
+    }
+
+    fn note_processed(&mut self, (topic, partition): &InputPartition, records: &[Record]) {
+        if let Some(last) = self.checkpoint.fingerprints.get_mut(&**topic) {
+            last.extend(records.last().map(|it| (*partition, Fingerprint::of(it))));
+        }
     }
 
     /// Processes some records, applies the error policy, and returns how many are done.

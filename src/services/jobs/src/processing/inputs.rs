@@ -165,6 +165,10 @@ impl Inputs {
             .for_each(|(input, it)| it.is_paused = is_paused(input));
     }
 
+    pub(super) fn reader(&mut self, topic: &str) -> &mut TopicReader {
+        &mut self.readers.get_mut(topic).expect("the topic was added").1
+    }
+
     pub(super) fn position(&self, input: &InputPartition) -> i64 {
         self.partitions[input].position
     }

@@ -21,6 +21,8 @@ const CHECKPOINT_FILES_MAX: usize = 500_000;
 const DELETED_FILES_MAX: usize = 1000;
 /// The number of other writers' commits above which the table is loaded again instead.
 const CATCH_UP_COMMITS_MAX: usize = 1000;
+/// The number of commits before a checkpoint that are searched for a `RESTORE`.
+const SEARCHED_COMMITS_MAX: usize = 100;
 const ACTION_BYTES_MAX: usize = 4 << 20;
 
 pub(super) fn commit_name(version: u64) -> String {
@@ -129,6 +131,10 @@ pub(super) fn file_name(action: &Value) -> Option<String> {
     )
 }
 
+fn is_restore(action: &Value) -> bool {
+    action["commitInfo"]["operation"] == "RESTORE"
+}
+
 fn stored_file(add: &Value) -> Option<StoredFile> {
     let text = |value: &Value| value.as_str().map(str::to_owned);
     let stats: Value = add["stats"]
@@ -164,6 +170,8 @@ pub(super) struct LogState {
     pub protocol: Value,
     pub metadata: Value,
     pub offsets: Offsets,
+    /// Whether a `RESTORE` follows the offsets, which it does not undo.
+    pub is_restored: bool,
     /// The `appId` that marks the table as overwritten, until the log has it.
     pub missing_marker: Option<String>,
     /// The data files by name, unless the sink only appends or they are too many.
@@ -192,12 +200,41 @@ impl LogState {
             })
             .await?;
         }
+        state.is_restored = state.is_restored_in_checkpoint(location).await?;
         for version in commits {
             state = state
                 .with_commit(location.get(&commit_name(version)).await?)
                 .await?;
         }
         Ok(state)
+    }
+
+    /// Searches the commits that the checkpoint covers, back to the sink's last, because a checkpoint has no `commitInfo`.
+    async fn is_restored_in_checkpoint(&self, location: &Location) -> Result<bool> {
+        if self.offsets.is_empty() || self.missing_marker.is_some() {
+            return Ok(false);
+        }
+        for version in (0..self.checkpoint_end).rev().take(SEARCHED_COMMITS_MAX) {
+            let Some(bytes) = location.get_optional(&commit_name(version)).await? else {
+                break;
+            };
+            let prefix = self.app_prefix.clone();
+            let last = blocking(move || {
+                let is_own = |it: &Value| {
+                    it["txn"]["appId"]
+                        .as_str()
+                        .is_some_and(|id| id.starts_with(&prefix))
+                };
+                let found = actions(&bytes)
+                    .flatten()
+                    .find(|it| is_restore(it) || is_own(it));
+                Ok(found.as_ref().map(is_restore))
+            });
+            if let Some(is_restored) = last.await? {
+                return Ok(is_restored);
+            }
+        }
+        Ok(false)
     }
 
     /// Applies the commits of other writers.
@@ -232,6 +269,8 @@ impl LogState {
             let action = action?;
             if action["protocol"].is_object() {
                 self.protocol = action["protocol"].clone();
+            } else if is_restore(&action) {
+                self.is_restored = !self.offsets.is_empty() && self.missing_marker.is_none();
             } else if action["metaData"].is_object() {
                 self.metadata = action["metaData"].clone();
             } else if let (Some(files), true) = (&mut self.files, action["add"].is_object()) {
@@ -262,6 +301,7 @@ impl LogState {
                     .ok_or(&action)
                     .or_fatal("read the offset in the Delta log")?;
                 self.offsets.insert(partition, offset);
+                self.is_restored = false;
             }
         }
         Ok(())

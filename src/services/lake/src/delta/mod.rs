@@ -43,6 +43,7 @@ pub(crate) struct DeltaCommitter {
     location: Location,
     options: TableOptions,
     state: LogState,
+    found_rollback: bool,
     /// The table's schema without derived partition columns.
     schema: Option<SchemaRef>,
     /// The `metaData` action for the next commit.
@@ -54,6 +55,7 @@ impl DeltaCommitter {
         location.check_conditional_writes().await?;
         let state = LogState::load(&location, &options).await?;
         let mut this = Self {
+            found_rollback: state.is_restored,
             location,
             options,
             state,
@@ -220,6 +222,10 @@ impl Committer for DeltaCommitter {
         Ok(())
     }
 
+    fn take_rollback(&mut self) -> bool {
+        std::mem::take(&mut self.found_rollback)
+    }
+
     fn key_state(&self) -> String {
         let stored = &self.state.metadata["configuration"][KEY_STATE_PROPERTY];
         stored.as_str().unwrap_or_default().to_owned()
@@ -299,6 +305,7 @@ impl Committer for DeltaCommitter {
                 .create(&commit_name(latest.next_version), bytes.clone())
                 .await?
             {
+                self.found_rollback |= latest.is_restored;
                 self.state = latest.with_commit(bytes).await?;
                 if let Err(error) = self.maintain_log().await {
                     tracing::warn!(source = self.options.source, %error, "Delta log maintenance failed");

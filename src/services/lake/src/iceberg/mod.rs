@@ -42,6 +42,7 @@ pub(crate) struct IcebergCommitter {
     offsets: Offsets,
     table: Option<OpenTable>,
     must_overwrite: bool,
+    found_rollback: bool,
     /// The [`KEY_STATE_PROPERTY`] that commits store, with its value.
     key_state: Option<(String, String)>,
     /// The snapshot that [`Committer::files`] has listed last.
@@ -67,6 +68,7 @@ impl IcebergCommitter {
             must_overwrite: options.overwriting_job.is_some(),
             listed_snapshot_id: None,
             key_state: None,
+            found_rollback: false,
             catalog,
             options,
             offsets: Offsets::new(),
@@ -75,6 +77,7 @@ impl IcebergCommitter {
         if let Some(metadata) = this.catalog.load().await? {
             this.offsets = this.stored_offsets(&metadata)?;
             this.must_overwrite = this.lacks_marker(&metadata);
+            this.note_rollback(&metadata);
             this.use_table(metadata).await?;
         }
         Ok(this)
@@ -82,6 +85,27 @@ impl IcebergCommitter {
 
     fn offsets_property(&self) -> String {
         format!("tailwater.offsets.{}", self.options.source)
+    }
+
+    /// Checks that the snapshot with the offsets is an ancestor of the current one, as far as those have not expired.
+    fn note_rollback(&mut self, table: &TableMetadata) {
+        let stored = table.properties().get(&self.sequence_property());
+        let Some(own) = stored.and_then(|it| it.parse::<i64>().ok()) else {
+            return;
+        };
+        let ancestors = std::iter::successors(table.current_snapshot(), |it| {
+            table.snapshot_by_id(it.parent_snapshot_id()?)
+        });
+        let mut numbers = ancestors
+            .take(table.snapshots().len())
+            .map(|it| it.sequence_number());
+        self.found_rollback |=
+            !self.must_overwrite && numbers.find(|it| *it <= own).is_some_and(|it| it < own);
+    }
+
+    /// Returns the property with the sequence number of the snapshot that has stored the offsets.
+    fn sequence_property(&self) -> String {
+        format!("tailwater.sequence-number.{}", self.options.source)
     }
 
     fn lacks_marker(&self, metadata: &TableMetadata) -> bool {
@@ -169,6 +193,7 @@ impl IcebergCommitter {
     async fn latest(&mut self) -> Result<Arc<TableMetadata>> {
         let latest = Arc::new(self.catalog.load().await?.ok_or_else(conflict)?);
         self.use_vended_credentials().await?;
+        self.note_rollback(&latest);
         let known = &self.table.as_ref().ok_or_else(conflict)?.metadata;
         let is_same = layout_requirements(known) == layout_requirements(&latest)
             && latest.location() == known.location()
@@ -219,6 +244,10 @@ impl IcebergCommitter {
             .options
             .overwrite_marker()
             .map(|key| (key, true.to_string()));
+        let sequence = (
+            self.sequence_property(),
+            snapshot.sequence_number().to_string(),
+        );
         let property = (
             self.offsets_property(),
             serde_json::to_string(offsets).or_fatal("encode the offsets")?,
@@ -230,7 +259,7 @@ impl IcebergCommitter {
                 reference,
             },
             TableUpdate::SetProperties {
-                updates: [property]
+                updates: [property, sequence]
                     .into_iter()
                     .chain(marker)
                     .chain(self.key_state.clone())
@@ -280,6 +309,10 @@ impl Committer for IcebergCommitter {
             None => self.create_table(&schema).await?,
         }
         Ok(())
+    }
+
+    fn take_rollback(&mut self) -> bool {
+        std::mem::take(&mut self.found_rollback)
     }
 
     fn key_state(&self) -> String {
