@@ -62,12 +62,13 @@ pub(crate) fn run(mut line: CommandLine, count: u16) -> Result<(), String> {
     fs::create_dir_all(playground.dir()).map_err(to_message)?;
     let services = ServicesPlan::for_playground_cluster(catalog(), &settings, playground.dir())?;
     let services = services.map(|plan| plan.without_variables(&key_variables(&settings)));
-    logging::start(logging::LogFormat::of(&settings)?)?;
+    logging::start(&logging::LogConfig::of(&settings)?)?;
     line.flags
         .retain(|(name, _)| !catalog().is_services_key(name));
     line.flags.push(("services", NO_SERVICES.to_owned()));
     let mut signals = Signals::new([SIGHUP, SIGINT, SIGTERM, SIGUSR1]).map_err(to_message)?;
-    let mut nodes = configure(line, count, &playground)?;
+    let is_pinned = !settings.switch("no-cpu-pinning")?;
+    let mut nodes = configure(line, count, is_pinned, &playground)?;
     for node in &mut nodes {
         node.start()?;
     }
@@ -113,6 +114,7 @@ pub(crate) fn run(mut line: CommandLine, count: u16) -> Result<(), String> {
 fn configure(
     mut line: CommandLine,
     count: u16,
+    is_pinned: bool,
     playground: &Playground,
 ) -> Result<Vec<Node>, String> {
     let mut take_address = |name: &str, default: &str| {
@@ -146,7 +148,10 @@ fn configure(
             ("listen", clients.to_string()),
             ("admin", admin.to_string()),
             ("data-dir", dir.display().to_string()),
-            ("cpus", cpu.to_string()),
+            match is_pinned {
+                true => ("cpus", cpu.to_string()),
+                false => ("shards", "1".to_owned()),
+            },
             ("memory", "256MiB".to_owned()),
             ("wal-size", "64MiB".to_owned()),
         ];

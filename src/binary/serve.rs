@@ -73,5 +73,10 @@ fn start_services(plan: ServicesPlan, running: &RunningNode) -> Result<Superviso
         one.advertised.clone().or_else(shard)
     });
     let bootstrap = bootstrap.collect();
-    plan.start(bootstrap, running.admin_address(), info.cpus.clone())
+    let shard_cpus = if info.is_pinned {
+        info.cpus.clone()
+    } else {
+        Vec::new()
+    };
+    plan.start(bootstrap, running.admin_address(), shard_cpus)
 }

@@ -21,7 +21,13 @@ pub struct AdminAuth {
     pub is_mutual: bool,
 }
 
-const PUBLIC_PATHS: [&str; 3] = ["/healthz", "/readyz", "/readyz/in-sync"];
+const PUBLIC_PATHS: [&str; 5] = [
+    "/health",
+    "/healthz",
+    "/ready",
+    "/readyz",
+    "/readyz/in-sync",
+];
 
 const UNAUTHORIZED_MESSAGE: &str = "authentication required: remote clients must present a token (--admin-token) or a client certificate (--admin-client-ca); /healthz and /readyz need no authentication\n";
 
@@ -95,7 +101,9 @@ mod tests {
                 Some(StatusCode::UNAUTHORIZED),
                 "{presented}"
             );
-            assert_eq!(status(&auth, "/readyz", presented), None);
+            for path in ["/readyz", "/ready", "/health"] {
+                assert_eq!(status(&auth, path, presented), None);
+            }
         }
         // If no token is configured, every token is rejected, including an empty one.
         assert!(status(&AdminAuth::default(), "/", "Bearer ").is_some());

@@ -176,7 +176,9 @@ async fn serve_http(
 fn router(state: Arc<BrokerState>) -> Router {
     Router::new()
         .route("/metrics", get(metrics_text))
+        .route("/health", get(healthz))
         .route("/healthz", get(healthz))
+        .route("/ready", get(readyz))
         .route("/readyz", get(readyz))
         .route("/readyz/in-sync", get(readyz_in_sync))
         .route("/v1/latency", get(latency_json))

@@ -131,6 +131,7 @@ fn readyz_follows_lifecycle_and_healthz_stays_ok() {
     let admin = started();
     assert_eq!(get(&admin, "/healthz"), (200, "ok\n".to_owned()));
     assert_eq!(get(&admin, "/readyz"), (503, "starting\n".to_owned()));
+    assert_eq!(get(&admin, "/ready"), (503, "starting\n".to_owned()));
     assert_eq!(get(&admin, "/v1/latency").0, 503);
     let (code, early) = get(&admin, "/metrics");
     assert_eq!(code, 200);

@@ -3,10 +3,11 @@
 
 use std::path::PathBuf;
 
-use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches as _, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Args as _, Command, FromArgMatches as _, value_parser};
 use tailwater_settings::{CommandLine, Key, example};
 
 use crate::encryption::{KeyArgs, KeysCommand};
+use crate::report_format::{ReportFormat, print_output};
 use crate::tune::Tune;
 use crate::{boot, doctor, verify, verify_bucket};
 
@@ -45,13 +46,13 @@ pub fn run(
 ) -> Option<Result<(), String>> {
     Some(match name {
         "config" => {
-            print!("{}", example(service_keys, boot::kafka_keys()));
+            print_output(&example(service_keys, boot::kafka_keys()));
             Ok(())
         }
         "doctor" => doctor::doctor(
             &CommandLine::of(matches, service_keys),
             matches.get_flag("secure"),
-            matches.get_flag("json"),
+            is_json(matches),
             matches.get_one("command-config").map(PathBuf::as_path),
         ),
         "tune" => Tune::from_arg_matches(matches)
@@ -65,6 +66,12 @@ pub fn run(
     })
 }
 
+fn is_json(matches: &ArgMatches) -> bool {
+    ReportFormat::from_arg_matches(matches)
+        .unwrap_or_else(|error| error.exit())
+        .is_json()
+}
+
 fn secure() -> Arg {
     Arg::new("secure")
         .long("secure")
@@ -74,10 +81,6 @@ fn secure() -> Arg {
 
 fn doctor_command(service_keys: &'static [Key]) -> Command {
     let about = "Check this host against the given broker settings and suggest fixes, without changing anything";
-    let json = Arg::new("json")
-        .long("json")
-        .action(ArgAction::SetTrue)
-        .help("Print the results as JSON");
     let client = Arg::new("command-config")
         .short('F')
         .long("command-config")
@@ -87,10 +90,9 @@ fn doctor_command(service_keys: &'static [Key]) -> Command {
             "Client properties file; also checks the SCRAM iteration counts on the running broker",
         );
     CommandLine::augment(
-        Command::new("doctor")
+        ReportFormat::augment_args(Command::new("doctor"))
             .about(about)
             .arg(secure())
-            .arg(json)
             .arg(client),
         service_keys,
     )
@@ -99,13 +101,13 @@ fn doctor_command(service_keys: &'static [Key]) -> Command {
 fn tune_command(service_keys: &'static [Key]) -> Command {
     let about = "Measure the disk and the network, and print the broker and host settings that suit them. Saturates the disk, so stop the broker first";
     CommandLine::augment(
-        <Tune as clap::Args>::augment_args(Command::new("tune")).about(about),
+        Tune::augment_args(Command::new("tune")).about(about),
         service_keys,
     )
 }
 
 fn verify_command() -> Command {
-    <KeyArgs as clap::Args>::augment_args(Command::new("verify"))
+    ReportFormat::augment_args(KeyArgs::augment_args(Command::new("verify")))
         .about("Verify the checksums and indexes of a data directory (offline) or a bucket")
         .arg(
             Arg::new("dir")
@@ -143,8 +145,8 @@ fn run_verify(matches: &ArgMatches) -> Result<(), String> {
     };
     match dir.to_str().filter(|text| text.contains("://")) {
         Some(_) if wal_dir.is_some() => conflict("--wal-dir applies only to a data directory"),
-        Some(url) => verify_bucket::verify(url, cluster_id, &keys),
+        Some(url) => verify_bucket::verify(url, cluster_id, &keys, is_json(matches)),
         None if cluster_id.is_some() => conflict("--cluster-id applies only to a bucket URL"),
-        None => verify::verify(&dir, wal_dir.as_deref(), &keys),
+        None => verify::verify(&dir, wal_dir.as_deref(), &keys, is_json(matches)),
     }
 }

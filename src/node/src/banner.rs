@@ -16,6 +16,10 @@ pub(crate) fn startup_banner(
 ) -> String {
     let info = running.info();
     let cpus: Vec<String> = info.cpus.iter().map(usize::to_string).collect();
+    let placement = match info.is_pinned {
+        true => format!("on CPUs {}", cpus.join(",")),
+        false => "without CPU pinning".to_owned(),
+    };
     let engine = running.engine().name();
     let fallback_reason = running
         .fallback_reason()
@@ -49,7 +53,7 @@ pub(crate) fn startup_banner(
     format!(
         "tailwater {} on {first}\
          {others}  \
-         shards    {} on CPUs {}\n  \
+         shards    {} {placement}\n  \
          engine    {engine}, poll {poll}{napi}\n  \
          {fallback_reason}\
          memory    {}\n  \
@@ -58,7 +62,6 @@ pub(crate) fn startup_banner(
          {bucket}{admin}{services}{without_effect}{build}  recovered {}\n",
         version(),
         info.cpus.len(),
-        cpus.join(","),
         info.memory,
         info.data_dir.display(),
         info.cluster_id.as_deref().unwrap_or("not joined yet"),

@@ -15,7 +15,7 @@ const BINARY_ONLY_PREFIXES: [&str; 7] = [
     "analytics",
     "console",
     "http",
-    "log-format",
+    "log-",
     "otlp-",
     "registry",
     "services",
@@ -70,8 +70,8 @@ pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError
     if let Some(admin) = &admin {
         diagnostics::advertise(admin, uses_tls, None, &mut config);
     }
-    let running = Server::start_embedded(config, settings.is_set("cpus"))
-        .map_err(|error| EmbeddedError::Start(error.to_string()))?;
+    let running =
+        Server::start_embedded(config).map_err(|error| EmbeddedError::Start(error.to_string()))?;
     if let Some(admin) = &admin {
         admin.status().set_views(admin_views::views(&running));
         admin.status().set_serving(running.metrics());
@@ -99,6 +99,7 @@ fn settings(pairs: &[(String, String)]) -> Result<Settings, SettingsError> {
     settings.put_default("memory", "256MiB");
     if !settings.is_set("cpus") {
         settings.put_default("shards", "1");
+        settings.put_default("no-cpu-pinning", "true");
     }
     let settings = boot::normalize(settings)?;
     if !settings.is_set("data-dir") && !in_memory::is_enabled(&settings)? {

@@ -34,6 +34,7 @@ mod panic_hook;
 mod quickstart;
 mod recover;
 mod remote_storage;
+mod report_format;
 mod restore;
 mod restore_topic;
 mod secure;

@@ -21,6 +21,7 @@ use tailwater_terminal::{TerminalSafe, counted, notice};
 
 use crate::encryption::KeyArgs;
 use crate::offline::run_on_shard;
+use crate::report_format::{ReportFormat, json_rows};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -46,6 +47,8 @@ pub struct Recover {
     skip_verify: bool,
     #[command(flatten)]
     keys: KeyArgs,
+    #[command(flatten)]
+    format: ReportFormat,
 }
 
 impl Recover {
@@ -70,7 +73,7 @@ impl Recover {
         if !self.skip_verify {
             check_intact(config.clone())?;
         }
-        print_losses(&survivor)?;
+        print_losses(&survivor, self.format.is_json())?;
         if self.skip_verify {
             notice!(
                 "warning: the records were not verified; once the node runs, `tailwater cluster status` lists the damage that it finds"
@@ -147,7 +150,7 @@ fn loss(state: &PartitionState, node_id: i32) -> Option<&'static str> {
     (!is_complete).then_some("the newest: this replica was not in sync")
 }
 
-fn print_losses(Survivor { node_id, image }: &Survivor) -> io::Result<()> {
+fn print_losses(Survivor { node_id, image }: &Survivor, is_json: bool) -> io::Result<()> {
     let mut rows: Vec<Row> = Vec::new();
     for topic in image.topics() {
         for (index, state) in topic.states.iter().enumerate() {
@@ -162,9 +165,12 @@ fn print_losses(Survivor { node_id, image }: &Survivor) -> io::Result<()> {
             }));
         }
     }
-    if !rows.is_empty() {
-        TerminalSafe::stdout(io::stdout().lock())
-            .write_all(table(&COLUMNS, &rows, None).as_bytes())?;
+    let mut out = TerminalSafe::stdout(io::stdout().lock());
+    if is_json {
+        let report = json!({"node": node_id, "metadata_version": image.version(), "losses": json_rows(&COLUMNS, &rows)});
+        writeln!(out, "{report:#}")?;
+    } else if !rows.is_empty() {
+        out.write_all(table(&COLUMNS, &rows, None).as_bytes())?;
     }
     let total = image.partition_count();
     notice!(

@@ -22,6 +22,7 @@ use uuid::Uuid;
 
 use crate::encryption::KeyArgs;
 use crate::offline::run_on_shard;
+use crate::report_format::{ReportFormat, json_rows};
 use crate::{remote_storage, restore_topic};
 
 const COLUMNS: [Column; 8] = [
@@ -74,9 +75,8 @@ pub struct Restore {
     /// Show what would be restored, without writing anything. Needs no --data-dir
     #[arg(long)]
     dry_run: bool,
-    /// Print the report as JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    format: ReportFormat,
     #[command(flatten)]
     target: Target,
 }
@@ -119,7 +119,7 @@ impl Restore {
         let report =
             run_on_shard(async move || restore(config).await).map_err(|error| anyhow!(error))??;
         drop(progress);
-        let text = match self.json {
+        let text = match self.format.is_json() {
             true => format!("{:#}\n", self.to_json(&report)),
             false => table(
                 &COLUMNS,
@@ -143,10 +143,8 @@ impl Restore {
         let rows = run_on_shard(copy).map_err(|error| anyhow!(error))??;
         drop(progress);
         let columns = &restore_topic::COLUMNS;
-        let text = if self.json {
-            let object =
-                |row: Row| Value::from_iter(columns.iter().map(|column| column.0).zip(row));
-            let partitions = Vec::from_iter(rows.into_iter().map(object));
+        let text = if self.format.is_json() {
+            let partitions = json_rows(columns, &rows);
             format!(
                 "{:#}\n",
                 json!({"dry_run": is_dry_run, "partitions": partitions})

@@ -3,20 +3,27 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use serde_json::{Value, json};
 use tailwater_broker::recovery_topics;
 use tailwater_metadata::MetadataState;
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_storage::{
     MetadataReplay, StorageConfig, StorageError, VerifyReport, check_keys, verify_with_progress,
 };
-use tailwater_terminal::{Progress, counted};
+use tailwater_terminal::{Progress, counted, one_line};
 
 use crate::encryption::KeyArgs;
 use crate::offline::run_on_shard;
+use crate::report_format::print_line;
 
 /// Verifies a data directory without modifying it. Returns an error if problems are found, so that scripts can detect
 /// them.
-pub(crate) fn verify(dir: &Path, wal_dir: Option<&Path>, keys: &KeyArgs) -> Result<(), String> {
+pub(crate) fn verify(
+    dir: &Path,
+    wal_dir: Option<&Path>,
+    keys: &KeyArgs,
+    is_json: bool,
+) -> Result<(), String> {
     if !dir.join("root").is_file() {
         return Err(format!(
             "{} is not a data directory: it has no root file; to check a bucket, give its URL, such as file:///PATH",
@@ -28,7 +35,33 @@ pub(crate) fn verify(dir: &Path, wal_dir: Option<&Path>, keys: &KeyArgs) -> Resu
         encryption: keys.load()?,
         ..StorageConfig::new(dir)
     })?;
-    println!(
+    match is_json {
+        true => print_line!("{:#}", to_json(&report)),
+        false => print_text(&report),
+    }
+    match report.problems.len() {
+        0 => Ok(()),
+        count => Err(format!("{} found", counted(count, "problem"))),
+    }
+}
+
+fn to_json(report: &VerifyReport) -> Value {
+    json!({
+        "wal_files": report.wal_files,
+        "wal_batches": report.wal_batches,
+        "segments": report.segments,
+        "batches": report.batches,
+        "indexes": report.indexes,
+        "snapshots": report.snapshots,
+        "checkpoints": report.checkpoints,
+        "partitions": report.partitions,
+        "problem_count": report.problems.len(),
+        "problems": Vec::from_iter(report.problems.iter().map(|it| one_line(&it.to_string()))),
+    })
+}
+
+fn print_text(report: &VerifyReport) {
+    print_line!(
         "{} with {}, {} with {}, {}, {}, {} of {}",
         counted(report.wal_files, "WAL file"),
         counted(report.wal_batches, "WAL batch"),
@@ -40,14 +73,10 @@ pub(crate) fn verify(dir: &Path, wal_dir: Option<&Path>, keys: &KeyArgs) -> Resu
         counted(report.partitions, "partition"),
     );
     for problem in &report.problems {
-        println!("{}", tailwater_terminal::one_line(&problem.to_string()));
+        print_line!("{}", one_line(&problem.to_string()));
     }
-    match report.problems.len() {
-        0 => {
-            println!("no problems found");
-            Ok(())
-        }
-        count => Err(format!("{} found", counted(count, "problem"))),
+    if report.problems.is_empty() {
+        print_line!("no problems found");
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use serde_json::{Value, json};
 use tailwater_broker::{BackupError, MetadataBackup, choose_cluster};
 use tailwater_metadata::MetadataState;
 use tailwater_terminal::{counted, one_line, to_message};
@@ -12,6 +13,7 @@ use uuid::Uuid;
 use crate::encryption::KeyArgs;
 use crate::offline::run_on_shard;
 use crate::remote_storage;
+use crate::report_format::print_line;
 
 const ORPHANS_SHOWN: usize = 10;
 const PARTITIONS_SHOWN: usize = 10;
@@ -25,20 +27,65 @@ struct Findings {
     empty_topics: Vec<String>,
 }
 
+impl Findings {
+    /// Returns the number of problems, which may exceed the number that are described.
+    fn problem_count(&self) -> u64 {
+        self.report.problem_count + self.backup_problems.len() as u64
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let problems = self.report.problems.iter().map(ToString::to_string);
+        problems
+            .chain(self.backup_problems.iter().cloned())
+            .map(|it| one_line(&it))
+            .collect()
+    }
+}
+
 /// Verifies a bucket without modifying it. Returns an error if problems are found; orphans are not problems.
-pub(crate) fn verify(url: &str, cluster_id: Option<Uuid>, keys: &KeyArgs) -> Result<(), String> {
+pub(crate) fn verify(
+    url: &str,
+    cluster_id: Option<Uuid>,
+    keys: &KeyArgs,
+    is_json: bool,
+) -> Result<(), String> {
     let config = RemoteConfig {
         keys: keys.load()?,
         is_read_only: true,
         ..RemoteConfig::new(remote_storage::open(url)?, url)
     };
     let checked = run_on_shard(async move || check(config, cluster_id).await)?;
-    let Findings {
-        report,
-        backup_problems,
-        empty_topics,
-    } = checked.map_err(to_message)?;
-    println!(
+    let findings = checked.map_err(to_message)?;
+    match is_json {
+        true => print_line!("{:#}", to_json(&findings)),
+        false => print_text(&findings),
+    }
+    match findings.problem_count() {
+        0 => Ok(()),
+        count => Err(format!("{} found", counted(count, "problem"))),
+    }
+}
+
+fn to_json(findings: &Findings) -> Value {
+    let report = &findings.report;
+    json!({
+        "partitions": report.partitions,
+        "segments": report.segments,
+        "batches": report.batches,
+        "bytes": report.bytes,
+        "journal_batches": report.journal_batches,
+        "metadata_backups": report.metadata_backups,
+        "orphan_count": report.orphan_count,
+        "orphans": Vec::from_iter(report.orphans.iter().map(|name| one_line(name))),
+        "notes": Vec::from_iter(findings.empty_topics.iter().map(|line| one_line(line))),
+        "problem_count": findings.problem_count(),
+        "problems": findings.problems(),
+    })
+}
+
+fn print_text(findings: &Findings) {
+    let report = &findings.report;
+    print_line!(
         "{}, {} with {} in {}, {}, {}",
         counted(report.partitions, "partition"),
         counted(report.segments, "segment"),
@@ -48,31 +95,23 @@ pub(crate) fn verify(url: &str, cluster_id: Option<Uuid>, keys: &KeyArgs) -> Res
         counted(report.orphan_count, "orphaned object"),
     );
     if report.journal_batches > 0 {
-        println!(
+        print_line!(
             "{} only in journals",
             counted(report.journal_batches, "record batch")
         );
     }
     for name in report.orphans.iter().take(ORPHANS_SHOWN) {
-        println!("orphaned, or still being uploaded: {}", one_line(name));
+        print_line!("orphaned, or still being uploaded: {}", one_line(name));
     }
-    for line in &empty_topics {
-        println!("{}", one_line(line));
+    for line in &findings.empty_topics {
+        print_line!("{}", one_line(line));
     }
-    let count = report.problem_count + backup_problems.len() as u64;
-    for problem in report
-        .problems
-        .iter()
-        .map(ToString::to_string)
-        .chain(backup_problems)
-    {
-        println!("{}", one_line(&problem));
+    for problem in findings.problems() {
+        print_line!("{problem}");
     }
-    if count > 0 {
-        return Err(format!("{} found", counted(count, "problem")));
+    if findings.problem_count() == 0 {
+        print_line!("no problems found");
     }
-    println!("no problems found");
-    Ok(())
 }
 
 /// Checks the objects, and compares them with the newest metadata backup.

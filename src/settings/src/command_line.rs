@@ -6,6 +6,39 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
 use crate::{Key, SWITCH, keys};
 
+/// The headings of the help, each with the first words of the names of its keys.
+const HEADINGS: [(&str, &[&str]); 12] = [
+    ("Listeners", &["listen", "advertise", "shard"]),
+    (
+        "Security",
+        &["tls", "first", "encryption", "secure", "audit", "link"],
+    ),
+    ("Monitoring", &["admin", "metrics", "otlp", "log"]),
+    ("Storage", &["data", "in", "wal", "staging", "disk"]),
+    ("Tiered storage", &["remote", "read"]),
+    (
+        "Cluster",
+        &["node", "rack", "voters", "cluster", "convert", "restored"],
+    ),
+    (
+        "CPU and memory",
+        &[
+            "shards", "cpus", "no", "poll", "spin", "napi", "engine", "latency", "memory",
+        ],
+    ),
+    ("Services", &["services", "registry", "http"]),
+    ("Console", &["console"]),
+    ("Analytics", &["analytics", "connect"]),
+    ("Gateways", &["mqtt", "amqp", "redis", "grpc", "graphql"]),
+    ("Edge", &["edge"]),
+];
+
+fn heading(key_name: &str) -> Option<&'static str> {
+    let word = key_name.split('-').next()?;
+    let (heading, _) = HEADINGS.iter().find(|(_, words)| words.contains(&word))?;
+    Some(heading)
+}
+
 /// The settings given on the command line, before merging with other sources.
 #[derive(Debug, Default)]
 pub struct CommandLine {
@@ -37,16 +70,34 @@ impl CommandLine {
                 .action(ArgAction::Append)
                 .help("Set any configuration key, including Kafka broker keys (e.g. num.partitions=3)"),
         );
-        keys(service_keys).fold(command, |command, key| command.arg(key.flag()))
+        let enable_polling = Arg::new("enable-polling")
+            .long("enable-polling")
+            .action(ArgAction::SetTrue)
+            .conflicts_with("poll")
+            .help_heading(heading("poll"))
+            .help("Same as --poll adaptive");
+        let mut flags = Vec::from_iter(keys(service_keys).map(Key::flag).chain([enable_polling]));
+        flags.sort_by_key(|flag| {
+            HEADINGS
+                .iter()
+                .position(|(heading, _)| flag.get_help_heading() == Some(*heading))
+        });
+        command.args(flags)
     }
 
     /// Reads the arguments that [`CommandLine::augment`] added.
     pub fn of(matches: &ArgMatches, service_keys: &'static [Key]) -> Self {
         let given = |key: &Key| Some((key.name, matches.get_one::<String>(key.name)?.clone()));
+        let polling = matches
+            .get_flag("enable-polling")
+            .then(|| ("poll", "adaptive".to_owned()));
         Self {
             service_keys,
             file: matches.get_one::<PathBuf>("config").cloned(),
-            flags: keys(service_keys).filter_map(given).collect(),
+            flags: keys(service_keys)
+                .filter_map(given)
+                .chain(polling)
+                .collect(),
             pairs: matches
                 .get_many::<String>("set")
                 .into_iter()
@@ -66,7 +117,9 @@ impl Key {
         };
         let flag = Arg::new(self.name)
             .long(self.name)
+            .visible_aliases((self.name == "shards").then_some("shard-count"))
             .value_name(self.shape)
+            .help_heading(heading(self.name))
             // A cluster ID in base64 can start with a hyphen.
             .allow_hyphen_values(self.shape == "ID")
             .help(help);

@@ -307,15 +307,10 @@ impl Settings {
             let Some(rest) = variable.strip_prefix("TAILWATER_") else {
                 continue;
             };
-            // These variables are not broker settings: they configure logging and the client commands.
+            // These variables are not broker settings: they configure the client commands.
             if matches!(
                 rest,
-                "LOG"
-                    | "BOOTSTRAP"
-                    | "REGISTRY_URL"
-                    | "ANALYTICS_URL"
-                    | "ADMIN_URL"
-                    | "ADMIN_API_TOKEN"
+                "BOOTSTRAP" | "REGISTRY_URL" | "ANALYTICS_URL" | "ADMIN_URL" | "ADMIN_API_TOKEN"
             ) {
                 continue;
             }
@@ -326,6 +321,12 @@ impl Settings {
             })?;
             match self.known.of_environment(rest) {
                 Some(name) => self.put(&name, value, source),
+                // The short form of `TAILWATER_LOG_LEVEL`, which has precedence.
+                None if rest == "LOG" => {
+                    if !matches!(self.value("log-level"), Some((_, Source::Environment(_)))) {
+                        self.put("log-level", value, source);
+                    }
+                }
                 None if set_by_kubernetes(rest, &value) => {}
                 None => return Err(self.known.unknown_in_environment(rest, source)),
             }

@@ -14,6 +14,7 @@
 )]
 
 mod banner;
+mod color;
 mod escape;
 mod plural;
 mod progress;
@@ -22,6 +23,7 @@ pub mod table;
 mod version;
 
 pub use banner::{build_line, print_banner, service_lines};
+pub use color::{disable_color, is_color_allowed};
 pub use escape::{one_line, print_notice};
 pub use plural::counted;
 pub use progress::Progress;

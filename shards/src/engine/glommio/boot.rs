@@ -109,8 +109,15 @@ fn make_executor(thread: &ShardThread) -> io::Result<LocalExecutor> {
         package: 0,
         numa_node: 0,
     };
-    let fenced = |cpu| Placement::Fenced(CpuSet::from_iter([location(cpu)]));
-    let builder = LocalExecutorBuilder::new(thread.cpu.map_or(Placement::Unbound, fenced))
+    let fenced =
+        |cpus: Vec<usize>| Placement::Fenced(CpuSet::from_iter(cpus.into_iter().map(location)));
+    let placement = match (thread.cpu, thread.poll) {
+        (Some(cpu), _) => fenced(vec![cpu]),
+        (None, PollMode::Park) => Placement::Unbound,
+        // An unbound executor would ignore `spin_before_park`.
+        (None, _) => fenced(crate::cpus::usable_cpus()?),
+    };
+    let builder = LocalExecutorBuilder::new(placement)
         .io_memory(IO_MEMORY_BYTES)
         .preempt_timer(FOREVER)
         .blocking_thread_pool_placement(PoolPlacement::Unbound(1));

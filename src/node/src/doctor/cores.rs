@@ -16,6 +16,15 @@ const DISK_INTERRUPTS: &str = "disk interrupts";
 const NETWORK_INTERRUPTS: &str = "network interrupts";
 
 pub(crate) fn run_checks(system: &System, inputs: &CheckInputs) -> Vec<Finding> {
+    if !inputs.is_pinned {
+        let observed = "not pinned, so hyperthreads and interrupts are not checked";
+        let change = "remove --no-cpu-pinning, unless other programs share these CPUs";
+        let reason = "a shard that moves to another CPU loses its caches";
+        return vec![
+            Finding::advice(CORES, observed, change, reason),
+            governor(system, inputs),
+        ];
+    }
     vec![
         own_cores(system, inputs),
         siblings(system, inputs),

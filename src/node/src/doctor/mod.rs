@@ -28,6 +28,7 @@ use tailwater_shards as shards;
 use tailwater_terminal::counted;
 
 use crate::boot;
+use crate::report_format::{print_line, print_output};
 pub(crate) use disk::is_in_memory;
 use finding::{CheckStatus, Finding};
 use system::System;
@@ -44,6 +45,7 @@ pub(crate) struct CheckInputs {
     wal_bytes: u64,
     reserve_bytes: u64,
     cpus: Vec<usize>,
+    is_pinned: bool,
     poll: PollMode,
     /// The I/O engine, if one was selected explicitly.
     engine: Option<Engine>,
@@ -117,9 +119,9 @@ pub(crate) fn doctor(
         findings.push(access::passwords(client)?);
     }
     if json {
-        println!("{}", report::json(&findings));
+        print_line!("{}", report::json(&findings));
     } else {
-        print!("{}", report::text(&inputs, &findings));
+        print_output(&report::text(&inputs, &findings));
     }
     let is_problem = |finding: &&Finding| finding.status == CheckStatus::Problem;
     match findings.iter().filter(is_problem).count() {
@@ -143,6 +145,7 @@ impl CheckInputs {
             wal_bytes: config.wal_bytes,
             reserve_bytes: config.disk_reserve_bytes,
             cpus: config.cpus.clone(),
+            is_pinned: config.is_pinned,
             poll: config.poll,
             engine: config.engine,
             memory_bytes: config.memory_bytes,
@@ -152,7 +155,7 @@ impl CheckInputs {
         }
     }
 
-    /// Runs the checks that are safe in a running broker's process, and returns them as `doctor --json` does. Those of the
+    /// Runs the checks that are safe in a running broker's process, and returns them as `doctor --format json` does. Those of the
     /// bucket and the master key are left out, because they would start another shard.
     pub(crate) fn check_host(&self) -> serde_json::Value {
         report::json(&run_checks(&System::this(), self, &Probes::run(self)))

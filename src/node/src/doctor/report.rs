@@ -14,10 +14,13 @@ const CHECK_WIDTH: usize = 19;
 
 /// Formats one line per check, followed by its fix and reason, and a summary line.
 pub(crate) fn text(inputs: &CheckInputs, findings: &[Finding]) -> String {
+    let placement = match inputs.is_pinned {
+        true => format!("on CPUs {}", list(&inputs.cpus)),
+        false => "without CPU pinning".to_owned(),
+    };
     let mut text = format!(
-        "{} on CPUs {}, data at {}\n",
+        "{} {placement}, data at {}\n",
         counted(inputs.cpus.len(), "shard"),
-        list(&inputs.cpus),
         inputs.data_dir.display()
     );
     for finding in findings {

@@ -119,6 +119,7 @@ impl FakeHost {
                 wal_bytes: 256 << 20,
                 reserve_bytes: 1 << 30,
                 cpus: vec![0, 1],
+                is_pinned: true,
                 poll: PollMode::Park,
                 engine: None,
                 memory_bytes: 4 << 30,

@@ -30,6 +30,12 @@ pub(super) struct Change {
     reason: &'static str,
 }
 
+impl Change {
+    pub(super) fn to_json(&self) -> serde_json::Value {
+        serde_json::json!({"path": self.path, "from": self.from, "to": self.to, "reason": self.reason})
+    }
+}
+
 /// Returns the changes for shards on `cpus`. Settings that the host does not have are left out.
 pub(super) fn plan(system: &System, cpus: &[usize]) -> Vec<Change> {
     let (cpus, mut changes) = (BTreeSet::from_iter(cpus.iter().copied()), Vec::new());

@@ -3,12 +3,15 @@
 mod disk;
 mod host;
 
+use std::collections::BTreeSet;
 use std::fs::TryLockError;
 use std::net::ToSocketAddrs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use serde_json::{Value, json};
+use tailwater_server::ServerConfig;
 use tailwater_settings::CommandLine;
 use tailwater_shards::{IoResource, shards_for_iops};
 use tailwater_terminal::{counted, to_message};
@@ -16,6 +19,7 @@ use tailwater_terminal::{counted, to_message};
 use crate::boot;
 use crate::doctor::nearest_existing_dir;
 use crate::doctor::system::System;
+use crate::report_format::{ReportFormat, print_line, print_output};
 use disk::DiskSpeed;
 
 /// The latency of an acknowledgement below which the 25 µs that a sleeping shard needs to wake up matter.
@@ -35,6 +39,71 @@ pub(crate) struct Tune {
     /// Only restore the host settings that --apply-host saved
     #[arg(long, value_name = "FILE", conflicts_with = "apply_host")]
     revert_host: Option<PathBuf>,
+    #[command(flatten)]
+    format: ReportFormat,
+}
+
+/// The measurements, from which the settings follow.
+struct TuneReport<'a> {
+    data: DiskSpeed,
+    wal: DiskSpeed,
+    /// The ID of each other voter, and the round trip time to its host.
+    round_trips: Vec<(i32, std::io::Result<Duration>)>,
+    cpu_count: usize,
+    host_changes: &'a [host::Change],
+}
+
+impl TuneReport<'_> {
+    fn slowest_round_trip(&self) -> Duration {
+        let times = self.round_trips.iter().flat_map(|(_, time)| time);
+        times.max().copied().unwrap_or_default()
+    }
+
+    fn print_toml(&self) {
+        let (shards, reason) = shards(&self.wal, self.cpu_count);
+        print_line!("{}\n# {reason}\nshards = {shards}\n", limits(&self.data));
+        for (node, time) in &self.round_trips {
+            match time {
+                Ok(time) => {
+                    print_line!("# A round trip to the host of node {node} takes {time:.1?}.")
+                }
+                Err(error) => print_line!("# Node {node} is unreachable: {error}."),
+            }
+        }
+        print_line!(
+            "{}",
+            poll(self.wal.durable_write, self.slowest_round_trip())
+        );
+        print_output(&host::describe(self.host_changes));
+    }
+
+    fn to_json(&self) -> Value {
+        let disk = |disk: &DiskSpeed| {
+            json!({
+                "write_iops": disk.writes.operations,
+                "write_bytes_per_s": disk.writes.bytes,
+                "read_iops": disk.reads.operations,
+                "read_bytes_per_s": disk.reads.bytes,
+                "durable_write_us": disk.durable_write.as_micros(),
+            })
+        };
+        let voters = self.round_trips.iter().map(|(node, time)| match time {
+            Ok(time) => json!({"node": node, "round_trip_us": time.as_micros()}),
+            Err(error) => json!({"node": node, "error": error.to_string()}),
+        });
+        json!({
+            "settings": {
+                "disk-iops": self.data.limit(IoResource::Operations),
+                "disk-bandwidth": self.data.limit(IoResource::Bytes),
+                "shards": shards(&self.wal, self.cpu_count).0,
+                "poll": poll_mode(self.wal.durable_write + self.slowest_round_trip()).0,
+            },
+            "data_disk": disk(&self.data),
+            "wal_disk": disk(&self.wal),
+            "voters": Vec::from_iter(voters),
+            "host_changes": Vec::from_iter(self.host_changes.iter().map(host::Change::to_json)),
+        })
+    }
 }
 
 impl Tune {
@@ -73,27 +142,21 @@ impl Tune {
             .map(measure)
             .transpose()?
             .unwrap_or(data);
-        let (mut network, mut slowest) = (String::new(), Duration::ZERO);
-        let voters = config.cluster.iter().flat_map(|cluster| &cluster.voters);
-        for voter in voters.filter(|voter| voter.node_id != config.node_id) {
-            let measured =
-                round_trip(&voter.address.to_string()).inspect(|time| slowest = slowest.max(*time));
-            network += &match measured {
-                Ok(time) => format!(
-                    "# A round trip to the host of node {} takes {time:.1?}.\n",
-                    voter.node_id
-                ),
-                Err(error) => format!("# Node {} is unreachable: {error}.\n", voter.node_id),
-            };
-        }
-        let mut cpus = config.cpus.clone();
-        cpus.sort_unstable();
-        cpus.dedup();
-        let (shards, reason) = shards(&wal, cpus.len());
-        println!("{}\n# {reason}\nshards = {shards}\n", limits(&data));
-        println!("{network}{}", poll(wal.durable_write, slowest));
         let changes = host::plan(&system, &config.cpus);
-        print!("{}", host::describe(&changes));
+        let report = TuneReport {
+            data,
+            wal,
+            round_trips: round_trips(&config),
+            cpu_count: BTreeSet::from_iter(&config.cpus).len(),
+            host_changes: &changes,
+        };
+        match self.format.is_json() {
+            true => print_line!("{:#}", report.to_json()),
+            false => report.print_toml(),
+        }
+        if !config.is_pinned && !changes.is_empty() {
+            eprintln!("warning: the host settings are meant for pinned shards");
+        }
         if let Some(saved) = &self.apply_host {
             host::apply(&system, &changes, saved)?;
             eprintln!(
@@ -110,6 +173,14 @@ impl Tune {
 fn is_in_use(data_dir: &Path) -> bool {
     std::fs::File::open(data_dir.join(tailwater_storage::LOCK_NAME))
         .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
+fn round_trips(config: &ServerConfig) -> Vec<(i32, std::io::Result<Duration>)> {
+    let voters = config.cluster.iter().flat_map(|cluster| &cluster.voters);
+    voters
+        .filter(|voter| voter.node_id != config.node_id)
+        .map(|voter| (voter.node_id, round_trip(&voter.address.to_string())))
+        .collect()
 }
 
 /// Returns the median time of a TCP handshake. A refusal takes as long, so the other node need not be running.
@@ -179,11 +250,16 @@ fn shards(wal: &DiskSpeed, cpus: usize) -> (usize, String) {
     }
 }
 
-fn poll(durable_write: Duration, round_trip: Duration) -> String {
-    let (mode, effect) = match durable_write + round_trip < POLLING_PAYS_BELOW {
+/// Returns the poll mode for acknowledgements that take this long, and the verdict on what polling saves.
+fn poll_mode(latency: Duration) -> (&'static str, &'static str) {
+    match latency < POLLING_PAYS_BELOW {
         true => ("adaptive", "are noticeable"),
         false => ("park", "are not worth its CPU time"),
-    };
+    }
+}
+
+fn poll(durable_write: Duration, round_trip: Duration) -> String {
+    let (mode, effect) = poll_mode(durable_write + round_trip);
     format!(
         "# A durable write takes {durable_write:.1?}. The 25µs that busy-polling saves {effect}.\npoll = \"{mode}\"\n"
     )

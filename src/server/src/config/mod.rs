@@ -161,6 +161,8 @@ pub struct ServerConfig {
     pub node_id: i32,
     /// The CPUs to pin shards to, one per shard. The length is the number of shards.
     pub cpus: Vec<usize>,
+    /// Whether to pin the shards to `cpus`. Otherwise they may run on any CPU of the process.
+    pub is_pinned: bool,
     /// Whether idle shards sleep or busy-poll.
     pub poll: PollMode,
     /// How long the kernel polls the network card before a shard sleeps (NAPI).
@@ -332,6 +334,7 @@ pub(crate) mod tests {
             encryption: None,
             node_id: 1,
             cpus: vec![0, 1],
+            is_pinned: true,
             poll: PollMode::Park,
             napi_busy_poll_us: None,
             engine: None,

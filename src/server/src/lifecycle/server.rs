@@ -37,18 +37,13 @@ impl Server {
         Self::start_with(config, run)
     }
 
-    /// Like [`Server::start`], in a process that belongs to another program; see [`RunConfig::is_embedded`]. The shards
-    /// are pinned to `config.cpus` only if `is_pinned`.
+    /// Like [`Server::start`], in a process that belongs to another program; see [`RunConfig::is_embedded`].
     ///
     /// # Errors
     /// Startup failed before any request was served.
-    pub fn start_embedded(
-        config: ServerConfig,
-        is_pinned: bool,
-    ) -> Result<RunningServer, StartError> {
+    pub fn start_embedded(config: ServerConfig) -> Result<RunningServer, StartError> {
         let run = RunConfig {
             is_embedded: true,
-            is_pinned,
             ..RunConfig::new(config.cpus.clone())
         };
         Self::start_with(config, run)
@@ -59,6 +54,7 @@ impl Server {
         mut run: RunConfig,
     ) -> Result<RunningServer, StartError> {
         staging_probe::disable_if_unavailable(&mut config);
+        run.is_pinned = config.is_pinned;
         run.engine = config.engine;
         run.napi_busy_poll_us = config.napi_busy_poll_us;
         run.poll = config.poll;
@@ -207,6 +203,8 @@ pub struct StartInfo {
     pub listeners: Vec<ListenerInfo>,
     /// The CPU of each shard, in shard order.
     pub cpus: Vec<usize>,
+    /// Whether the shards are pinned. If not, only the length of `cpus` has a meaning.
+    pub is_pinned: bool,
     /// Whether idle shards sleep or busy-poll.
     pub poll: PollMode,
     /// How long the kernel polls the network card before a shard sleeps.
@@ -264,6 +262,7 @@ impl StartInfo {
         Self {
             listeners: addrs.iter().zip(identities).enumerate().map(of).collect(),
             cpus: config.cpus.clone(),
+            is_pinned: config.is_pinned,
             poll: config.poll,
             napi_busy_poll_us: config.napi_busy_poll_us,
             data_dir: config.data_dir.clone(),

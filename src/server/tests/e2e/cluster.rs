@@ -39,6 +39,7 @@ pub(crate) fn config(shards: usize) -> ServerConfig {
         encryption: None,
         node_id: 1,
         cpus: (0..shards).collect(),
+        is_pinned: true,
         poll: PollMode::Park,
         napi_busy_poll_us: None,
         engine: None,

@@ -21,7 +21,6 @@ const GENERAL: &[&str] = &[
     "PATH",
     "RUST_",
     "SSL_CERT_",
-    "TAILWATER_LOG",
     "TMPDIR",
     "TZ",
     "TZDIR",

@@ -16,7 +16,7 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 use serde::{Deserialize, Serialize};
-use tailwater_settings::logging::LogFormat;
+use tailwater_settings::logging::LogConfig;
 
 use crate::config::{EnabledService, Peers};
 
@@ -27,7 +27,7 @@ const LISTENERS_MAX: usize = 16;
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Handoff {
     pub(crate) peers: Peers,
-    pub(crate) log_format: LogFormat,
+    pub(crate) log: LogConfig,
     pub(crate) audit_log: Option<PathBuf>,
     pub(crate) memory_bytes: usize,
     pub(crate) services: Vec<EnabledService>,

@@ -7,7 +7,7 @@ use std::path::Path;
 use tailwater_security::tls::Secret;
 use tailwater_security::{base64, random_bytes};
 use tailwater_settings::Settings;
-use tailwater_settings::logging::LogFormat;
+use tailwater_settings::logging::LogConfig;
 use tailwater_terminal::to_message;
 
 use crate::config::{AdminApi, Peers, ServiceUrl, Trust};
@@ -117,7 +117,7 @@ impl ServicesPlan {
         let mut plan = Self {
             handoff: Handoff {
                 peers: Peers::default(),
-                log_format: LogFormat::of(settings)?,
+                log: LogConfig::of(settings)?,
                 audit_log: None,
                 memory_bytes: memory_limit(settings)?,
                 services: Vec::new(),

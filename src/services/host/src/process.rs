@@ -89,7 +89,7 @@ pub(crate) fn run_supervised(catalog: Catalog) -> Result<(), String> {
     let socket = io::stdin().as_fd().try_clone_to_owned();
     let socket = UnixStream::from(socket.map_err(no_handoff)?);
     let handoff = Handoff::receive(&socket).map_err(no_handoff)?;
-    logging::start(handoff.log_format)?;
+    logging::start(&handoff.log)?;
     // Otherwise `top` shows the name of the link /proc/self/exe.
     let _cosmetic = rustix::thread::set_name(c"tailwater-svc");
     if let Err(error) = raise_oom_score() {

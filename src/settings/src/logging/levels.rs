@@ -12,11 +12,11 @@ use super::{COUNTERS_TARGET, STATE_TARGET};
 /// The logger whose level applies to all targets that have none of their own, named as in Kafka.
 const ROOT: &str = "root";
 
-/// The Raft library's log target, which is off unless `TAILWATER_LOG` names it. It would log every failed heartbeat, 20
+/// The Raft library's log target, which is off unless `log-level` names it. It would log every failed heartbeat, 20
 /// times a second for each stopped broker. Its fatal errors are reported by the broker.
 const RAFT_TARGET: &str = "openraft";
 
-/// The loggers, besides the targets in `TAILWATER_LOG`. `kafka-configs` changes only those that the broker lists.
+/// The loggers, besides the targets in `log-level`. `kafka-configs` changes only those that the broker lists.
 const LOGGERS: [&str; 14] = [
     ROOT,
     COUNTERS_TARGET,

@@ -7,10 +7,11 @@ mod summary;
 use std::io::IsTerminal as _;
 use std::sync::Arc;
 
-use tailwater_terminal::{IS_OPTIMIZED, UNOPTIMIZED, one_line};
+use tailwater_terminal::{IS_OPTIMIZED, UNOPTIMIZED, is_color_allowed, one_line};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata};
 use tracing_subscriber::field::MakeExt as _;
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::debug_fn;
 use tracing_subscriber::fmt::{self, MakeWriter};
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
@@ -29,7 +30,7 @@ pub const COUNTERS_TARGET: &str = "tailwater::counters";
 /// The log target of changes to topics, partitions, groups and transactions, as in `tailwater_coordinator::state_log`.
 pub const STATE_TARGET: &str = "tailwater::state";
 
-/// The log filter if `TAILWATER_LOG` is not set. It includes state changes, a cluster's elections and fencings, and the
+/// The log filter if `log-level` is not set. It includes state changes, a cluster's elections and fencings, and the
 /// console's sign-ins and changes.
 const LOG_DEFAULT: &str = "warn,tailwater::counters=info,tailwater::state=info,tailwater_cluster=info,tailwater_console=info";
 
@@ -51,13 +52,49 @@ pub enum LogFormat {
     Json,
 }
 
-impl LogFormat {
-    /// Parses `log-format`. The error is a message for the user.
+/// The settings of the log, which a broker passes on to its services process.
+#[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
+pub struct LogConfig {
+    /// The format of events.
+    pub format: LogFormat,
+    filter: String,
+    is_color_allowed: bool,
+}
+
+impl LogConfig {
+    /// Reads `log-format` and `log-level`.
+    ///
+    /// # Errors
+    /// A value is invalid. The error is a message for the user.
     pub fn of(settings: &Settings) -> Result<Self, String> {
-        let choices = [("text", Self::Text), ("json", Self::Json)];
-        let format = settings.parse("log-format", |text| words(text, &choices));
-        Ok(format?.unwrap_or(Self::Text))
+        let choices = [("text", LogFormat::Text), ("json", LogFormat::Json)];
+        let format = settings.parse("log-format", |text| words(text, &choices))?;
+        let filter = settings.parse("log-level", |text| {
+            parse_filter(text).map(|_| text.to_owned())
+        })?;
+        Ok(Self {
+            format: format.unwrap_or(LogFormat::Text),
+            filter: filter.unwrap_or_else(|| LOG_DEFAULT.to_owned()),
+            is_color_allowed: is_color_allowed(),
+        })
     }
+}
+
+/// Parses `log-level`. The parser of [`Targets`] would take a mistyped level for a logger, and turn all others off.
+fn parse_filter(text: &str) -> Result<Targets, String> {
+    let level = |text: &str| {
+        text.parse::<LevelFilter>().map_err(|_| {
+            format!("`{text}` is not a level: expected off, error, warn, info, debug or trace")
+        })
+    };
+    let mut targets = Targets::new().with_default(LevelFilter::WARN);
+    for directive in text.split_terminator(',').map(str::trim) {
+        targets = match directive.split_once('=') {
+            Some((logger, text)) => targets.with_target(logger, level(text)?),
+            None => targets.with_default(level(directive)?),
+        };
+    }
+    Ok(targets)
 }
 
 /// Logs the warnings about the configuration.
@@ -74,24 +111,19 @@ pub fn log_build() {
     }
 }
 
-/// Starts logging, in colour only on a terminal, at the levels of `TAILWATER_LOG`.
+/// Starts logging, in colour only on a terminal.
 ///
 /// # Errors
-/// `TAILWATER_LOG` is invalid.
-pub fn start(format: LogFormat) -> Result<Log, String> {
-    let text = std::env::var("TAILWATER_LOG").unwrap_or_else(|_| LOG_DEFAULT.to_owned());
-    let targets = text
-        .parse()
-        .map_err(|error| format!("invalid log filter `{text}` in `TAILWATER_LOG`: {error}"))?;
+/// The process already has a log.
+pub fn start(config: &LogConfig) -> Result<Log, String> {
     let log = Log {
-        levels: Arc::new(Levels::new(targets)),
+        levels: Arc::new(Levels::new(parse_filter(&config.filter)?)),
         recent: Arc::default(),
     };
-    let has_colour = std::io::stderr().is_terminal()
-        && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());
+    let has_colour = config.is_color_allowed && std::io::stderr().is_terminal();
     let stderr = || fmt::layer().with_writer(std::io::stderr);
     let json = || stderr().json().flatten_event(true).boxed();
-    let (events, counters) = match format {
+    let (events, counters) = match config.format {
         LogFormat::Json => (json(), json()),
         LogFormat::Text => (
             escaped_text(std::io::stderr, has_colour),

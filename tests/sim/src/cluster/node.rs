@@ -103,6 +103,7 @@ impl Node {
             encryption: None,
             node_id,
             cpus: (0..usize::from(shards)).collect(),
+            is_pinned: true,
             poll: PollMode::Park,
             napi_busy_poll_us: None,
             engine: None,

@@ -65,6 +65,7 @@ fn config() -> ServerConfig {
         encryption: None,
         node_id: 1,
         cpus: vec![0, 1],
+        is_pinned: true,
         poll: PollMode::Park,
         napi_busy_poll_us: None,
         engine: None,
