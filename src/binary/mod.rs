@@ -1,11 +1,14 @@
 //! Parses the arguments and passes them to the crate that has the command.
 
+mod help;
 #[cfg(not(feature = "tools"))]
 mod no_tools;
 #[cfg(feature = "tools")]
 mod playground;
 #[cfg(feature = "tools")]
 mod playground_cluster;
+#[cfg(feature = "tools")]
+mod reference;
 #[cfg(feature = "tools")]
 mod serve;
 #[cfg(test)]
@@ -16,10 +19,10 @@ mod tools;
 use std::process::ExitCode;
 use std::sync::LazyLock;
 
-use clap::Command;
+use clap::{Arg, ArgAction, ColorChoice, Command};
 use tailwater_node::arguments;
 use tailwater_settings::Key;
-use tailwater_terminal::{notice, version};
+use tailwater_terminal::{disable_color, is_color_allowed, notice, version};
 
 #[cfg(not(feature = "tools"))]
 use no_tools as edition;
@@ -28,6 +31,11 @@ use tools as edition;
 
 /// Runs the command given by the process arguments and returns its exit code.
 pub(crate) fn run() -> ExitCode {
+    // This precedes parsing, because it also applies to the help and to usage errors.
+    let mut flags = std::env::args_os().take_while(|word| word != "--");
+    if flags.any(|word| word == "--no-color") {
+        disable_color();
+    }
     let matches = edition::parse();
     let (name, own) = matches.subcommand().expect("clap requires a subcommand");
     match arguments::run(name, own, service_keys()) {
@@ -49,12 +57,23 @@ pub(crate) fn service_keys() -> &'static [Key] {
 
 /// Returns the definition of this edition's command line.
 fn command() -> Command {
+    let no_color = Arg::new("no-color")
+        .long("no-color")
+        .global(true)
+        .action(ArgAction::SetTrue)
+        .display_order(900)
+        .help("Print without colours, as the NO_COLOR variable does");
     let root = Command::new("tailwater")
         .about("A Kafka-compatible broker with predictable tail latency")
         .version(version())
+        .arg(no_color)
+        .color(match is_color_allowed() {
+            true => ColorChoice::Auto,
+            false => ColorChoice::Never,
+        })
         .subcommand_required(true)
         .arg_required_else_help(true);
-    edition::augment(arguments::augment(root, service_keys()))
+    help::with_groups(edition::augment(arguments::augment(root, service_keys())))
 }
 
 /// Prints the error, if any. Its exit status 1 means that the configuration, data directory or host is unusable.

@@ -22,6 +22,55 @@ fn key_table_generates_valid_clap_command() {
 }
 
 #[test]
+fn help_lists_every_command_in_one_group() {
+    let help = command().render_help().to_string();
+    for command in command().get_subcommands().filter(|it| !it.is_hide_set()) {
+        let name = command.get_name();
+        let count = help.matches(&format!("\n  {name} ")).count();
+        assert_eq!(count, 1, "list `{name}` in one group in help.rs");
+    }
+}
+
+#[test]
+fn every_key_has_a_help_heading() {
+    for key in tailwater_settings::keys(service_keys()) {
+        assert!(key.flag().get_help_heading().is_some(), "{}", key.name);
+    }
+}
+
+#[test]
+fn every_command_that_prints_data_takes_format_json() {
+    // These run until they are stopped, ask questions, or print only a file or a confirmation.
+    const WITHOUT_DATA: [&str; 9] = [
+        "serve",
+        "services",
+        "shell",
+        "quickstart",
+        "config",
+        "completions",
+        "reference",
+        "keys generate",
+        "keys rotate",
+    ];
+    let mut root = command().disable_help_subcommand(true);
+    root.build();
+    let mut pending = Vec::from_iter(root.get_subcommands());
+    while let Some(command) = pending.pop() {
+        pending.extend(command.get_subcommands());
+        if command.is_subcommand_required_set() {
+            continue;
+        }
+        let (_, path) = command.get_bin_name().unwrap().split_once(' ').unwrap();
+        let flags = command.get_arguments();
+        let mut formats = flags
+            .filter(|flag| flag.get_long() == Some("format"))
+            .flat_map(Arg::get_possible_values);
+        let has_json = formats.any(|format| format.get_name() == "json");
+        assert_eq!(has_json, !WITHOUT_DATA.contains(&path), "{path}");
+    }
+}
+
+#[test]
 fn parses_flags_and_set_pairs() {
     let words = [
         "tailwater",

@@ -9,18 +9,8 @@ use tailwater_service_host::command as services;
 use tailwater_settings::CommandLine;
 
 use super::serve::serve;
-use super::{command, finish, playground_cluster, service_keys};
+use super::{command, finish, playground_cluster, reference, service_keys};
 use crate::catalog;
-
-/// The commands at the end of the help, which come from different crates.
-const LISTED_LAST: [&str; 6] = [
-    "restore",
-    "profile",
-    "quickstart",
-    "shell",
-    "completions",
-    "services",
-];
 
 #[cfg(feature = "analytics")]
 const LOAD_TRANSFORM: Option<cli::TransformLoader> = Some(tailwater_analytics::load_transform);
@@ -30,14 +20,8 @@ const LOAD_TRANSFORM: Option<cli::TransformLoader> = None;
 /// Adds this edition's commands and flags to those of the node.
 pub(super) fn augment(root: Command) -> Command {
     let root = with_shell_commands(root).subcommand(services::definition(catalog()));
-    let count = root.get_subcommands().count();
-    root.mut_subcommands(|command| match command.get_name() {
-        "serve" => with_playground_flags(command),
-        name => match LISTED_LAST.iter().position(|last| *last == name) {
-            Some(position) => command.display_order(count + position),
-            None => command,
-        },
-    })
+    root.subcommand(reference::definition())
+        .mut_subcommand("serve", with_playground_flags)
 }
 
 /// Adds the commands that `shell` completes.
@@ -112,6 +96,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
             _ => serve(line(), own.get_flag("playground"), own.get_flag("secure")),
         }),
         "services" => finish(services::run(catalog(), own, tailwater_node::settings)),
+        "reference" => finish(reference::write(own)),
         "restore" => cli::finish(Restore::from_arg_matches(own)?.run()).into(),
         "quickstart" => cli::finish(Quickstart::from_arg_matches(own)?.run(service_keys())).into(),
         _ => cli::run(matches, with_shell_commands, LOAD_TRANSFORM)?.into(),
@@ -161,6 +146,7 @@ mod tests {
             ("groups reset g --topic t", "groups reset g --topic t"),
             ("groups delete g --group -y", "groups delete g --group -y"),
             ("produce t -- --topic x", "produce t -- --topic x"),
+            ("--no-color topic ls", "topics list --no-color"),
             ("link ls", "links list"),
             ("topics -b", "topics -b"),
             ("", ""),

@@ -16,7 +16,7 @@ use signal_hook::iterator::Signals;
 use tailwater_client::{NewTopic, Producer, ProducerConfig, Thread, block_on};
 use tailwater_settings::client::{BlockingClient, Target};
 use tailwater_terminal::table::Column;
-use tailwater_terminal::{Progress, TerminalSafe, counted, notice, shell_word};
+use tailwater_terminal::{Progress, TerminalSafe, Usage, counted, notice, shell_word};
 
 use crate::dry_run::Execute;
 use crate::offset_range::RangeReader;
@@ -125,6 +125,10 @@ impl Export {
             Some(file) => self.cluster_args.change(&file.to_string_lossy(), |target| {
                 self.export(target).map(|()| true)
             }),
+            None if self.cluster_args.output.is_json() => {
+                let text = "an export has one JSON object per line: use --format jsonl, or `consume --format json` for an array";
+                Err(Usage(text.to_owned()).into())
+            }
             // The export itself goes to standard output, so print nothing else there.
             None => self.export(&self.cluster_args.target),
         }

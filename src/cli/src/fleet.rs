@@ -42,7 +42,7 @@ pub(crate) enum Fleet {
         /// Site name
         name: SiteName,
         #[command(flatten)]
-        target: Target,
+        cluster_args: ClusterArgs,
     },
     /// Remove a site's credentials and ACLs. Its topics are kept
     Revoke {
@@ -133,6 +133,12 @@ const COLUMNS: [Column; 12] = [
 /// The columns that fit into a table.
 const TABLE_COLUMNS: usize = 10;
 
+const EXPORT_COLUMNS: [Column; 3] = [
+    Column("site", "site name"),
+    Column("revision", "revision of the assigned file"),
+    Column("file", "text of the file"),
+];
+
 fn row(site: &Site) -> Vec<Value> {
     let status = site.status.as_ref();
     let seen = site
@@ -180,8 +186,18 @@ impl Fleet {
                 cluster_args,
             } => list(&selector.clone().unwrap_or_default(), cluster_args),
             Self::Configure(configure) => configure.run(),
-            Self::Export { name, target } => {
-                let (_, config) = call(read_config(&mut target.connect()?, name))?;
+            Self::Export { name, cluster_args } if cluster_args.has_non_default_format() => {
+                cluster_args.show(&EXPORT_COLUMNS, |client| {
+                    let (revision, config) = call(read_config(client, name))?;
+                    Ok(vec![vec![
+                        json!(name.to_string()),
+                        json!(revision),
+                        json!(config.file),
+                    ]])
+                })
+            }
+            Self::Export { name, cluster_args } => {
+                let (_, config) = call(read_config(&mut cluster_args.target.connect()?, name))?;
                 Ok(TerminalSafe::stdout(std::io::stdout().lock())
                     .write_all(config.file.as_bytes())?)
             }

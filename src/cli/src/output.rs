@@ -1,6 +1,6 @@
 //! Prints command results as tables or JSON.
 
-use std::io::{IsTerminal, Write as _};
+use std::io::{self, IsTerminal, Write};
 
 use clap::{Args, ValueEnum};
 use serde_json::Value;
@@ -144,7 +144,45 @@ impl ClusterArgs {
     }
 }
 
+/// Framing for lines of JSON that are printed as they arrive. It makes them one array for `--format json`.
+pub(crate) struct JsonStream {
+    is_array: bool,
+    is_empty: bool,
+}
+
+impl JsonStream {
+    pub(crate) fn new(is_array: bool) -> Self {
+        Self {
+            is_array,
+            is_empty: true,
+        }
+    }
+
+    /// Writes what precedes the next line.
+    pub(crate) fn begin_item(&mut self, out: &mut impl Write) -> io::Result<()> {
+        match (self.is_array, std::mem::take(&mut self.is_empty)) {
+            (false, _) => Ok(()),
+            (true, true) => out.write_all(b"[\n"),
+            (true, false) => out.write_all(b","),
+        }
+    }
+
+    /// Writes what follows the last line.
+    pub(crate) fn finish(&self, out: &mut impl Write) -> io::Result<()> {
+        match (self.is_array, self.is_empty) {
+            (false, _) => Ok(()),
+            (true, true) => out.write_all(b"[]\n"),
+            (true, false) => out.write_all(b"]\n"),
+        }
+    }
+}
+
 impl Output {
+    /// Returns whether the output must be a single JSON value.
+    pub(crate) fn is_json(&self) -> bool {
+        self.format == Format::Json
+    }
+
     /// Returns whether `--format help` was given, in which case the command need not run.
     pub(crate) fn is_help(&self) -> bool {
         self.format == Format::Help
@@ -209,7 +247,7 @@ impl Output {
             let count = rows.len();
             rows.truncate(rows_max(name).unwrap_or(count));
             let omitted = count - rows.len();
-            writeln!(TerminalSafe::stdout(std::io::stdout()), "\n{name}:")?;
+            writeln!(TerminalSafe::stdout(io::stdout()), "\n{name}:")?;
             self.print(columns, rows)?;
             if omitted > 0 {
                 tailwater_terminal::notice!("and {omitted} more; use --all to list them");
@@ -240,7 +278,7 @@ impl Output {
                 lines.collect()
             }
         };
-        Ok(TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?)
+        Ok(TerminalSafe::stdout(io::stdout().lock()).write_all(text.as_bytes())?)
     }
 }
 
@@ -253,7 +291,7 @@ fn object(columns: &[Column], row: &[Value]) -> String {
 
 /// Returns the terminal's width, or `None` if standard output is not a terminal.
 fn terminal_width() -> Option<usize> {
-    let out = std::io::stdout();
+    let out = io::stdout();
     if !out.is_terminal() {
         return None;
     }

@@ -1,7 +1,8 @@
-//! `shell`: an interactive prompt with tab completion.
+//! `shell`: an interactive prompt with tab completion and a persistent history.
 
 use std::cell::RefCell;
 use std::ffi::OsString;
+use std::io::IsTerminal as _;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -11,12 +12,19 @@ use rustyline::error::ReadlineError;
 use rustyline::highlight::Highlighter;
 use rustyline::hint::Hinter;
 use rustyline::validate::Validator;
-use rustyline::{Context, Editor, Helper};
-use tailwater_terminal::{Usage, notice};
+use rustyline::{Config, Context, Editor, Helper};
+use tailwater_terminal::{Usage, is_color_allowed, notice};
+
+use crate::USAGE_ERROR;
+use crate::shell_history::{HistoryFile, LINES_MAX, may_have_secret};
 
 /// Arguments of `shell`.
 #[derive(Debug, Args)]
-pub(crate) struct Shell {}
+pub(crate) struct Shell {
+    /// Neither read nor write the history file, ~/.local/state/tailwater/history
+    #[arg(long)]
+    no_history: bool,
+}
 
 /// The line editor's tab completion.
 struct ShellHelper(RefCell<clap::Command>);
@@ -55,17 +63,18 @@ impl Validator for ShellHelper {}
 impl Helper for ShellHelper {}
 
 impl Shell {
-    #[expect(
-        clippy::unused_self,
-        reason = "a method, like those of the other commands"
-    )]
     pub(crate) fn run(
         &self,
         add_commands: fn(clap::Command) -> clap::Command,
     ) -> anyhow::Result<()> {
-        let mut editor: Editor<ShellHelper, _> = Editor::new()?;
+        let config = Config::builder().max_history_size(LINES_MAX)?.build();
+        let mut editor: Editor<ShellHelper, _> = Editor::with_config(config)?;
+        let (history, earlier) = self.open_history().unzip();
+        for line in earlier.unwrap_or_default() {
+            editor.add_history_entry(line)?;
+        }
         let completed = add_commands(clap::Command::new("tailwater").subcommand_required(true));
-        editor.set_helper(Some(ShellHelper(RefCell::new(completed))));
+        editor.set_helper(Some(ShellHelper(RefCell::new(completed.clone()))));
         // Catch SIGINT instead of ignoring it, because child processes would inherit an ignored signal.
         let unread = Arc::new(AtomicBool::new(false));
         signal_hook::flag::register(signal_hook::consts::SIGINT, unread)?;
@@ -79,8 +88,8 @@ impl Shell {
                         if ["exit", "quit"].contains(&line.trim()) {
                             return Ok(());
                         }
-                        if let Err(error) = run_line(line) {
-                            notice!("{error}");
+                        if let Err(error) = run_line(line, &completed, history.as_ref()) {
+                            notice!("{error:#}");
                         }
                     }
                 }
@@ -91,16 +100,35 @@ impl Shell {
             }
         }
     }
+
+    /// Opens the history file, unless the input is a script. The shell also works without one.
+    fn open_history(&self) -> Option<(HistoryFile, Vec<String>)> {
+        if self.no_history || !std::io::stdin().is_terminal() {
+            return None;
+        }
+        HistoryFile::open()
+            .inspect_err(|error| notice!("warning: the history will not be saved: {error:#}"))
+            .ok()
+    }
 }
 
-/// Runs a line in a child process, so that Ctrl-C stops the command but not the shell.
-fn run_line(line: &str) -> anyhow::Result<()> {
+/// Runs a line in a child process, so that Ctrl-C stops the command but not the shell, and then saves it.
+fn run_line(line: &str, root: &clap::Command, history: Option<&HistoryFile>) -> anyhow::Result<()> {
     let words = shlex::split(line).ok_or_else(|| Usage("unterminated quote".to_owned()))?;
-    if !words.is_empty() {
-        // The child prints its own errors, so its exit status is ignored.
-        std::process::Command::new(std::env::current_exe()?)
-            .args(words)
-            .status()?;
+    if words.is_empty() {
+        return Ok(());
     }
-    Ok(())
+    // The child prints its own errors.
+    let status = std::process::Command::new(std::env::current_exe()?)
+        .args(&words)
+        .envs((!is_color_allowed()).then_some(("NO_COLOR", "1")))
+        .status()?;
+    // A line that is not a valid command may be a password in the wrong place.
+    let is_private = status.code() == Some(USAGE_ERROR.into())
+        || line.starts_with(' ')
+        || may_have_secret(root, &words);
+    match history {
+        Some(history) if !is_private => history.append(line),
+        _ => Ok(()),
+    }
 }

@@ -10,7 +10,7 @@ use std::ffi::OsString;
 
 use clap::Command;
 
-/// The flags that may precede a subcommand. Each takes a value.
+/// The flags that may precede a subcommand, besides `--no-color`. Each takes a value.
 const SHARED_FLAGS: [&str; 12] = [
     "-b",
     "--bootstrap",
@@ -100,7 +100,7 @@ fn take_shared_flags(rest: &mut VecDeque<OsString>, shared: &mut Vec<OsString>) 
         };
         let words = match SHARED_FLAGS.contains(&word) {
             true => 2,
-            false => usize::from(SHARED_FLAGS.iter().any(has_value)),
+            false => usize::from(word == "--no-color" || SHARED_FLAGS.iter().any(has_value)),
         };
         if words == 0 || words > rest.len() {
             return;

@@ -1,5 +1,6 @@
 //! `topics describe`: a topic's partitions, configuration, load or hot keys.
 
+use std::io::Write as _;
 use std::sync::Arc;
 
 use anyhow::Context as _;
@@ -19,11 +20,11 @@ pub(crate) struct Describe {
     /// Topic name
     #[arg(add = completions::topics())]
     topic: String,
-    /// Show the topic's configuration overrides instead of its partitions
+    /// Show only the topic's configuration overrides
     #[arg(short, long, alias = "print-configs")]
     configs: bool,
-    /// Show the partitions, which is the default
-    #[arg(short, long, hide = true, conflicts_with = "configs")]
+    /// Show only the partitions, as the JSON formats do
+    #[arg(short, long, conflicts_with = "configs")]
     print_partitions: bool,
     /// Include default values
     #[arg(long, requires = "configs")]
@@ -98,6 +99,7 @@ impl Describe {
         } else if self.load {
             cluster_args.show(&LOAD, |client| self.load(client, &mut advice))?;
         } else {
+            let mut overrides = None;
             cluster_args.show_present_columns(&PARTITIONS, |client| {
                 let topic = block_on(client.topic(&self.topic))?;
                 let rows = Self::partitions(client, &topic)?;
@@ -108,14 +110,30 @@ impl Describe {
                     // Not every user may see the traffic; `--load` says why.
                     let load = block_on(client.topic_load(&topic)).unwrap_or_default();
                     advice = load.and_then(|load| load.advice());
+                    overrides = (!self.print_partitions).then(|| self.configs(client));
                 }
                 Ok(rows)
             })?;
+            match overrides {
+                Some(Ok(rows)) => self.print_overrides(&rows)?,
+                Some(Err(error)) => notice!("warning: the configuration is not shown: {error:#}"),
+                None => {}
+            }
         }
         if let Some(advice) = advice {
             notice!("{advice} Use --hot-keys to see the most frequent keys.");
         }
         Ok(())
+    }
+
+    /// Prints the names and values in rows of [`CONFIGS`], below the partitions.
+    fn print_overrides(&self, rows: &[Row]) -> anyhow::Result<()> {
+        if rows.is_empty() {
+            return Ok(());
+        }
+        writeln!(std::io::stdout())?;
+        let rows = rows.iter().map(|row| row[..2].to_vec());
+        self.cluster_args.print(&CONFIGS[..2], rows.collect())
     }
 
     fn load(

@@ -27,7 +27,7 @@ pub(crate) enum Topics {
     /// List topics
     #[command(alias = "ls")]
     List(List),
-    /// Show a topic's partitions, load or configuration
+    /// Show a topic's partitions and changed configurations, or its load
     Describe(Describe),
     /// Create topics
     Create(Create),

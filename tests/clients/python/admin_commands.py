@@ -270,6 +270,7 @@ quotas: [{user: =default, client_id: default, limits: {request: 12.5}}]
     exported = cli.text("apply", "export", says=f"omitted the secret {secret}" if has_secret else "^$")
     assert not any(word in exported for word in ("hunter2", "password", "throttled", "__consumer", "retention.hours")), exported
     assert apply(cli, exported, "--prune", says="matches") == ""
+    assert apply(cli, json.dumps(cli.rows("apply", "export")), "--prune", says="matches") == ""
 
     cli.run("consume", "_schemas", "-G", "creates-the-offsets-topic")
     cli.run(*example, "--prune", status=1, says="partitions cannot be removed")

@@ -1,4 +1,4 @@
-"""Cases of tests/clients/commands for `top` on a terminal, progress bars, `bench` and `quickstart`."""
+"""Cases of tests/clients/commands for `top` and `shell` on a terminal, colours, progress bars, `bench` and `quickstart`."""
 import contextlib
 import json
 import os
@@ -30,6 +30,51 @@ def running(process):
     finally:
         process.kill()
         process.communicate()
+
+
+def shell_history(cli):
+    """The history outlives the shell, is limited, and has no line that may hold a secret."""
+    file = Path(cli.environment["XDG_STATE_HOME"], "tailwater/history")
+    file.unlink(missing_ok=True)
+
+    def session(lines, *flags):
+        with Terminal(cli, "shell", *flags) as shell:
+            shell.wait_for("tailwater>")
+            shell.type("\r".join([*lines, "exit\r"]))
+            assert shell.wait() == 0
+            return shell.output
+
+    # With --help, these succeed, so only their words can keep them out.
+    private = [
+        "-X sasl.password=hunter2 info",
+        "info -Xsasl.jaas.config=hunter2",
+        "acl user create alice -phunter2",
+        "configs set ssl.keystore.key=hunter2",
+        "schemas list --registry-url http://alice:hunter2@localhost",
+        "transforms alter mask --env SALT=hunter2",
+        "verify data --encryption-key hunter2",
+        " produce t hunter2",
+    ]
+    public = ["tokens list -X sasl.password=env:P --help", "info"]
+    assert session(["hunter2", *(f"{line} --help" for line in private), *public]).count("error:") == 1
+    assert file.read_text().splitlines() == public and file.stat().st_mode & 0o077 == 0, file.read_text()
+    up = "\x1b[A"
+    assert "LEADER_COUNT" not in session([up, "profile list"], "--no-history")
+    file.write_text("old\n" * 2000 + file.read_text())
+    assert "LEADER_COUNT" in session([up])
+    assert file.read_text().splitlines() == ["old"] * 998 + [*public, "info"]
+
+
+def no_color(cli):
+    cli.environment.pop("NO_COLOR", None)
+    serve = ["serve", "--in-memory", "--listen", "127.0.0.1:0", "--log-level", "warn", "--set", "log.message.format.version=3.0"]
+    for words, ready in [(["topics", "--wrong"], "Usage"), (["top"], "q quit"), (serve, "recovered")]:
+        for flags in ([], ["--no-color"]):
+            with Terminal(cli, *flags, *words) as terminal:
+                terminal.wait_for(ready)
+                assert bool(re.search(r"\x1b\[(\d+;)?3[0-8](;[\d;]*)?m", terminal.output)) != bool(flags), (flags, words)
+                terminal.process.terminate()
+                terminal.wait()
 
 
 def top_ui(cli):

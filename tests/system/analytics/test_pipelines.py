@@ -69,6 +69,7 @@ pipelines:
     file.write_text(cli.text("apply", "export"))
     cli.run("apply", "-f", file, "--diff")
     assert "hello" in cli.text("pipelines", "logs", "lines")
+    assert any("hello" in row["message"] for row in cli.rows("pipelines", "logs", "lines"))
     assert "in.log" in cli.text("lineage", "shouted")
     cli.run("pipelines", "pause", "lines")
     cli.run("pipelines", "alter", "lines", "--on-error", "skip")

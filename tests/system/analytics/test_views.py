@@ -178,6 +178,7 @@ def test_apply_orders_jobs_and_lineage_connects_them(broker, cli):
     cli.run("apply", "-f", file, "--diff")
     assert [it["to_kind"] for it in cli.rows("lineage", "raw")] == ["group", "view", "topic", "view", "topic", "transform", "topic", "sink", "table"]
     events = [json.loads(it) for it in cli.text("lineage", "copied", "--openlineage").splitlines()]
+    assert [it["job"] for it in cli.rows("lineage", "copied", "--openlineage")] == [it["job"] for it in events]
     assert len(events) == 4
     for it in events:
         parts = {"run": openlineage.Run(**it["run"]), "job": openlineage.Job(**it["job"]), "eventType": openlineage.RunState(it["eventType"])}

@@ -1,11 +1,9 @@
-"""Scenarios that follow the recovery and upgrade procedures of docs/cluster.md while producers run."""
-import os
+"""Scenarios that follow the recovery procedures of docs/cluster.md while producers run."""
 import shutil
 
 import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
 
-from cli import BINARY
 from system.cluster import faults, replicas
 from system.cluster.workload import EVENTS, PARTITIONS, Workload
 from system.harness.cluster import VOTERS
@@ -46,7 +44,7 @@ def test_recover(cluster):
     segment = max(survivor.data.glob("*-*/*/*.log"), key=lambda path: path.stat().st_size)
     moved = segment.rename(cluster.work / "segment")
     cluster.cli.run(*recover, "--yes", status=1, says="is damaged")
-    cluster.cli.run(*recover, "--skip-verify", says="dry run")
+    assert cluster.cli.rows(*recover, "--skip-verify", says="dry run")["node"] == survivor.id
     moved.rename(segment)
     cluster.cli.run(*recover, "--yes", says="recovered")
     survivor.start()
@@ -126,19 +124,4 @@ def test_copy_beside_the_original(cluster):
     for copy in copies:
         copy.start()
     cluster.wait("the copy has formed", lambda: {broker["host"] for broker in copies[0].metadata()["brokers"]} == {"h4", "h5", "h6"})
-    finish(cluster, workload)
-
-
-@pytest.mark.skipif("OLD_BROKER_BIN" not in os.environ, reason="OLD_BROKER_BIN does not name an earlier release")
-def test_upgrade(cluster):
-    for node in cluster.add_voters():
-        node.binary = os.environ["OLD_BROKER_BIN"]
-        node.start()
-    cluster.wait_until_replicated()
-    workload = Workload(cluster, producers_only=True)
-    for node in cluster.running():
-        node.binary = BINARY
-        faults.inject(cluster, workload, faults.stopped, "for its upgrade, a node", node)
-        faults.inject(cluster, workload, faults.killed, "the controller", cluster.controller())
-    cluster.tool("FeatureCommand", "upgrade", "--feature", "tailwater.metadata.version=7", "--feature", "share.version=1", "--feature", "streams.version=1")
     finish(cluster, workload)

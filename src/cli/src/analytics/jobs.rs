@@ -31,7 +31,7 @@ pub(crate) struct Jobs<O: JobOptions> {
     #[command(flatten, next_help_heading = "Connection and output")]
     service: AnalyticsArgs,
     #[command(flatten)]
-    output: Output,
+    pub(super) output: Output,
     #[command(flatten)]
     pub(super) target: Target,
 }

@@ -11,7 +11,7 @@ use tailwater_terminal::table::Column;
 
 use super::AnalyticsArgs;
 use crate::completions;
-use crate::output::Output;
+use crate::output::{JsonStream, Output};
 
 const SPECIFICATION: &str = "https://openlineage.io/spec/2-0-2/OpenLineage.json#/$defs/RunEvent";
 const COLUMNS: [Column; 4] = [
@@ -117,15 +117,14 @@ impl Lineage {
             );
         }
         let cluster = format!("kafka://{}", self.target.config()?.bootstrap[0]);
+        let (mut out, mut stream) = (std::io::stdout(), JsonStream::new(self.output.is_json()));
         for node in BTreeSet::from_iter(edges.iter().map(|it| &it.to)) {
             if let NodeKind::Job(kind) = node.kind {
-                writeln!(
-                    std::io::stdout(),
-                    "{}",
-                    run_event(&client.job(kind, &node.name)?, &cluster)
-                )?;
+                let event = run_event(&client.job(kind, &node.name)?, &cluster);
+                stream.begin_item(&mut out)?;
+                writeln!(out, "{event}")?;
             }
         }
-        Ok(())
+        Ok(stream.finish(&mut out)?)
     }
 }

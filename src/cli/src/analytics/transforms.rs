@@ -12,10 +12,12 @@ use serde::Serialize;
 use tailwater_analytics_api::{JobKind, LOG_KEY_PREFIX, TransformSpec};
 use tailwater_client::{Consumer, OffsetQuery, Record, block_on};
 use tailwater_schema::RegistryClient;
-use tailwater_terminal::{Usage, counted, notice, one_line};
+use tailwater_terminal::table::Column;
+use tailwater_terminal::{TerminalSafe, Usage, counted, notice, one_line};
 
 use super::job_options::{CommonOptions, JobOptions, StartOptions};
 use super::{Jobs, format_time};
+use crate::output::JsonStream;
 use crate::registry::RegistryArgs;
 use crate::{completions, json};
 
@@ -217,6 +219,7 @@ impl Test {
             0_u64,
         );
         let mut has_results = false;
+        let mut stream = JsonStream::new(command.output.is_json());
         for (line, offset) in std::io::stdin().lock().lines().zip(0..) {
             let record = match line? {
                 line if line.is_empty() => continue,
@@ -234,6 +237,7 @@ impl Test {
                 .inspect(|it| has_results |= !it.is_empty())
             {
                 Ok(results) => results.into_iter().try_for_each(|(index, record)| {
+                    stream.begin_item(&mut out)?;
                     json::write_record(
                         &mut out,
                         &spec.outputs[index],
@@ -247,6 +251,7 @@ impl Test {
                 }
             }
         }
+        stream.finish(&mut out)?;
         if !has_results {
             notice!("the transform wrote no records");
         }
@@ -265,6 +270,21 @@ pub(super) fn print_log<O: JobOptions>(
     name: &str,
     follows: bool,
 ) -> anyhow::Result<()> {
+    let output = &command.output;
+    if output.is_help() {
+        return output.print(
+            &[
+                Column("time", "time of the line"),
+                Column("message", "its text"),
+            ],
+            Vec::new(),
+        );
+    }
+    if follows {
+        output.check_repeatable()?;
+    }
+    let mut out = TerminalSafe::stdout(std::io::stdout());
+    let mut stream = JsonStream::new(output.is_json());
     let job = command.client()?.job(O::KIND, name)?;
     let (topic, mut consumer) = (
         Arc::from(job.spec.state_topic(&job.id)),
@@ -285,14 +305,16 @@ pub(super) fn print_log<O: JobOptions>(
                 .key
                 .is_some_and(|it| it.starts_with(LOG_KEY_PREFIX.as_bytes()))
             {
-                writeln!(
-                    std::io::stdout(),
-                    "{} {}",
-                    format_time(record.timestamp),
-                    one_line(&String::from_utf8_lossy(&record.value.unwrap_or_default()))
-                )?;
+                let time = format_time(record.timestamp);
+                let message = String::from_utf8_lossy(record.value.as_deref().unwrap_or_default());
+                let line = match output.is_non_default() {
+                    true => serde_json::json!({"time": time, "message": message}).to_string(),
+                    false => format!("{time} {}", one_line(&message)),
+                };
+                stream.begin_item(&mut out)?;
+                writeln!(out, "{line}")?;
             }
         }
     }
-    Ok(())
+    Ok(stream.finish(&mut out)?)
 }

@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use tailwater_analytics_api::{JobKind, LookupRequest};
 use tailwater_terminal::TerminalSafe;
+use tailwater_terminal::table::Column;
 
 use super::job_options::{CommonOptions, JobOptions, StartOptions};
 use super::{Jobs, parse_duration_ms};
@@ -72,6 +73,13 @@ impl JobOptions for ViewOptions {
 impl ViewAction {
     pub(crate) fn run(&self, command: &Jobs<ViewOptions>) -> anyhow::Result<()> {
         let text = match self {
+            Self::Export { name, .. } if command.output.is_non_default() => {
+                let statements = command.client()?.flink_sql(name)?.into_iter();
+                let rows = statements.map(|statement| vec![statement.into()]).collect();
+                return command
+                    .output
+                    .print(&[Column("statement", "SQL statement")], rows);
+            }
             Self::Export { name, .. } => command.client()?.flink_sql(name)?.join(";\n\n") + ";",
             Self::Get {
                 name,

@@ -6,6 +6,8 @@ use tailwater_client::Record;
 use tailwater_jq::Program;
 use tailwater_terminal::Usage;
 
+use super::sample::{Sample, sample_hash};
+
 /// The filter options of `consume`.
 #[derive(Debug, Args)]
 pub(super) struct Filters {
@@ -24,9 +26,10 @@ pub(super) struct Filters {
     /// Print the result of this jq expression for each record. JSON keys and values are parsed
     #[arg(long, value_name = "EXPR", conflicts_with_all = ["format", "template"])]
     jq: Option<String>,
-    /// Only print this percentage of records. The sample is deterministic
-    #[arg(long, value_name = "PERCENT%")]
-    sample: Option<String>,
+    /// Print exactly N of the matching records, or all if there are fewer; or about this percentage. The sample is
+    /// uniform and deterministic
+    #[arg(long, value_name = "N|PERCENT%", value_parser = Sample::parse)]
+    sample: Option<Sample>,
 }
 
 /// The compiled filters.
@@ -35,11 +38,18 @@ pub(super) struct Filter {
     key: Option<Regex>,
     inverts: bool,
     jq: Option<Program>,
-    /// The sampled fraction, scaled to 2^32.
-    sample: Option<u64>,
+    sample: Option<Sample>,
 }
 
 impl Filters {
+    /// Returns the N of `--sample N`, which [`Filter`] does not apply.
+    pub(super) fn sample_count(&self) -> Option<usize> {
+        match self.sample? {
+            Sample::Count(count) => Some(count),
+            Sample::Fraction(_) => None,
+        }
+    }
+
     pub(super) fn compile(&self) -> anyhow::Result<Filter> {
         let regex = |text: &Option<String>| -> anyhow::Result<Option<Regex>> {
             let Some(text) = text else { return Ok(None) };
@@ -53,17 +63,9 @@ impl Filters {
             key: regex(&self.grep_key)?,
             inverts: self.invert,
             jq: self.jq.as_deref().map(program).transpose()?,
-            sample: self.sample.as_deref().map(threshold).transpose()?,
+            sample: self.sample,
         })
     }
-}
-
-fn threshold(text: &str) -> Result<u64, Usage> {
-    let percent = text.trim_end_matches('%').parse::<f64>().ok();
-    let percent = percent.filter(|percent| (0.0..=100.0).contains(percent));
-    let percent = percent
-        .ok_or_else(|| Usage(format!("invalid percentage `{text}`: expected 0% to 100%")))?;
-    Ok((percent / 100.0 * 2_f64.powi(32)) as u64)
 }
 
 fn program(code: &str) -> Result<Program, Usage> {
@@ -93,9 +95,8 @@ impl Filter {
         if matches == self.inverts && (self.value.is_some() || self.key.is_some()) {
             return Ok(None);
         }
-        if self
-            .sample
-            .is_some_and(|threshold| sample_hash(partition, record.offset) >= threshold)
+        if let Some(Sample::Fraction(threshold)) = self.sample
+            && sample_hash(partition, record.offset) >= threshold
         {
             return Ok(None);
         }
@@ -107,15 +108,6 @@ impl Filter {
             }
         }
     }
-}
-
-/// Hashes a record's position to a uniformly distributed number below 2^32 (splitmix64).
-fn sample_hash(partition: i32, offset: i64) -> u64 {
-    let mut mixed = (offset as u64).wrapping_add((partition as u64) << 40);
-    mixed = mixed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    (mixed ^ (mixed >> 31)) >> 32
 }
 
 /// Evaluates the jq expression and returns one line per result.
@@ -206,7 +198,7 @@ mod tests {
     #[test]
     fn sample_is_proportional_and_deterministic() {
         let mut by = filters();
-        by.sample = Some("10%".to_owned());
+        by.sample = Sample::parse("10%").ok();
         let taken = || {
             let filter = by.compile().unwrap();
             let all =
@@ -215,7 +207,6 @@ mod tests {
         };
         assert!((900..1_100).contains(&taken().len()));
         assert_eq!(taken(), taken());
-        by.sample = Some("101%".to_owned());
-        assert!(by.compile().is_err());
+        assert!(Sample::parse("101%").is_err());
     }
 }

@@ -2,6 +2,7 @@
 
 mod filter;
 mod format;
+mod sample;
 mod share;
 
 use std::io::{BufWriter, Write as _};
@@ -22,10 +23,12 @@ use tailwater_terminal::{TerminalSafe, Usage, counted, notice};
 use super::interrupt::Interrupt;
 use super::offset_range::{RangeReader, WAIT, report_reset};
 use super::offsets::{OffsetSpec, Range};
+use super::output::JsonStream;
 use super::registry::RegistryArgs;
 use super::{completions, json, times};
 use filter::{Filter, Filters};
 use format::Template;
+use sample::Reservoir;
 
 /// The output format of `consume`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -148,6 +151,9 @@ struct Printer {
     filter: Filter,
     template: Option<Template>,
     format: Format,
+    stream: JsonStream,
+    /// With `--sample N`, the records to print at the end.
+    reservoir: Option<Reservoir>,
     left: Option<u64>,
     printed: u64,
     /// Number of records on which the jq expression failed.
@@ -186,15 +192,28 @@ impl Printer {
                 return Ok(!self.stops_at_failure);
             }
         };
+        match &mut self.reservoir {
+            Some(reservoir) => reservoir.offer(partition, record, found),
+            None => self.write(topic, partition, record, found)?,
+        }
+        Ok(self.left != Some(0))
+    }
+
+    /// Writes a record that has passed the filters, or the output of the jq expression for it.
+    fn write(
+        &mut self,
+        topic: &str,
+        partition: i32,
+        record: &Record,
+        jq_output: Option<Vec<u8>>,
+    ) -> anyhow::Result<()> {
         let out = &mut self.out;
-        if let Some(lines) = found {
+        if let Some(lines) = jq_output {
             out.write_all(&lines)?;
         } else if let Some(template) = &self.template {
             template.write(out, topic, partition, record)?;
-        } else if self.format == Format::Json {
-            out.write_all(if self.printed == 0 { b"[\n" } else { b"," })?;
-            json::write_record(out, topic, partition, record)?;
-        } else if self.format == Format::Jsonl {
+        } else if matches!(self.format, Format::Json | Format::Jsonl) {
+            self.stream.begin_item(out)?;
             json::write_record(out, topic, partition, record)?;
         } else {
             out.write_all(record.value.as_deref().unwrap_or_default())?;
@@ -202,7 +221,20 @@ impl Printer {
         }
         self.printed += 1;
         self.left = self.left.map(|left| left - 1);
-        Ok(self.left != Some(0))
+        Ok(())
+    }
+
+    /// Writes the sample, if any, and the end of the output.
+    fn finish(&mut self, topic: &str) -> anyhow::Result<()> {
+        for it in self
+            .reservoir
+            .take()
+            .map_or_else(Vec::new, Reservoir::into_sorted)
+        {
+            self.write(topic, it.partition, &it.record, it.jq_output)?;
+        }
+        self.stream.finish(&mut self.out)?;
+        Ok(self.out.flush()?)
     }
 
     /// Prints the fetched records below offset `below`. If printing must stop, returns the first offset that was not
@@ -243,6 +275,8 @@ impl Consume {
             filter: self.filters.compile()?,
             template: self.output_template()?,
             format: self.format,
+            stream: JsonStream::new(self.format == Format::Json),
+            reservoir: self.reservoir()?,
             left: self.count,
             printed: 0,
             failed: 0,
@@ -261,22 +295,14 @@ impl Consume {
             (None, Some(tail)) => self.read_tail(tail, &mut printer)?,
             (None, None) => self.read(self.reader(range)?, &mut printer)?,
         }
-        if self.format == Format::Json {
-            let end: &[u8] = if printer.printed == 0 {
-                b"[]\n"
-            } else {
-                b"]\n"
-            };
-            printer.out.write_all(end)?;
-        }
-        printer.out.flush()?;
+        printer.finish(&self.topic)?;
         if printer.has_stopped_at_failure() {
             anyhow::bail!(
                 "stopped at the record on which the jq expression failed, without committing it: correct the expression, or skip such records with `try (EXPR)`"
             );
         }
         let is_end = printer.left != Some(0) && !self.follow;
-        if is_end {
+        if is_end && self.filters.sample_count().is_none() {
             notice!(
                 "reached the end after {}; use --follow to wait for more",
                 counted(printer.printed, "record")
@@ -286,6 +312,15 @@ impl Consume {
             0 => Ok(()),
             failed => anyhow::bail!("the jq expression failed on {}", counted(failed, "record")),
         }
+    }
+
+    fn reservoir(&self) -> Result<Option<Reservoir>, Usage> {
+        let count = self.filters.sample_count();
+        if count.is_some() && (self.follow || self.group.is_some() || self.count.is_some()) {
+            let text = "--sample N reads the whole range before it prints: with --follow, --group or --count, use a percentage such as 1%";
+            return Err(Usage(text.to_owned()));
+        }
+        Ok(count.map(Reservoir::new))
     }
 
     fn decoder(&self) -> anyhow::Result<RecordDecoder> {

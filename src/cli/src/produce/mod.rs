@@ -12,6 +12,7 @@ use tailwater_client::{
     block_on,
 };
 use tailwater_settings::client::Target;
+use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{Usage, counted, notice};
 
 use super::completions;
@@ -28,6 +29,13 @@ use tailwater_analytics_api::ValueTemplate;
 const EXPLAINED_CLIENT: &str = "tailwater-explain";
 
 const EXPLAINED_WITHIN: Duration = Duration::from_secs(1);
+
+const COLUMNS: [Column; 4] = [
+    Column("topic", "topic name"),
+    Column("records", "number of records written"),
+    Column("partition", "partition of a single record"),
+    Column("offset", "offset of a single record, unless --acks is 0"),
+];
 
 /// The format of input lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -46,19 +54,23 @@ pub(crate) struct Produce {
     topic: String,
     /// Record value. If omitted, each line of standard input is a record
     value: Option<String>,
+    /// Record value, in place of the argument
+    #[arg(short = 'm', value_name = "VALUE", allow_negative_numbers = true, conflicts_with_all = ["value", "file", "input", "line_format", "property", "template", "null"])]
+    flag_value: Option<String>,
     /// Read lines from this file instead of standard input
     #[arg(long, value_name = "FILE", conflicts_with = "value")]
     file: Option<std::path::PathBuf>,
-    /// Input format
-    #[arg(long, value_enum, default_value = "text", conflicts_with = "value")]
-    input: InputFormat,
+    /// Input format [default: text]
+    #[arg(long, value_enum, conflicts_with = "value")]
+    input: Option<InputFormat>,
     /// Split each line into key and value, e.g. `%k %v` or `%k\t%v`
     #[arg(short = 'f', value_name = "FORMAT", conflicts_with_all = ["input", "value"])]
     line_format: Option<String>,
     /// kafka-console-producer property: parse.key or key.separator; may be repeated
     #[arg(long, alias = "reader-property", value_name = "KEY=VALUE", conflicts_with_all = ["line_format", "input", "value", "template", "null"])]
     property: Vec<String>,
-    /// Generate values from a template, e.g. {"id":"{{uuid}}","n":{{i}},"at":{{timestamp}},"x":{{random:1:9}}}
+    /// Generate values from a template with `{{i}}`, `{{uuid}}`, `{{timestamp}}`, `{{time}}`, `{{now:%Y-%m-%d}}`,
+    /// `{{random:1:9}}` and `{{choice:a:b}}`
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["value", "file", "input"])]
     template: Option<String>,
     /// Send a null value (a tombstone, which deletes the key in a compacted topic)
@@ -185,7 +197,8 @@ impl Produce {
             value,
             left: self.count.unwrap_or(1),
         };
-        Ok(match (&self.template, &self.value, self.null) {
+        let value = self.value.as_ref().or(self.flag_value.as_ref());
+        Ok(match (&self.template, value, self.null) {
             (_, _, true) => once(None),
             (_, Some(value), _) => once(Some(Bytes::from(value.clone()))),
             (Some(template), ..) => Input::ValueTemplate {
@@ -193,6 +206,15 @@ impl Produce {
                 made: 0,
                 left: self.count.unwrap_or(1),
             },
+            // Other tools call the format of the input `--format`.
+            _ if self.input.is_none()
+                && self.line_format.is_none()
+                && self.property.is_empty()
+                && self.prints_summary() =>
+            {
+                let text = "--format applies to the output: say what the lines are, with --input text or --input jsonl";
+                return Err(Usage(text.to_owned()).into());
+            }
             _ => {
                 let format = match &self.line_format {
                     Some(text) => Some(LineFormat::parse(text)?),
@@ -200,7 +222,7 @@ impl Produce {
                 };
                 Input::Lines(Lines::open(
                     self.file.as_deref(),
-                    self.input,
+                    self.input.unwrap_or(InputFormat::Text),
                     format,
                     self.count,
                 )?)
@@ -208,11 +230,14 @@ impl Produce {
         })
     }
 
+    /// Returns whether the output is a row of [`COLUMNS`].
+    fn prints_summary(&self) -> bool {
+        self.output.is_non_default() && !self.explain
+    }
+
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        if !self.explain && self.output.is_non_default() {
-            let text =
-                "--format only applies to --explain; to produce JSON records, use --input jsonl";
-            return Err(Usage(text.to_owned()).into());
+        if !self.explain && self.output.is_help() {
+            return self.output.print(&COLUMNS, Vec::new());
         }
         if self.rate.is_some_and(|rate| rate.is_nan() || rate <= 0.0) {
             return Err(Usage("--rate must be greater than 0".to_owned()).into());
@@ -271,6 +296,9 @@ impl Produce {
         summary.print(&topic);
         match self.explain {
             true => self.explained(&name, summary.last.as_ref()),
+            false if self.prints_summary() => {
+                self.output.print(&COLUMNS, vec![summary.row(&topic)])
+            }
             false => Ok(()),
         }
     }
@@ -348,6 +376,17 @@ impl DeliverySummary {
             "input error after producing {}",
             counted(self.records, "record")
         )
+    }
+
+    fn row(&self, topic: &str) -> Row {
+        let only = self.last.as_ref().filter(|_| self.records == 1);
+        let offset = only.map(|it| it.base_offset).filter(|offset| *offset >= 0);
+        vec![
+            topic.into(),
+            self.records.into(),
+            only.map(|it| it.partition).into(),
+            offset.into(),
+        ]
     }
 
     fn print(&self, topic: &str) {

@@ -16,6 +16,8 @@ use ratatui::crossterm::terminal::{
     EnterAlternateScreen, LeaveAlternateScreen, disable_raw_mode, enable_raw_mode,
 };
 use ratatui::crossterm::{cursor, event, execute};
+use ratatui::style::{Color, Style};
+use tailwater_terminal::is_color_allowed;
 
 use super::REFRESH_INTERVAL;
 use super::app::{App, Update};
@@ -98,9 +100,14 @@ fn show(source: &Source, mut app: App, interrupt: &Interrupt) -> io::Result<()> 
     while !app.should_quit && !interrupt.is_raised() {
         if Instant::now() >= next_draw {
             // Drawing also adapts to a new window size.
-            screen
-                .0
-                .draw(|frame| render(frame, &mut app, began.elapsed()))?;
+            screen.0.draw(|frame| {
+                render(frame, &mut app, began.elapsed());
+                if !is_color_allowed() {
+                    let (area, plain) =
+                        (frame.area(), Style::new().fg(Color::Reset).bg(Color::Reset));
+                    frame.buffer_mut().set_style(area, plain);
+                }
+            })?;
             next_draw = Instant::now() + REFRESH_INTERVAL;
         }
         let first = events.recv_timeout(POLL_INTERVAL).ok();

@@ -1,6 +1,8 @@
 //! Values from a template with placeholders, for `produce --template` and the generator of pipelines.
 
 use jiff::Timestamp;
+use jiff::fmt::strtime;
+use jiff::tz::TimeZone;
 use tailwater_security::random_bytes;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,6 +15,8 @@ enum Part {
     Timestamp,
     /// The current time in RFC 3339 format.
     Time,
+    /// The current time in UTC, in this `strftime` format.
+    FormattedTime(String),
     /// A random integer in this inclusive range.
     Random(i64, i64),
     /// A random choice from these strings.
@@ -60,6 +64,9 @@ impl ValueTemplate {
                 ),
                 Part::Timestamp => text.push_str(&Timestamp::now().as_millisecond().to_string()),
                 Part::Time => text.push_str(&format!("{:.3}", Timestamp::now())),
+                Part::FormattedTime(format) => {
+                    text.push_str(&format_now(format).expect("`parse` tried the format"))
+                }
                 Part::Random(least, most) => {
                     let span = i128::from(*most) - i128::from(*least) + 1;
                     let number = i128::from(*least) + i128::from(random()) % span;
@@ -76,6 +83,10 @@ impl ValueTemplate {
     }
 }
 
+fn format_now(format: &str) -> Result<String, jiff::Error> {
+    strtime::format(format, &Timestamp::now().to_zoned(TimeZone::UTC))
+}
+
 fn random() -> u64 {
     u64::from_ne_bytes(random_bytes())
 }
@@ -86,7 +97,18 @@ fn part(text: &str) -> Result<Part, String> {
         ["i"] => Part::Number,
         ["uuid"] => Part::Uuid,
         ["timestamp"] => Part::Timestamp,
-        ["time"] => Part::Time,
+        ["time" | "now"] => Part::Time,
+        ["now", format @ ..] => {
+            let format = format.join(":");
+            if !format.contains('%') {
+                return Err(format!(
+                    "invalid placeholder `{text}`: expected a strftime format, such as now:%Y-%m-%d"
+                ));
+            }
+            format_now(&format)
+                .map_err(|error| format!("invalid placeholder `{text}`: {error}"))?;
+            Part::FormattedTime(format)
+        }
         ["random", least, most] => match (least.parse(), most.parse()) {
             (Ok(least), Ok(most)) if least <= most => Part::Random(least, most),
             _ => {
@@ -99,7 +121,7 @@ fn part(text: &str) -> Result<Part, String> {
             Part::Choice(of.iter().map(|one| (*one).to_owned()).collect())
         }
         _ => {
-            let known = "i, uuid, timestamp, time, random:1:9 and choice:a:b";
+            let known = "i, uuid, timestamp, time, now:%Y-%m-%d, random:1:9 and choice:a:b";
             return Err(format!(
                 "unknown placeholder `{{{{{text}}}}}`: supported are {known}"
             ));

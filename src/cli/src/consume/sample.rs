@@ -1,0 +1,100 @@
+//! `consume --sample`: selects records by a hash of their position, so that every run selects the same ones.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use tailwater_client::Record;
+
+/// The size of a sample.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Sample {
+    Count(usize),
+    /// The sampled fraction, scaled to 2^32.
+    Fraction(u64),
+}
+
+impl Sample {
+    pub(super) fn parse(text: &str) -> Result<Self, &'static str> {
+        const EXPECTED: &str = "expected a number of records, or 0% to 100%";
+        match text.strip_suffix('%').map(str::parse::<f64>) {
+            None => text.parse().map(Self::Count).map_err(|_| EXPECTED),
+            Some(Ok(percent @ 0.0..=100.0)) => {
+                Ok(Self::Fraction((percent / 100.0 * 2_f64.powi(32)) as u64))
+            }
+            Some(_) => Err(EXPECTED),
+        }
+    }
+}
+
+/// Hashes a record's position to a uniformly distributed number below 2^32 (splitmix64).
+pub(super) fn sample_hash(partition: i32, offset: i64) -> u64 {
+    let mut mixed = (offset as u64).wrapping_add((partition as u64) << 40);
+    mixed = mixed.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    (mixed ^ (mixed >> 31)) >> 32
+}
+
+/// A record in a [`Reservoir`].
+pub(super) struct SampledRecord {
+    pub(super) partition: i32,
+    pub(super) record: Record,
+    pub(super) jq_output: Option<Vec<u8>>,
+}
+
+/// The records with the lowest hashes so far (bottom-k sampling). The order of their arrival does not matter.
+pub(super) struct Reservoir {
+    capacity: usize,
+    /// The records by hash, partition and offset.
+    records: BTreeMap<(u64, i32, i64), SampledRecord>,
+}
+
+impl Reservoir {
+    pub(super) fn new(capacity: usize) -> Self {
+        Self {
+            capacity,
+            records: BTreeMap::new(),
+        }
+    }
+
+    /// Keeps the record if there is room, or in place of one with a higher hash.
+    pub(super) fn offer(&mut self, partition: i32, record: &Record, jq_output: Option<Vec<u8>>) {
+        let rank = (
+            sample_hash(partition, record.offset),
+            partition,
+            record.offset,
+        );
+        if self.records.len() == self.capacity {
+            let Some(last) = self.records.last_entry().filter(|last| *last.key() > rank) else {
+                return;
+            };
+            last.remove();
+        }
+        let record = detached(record.clone());
+        self.records.insert(
+            rank,
+            SampledRecord {
+                partition,
+                record,
+                jq_output,
+            },
+        );
+    }
+
+    /// Returns the sample in timestamp order.
+    pub(super) fn into_sorted(self) -> Vec<SampledRecord> {
+        let mut records = Vec::from_iter(self.records.into_values());
+        records.sort_by_key(|it| (it.record.timestamp, it.partition, it.record.offset));
+        records
+    }
+}
+
+/// Copies a record's bytes, which would otherwise keep their whole fetch response in memory.
+fn detached(mut record: Record) -> Record {
+    let headers = record.headers.iter_mut();
+    let headers = headers.flat_map(|header| header.value.iter_mut().chain([&mut header.key]));
+    for bytes in headers.chain(&mut record.key).chain(&mut record.value) {
+        *bytes = Bytes::copy_from_slice(bytes);
+    }
+    record
+}

@@ -1,0 +1,103 @@
+//! The history file of `shell`, and the rules that keep secrets out of it.
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use tailwater_settings::secrets::redact;
+
+use crate::canonical_arguments;
+
+/// The number of lines to which a shell shortens the file when it starts.
+pub(crate) const LINES_MAX: usize = 1_000;
+
+/// Parts of words that suggest a secret, besides those that [`redact`] knows.
+const SECRET_MARKERS: [&str; 8] = [
+    "pass",
+    "pwd",
+    "auth",
+    "bearer",
+    "_key",
+    "apikey",
+    "api-key",
+    "accesskey",
+];
+
+/// The flags for values whose names the user chooses, so that no rule can tell which are secret.
+const FREE_FORM_FLAGS: [&str; 3] = ["--env", "--header", "-H"];
+
+/// `$XDG_STATE_HOME/tailwater/history`, with one command on each line. Several shells can append to it at once.
+pub(crate) struct HistoryFile(File);
+
+impl HistoryFile {
+    /// Opens the file, or creates it for its owner only. Also returns its lines, oldest first.
+    pub(crate) fn open() -> anyhow::Result<(Self, Vec<String>)> {
+        let variable = |name| {
+            std::env::var_os(name)
+                .filter(|it| !it.is_empty())
+                .map(PathBuf::from)
+        };
+        let state =
+            variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
+        let dir = state
+            .context("set XDG_STATE_HOME or HOME")?
+            .join("tailwater");
+        Self::open_in(&dir).with_context(|| format!("cannot use {}/history", dir.display()))
+    }
+
+    fn open_in(dir: &Path) -> io::Result<(Self, Vec<String>)> {
+        fs::create_dir_all(dir)?;
+        let mut file = File::options()
+            .read(true)
+            .append(true)
+            .create(true)
+            .mode(0o600)
+            .open(dir.join("history"))?;
+        let mut text = String::new();
+        file.read_to_string(&mut text)?;
+        let mut lines = Vec::from_iter(text.lines().map(str::to_owned));
+        if lines.len() > LINES_MAX {
+            lines.drain(..lines.len() - LINES_MAX);
+            file.set_len(0)?;
+            file.write_all((lines.join("\n") + "\n").as_bytes())?;
+        }
+        Ok((Self(file), lines))
+    }
+
+    pub(crate) fn append(&self, line: &str) -> anyhow::Result<()> {
+        (&self.0)
+            .write_all(format!("{line}\n").as_bytes())
+            .context("cannot save the history")
+    }
+}
+
+/// Returns whether the words of a command may include a secret. It errs towards yes.
+pub(crate) fn may_have_secret(root: &clap::Command, words: &[String]) -> bool {
+    let program = std::iter::once(OsString::from("tailwater"));
+    let words = canonical_arguments(
+        root,
+        program.chain(words.iter().map(OsString::from)).collect(),
+    );
+    let (mut command, mut rest) = (root, &words[1..]);
+    while let Some(next) = rest.first().and_then(|word| command.find_subcommand(word)) {
+        (command, rest) = (next, &rest[1..]);
+    }
+    command.get_arguments().any(|it| it.get_id() == "password")
+        || rest.iter().any(|word| is_suspect(&word.to_string_lossy()))
+}
+
+fn is_suspect(word: &str) -> bool {
+    let (name, value) = word.split_once('=').unwrap_or((word, ""));
+    if (value.starts_with("file:") || value.starts_with("env:")) && !value.contains('=') {
+        return false;
+    }
+    let lower_case = word.to_lowercase();
+    FREE_FORM_FLAGS.iter().any(|flag| word.starts_with(flag))
+        || value.starts_with("command:")
+        || SECRET_MARKERS.iter().any(|it| lower_case.contains(it))
+        // A value can hold further settings, so it counts as a name too.
+        || [name.trim_start_matches('-'), value].iter().any(|name| redact(name, word) != word)
+}
