@@ -176,3 +176,10 @@ def test_delegation_tokens_share_their_owners_limits(stack):
     create_instance(as_token).ok()
     assert [create_instance(owner).status for _ in range(128)] == [200] * 127 + [429]
     assert create_instance(as_token).status == 429
+
+
+def test_apply_reaches_the_broker_and_the_registry_over_tls(stack):
+    api = caller(stack.api, user=stack.broker.user("gitops", "topic:applied=all"), ca=stack.broker.ca)
+    file = {"topics": {"applied": {}}, "schemas": {"applied-value": {"type": "avro", "schema": '"int"'}}}
+    assert api("POST", "/v1/apply", {"file": json.dumps(file)}).ok()["message"] == "applied 2 changes"
+    assert not any(it["required"] for it in api("GET", "/v1/openapi.json").ok()["paths"]["/v1/apply"]["post"]["parameters"])
