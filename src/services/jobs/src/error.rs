@@ -69,9 +69,10 @@ impl From<SourceError> for JobError {
             }
             SourceError::UnknownTopic(_) => Self::NotFound(error.to_string()),
             // The next attempt decides what a new topic ID means for the job.
-            SourceError::Recreated(_) | SourceError::Registry(_) | SourceError::Kafka(_) => {
-                Self::Unavailable(error.to_string())
-            }
+            SourceError::Recreated(_)
+            | SourceError::Unreadable { .. }
+            | SourceError::Registry(_)
+            | SourceError::Kafka(_) => Self::Unavailable(error.to_string()),
         }
     }
 }

@@ -68,7 +68,11 @@ impl Fingerprint {
                 offset,
             }));
         }
-        Ok(None)
+        Err(SourceError::Unreadable {
+            topic: Arc::clone(topic),
+            partition,
+            offset,
+        })
     }
 }
 

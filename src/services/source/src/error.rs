@@ -51,6 +51,16 @@ pub enum SourceError {
         /// The offset of the last record that was read.
         offset: i64,
     },
+    /// The broker does not return a record that it has, as while tiered storage is down.
+    #[error("{topic}-{partition} cannot be read at offset {offset} right now")]
+    Unreadable {
+        /// The topic.
+        topic: Arc<str>,
+        /// The partition.
+        partition: i32,
+        /// The record's offset.
+        offset: i64,
+    },
     /// One record is malformed, or its schema does not exist or may not be read.
     #[error("{0}")]
     Undecodable(String),

@@ -248,7 +248,7 @@ impl From<SourceError> for QueryError {
             | SourceError::Diverged { .. }
             | SourceError::Truncated { .. } => ErrorKind::TopicChanged,
             SourceError::Undecodable(_) => ErrorKind::InvalidRecord,
-            SourceError::Registry(_) => ErrorKind::Unavailable,
+            SourceError::Registry(_) | SourceError::Unreadable { .. } => ErrorKind::Unavailable,
         };
         kind.error(error)
     }
