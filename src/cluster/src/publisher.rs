@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tailwater_broker::Broker;
-use tailwater_metadata::BrokerIdentity;
 use tailwater_metadata::cluster_request::RegisterBrokerRequest;
+use tailwater_metadata::{BrokerIdentity, METADATA_FORMAT_FEATURE};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::{Notified, Notify};
 use tailwater_storage::Storage;
@@ -135,6 +135,13 @@ impl MetadataPublisher {
             let (version, is_unfenced) = (image.version(), !registration.is_fenced);
             if self.version() == 0 {
                 self.quorum.cluster_id.join(cluster.quorum_id()).await?;
+            }
+            if let Some(level) = cluster.features().get(METADATA_FORMAT_FEATURE) {
+                let stored = self
+                    .storage
+                    .require_feature_level(level.cast_unsigned())
+                    .await;
+                stored.map_err(|error| ClusterError::io(&self.data_dir, error))?;
             }
             if !mutant::is(Mutant::WriteCachingNotMarked) {
                 let cached = &self.cached_topics;

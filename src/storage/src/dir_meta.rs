@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use tailwater_codec::DecodeError;
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{File, IoClass, OpenOptions, dir};
+use tailwater_shards::{BLOCK_BYTES, DmaBuf, File, IoClass, OpenOptions, dir};
 use uuid::Uuid;
 
 use crate::error::StorageError;
-use crate::file_header::{FileHeader, FileKind, read_first_block};
+use crate::file_header::{FileHeader, FileKind, format_version, read_first_block};
 use crate::ids::Generation;
 use crate::wal::staging::StagingLocation;
 
@@ -62,6 +62,8 @@ impl Mode {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DataDirMeta {
     pub(crate) mode: Mode,
+    /// The feature level that a build needs to open the directory. It is stored as the file's format version.
+    pub(crate) feature_level: u16,
     pub(crate) cluster_id: Uuid,
     pub(crate) generation: Generation,
     pub(crate) node_id: i32,
@@ -128,6 +130,7 @@ impl DataDirMeta {
         };
         Ok(Some(Self {
             mode,
+            feature_level: format_version(&block),
             cluster_id,
             generation,
             node_id,
@@ -173,7 +176,10 @@ impl DataDirMeta {
     /// Replaces the root file atomically and durably.
     pub(crate) async fn store(&self, data_dir: &Path) -> Result<(), StorageError> {
         let new = data_dir.join(NEW_NAME);
-        write_new(&new, &self.to_header(data_dir)).await?;
+        let mut block = DmaBuf::zeroed(BLOCK_BYTES);
+        let header = self.to_header(data_dir);
+        header.encode_version_into(self.feature_level, &mut block);
+        write_new(&new, block).await?;
         let path = path(data_dir);
         dir::rename(&new, &path)
             .await
@@ -187,7 +193,7 @@ impl DataDirMeta {
     }
 }
 
-async fn write_new(path: &Path, header: &FileHeader) -> Result<(), StorageError> {
+async fn write_new(path: &Path, block: DmaBuf) -> Result<(), StorageError> {
     // Remove any file left by an interrupted startup.
     match dir::remove_file(path).await {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -198,7 +204,7 @@ async fn write_new(path: &Path, header: &FileHeader) -> Result<(), StorageError>
     let file = File::open(path, OpenOptions::CREATE)
         .await
         .map_err(StorageError::io("cannot create", path))?;
-    let block = header.encode().freeze();
+    let block = block.freeze();
     file.write_durable(IoClass::Maintenance, 0, &block)
         .await
         .map_err(StorageError::io("cannot write", path))?;
@@ -280,7 +286,7 @@ pub(crate) async fn store_wal_dir_id(
         body: body.into_vec(),
     };
     let path = wal_dir.join(WAL_DIR_NAME);
-    write_new(&path, &header).await?;
+    write_new(&path, header.encode()).await?;
     dir::sync(wal_dir)
         .await
         .map_err(StorageError::io("cannot sync", wal_dir))
@@ -295,6 +301,7 @@ mod tests {
     fn root_file_format_is_stable() {
         let meta = DataDirMeta {
             mode: Mode::Standalone,
+            feature_level: 1,
             cluster_id: Uuid::from_u128(1),
             generation: Generation(2),
             node_id: 3,

@@ -17,6 +17,11 @@ use crate::ids::Generation;
 use crate::read_retry::ReadRetry;
 
 const VERSION: u16 = 1;
+/// The newest format version of the root file. That version is the highest level of `tailwater.metadata.version` that
+/// the directory may have used, so that a build without the level rejects it. See docs/stability.md.
+pub(crate) const FEATURE_LEVEL_MAX: u16 = 7;
+/// The lowest level that a root file records. Builds without it accept only version 1.
+pub(crate) const FEATURE_LEVEL_MIN: u16 = 7;
 /// Checkpoint feature bit: the checkpoint may reference compacted segments.
 const CLEANED_SEGMENTS: u32 = 1;
 /// Checkpoint feature bit: logs may have remote records. Set only once a log is tiered.
@@ -72,6 +77,15 @@ impl FileKind {
         }
     }
 
+    fn version_max(self) -> u16 {
+        match self {
+            FileKind::DataDirMeta
+            | FileKind::ClusterDirMeta
+            | FileKind::EncryptedDirMeta { .. } => FEATURE_LEVEL_MAX,
+            _ => VERSION,
+        }
+    }
+
     /// Returns the incompatible feature bits supported for this kind of file. New files set all of them.
     fn incompatible(self) -> u32 {
         match self {
@@ -115,9 +129,14 @@ pub(crate) enum HeaderProblem {
 impl FileHeader {
     /// Encodes the header into the first block of `into`, which must be zeroed.
     pub(crate) fn encode_into(&self, into: &mut [u8]) {
+        self.encode_version_into(VERSION, into);
+    }
+
+    /// Encodes like [`Self::encode_into`], with another format version.
+    pub(crate) fn encode_version_into(&self, version: u16, into: &mut [u8]) {
         let mut w = Writer::with_capacity(256);
         w.raw(self.kind.magic());
-        w.u16(VERSION);
+        w.u16(version);
         w.u16(0);
         w.u32(0); // compatible features
         w.u32(self.kind.incompatible());
@@ -165,8 +184,16 @@ impl FileHeader {
             FileKind::Checkpoint if incompatible & TIERED_LOGS != 0 => FileKind::TieredCheckpoint,
             kind => kind,
         };
+        if version > kind.version_max() {
+            return Err(Unsupported(StorageError::Foreign {
+                path: path.into(),
+                what: format!(
+                    "unsupported file format {version}; use a newer version of Tailwater"
+                ),
+            }));
+        }
         let unknown = incompatible & !kind.incompatible();
-        if unknown != 0 || version > VERSION {
+        if unknown != 0 {
             let bit = unknown.trailing_zeros();
             return Err(Unsupported(StorageError::UnknownFeature {
                 path: path.into(),
@@ -192,6 +219,13 @@ impl FileHeader {
             HeaderProblem::Unsupported(error) => error,
         })
     }
+}
+
+/// Returns the format version in a header block that has been decoded.
+pub(crate) fn format_version(block: &[u8]) -> u16 {
+    let mut r = Reader::new(block);
+    let version = r.take(8).and_then(|_magic| r.u16());
+    version.expect("the header is valid")
 }
 
 /// Reads a file's first block. Returns empty bytes if the block is still unreadable after retries.

@@ -11,6 +11,7 @@ use tailwater_shards::{File, Shutdown, spawn};
 use crate::checkpoint::checkpointer::checkpoint_with_retry;
 use crate::dir_meta::{DataDirMeta, Mode};
 use crate::encryption::{Keyring, StoredKeys};
+use crate::file_header::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN};
 use crate::recovery::lock_directory;
 use crate::{Storage, StorageConfig, StorageError, TopicPartition};
 
@@ -94,19 +95,46 @@ impl Storage {
         .await
     }
 
+    /// Durably makes builds without `level` of `tailwater.metadata.version` reject the data directory, which cannot be
+    /// undone. Levels below 7 are not recorded. Must be called on shard 0, before the broker uses the level.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if this build lacks the level.
+    pub async fn require_feature_level(&self, level: u16) -> Result<(), StorageError> {
+        if level > FEATURE_LEVEL_MAX {
+            return Err(StorageError::Foreign {
+                path: self.shared().config.data_dir.clone(),
+                what: format!(
+                    "unsupported feature level {level}; use a newer version of Tailwater"
+                ),
+            });
+        }
+        if level < FEATURE_LEVEL_MIN || level <= self.root().contents.borrow().feature_level {
+            return Ok(());
+        }
+        self.update_root(move |root| root.feature_level = level.max(root.feature_level))
+            .await
+    }
+
     fn root(&self) -> &RootFile {
         let root = self.shared().root.as_deref();
         root.expect("the root file belongs to shard 0")
     }
 
+    async fn store_mode(&self, mode: Mode) -> Result<(), StorageError> {
+        self.update_root(move |root| root.mode = mode).await
+    }
+
     /// Replaces the root file in a task of its own, so that a cancelled caller cannot leave a rename in flight that
     /// overwrites the next replacement.
-    async fn store_mode(&self, mode: Mode) -> Result<(), StorageError> {
+    async fn update_root(&self, change: impl FnOnce(&mut DataDirMeta)) -> Result<(), StorageError> {
         let permit = self.root().lock.acquire(1).await;
+        let mut new = self.root().contents.borrow().clone();
+        change(&mut new);
         let (done, result) = (Shutdown::new(), Rc::new(RefCell::new(Ok(()))));
         let (storage, stored, outcome) = (self.clone(), done.clone(), Rc::clone(&result));
         spawn("store-root-file", async move {
-            let replaced = storage.replace_root(mode).await;
+            let replaced = storage.replace_root(new).await;
             *outcome.borrow_mut() = replaced;
             drop(permit);
             stored.trigger();
@@ -116,17 +144,13 @@ impl Storage {
         result.replace(Ok(()))
     }
 
-    async fn replace_root(&self, mode: Mode) -> Result<(), StorageError> {
+    async fn replace_root(&self, new: DataDirMeta) -> Result<(), StorageError> {
         let root = self.root();
-        let new = DataDirMeta {
-            mode,
-            ..root.contents.borrow().clone()
-        };
         if self.has_loss_mark() {
-            if mode.has_loss_mark() {
+            if new == *root.contents.borrow() {
                 return Ok(());
             }
-            root.contents.borrow_mut().mode = mode;
+            root.contents.borrow_mut().mode = new.mode;
         }
         new.store(&self.shared().config.data_dir).await?;
         root.contents.replace(new);

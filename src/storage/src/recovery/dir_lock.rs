@@ -17,6 +17,7 @@ use crate::config::{BLOCK, StorageConfig};
 use crate::dir_meta::{self, DataDirMeta, LOCK_NAME, Mode};
 use crate::encryption::{Keyring, StoredKeys, new_directory_key};
 use crate::error::StorageError;
+use crate::file_header::FEATURE_LEVEL_MAX;
 use crate::ids::Generation;
 use crate::restore::{begin_restore, check_not_restoring, check_restore_target};
 
@@ -62,6 +63,10 @@ pub(super) async fn lock_and_load(
         None => new_dir_meta(config, node_id, mode).await?,
     };
     Box::pin(install_keys(config, &mut dir_meta)).await?;
+    if mode == Mode::Standalone {
+        // A standalone broker always uses the highest level.
+        dir_meta.feature_level = FEATURE_LEVEL_MAX;
+    }
     Ok((dir_meta, held))
 }
 
@@ -163,6 +168,7 @@ async fn new_dir_meta(
     }
     Ok(DataDirMeta {
         mode,
+        feature_level: FEATURE_LEVEL_MAX,
         cluster_id,
         generation,
         node_id,

@@ -8,6 +8,7 @@ use tailwater_shards::{DmaBuf, File, IoClass, OpenOptions, dir, now, sleep};
 use tailwater_storage::{StorageConfig, StorageError, verify};
 
 use crate::checks::read_all;
+use crate::cluster_node::node;
 use crate::harness::{DATA, small};
 use crate::single_shard::{boot, both, fill, rejected, solo};
 
@@ -250,25 +251,71 @@ fn simulation_is_deterministic() {
     assert_ne!(hash(11), hash(12));
 }
 
-#[test]
-fn startup_rejects_unknown_feature_bit() {
-    let mut sim = prepared(9, &small());
-    sim.run(async {
+/// Changes the root file, and corrects its checksum.
+fn edit_root(sim: &mut Simulation, edit: fn(&mut [u8])) {
+    sim.run(async move {
         let path = Path::new("/data/root");
         let file = File::open(path, OpenOptions::WRITE).await.unwrap();
         let bytes = file.read(IoClass::Maintenance, 0, 4096).await.unwrap();
         let mut block = DmaBuf::zeroed(4096);
         block.copy_from_slice(&bytes);
-        block[16] |= 0b10_0000;
+        edit(&mut block);
         let sum = tailwater_record::crc32c(&block[..4092]);
         block[4092..].copy_from_slice(&sum.to_le_bytes());
         file.write_durable(IoClass::Maintenance, 0, &block.freeze())
             .await
             .unwrap();
     });
+}
+
+const VERSION_AT: usize = 8;
+
+fn root_version(sim: &mut Simulation) -> u8 {
+    sim.run_until_idle();
+    sim.read_file(Path::new("/data/root")).unwrap()[VERSION_AT]
+}
+
+#[test]
+fn startup_rejects_directory_of_higher_feature_level() {
+    let mut sim = prepared(9, &small());
+    edit_root(&mut sim, |block| block[VERSION_AT] += 1);
+    let message = startup_error_without_changes(&mut sim, &small(), 1);
+    assert!(message.contains("use a newer version"), "{message}");
+}
+
+#[test]
+fn standalone_startup_requires_highest_feature_level() {
+    let mut sim = prepared(9, &small());
+    edit_root(&mut sim, |block| block[VERSION_AT] = 1);
+    solo(&mut sim, &small(), |_| async {});
+    assert_eq!(root_version(&mut sim), 7);
+}
+
+#[test]
+fn cluster_node_keeps_highest_required_feature_level() {
+    let mut sim = Simulation::new(9);
+    assert!(node(&mut sim, &small(), |_| async {}));
+    assert_eq!(root_version(&mut sim), 7);
+    edit_root(&mut sim, |block| block[VERSION_AT] = 1);
+    for (level, version) in [(6, 1), (7, 7), (6, 7)] {
+        assert!(node(&mut sim, &small(), move |started| async move {
+            let storage = &started.storage;
+            storage.set_loss_mark(true).await.unwrap();
+            storage.require_feature_level(level).await.unwrap();
+            storage.require_feature_level(u16::MAX).await.unwrap_err();
+            assert!(storage.has_loss_mark());
+        }));
+        assert_eq!(root_version(&mut sim), version);
+    }
+}
+
+#[test]
+fn startup_rejects_unknown_feature_bit() {
+    let mut sim = prepared(9, &small());
+    edit_root(&mut sim, |block| block[16] |= 0b10_0000);
     let message = startup_error_without_changes(&mut sim, &small(), 1);
     assert_eq!(
         message,
-        "/data/root requires unsupported feature bit 5 (file format 1); use a newer version of Tailwater"
+        "/data/root requires unsupported feature bit 5 (file format 7); use a newer version of Tailwater"
     );
 }
