@@ -63,12 +63,12 @@ def restart_all(cluster):
     cluster.say("all nodes were killed at once, and have recovered")
 
 
-def compare(cluster, factor=3):
-    """Checks that every partition has `factor` replicas, whose batches are identical, leader epochs included."""
+def compare(cluster, factor=3, diskless=()):
+    """Checks that every partition has `factor` identical replicas, leader epochs included. `diskless` topics have one."""
     partitions, count = cluster.wait("a node responds", cluster.running()[0].partitions), 0
     for topic, index in partitions:
         logs = cluster.wait(f"all replicas serve {topic}-{index}", lambda at=(topic, index): read_replicas(cluster, *at))
-        assert len(logs) == factor, f"{topic}-{index} has the replicas {list(logs)}"
+        assert len(logs) == (1 if topic in diskless else factor), f"{topic}-{index} has the replicas {list(logs)}"
         (first, expected), *others = logs.items()
         for replica, batches in others:
             assert_equal(f"{topic}-{index} on node {replica}, compared with node {first}", batches, expected)
@@ -76,9 +76,9 @@ def compare(cluster, factor=3):
     cluster.say(f"{count} batches in {len(partitions)} partitions are equal on {factor} replicas")
 
 
-def finish(cluster, workload):
+def finish(cluster, workload, diskless=()):
     """Ends a scenario: restarts the cluster under load, then checks the clients' results and the replicas."""
     restart_all(cluster)
     workload.wait_for_progress()
     workload.finish()
-    compare(cluster)
+    compare(cluster, diskless=diskless)

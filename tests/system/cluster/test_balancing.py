@@ -95,6 +95,8 @@ def test_balancer_waits_for_a_rolling_upgrade(cluster):
         node.binary = os.environ["OLD_BROKER_BIN"]
         node.start()
     cluster.wait_until_replicated()
+    if cluster.controller().features()[0]["tailwater.metadata.version"] >= 6:
+        pytest.skip("the earlier release already has the balancer")
     cluster.command("topics", "create", "events", "-p", 3, "-r", 2)
     for node in cluster.running():
         node.stop()

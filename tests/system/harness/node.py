@@ -110,6 +110,12 @@ class Node(Process):
         state = topics[0]["partitions"][0] if topics else None
         return state if state and state["error_code"] == 0 else None
 
+    def features(self):
+        """Returns the highest supported and the finalized feature levels, each by name."""
+        response = self.call(18, 4, {"client_software_name": "test", "client_software_version": "1"})
+        supported = {it["name"]: it["max_version"] for it in response["supported_features"]}
+        return supported, {it["name"]: it["max_version_level"] for it in response["finalized_features"]}
+
     def metric(self, name, **labels):
         """Returns the sum of the matching series."""
         return sum(Scrape(self.admin).values(name, **labels))
