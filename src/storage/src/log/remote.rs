@@ -176,7 +176,8 @@ impl Log {
     pub fn roll_for_upload(&self, roll_ms: i64, retention: LocalRetention, now_ms: i64) {
         let roll_ms = roll_ms.min(self.inner.config.borrow().segment_ms);
         let is_due = self.inner.segments.borrow().active().is_some_and(|active| {
-            let age_ms = now_ms.saturating_sub(active.created_ms);
+            // If the clock was set back, the upload must not wait until it has caught up.
+            let age_ms = now_ms.saturating_sub(active.created_ms).saturating_abs();
             // Old record timestamps alone must not close every new segment at once.
             let may_expire = age_ms > retention.ms || retention.bytes == 0;
             !active.closed

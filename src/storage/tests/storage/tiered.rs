@@ -156,6 +156,16 @@ fn idle_segment_is_rolled_and_deleted_while_it_is_only_in_the_wal() {
 }
 
 #[test]
+fn idle_segment_is_rolled_after_the_clock_was_set_back() {
+    solo(&mut Simulation::new(1), &small(), |started| async move {
+        let log = started.log_with(0, config());
+        fill(&started, &log, 2, 100).await;
+        log.roll_for_upload(60_000, KEEP_ALL, wall_clock_ms() - 3_600_000);
+        assert!(log.upload_backlog(0).is_some());
+    });
+}
+
+#[test]
 fn local_deletion_survives_a_crash_at_every_io() {
     for (nth, (moment, kind)) in (1..).flat_map(|nth| CUTS.map(|cut| (nth, cut))) {
         let mut sim = with_segments(nth);
