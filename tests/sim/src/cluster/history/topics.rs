@@ -92,7 +92,9 @@ pub(super) fn create(cluster: &mut SimCluster, rng: &mut Rng, features: Features
         configs.extend(is_diskless(features, topic).then_some(DISKLESS));
         cluster.create_topic(topic, &assignment, &configs);
     }
-    cluster.create_topic(DEAD_LETTERS.0, &[&pick_replicas(rng, &nodes)], &[]);
+    // A dead letter has the time of its source's leader, and the nodes' clocks differ by up to two hours.
+    let skew = ("message.timestamp.after.max.ms", "10800000");
+    cluster.create_topic(DEAD_LETTERS.0, &[&pick_replicas(rng, &nodes)], &[skew]);
     if cluster.bucket.is_some() {
         let configs = tiered_configs(cluster, rng);
         cluster.create_topic(TOGGLED.0, &[&pick_replicas(rng, &nodes)], &configs);
