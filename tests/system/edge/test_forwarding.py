@@ -156,7 +156,7 @@ def test_rejected_record_stops_only_its_topic(hub, new_site):
     assert site.forwarded("next") == [large, "next"]
 
     hub.delete_topic(site.upstream())
-    hub.topic(name=site.upstream())
+    hub.topic(name=site.upstream(), configs={"max.partition.bytes": str(1 << 30)})
     site.restart()
     site.expect(resets=1, says="has lost forwarded records")
 
@@ -166,7 +166,7 @@ def test_reports_upstream_loss_without_reconnecting(hub, site):
     site.produce("a", numbers(10))
     site.forwarded("9")
     hub.delete_topic(site.upstream())
-    hub.topic(name=site.upstream())
+    hub.topic(name=site.upstream(), configs={"max.partition.bytes": str(1 << 30)})
     site.produce("a", numbers(10, 30))
     site.expect(resets=1, says="has lost forwarded records")
 

@@ -35,9 +35,11 @@ class Process:
         return status
 
     def kill(self):
-        if self.process:
-            self.process.kill()
-            self.wait_for_exit()
+        # Another thread may call `check_alive` meanwhile.
+        process, self.process = self.process, None
+        if process:
+            process.kill()
+            process.wait(TIMEOUT_S)
 
     def restart(self):
         """Kills the process and starts it again."""
@@ -65,8 +67,9 @@ class Process:
 
     def check_alive(self):
         """Fails if the process has exited unexpectedly."""
-        status = self.process and self.process.poll()
-        assert status is None, f"{self} exited with status {status}: {self.log.read_text()[-2000:]}"
+        process = self.process
+        status = process and process.poll()
+        assert status is None or process is not self.process, f"{self} exited with status {status}: {self.log.read_text()[-2000:]}"
 
     def check_log(self):
         text = self.log.read_text(errors="replace")
