@@ -58,6 +58,8 @@ pub struct Fetched {
     pub next_offset: i64,
     /// The last stable offset, or the high watermark with `read_uncommitted`.
     pub end_offset: i64,
+    /// The leader epoch of the last of `records`, or -1 if there is none.
+    pub leader_epoch: i32,
 }
 
 impl Fetched {
@@ -300,14 +302,7 @@ impl<R: Runtime> Consumer<R> {
         if reading.next_offset == *offset {
             return Ok(None);
         }
-        Ok(Some(Fetched {
-            topic: Arc::clone(topic),
-            partition: *partition,
-            records: reading.records,
-            undecodable: reading.undecodable,
-            next_offset: reading.next_offset,
-            end_offset,
-        }))
+        Ok(Some(reading.into_fetched(topic, end_offset)))
     }
 }
 

@@ -13,7 +13,7 @@ use tailwater_record::{
 };
 
 use crate::records::{HEADER_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES};
-use crate::{Error, Header, Record, Stream};
+use crate::{Error, Fetched, Header, Record, Stream};
 
 /// The decompressed bytes that a poll reads on its own task before it needs a [`DecodeQueue`].
 const INLINE_BYTES_MAX: usize = 2 << 20;
@@ -179,6 +179,8 @@ pub(crate) struct PartitionReader {
     pub(crate) undecodable: Vec<Undecodable>,
     /// The first offset that has not been read.
     pub(crate) next_offset: i64,
+    /// The leader epoch of the last decoded record.
+    leader_epoch: i32,
     stop_offset: i64,
     partition: i32,
     /// The batches that have not been read completely.
@@ -200,6 +202,7 @@ impl PartitionReader {
             records: Vec::new(),
             undecodable: Vec::new(),
             next_offset: offsets.start,
+            leader_epoch: -1,
             stop_offset: offsets.end,
             partition,
             batches,
@@ -215,6 +218,19 @@ impl PartitionReader {
         Self {
             selected: Some(offsets),
             ..Self::new(partition, batches, range, Vec::new())
+        }
+    }
+
+    /// Returns what has been decoded, for a partition that can be read up to `end_offset`.
+    pub(crate) fn into_fetched(self, topic: &Arc<str>, end_offset: i64) -> Fetched {
+        Fetched {
+            topic: Arc::clone(topic),
+            partition: self.partition,
+            records: self.records,
+            undecodable: self.undecodable,
+            next_offset: self.next_offset,
+            end_offset,
+            leader_epoch: self.leader_epoch,
         }
     }
 
@@ -314,6 +330,7 @@ impl PartitionReader {
                 if counted <= bytes_max {
                     allowance.memory_bytes = allowance.memory_bytes.saturating_sub(bytes);
                     self.records.push(to_owned(offset, timestamp, &record));
+                    self.leader_epoch = header.partition_leader_epoch;
                 } else if allowance.mode == Mode::Unlimited {
                     return Err(RecordError::RecordTooLarge {
                         index,

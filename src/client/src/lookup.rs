@@ -1,18 +1,24 @@
-//! Fetching of single records by offset.
+//! Fetching of a few records by offset, without a consumer.
+
+use std::ops::Range;
+use std::sync::Arc;
 
 use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_protocol::messages::fetch_response::PartitionData;
 use tailwater_security::Operation;
 
 use crate::client::topic_name;
-use crate::decode::select_records;
+use crate::decode::{Decoder, PartitionReader, select_records};
 use crate::retry::retry;
-use crate::{Client, Error, ErrorCode, Record, Runtime};
+use crate::{Client, Error, ErrorCode, Fetched, Record, Runtime};
 
 /// The fetch size limit. A single larger batch is still returned.
 const FETCH_BYTES: i32 = 16 << 10;
 /// The time that the broker may take to read from tiered storage.
 const FETCH_WAIT_MS: i32 = 500;
+const READ_UNCOMMITTED: i8 = 0;
+const READ_COMMITTED: i8 = 1;
 
 impl<R: Runtime> Client<R> {
     /// Sends one small fetch at the first of the ascending `offsets`, and decodes only the records at those offsets,
@@ -32,6 +38,58 @@ impl<R: Runtime> Client<R> {
         let Some((&offset, others)) = offsets.split_first() else {
             return Ok((Vec::new(), offsets));
         };
+        let found = self.fetch_at(topic, partition, offset, READ_UNCOMMITTED);
+        let Some(found) = found.await?.filter(|it| offset < it.high_watermark) else {
+            return Ok((Vec::new(), others));
+        };
+        let bytes = found.records.unwrap_or_default();
+        select_records(&bytes, offsets, bytes_max).map_err(|error| Error::Records {
+            topic: topic.to_owned(),
+            partition,
+            offset,
+            error,
+        })
+    }
+
+    /// Sends one small fetch, and decodes the first committed records in `offsets`, until they take `bytes_max` of memory.
+    ///
+    /// Returns `None` if the range starts below the log start offset, or not below the last stable offset. The result
+    /// makes no progress while the broker waits for tiered storage.
+    ///
+    /// # Errors
+    /// Fails like [`Client::records_at`].
+    pub async fn committed_records(
+        &mut self,
+        topic: &Arc<str>,
+        partition: i32,
+        offsets: Range<i64>,
+        bytes_max: usize,
+    ) -> Result<Option<Fetched>, Error> {
+        let start = offsets.start;
+        let found = self.fetch_at(topic, partition, start, READ_COMMITTED);
+        let Some(found) = found.await?.filter(|it| start < it.last_stable_offset) else {
+            return Ok(None);
+        };
+        let reader = PartitionReader::new(
+            partition,
+            found.records.unwrap_or_default(),
+            offsets,
+            found.aborted_transactions.unwrap_or_default(),
+        );
+        let mut decoder = Decoder::default();
+        decoder.begin_poll(bytes_max);
+        let reader = decoder.decode::<R::Stream>(topic, reader).await?;
+        Ok(Some(reader.into_fetched(topic, found.last_stable_offset)))
+    }
+
+    /// Returns `None` if the offset is out of range.
+    async fn fetch_at(
+        &mut self,
+        topic: &str,
+        partition: i32,
+        offset: i64,
+        isolation_level: i8,
+    ) -> Result<Option<PartitionData>, Error> {
         let requested = FetchPartition::default()
             .with_partition(partition)
             .with_fetch_offset(offset)
@@ -43,6 +101,7 @@ impl<R: Runtime> Client<R> {
             FetchRequest::default()
                 .with_min_bytes(1)
                 .with_max_wait_ms(FETCH_WAIT_MS)
+                .with_isolation_level(isolation_level)
                 .with_topics(vec![requested.clone()])
         };
         let what = || format!("reading {topic}-{partition} at offset {offset}");
@@ -60,18 +119,9 @@ impl<R: Runtime> Client<R> {
                 .map_err(|it| it.on_topic(Operation::Read, topic))?;
             Ok(found)
         });
-        let bytes = match fetched.await {
-            Ok(found) if offset < found.high_watermark => found.records.unwrap_or_default(),
-            Err(error) if error.error_code() != Some(ErrorCode::OffsetOutOfRange) => {
-                return Err(error);
-            }
-            _ => return Ok((Vec::new(), others)),
-        };
-        select_records(&bytes, offsets, bytes_max).map_err(|error| Error::Records {
-            topic: topic.to_owned(),
-            partition,
-            offset,
-            error,
-        })
+        match fetched.await {
+            Err(error) if error.error_code() == Some(ErrorCode::OffsetOutOfRange) => Ok(None),
+            other => other.map(Some),
+        }
     }
 }

@@ -1,5 +1,7 @@
 """Jobs whose topic or table has returned to an earlier state."""
+import contextlib
 import shutil
+import time
 
 import pytest
 
@@ -8,15 +10,55 @@ from system.analytics.processors import suspended
 
 pytestmark = [pytest.mark.slow, pytest.mark.brokers("standalone")]
 
+COMPACTED = {"cleanup.policy": "compact", "segment.ms": 200, "min.cleanable.dirty.ratio": 0}
+
 
 @pytest.fixture(scope="module")
 def broker(unstarted_broker, lakehouse):
     unstarted_broker.environment.update(lakehouse.client_environment())
-    return unstarted_broker.start()
+    return unstarted_broker.configure({"log.cleaner.backoff.ms": 100}).start()
 
 
 def warning(service, table):
     return service.wait_until_caught_up("sinks", table.name)["status"]["warning"]
+
+
+@contextlib.contextmanager
+def undone(broker, service, restarts=True):
+    """Restores the broker's directory on exit, and leaves the service stopped.
+
+    With `restarts`, what follows has the leader epoch of what was undone. Otherwise it has a higher one, as after an unclean election.
+    """
+    with broker.node.paused():
+        backup = shutil.copytree(broker.node.data, broker.work / "backup")
+    if restarts:
+        broker.restart()
+    yield
+    service.stop()
+    broker.node.stop()
+    shutil.rmtree(broker.node.data)
+    backup.rename(broker.node.data)
+    broker.start()
+
+
+def compact_away(broker, topic, offset, **options):
+    """Replaces the key `last` until compaction has removed its record at `offset`."""
+
+    def is_removed():
+        broker.produce(topic, [("last", {"id": -1})], **options)
+        return offset not in [it.offset() for it in broker.consume(topic)]
+
+    broker.wait("the topic is compacted", is_removed)
+
+
+def abort(broker, topic, count):
+    producer = broker.producer({"transactional.id": topic})
+    producer.init_transactions()
+    producer.begin_transaction()
+    for _ in range(count):
+        producer.produce(topic, "aborted", "aborted")
+    producer.flush()
+    producer.abort_transaction()
 
 
 @pytest.mark.parametrize("is_running", [True, False])
@@ -44,16 +86,11 @@ def test_restored_log_that_has_grown_again(broker, service, cli, lake, indexes, 
     """The topic ID and the leader epochs stay, and the restore includes the state of the jobs."""
     topic = indexes.indexed_topic(["kept"])
     tables = lake.caught_up(lake.create(topic, lake.formats()))
-    broker.node.stop()
-    backup = shutil.copytree(broker.node.data, broker.work / "backup")
-    broker.start().produce(topic, ["lost"] * 2)
-    lake.caught_up(tables)
-    indexes.catch_up(topic)
-    service.stop()
-    broker.node.stop()
-    shutil.rmtree(broker.node.data)
-    backup.rename(broker.node.data)
-    producer = broker.start().producer({"transactional.id": topic})
+    with undone(broker, service):
+        broker.produce(topic, ["lost"] * 2)
+        lake.caught_up(tables)
+        indexes.catch_up(topic)
+    producer = broker.producer({"transactional.id": topic})
     producer.init_transactions()
     for count in (1, 2) if has_marker else (3,):
         producer.begin_transaction()
@@ -67,6 +104,51 @@ def test_restored_log_that_has_grown_again(broker, service, cli, lake, indexes, 
         assert "has grown again" in warning(service, table)
     indexes.wait_for_total(topic, "new", 3)
     assert indexes.offsets(topic, "lost") == []
+
+
+@pytest.mark.parametrize("evidence", ["timestamp", "leader epoch"])
+def test_regrown_log_whose_last_record_is_compacted(broker, service, lake, evidence):
+    topic, now_ms = broker.topic(configs=COMPACTED), int(time.time()) * 1000
+    broker.produce(topic, [(str(it), {"id": it}) for it in range(3000)], timestamp=now_ms)
+    tables = lake.caught_up(lake.create(topic, lake.formats()))
+    with undone(broker, service, restarts=evidence == "timestamp"):
+        broker.produce(topic, [("lost", {"id": -1})] * 2, timestamp=now_ms)
+        lake.caught_up(tables)
+    broker.produce(topic, [("new", {"id": -2}), ("last", {"id": -1})], timestamp=now_ms + (evidence == "timestamp"))
+    compact_away(broker, topic, 3001)
+    service.start()
+    for table in tables:
+        service.wait_for_state("sinks", table.name, "failed", "has grown again", seconds=40)
+
+
+def test_regrown_log_that_replaces_aborted_records(broker, service, lake):
+    broker.produce(topic := broker.topic(), orders(1))
+    tables = lake.caught_up(lake.create(topic, lake.formats()))
+    with undone(broker, service):
+        abort(broker, topic, 3)
+        for table in tables:
+            service.wait_for_job("sinks", table.name, lambda job: job["status"]["partitions"][0]["committed_offset"] == 5)
+    broker.produce(topic, orders(1, 7))
+    service.start()
+    for table in tables:
+        service.wait_for_state("sinks", table.name, "failed", "has grown again", seconds=40)
+
+
+@pytest.mark.brokers("standalone", "kafka")
+def test_compaction_is_not_taken_for_a_truncation(broker, service, lake, transforms):
+    """The jobs start after the newest timestamp, and the last that they read is not their newest."""
+    topic, now_ms = broker.topic(configs=COMPACTED), int(time.time()) * 1000
+    broker.produce(topic, [("unread", {"id": 0})], timestamp=now_ms + 2)
+    transforms.caught_up(transform := transforms.create(topic=topic, jq=".", start="latest"))
+    broker.produce(topic, [("kept", {"id": 1})], timestamp=now_ms + 1)
+    broker.produce(topic, [("last", {"id": 2})], timestamp=now_ms)
+    abort(broker, topic, 2)
+    tables = lake.caught_up(lake.create(topic, lake.formats()))
+    transforms.caught_up(transform)
+    service.stop()
+    compact_away(broker, topic, 2)
+    service.start()
+    assert [warning(service, it) for it in tables] == [None] * 3 and not transforms.caught_up(transform)["warning"]
 
 
 def test_running_transform_notices_a_restore(broker, service, transforms):

@@ -43,7 +43,7 @@ pub trait JobWriter: Send {
     /// Returns the offsets that the output had when it was opened. They are empty for a new output.
     fn committed(&self) -> Offsets;
 
-    /// Returns the last records before those offsets, if the output stores them.
+    /// Returns the fingerprints of the records before those offsets, if the output stores them.
     fn fingerprints(&self) -> Fingerprints {
         Fingerprints::new()
     }

@@ -10,8 +10,7 @@ use tailwater_analytics_api::{
 };
 use tailwater_service::lock;
 use tailwater_source::{
-    Fingerprint, Fingerprints, Offsets, Record, RecordChunk, SourceError, TopicReader,
-    TopicSnapshot,
+    Fingerprints, Offsets, Record, RecordChunk, SourceError, TopicReader, TopicSnapshot,
 };
 use tokio::time::Instant;
 
@@ -49,7 +48,7 @@ pub(crate) struct Session<'a> {
     dead_letters: Option<DeadLetters>,
     committed: Offsets,
     positions: Offsets,
-    /// The last records before `positions`.
+    /// The fingerprints of the records before `positions`.
     fingerprints: Fingerprints,
     /// The records after `positions` that wait for the rest of their change, by partition.
     held: BTreeMap<i32, Vec<Record>>,
@@ -231,9 +230,14 @@ impl<'a> Session<'a> {
         }
     }
 
-    fn note_written(&mut self, partition: i32, records: &[Record]) {
-        self.fingerprints
-            .extend(records.last().map(|it| (partition, Fingerprint::of(it))));
+    /// Moves a partition's position past the first `count` records of its chunk.
+    fn advance(&mut self, chunk: &RecordChunk, count: usize) {
+        let (done, rest) = chunk.records.split_at(count);
+        let next = rest.first().map_or(chunk.next_offset, |it| it.offset);
+        let offsets = self.positions[&chunk.partition]..next;
+        self.positions.insert(chunk.partition, next);
+        self.reader
+            .extend_fingerprint(&mut self.fingerprints, chunk.partition, offsets, done);
     }
 
     async fn check_tombstones(&mut self, chunk: &RecordChunk) -> Result<(), JobError> {
@@ -357,9 +361,7 @@ impl<'a> Session<'a> {
             .first()
             .filter(|_| self.context.stops_at_rejection())
         {
-            self.positions
-                .insert(chunk.partition, chunk.records[first.index].offset);
-            self.note_written(chunk.partition, &chunk.records[..first.index]);
+            self.advance(&chunk, first.index);
             self.counts.written += first.index as u64;
             let rejection = self.describe(&chunk, first);
             let error = JobError::Fatal(format!("{rejection}; {}", remedy(&self.context.spec)));
@@ -385,17 +387,13 @@ impl<'a> Session<'a> {
         let done = interruption
             .as_ref()
             .map_or(chunk.records.len(), |it| it.index);
-        let position = chunk
-            .records
-            .get(done)
-            .map_or(chunk.next_offset, |it| it.offset);
-        self.positions.insert(chunk.partition, position);
-        self.note_written(chunk.partition, &chunk.records[..done]);
+        self.advance(&chunk, done);
         self.counts.written += (done - rejections.len()) as u64;
         self.counts.rejected += rejections.len() as u64;
         match interruption.map(|it| it.error) {
             Some(Some(error)) => return self.commit_and_fail(error).await,
             Some(None) => {
+                let position = self.positions[&chunk.partition];
                 self.reader.assign(chunk.partition, position..i64::MAX);
                 self.commit_due = Instant::now();
             }

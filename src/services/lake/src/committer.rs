@@ -6,7 +6,7 @@ use arrow::datatypes::SchemaRef;
 use async_trait::async_trait;
 use bytes::Bytes;
 use tailwater_jobs::JobError;
-use tailwater_source::Offsets;
+use tailwater_source::{Fingerprints, Offsets};
 use uuid::Uuid;
 
 use crate::error::Result;
@@ -71,12 +71,40 @@ pub(crate) struct FileChanges {
     pub removed: Vec<Arc<StoredFile>>,
 }
 
+/// Evidence that a table has returned to an earlier version since the sink's last commit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Rollback {
+    /// Some of the commits since then could not be read.
+    Possible,
+    Certain,
+}
+
+impl Rollback {
+    pub(crate) fn warning(self) -> String {
+        let event = match self {
+            Self::Possible => {
+                "other writers' commits were too many or too old to search for a RESTORE; if there was one, the table was rolled back"
+            }
+            Self::Certain => "the table was rolled back",
+        };
+        format!(
+            "{event}, but not the sink's offsets, so the records of any undone commits are missing; to load them again, use a new table"
+        )
+    }
+}
+
 /// The commit protocol of a table format. A committer is not used again after a cancelled call or an error, other than the
 /// conflict of a compaction.
 #[async_trait]
 pub(crate) trait Committer: Send + Sync {
     /// Returns the topic's offsets as of the opening or this committer's last commit.
     fn offsets(&self) -> Offsets;
+
+    /// Returns the fingerprints of a table that has just been opened. A version that ignores them may have left older ones.
+    fn fingerprints(&self) -> Fingerprints;
+
+    /// Sets the fingerprints that the following commits store.
+    fn set_fingerprints(&mut self, fingerprints: Fingerprints);
 
     /// Returns the schema that rows must have, or `None` if the table does not exist.
     fn schema(&self) -> Option<SchemaRef>;
@@ -93,9 +121,9 @@ pub(crate) trait Committer: Send + Sync {
     /// Sets that property with the next commit, before which [`Self::set_schema`] must not be called. There must be a schema.
     fn set_key_state(&mut self, _json: String) {}
 
-    /// Returns whether the opening, or a commit since the last call, has found that the table was rolled back.
-    fn take_rollback(&mut self) -> bool {
-        false
+    /// Returns the rollback that the opening, or a commit since the last call, has found.
+    fn take_rollback(&mut self) -> Option<Rollback> {
+        None
     }
 
     /// Replaces storage credentials that could expire during the next uploads.

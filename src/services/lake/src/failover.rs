@@ -10,13 +10,18 @@ use tailwater_jobs::{JobError, TopicHistory};
 use tailwater_source::Offsets;
 use uuid::Uuid;
 
+use crate::Sinks;
 use crate::committer::{COMMIT_ATTEMPTS_MAX, Committer, FileChanges, Operation, TableOptions};
 use crate::error::{Result, conflict};
-use crate::{Sinks, fingerprints};
 
 /// The partition whose entry seals the offsets. Its value is the lowest 53 bits of the next history's ID, which any JSON
 /// parser keeps.
 const SEAL: i32 = -1;
+
+/// Returns the stored offsets without the entries that belong to no partition.
+pub(crate) fn of_partitions(mut stored: Offsets) -> Offsets {
+    stored.split_off(&0)
+}
 
 /// A table and the topic for which it is opened.
 pub(crate) struct TableOpener {
@@ -63,7 +68,7 @@ impl TableOpener {
         } else if exists && !is_sealed {
             return Err(conflict());
         } else if !own.is_empty() {
-            (start, warning) = (fingerprints::split(own).0, None);
+            (start, warning) = (of_partitions(own), None);
         } else if exists && start.is_empty() && self.history.is_truncated() {
             warning = Some(format!(
                 "{topic} has had too many failovers to find older offsets in the table, so any rows from before them repeat"
@@ -93,7 +98,7 @@ impl TableOpener {
             let mut committer = self.committer(id, options).await?;
             let mut offsets = committer.offsets();
             match offsets.remove(&SEAL) {
-                Some(found) if found == seal => return Ok(Some(fingerprints::split(offsets).0)),
+                Some(found) if found == seal => return Ok(Some(of_partitions(offsets))),
                 Some(_) => return Err(self.superseded()),
                 None => offsets.insert(SEAL, seal),
             };

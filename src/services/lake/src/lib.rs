@@ -17,7 +17,6 @@ mod delta;
 mod error;
 mod failover;
 mod files;
-mod fingerprints;
 mod iceberg;
 mod location;
 mod merge;

@@ -15,7 +15,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
-use tailwater_source::Offsets;
+use tailwater_source::{Fingerprints, Offsets};
 
 use crate::committer::{Committer, FileChanges, TableOptions};
 use crate::delta::schema;
@@ -30,6 +30,8 @@ const SCHEMAS: &str = "_tailwater/schemas";
 #[derive(Serialize, Deserialize)]
 struct PlainCommit {
     offsets: Offsets,
+    #[serde(default)]
+    fingerprints: Fingerprints,
     /// In Delta Lake's format.
     schema: Option<String>,
     partition_columns: Vec<String>,
@@ -44,6 +46,7 @@ pub(crate) struct PlainCommitter {
     /// The number of the last commit. The first is 1.
     version: u64,
     offsets: Offsets,
+    fingerprints: Fingerprints,
     schema: Option<SchemaRef>,
     /// The number of `schema` among the shared ones, or 0 if there is none.
     schema_version: u64,
@@ -57,6 +60,7 @@ impl PlainCommitter {
             options,
             version: 0,
             offsets: Offsets::new(),
+            fingerprints: Fingerprints::new(),
             schema: None,
             schema_version: 0,
         };
@@ -78,7 +82,7 @@ impl PlainCommitter {
                 .map(|text| schema::parse(&text))
                 .transpose()?
                 .map(Into::into);
-            this.offsets = commit.offsets;
+            (this.offsets, this.fingerprints) = (commit.offsets, commit.fingerprints);
         }
         this.load_shared_schema().await?;
         Ok(this)
@@ -167,6 +171,14 @@ impl Committer for PlainCommitter {
         self.offsets.clone()
     }
 
+    fn fingerprints(&self) -> Fingerprints {
+        self.fingerprints.clone()
+    }
+
+    fn set_fingerprints(&mut self, fingerprints: Fingerprints) {
+        self.fingerprints = fingerprints;
+    }
+
     fn schema(&self) -> Option<SchemaRef> {
         self.schema.clone()
     }
@@ -196,6 +208,7 @@ impl Committer for PlainCommitter {
     async fn commit(&mut self, changes: FileChanges, offsets: &Offsets) -> Result<()> {
         let commit = PlainCommit {
             offsets: offsets.clone(),
+            fingerprints: self.fingerprints.clone(),
             schema: self
                 .schema
                 .as_ref()

@@ -10,25 +10,21 @@ use tailwater_jobs::{JobContext, JobError, JobWriter, Rejection};
 use tailwater_service::lock;
 use tailwater_source::{Fingerprints, Offsets, Record, RecordChunk};
 
-use crate::committer::{Committer, Operation};
+use crate::committer::{Committer, Operation, Rollback};
+use crate::compaction;
 use crate::error::{Result, conflict, with_locked};
-use crate::failover::TableOpener;
+use crate::failover::{TableOpener, of_partitions};
 use crate::merge::{self, DeleteHistory, Merger};
 use crate::output::TableOutput;
 use crate::rows::RowDecoder;
-use crate::{compaction, fingerprints};
 
 /// How often a commit is verified. The first time may be too soon to see a simultaneous commit.
 const VERIFICATIONS: u8 = 2;
-
-const ROLLBACK_WARNING: &str = "the table was rolled back, but not the sink's offsets, so the records of any undone commits are missing; to load them again, use a new table";
 
 /// The writer of one sink.
 pub(crate) struct SinkWriter {
     /// The offsets that apply until the table has its own for the topic's history.
     pub(crate) start: Offsets,
-    /// The fingerprints for the next commit.
-    last_records: Fingerprints,
     output: TableOutput,
     decoder: Arc<Mutex<RowDecoder>>,
     merger: Option<Arc<Mutex<Merger>>>,
@@ -53,7 +49,6 @@ impl SinkWriter {
         let (options, merges) = (&decoder.options, spec.mode == SinkMode::Merge);
         let writer = Self {
             start: Offsets::new(),
-            last_records: Fingerprints::new(),
             output: TableOutput::new(spec, committer, Arc::clone(options)),
             merger: merges.then(|| Arc::new(Mutex::new(Merger::new(Arc::clone(options))))),
             decoder: Arc::new(Mutex::new(decoder)),
@@ -163,19 +158,19 @@ impl JobWriter for SinkWriter {
         match self.output.committer.offsets() {
             _ if self.output.committer.must_overwrite() => Offsets::new(),
             stored if stored.is_empty() => self.start.clone(),
-            stored => fingerprints::split(stored).0,
+            stored => of_partitions(stored),
         }
     }
 
     fn fingerprints(&self) -> Fingerprints {
         match self.output.committer.must_overwrite() {
             true => Fingerprints::new(),
-            false => fingerprints::split(self.output.committer.offsets()).1,
+            false => self.output.committer.fingerprints(),
         }
     }
 
     fn set_fingerprints(&mut self, last: Fingerprints) {
-        self.last_records = last;
+        self.output.committer.set_fingerprints(last);
     }
 
     fn commit_interval(&self) -> Duration {
@@ -187,11 +182,7 @@ impl JobWriter for SinkWriter {
     }
 
     fn take_warning(&mut self) -> Option<String> {
-        let rollback = self
-            .output
-            .committer
-            .take_rollback()
-            .then(|| ROLLBACK_WARNING.to_owned());
+        let rollback = self.output.committer.take_rollback().map(Rollback::warning);
         let other = lock(&self.decoder).warning.take();
         merge::join_warnings([rollback, other])
     }
@@ -229,7 +220,6 @@ impl JobWriter for SinkWriter {
     }
 
     async fn commit(&mut self, offsets: &Offsets) -> Result<()> {
-        let stored = &fingerprints::join(offsets, &self.last_records);
         let output = &mut self.output;
         // Before the first row there is no table. Reading these offsets again adds no rows either.
         let has_table = output.committer.schema().is_some();
@@ -238,7 +228,7 @@ impl JobWriter for SinkWriter {
             if let Some(history) = &mut self.history {
                 warnings.push(Box::pin(history.mark(merger, offsets)).await?);
             }
-            warnings.push(Box::pin(merge::commit(merger, output, stored)).await?);
+            warnings.push(Box::pin(merge::commit(merger, output, offsets)).await?);
             warnings.push(lock(&self.decoder).warning.take());
             if let Some(table) = output.committer.schema() {
                 let offsets = offsets.clone();
@@ -250,9 +240,11 @@ impl JobWriter for SinkWriter {
         } else if has_table && output.committer.must_overwrite() {
             output.flush().await?;
             let (_, files) = output.committer.files().await?;
-            output.commit(Operation::Overwrite, files, stored).await?;
+            output.commit(Operation::Overwrite, files, offsets).await?;
         } else if has_table {
-            output.commit(Operation::Append, Vec::new(), stored).await?;
+            output
+                .commit(Operation::Append, Vec::new(), offsets)
+                .await?;
         }
         if has_table {
             self.verifications_left = VERIFICATIONS;

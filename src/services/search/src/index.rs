@@ -51,8 +51,8 @@ pub(crate) struct CommitPayload {
     pub(crate) identity: IndexIdentity,
     /// The first offsets that are not indexed.
     pub(crate) offsets: Offsets,
-    /// The last records before `offsets`, or earlier ones.
-    #[serde(default)]
+    /// Those of the records before `offsets`, or of earlier ones.
+    #[serde(default, rename = "read")]
     pub(crate) fingerprints: Fingerprints,
     /// The offsets below which all documents are deleted.
     pub(crate) log_start: Offsets,

@@ -41,7 +41,7 @@ pub enum SourceError {
     },
     /// The log was truncated, and has grown again.
     #[error(
-        "{topic}-{partition} no longer has the record that was read at offset {offset}: the log has been truncated and has grown again, so the records that replace the lost ones were not read"
+        "{topic}-{partition} differs from what was read up to offset {offset}: the log has been truncated and has grown again, so the records that replace the lost ones were not read"
     )]
     Diverged {
         /// The topic.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tailwater_client::{Client, Consumer, Error, ErrorCode, Record, Tokio};
 use tokio::time::Instant;
 
-use crate::continuity::{DivergenceWatch, Fingerprints};
+use crate::continuity::{self, DivergenceWatch, Fingerprints};
 use crate::snapshot::describe;
 use crate::{Offsets, SourceError, TopicSnapshot};
 
@@ -98,6 +98,22 @@ impl TopicReader {
         }
         self.watch = Some(DivergenceWatch::new(last.clone()));
         Ok(divergence)
+    }
+
+    /// Adds `records`, which are all that this reader has returned for `offsets` of a partition, to `fingerprints`.
+    ///
+    /// # Panics
+    /// Unless [`TopicReader::continue_after`] was called before they were read.
+    pub fn extend_fingerprint(
+        &self,
+        fingerprints: &mut Fingerprints,
+        partition: i32,
+        offsets: Range<i64>,
+        records: &[Record],
+    ) {
+        let watch = self.watch.as_ref().expect("the reader compares the log");
+        let leader_epoch = watch.leader_epoch_max(partition);
+        continuity::extend(fingerprints, partition, offsets, records, leader_epoch);
     }
 
     /// Returns the underlying client.
@@ -224,6 +240,8 @@ impl TopicReader {
     }
 
     async fn fetch(&mut self, wait: Duration) -> Result<(), SourceError> {
+        let positions = self.consumer.positions().iter();
+        let starts = Offsets::from_iter(positions.map(|((_, index), offset)| (*index, *offset)));
         let polled = self.consumer.poll(wait).await;
         // One compressed record can grow the buffers to 128 MiB, which a job would otherwise keep.
         self.consumer.release_buffers();
@@ -241,7 +259,9 @@ impl TopicReader {
             return Err(SourceError::Recreated(Arc::clone(&self.topic.name)));
         }
         if let Some(watch) = &mut self.watch {
-            watch.check(self.consumer.client(), &topic, &all).await?;
+            watch
+                .check(self.consumer.client(), &topic, &starts, &all)
+                .await?;
         }
         for mut fetched in all {
             let end = self.ends[&fetched.partition];

@@ -95,5 +95,6 @@ async fn fetch(caller: &Caller, topic: &Arc<str>, range: &ReadRange) -> Result<F
         undecodable: Vec::new(),
         next_offset: next,
         end_offset: end,
+        leader_epoch: -1,
     })
 }

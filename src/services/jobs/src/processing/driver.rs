@@ -10,9 +10,7 @@ use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::{ErrorPolicy, JobOutput, JobStatus};
 use tailwater_client::{Config, Record, TransactionConfig, TransactionalProducer};
 use tailwater_service::WorkerChannel;
-use tailwater_source::{
-    Fingerprint, Fingerprints, Offsets, SourceError, TopicReader, TopicSnapshot,
-};
+use tailwater_source::{Fingerprints, Offsets, SourceError, TopicReader, TopicSnapshot};
 
 use super::buffer::{BufferUsage, FULL_WARNING};
 use super::inputs::REFRESH_INTERVAL;
@@ -40,8 +38,8 @@ const CHECKPOINT_KEY: &str = "checkpoint";
 #[derive(Default, Serialize, Deserialize)]
 struct Checkpoint {
     offsets: BTreeMap<String, Offsets>,
-    /// The last records before `offsets`.
-    #[serde(default)]
+    /// Those of the records before `offsets`.
+    #[serde(default, rename = "read")]
     fingerprints: BTreeMap<String, Fingerprints>,
     output_ids: BTreeMap<String, uuid::Uuid>,
     #[serde(default)]
@@ -416,10 +414,13 @@ impl<'a> Driver<'a> {
                         return self.commit().await;
                     }
                     let count = self.process(&input, rest).await?;
-                    self.note_processed(&input, &rest[..count]);
-                    rest = &rest[count..];
-                    self.inputs
-                        .advance(&input, rest.first().map_or(next_offset, |it| it.offset));
+                    let done;
+                    (done, rest) = rest.split_at(count);
+                    self.advance(
+                        &input,
+                        done,
+                        rest.first().map_or(next_offset, |it| it.offset),
+                    );
                     if self.outputs.is_full()
                         || self.processor.is_full()
                         || self.flushed.elapsed() >= BACKLOG_COMMIT_INTERVAL
@@ -430,7 +431,7 @@ impl<'a> Driver<'a> {
                         }
                     }
                 }
-                self.inputs.advance(&input, next_offset);
+                self.advance(&input, &[], next_offset);
             }
             let interval = if is_idle || self.inputs.lagging().next().is_none() {
                 COMMIT_INTERVAL
@@ -444,10 +445,14 @@ impl<'a> Driver<'a> {
         self.commit().await
     }
 
-    fn note_processed(&mut self, (topic, partition): &InputPartition, records: &[Record]) {
-        if let Some(last) = self.checkpoint.fingerprints.get_mut(&**topic) {
-            last.extend(records.last().map(|it| (*partition, Fingerprint::of(it))));
+    /// Moves an input's position past `records`, to `next_offset`.
+    fn advance(&mut self, input: &InputPartition, records: &[Record], next_offset: i64) {
+        let ((topic, partition), start) = (input, self.inputs.position(input));
+        if let Some(fingerprints) = self.checkpoint.fingerprints.get_mut(&**topic) {
+            let reader = self.inputs.reader(topic);
+            reader.extend_fingerprint(fingerprints, *partition, start..next_offset, records);
         }
+        self.inputs.advance(input, next_offset);
     }
 
     /// Processes some records, applies the error policy, and returns how many are done.

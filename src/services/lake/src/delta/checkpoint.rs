@@ -120,7 +120,7 @@ pub(super) fn read(
 }
 
 /// Writes a checkpoint of `version`, without the `remove` actions from before `tombstones_from_ms`.
-pub(super) async fn write(
+pub(crate) async fn write(
     location: &Location,
     version: u64,
     tombstones_from_ms: i64,

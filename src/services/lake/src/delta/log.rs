@@ -11,7 +11,8 @@ use tailwater_source::Offsets;
 use tailwater_table::KEY;
 
 use super::checkpoint;
-use crate::committer::{STORED_FILES_MAX, StoredFile, TableOptions};
+use super::sink_state::{SinkState, is_restore};
+use crate::committer::{Rollback, STORED_FILES_MAX, StoredFile, TableOptions};
 use crate::error::{OrFatal, Result, blocking, conflict};
 use crate::location::Location;
 
@@ -22,10 +23,10 @@ const DELETED_FILES_MAX: usize = 1000;
 /// The number of other writers' commits above which the table is loaded again instead.
 const CATCH_UP_COMMITS_MAX: usize = 1000;
 /// The number of commits before a checkpoint that are searched for a `RESTORE`.
-const SEARCHED_COMMITS_MAX: usize = 100;
+const SEARCHED_COMMITS_MAX: usize = 1000;
 const ACTION_BYTES_MAX: usize = 4 << 20;
 
-pub(super) fn commit_name(version: u64) -> String {
+pub(crate) fn commit_name(version: u64) -> String {
     format!("_delta_log/{version:020}.json")
 }
 
@@ -52,7 +53,7 @@ fn split_name(name: &str) -> Option<(u64, &str)> {
 
 /// The files that define the latest version of a table.
 #[derive(Default)]
-pub(super) struct LogSegment {
+pub(crate) struct LogSegment {
     /// The parts of the last complete checkpoint.
     pub checkpoint: Vec<String>,
     /// The versions of the commits after it.
@@ -61,7 +62,7 @@ pub(super) struct LogSegment {
 
 impl LogSegment {
     /// Lists the log, ignoring files that were written at or after `before_ms`.
-    pub(super) async fn list(location: &Location, before_ms: i64) -> Result<Self> {
+    pub(crate) async fn list(location: &Location, before_ms: i64) -> Result<Self> {
         let (mut segment, mut parts, mut count) =
             (Self::default(), BTreeMap::<_, Vec<_>>::new(), 0);
         let visit = |name: &str, file: &object_store::ObjectMeta| {
@@ -131,10 +132,6 @@ pub(super) fn file_name(action: &Value) -> Option<String> {
     )
 }
 
-fn is_restore(action: &Value) -> bool {
-    action["commitInfo"]["operation"] == "RESTORE"
-}
-
 fn stored_file(add: &Value) -> Option<StoredFile> {
     let text = |value: &Value| value.as_str().map(str::to_owned);
     let stats: Value = add["stats"]
@@ -170,8 +167,7 @@ pub(super) struct LogState {
     pub protocol: Value,
     pub metadata: Value,
     pub offsets: Offsets,
-    /// Whether a `RESTORE` follows the offsets, which it does not undo.
-    pub is_restored: bool,
+    pub sink: SinkState,
     /// The `appId` that marks the table as overwritten, until the log has it.
     pub missing_marker: Option<String>,
     /// The data files by name, unless the sink only appends or they are too many.
@@ -186,6 +182,7 @@ impl LogState {
         } = LogSegment::list(location, i64::MAX).await?;
         let mut state = Self {
             app_prefix: format!("tailwater.{}.", options.source),
+            sink: SinkState::new(&options.source),
             missing_marker: options.overwrite_marker(),
             files: options.removes_files.then(Arc::default),
             next_version: commits.start,
@@ -200,7 +197,9 @@ impl LogState {
             })
             .await?;
         }
-        state.is_restored = state.is_restored_in_checkpoint(location).await?;
+        if let Some(rollback) = state.rollback_in_checkpoint(location).await? {
+            state.sink.count(rollback);
+        }
         for version in commits {
             state = state
                 .with_commit(location.get(&commit_name(version)).await?)
@@ -209,10 +208,17 @@ impl LogState {
         Ok(state)
     }
 
-    /// Searches the commits that the checkpoint covers, back to the sink's last, because a checkpoint has no `commitInfo`.
-    async fn is_restored_in_checkpoint(&self, location: &Location) -> Result<bool> {
-        if self.offsets.is_empty() || self.missing_marker.is_some() {
-            return Ok(false);
+    /// Returns the rollback that follows the offsets, which it does not undo.
+    pub(super) fn rollback(&self) -> Option<Rollback> {
+        let continues = !self.offsets.is_empty() && self.missing_marker.is_none();
+        self.sink.rollback().filter(|_| continues)
+    }
+
+    /// Searches the commits that the checkpoint covers, back to the last one of a sink, because it has no `commitInfo`.
+    async fn rollback_in_checkpoint(&self, location: &Location) -> Result<Option<Rollback>> {
+        let is_counting = self.sink.is_counting();
+        if self.offsets.is_empty() && !is_counting {
+            return Ok(None);
         }
         for version in (0..self.checkpoint_end).rev().take(SEARCHED_COMMITS_MAX) {
             let Some(bytes) = location.get_optional(&commit_name(version)).await? else {
@@ -220,21 +226,22 @@ impl LogState {
             };
             let prefix = self.app_prefix.clone();
             let last = blocking(move || {
-                let is_own = |it: &Value| {
-                    it["txn"]["appId"]
+                let is_from_sink = |it: &Value| match is_counting {
+                    true => SinkState::has_counts(it),
+                    false => it["txn"]["appId"]
                         .as_str()
-                        .is_some_and(|id| id.starts_with(&prefix))
+                        .is_some_and(|id| id.starts_with(&prefix)),
                 };
                 let found = actions(&bytes)
                     .flatten()
-                    .find(|it| is_restore(it) || is_own(it));
+                    .find(|it| is_restore(it) || is_from_sink(it));
                 Ok(found.as_ref().map(is_restore))
             });
             if let Some(is_restored) = last.await? {
-                return Ok(is_restored);
+                return Ok(is_restored.then_some(Rollback::Certain));
             }
         }
-        Ok(false)
+        Ok(Some(Rollback::Possible))
     }
 
     /// Applies the commits of other writers.
@@ -267,10 +274,9 @@ impl LogState {
     fn apply(&mut self, lines: &[u8]) -> Result<()> {
         for action in actions(lines) {
             let action = action?;
+            self.sink.apply(&action);
             if action["protocol"].is_object() {
                 self.protocol = action["protocol"].clone();
-            } else if is_restore(&action) {
-                self.is_restored = !self.offsets.is_empty() && self.missing_marker.is_none();
             } else if action["metaData"].is_object() {
                 self.metadata = action["metaData"].clone();
             } else if let (Some(files), true) = (&mut self.files, action["add"].is_object()) {
@@ -301,7 +307,6 @@ impl LogState {
                     .ok_or(&action)
                     .or_fatal("read the offset in the Delta log")?;
                 self.offsets.insert(partition, offset);
-                self.is_restored = false;
             }
         }
         Ok(())

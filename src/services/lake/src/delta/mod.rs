@@ -2,9 +2,10 @@
 //!
 //! A commit is a create-only put of the log's next file. It has a `txn` action with the next offset of each partition.
 
-mod checkpoint;
+pub(crate) mod checkpoint;
 pub(crate) mod log;
 pub(crate) mod schema;
+mod sink_state;
 
 use std::sync::Arc;
 
@@ -15,13 +16,13 @@ use iceberg::spec::Transform;
 use jiff::Timestamp;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::{Value, json};
-use tailwater_source::Offsets;
+use tailwater_source::{Fingerprints, Offsets};
 use uuid::Uuid;
 
 use self::log::{LogState, commit_name};
 use crate::committer::{
-    COMMIT_ATTEMPTS_MAX, Committer, FileChanges, KEY_STATE_PROPERTY, Operation, StoredFile,
-    TableOptions, too_many_files,
+    COMMIT_ATTEMPTS_MAX, Committer, FileChanges, KEY_STATE_PROPERTY, Operation, Rollback,
+    StoredFile, TableOptions, too_many_files,
 };
 use crate::error::{OrFatal, Result, blocking, conflict};
 use crate::files::{Bound, DataFile};
@@ -43,7 +44,8 @@ pub(crate) struct DeltaCommitter {
     location: Location,
     options: TableOptions,
     state: LogState,
-    found_rollback: bool,
+    fingerprints: Fingerprints,
+    found_rollback: Option<Rollback>,
     /// The table's schema without derived partition columns.
     schema: Option<SchemaRef>,
     /// The `metaData` action for the next commit.
@@ -55,7 +57,8 @@ impl DeltaCommitter {
         location.check_conditional_writes().await?;
         let state = LogState::load(&location, &options).await?;
         let mut this = Self {
-            found_rollback: state.is_restored,
+            fingerprints: state.sink.fingerprints(),
+            found_rollback: state.rollback(),
             location,
             options,
             state,
@@ -131,7 +134,7 @@ impl DeltaCommitter {
         is_same.then_some(latest).ok_or_else(conflict)
     }
 
-    /// Returns all actions of the next commit but those that add and remove files.
+    /// Returns the actions that begin the next commit.
     fn leading_actions(&mut self, operation: Operation, offsets: &Offsets) -> Vec<Value> {
         let (name, parameters) = match operation {
             Operation::Append => ("STREAMING UPDATE", json!({"outputMode": "Append"})),
@@ -155,14 +158,12 @@ impl DeltaCommitter {
                 .map(|metadata| json!({"metaData": metadata})),
         );
         if let Some(marker) = self.options.overwrite_marker() {
-            actions.push(json!({"txn": {"appId": marker, "version": 0, "lastUpdated": now_ms()}}));
+            actions.push(txn_action(&marker, 0));
         }
         // Idle partitions are repeated, so that `delta.setTransactionRetentionDuration` does not expire them.
         for (partition, offset) in offsets {
             let app_id = format!("{}{partition}", self.state.app_prefix);
-            actions.push(
-                json!({"txn": {"appId": app_id, "version": offset, "lastUpdated": now_ms()}}),
-            );
+            actions.push(txn_action(&app_id, *offset));
         }
         actions
     }
@@ -198,6 +199,14 @@ impl Committer for DeltaCommitter {
         self.state.offsets.clone()
     }
 
+    fn fingerprints(&self) -> Fingerprints {
+        self.fingerprints.clone()
+    }
+
+    fn set_fingerprints(&mut self, fingerprints: Fingerprints) {
+        self.fingerprints = fingerprints;
+    }
+
     fn schema(&self) -> Option<SchemaRef> {
         self.schema.clone()
     }
@@ -222,8 +231,8 @@ impl Committer for DeltaCommitter {
         Ok(())
     }
 
-    fn take_rollback(&mut self) -> bool {
-        std::mem::take(&mut self.found_rollback)
+    fn take_rollback(&mut self) -> Option<Rollback> {
+        self.found_rollback.take()
     }
 
     fn key_state(&self) -> String {
@@ -287,25 +296,22 @@ impl Committer for DeltaCommitter {
             .into_iter()
             .map(move |file| add_action(&options, &file, changes_data));
         let actions = leading.into_iter().chain(removals).chain(additions);
-        let bytes = Bytes::from(
-            blocking(|| {
-                Ok(actions
-                    .map(|action| action.to_string() + "\n")
-                    .collect::<String>())
-            })
-            .await?,
-        );
+        let lines = blocking(|| Ok(to_lines(actions))).await?;
         for _ in 0..COMMIT_ATTEMPTS_MAX {
             let latest = self.latest().await?;
             if operation != Operation::Append && latest.next_version != self.state.next_version {
                 break;
             }
+            // These depend on the commits of other writers.
+            let changes = latest.sink.changes(&self.fingerprints).into_iter();
+            let state = to_lines(changes.map(|(id, version)| txn_action(&id, version)));
+            let bytes = Bytes::from([lines.as_str(), &state].concat());
             if self
                 .location
                 .create(&commit_name(latest.next_version), bytes.clone())
                 .await?
             {
-                self.found_rollback |= latest.is_restored;
+                self.found_rollback = self.found_rollback.max(latest.rollback());
                 self.state = latest.with_commit(bytes).await?;
                 if let Err(error) = self.maintain_log().await {
                     tracing::warn!(source = self.options.source, %error, "Delta log maintenance failed");
@@ -315,6 +321,14 @@ impl Committer for DeltaCommitter {
         }
         Err(conflict())
     }
+}
+
+fn to_lines(actions: impl Iterator<Item = Value>) -> String {
+    actions.map(|action| action.to_string() + "\n").collect()
+}
+
+fn txn_action(app_id: &str, version: i64) -> Value {
+    json!({"txn": {"appId": app_id, "version": version, "lastUpdated": now_ms()}})
 }
 
 fn remove_action(file: &StoredFile, changes_data: bool) -> Value {

@@ -23,13 +23,14 @@ use iceberg::spec::{
 };
 use iceberg::{TableRequirement, TableUpdate};
 use parquet::arrow::PARQUET_FIELD_ID_META_KEY;
-use tailwater_source::Offsets;
+use serde::de::DeserializeOwned;
+use tailwater_source::{Fingerprints, Offsets};
 
 pub(crate) use self::catalog::RestCatalog;
 use self::snapshot::SnapshotWriter;
 use crate::committer::{
-    COMMIT_ATTEMPTS_MAX, Committer, FileChanges, KEY_STATE_PROPERTY, Operation, StoredFile,
-    TableOptions,
+    COMMIT_ATTEMPTS_MAX, Committer, FileChanges, KEY_STATE_PROPERTY, Operation, Rollback,
+    StoredFile, TableOptions,
 };
 use crate::error::{OrFatal, Result, blocking, conflict};
 use crate::files::DataFile;
@@ -40,6 +41,7 @@ pub(crate) struct IcebergCommitter {
     catalog: RestCatalog,
     options: TableOptions,
     offsets: Offsets,
+    fingerprints: Fingerprints,
     table: Option<OpenTable>,
     must_overwrite: bool,
     found_rollback: bool,
@@ -72,10 +74,12 @@ impl IcebergCommitter {
             catalog,
             options,
             offsets: Offsets::new(),
+            fingerprints: Fingerprints::new(),
             table: None,
         };
         if let Some(metadata) = this.catalog.load().await? {
             this.offsets = this.stored_offsets(&metadata)?;
+            this.fingerprints = json_property(&metadata, &this.fingerprints_property())?;
             this.must_overwrite = this.lacks_marker(&metadata);
             this.note_rollback(&metadata);
             this.use_table(metadata).await?;
@@ -85,6 +89,10 @@ impl IcebergCommitter {
 
     fn offsets_property(&self) -> String {
         format!("tailwater.offsets.{}", self.options.source)
+    }
+
+    fn fingerprints_property(&self) -> String {
+        format!("tailwater.fingerprints.{}", self.options.source)
     }
 
     /// Checks that the snapshot with the offsets is an ancestor of the current one, as far as those have not expired.
@@ -115,9 +123,7 @@ impl IcebergCommitter {
     }
 
     fn stored_offsets(&self, metadata: &TableMetadata) -> Result<Offsets> {
-        let key = self.offsets_property();
-        serde_json::from_str(metadata.properties().get(&key).map_or("{}", String::as_str))
-            .or_fatal(&format!("read table property {key}"))
+        json_property(metadata, &self.offsets_property())
     }
 
     /// Writes further rows for this version of the table. The offsets stay, so a commit still detects another writer.
@@ -252,6 +258,10 @@ impl IcebergCommitter {
             self.offsets_property(),
             serde_json::to_string(offsets).or_fatal("encode the offsets")?,
         );
+        let fingerprints = (
+            self.fingerprints_property(),
+            serde_json::to_string(&self.fingerprints).or_fatal("encode the fingerprints")?,
+        );
         updates.extend([
             TableUpdate::AddSnapshot { snapshot },
             TableUpdate::SetSnapshotRef {
@@ -259,7 +269,7 @@ impl IcebergCommitter {
                 reference,
             },
             TableUpdate::SetProperties {
-                updates: [property, sequence]
+                updates: [property, fingerprints, sequence]
                     .into_iter()
                     .chain(marker)
                     .chain(self.key_state.clone())
@@ -293,6 +303,14 @@ impl Committer for IcebergCommitter {
         self.offsets.clone()
     }
 
+    fn fingerprints(&self) -> Fingerprints {
+        self.fingerprints.clone()
+    }
+
+    fn set_fingerprints(&mut self, fingerprints: Fingerprints) {
+        self.fingerprints = fingerprints;
+    }
+
     fn schema(&self) -> Option<SchemaRef> {
         self.table.as_ref().map(|table| table.schema.clone())
     }
@@ -311,8 +329,8 @@ impl Committer for IcebergCommitter {
         Ok(())
     }
 
-    fn take_rollback(&mut self) -> bool {
-        std::mem::take(&mut self.found_rollback)
+    fn take_rollback(&mut self) -> Option<Rollback> {
+        std::mem::take(&mut self.found_rollback).then_some(Rollback::Certain)
     }
 
     fn key_state(&self) -> String {
@@ -371,6 +389,12 @@ impl Committer for IcebergCommitter {
             false => Err(conflict()),
         }
     }
+}
+
+/// Parses a property that holds a JSON object. A missing one is empty.
+fn json_property<T: DeserializeOwned>(table: &TableMetadata, key: &str) -> Result<T> {
+    serde_json::from_str(table.properties().get(key).map_or("{}", String::as_str))
+        .or_fatal(&format!("read table property {key}"))
 }
 
 /// Returns what must not change between writing files and committing them.

@@ -23,7 +23,7 @@ use tailwater_source::{Record, RecordChunk};
 use tempfile::TempDir;
 
 use crate::Sinks;
-use crate::committer::TableOptions;
+use crate::committer::{Committer, TableOptions};
 use crate::error::Result;
 use crate::rows::{RowDecoder, RowOptions};
 use crate::writer::SinkWriter;
@@ -160,19 +160,23 @@ impl Fixture {
         }
     }
 
-    pub(super) async fn open(&self, topic: &str) -> Result<SinkWriter> {
-        let mut options = RowOptions::new(&self.spec, topic)?;
-        options.stops_at_rejection = self.stops_at_rejection;
+    pub(super) async fn committer(&self, topic: &str) -> Result<Box<dyn Committer>> {
         let destination = Sinks::new(Secrets::new(Some(self.directory.path().into())))
             .destination(&self.spec)
             .await?;
-        let committer = Box::pin(destination.open(TableOptions {
+        Box::pin(destination.open(TableOptions {
             source: topic.to_owned(),
-            partitioning: options.partitioning.clone(),
+            partitioning: RowOptions::new(&self.spec, topic)?.partitioning,
             removes_files: self.spec.removes_files(),
             overwriting_job: (self.spec.mode == SinkMode::Overwrite).then_some(uuid::Uuid::nil()),
         }))
-        .await?;
+        .await
+    }
+
+    pub(super) async fn open(&self, topic: &str) -> Result<SinkWriter> {
+        let mut options = RowOptions::new(&self.spec, topic)?;
+        options.stops_at_rejection = self.stops_at_rejection;
+        let committer = self.committer(topic).await?;
         SinkWriter::new(&self.spec, committer, RowDecoder::new(options, Vec::new()))
     }
 

@@ -2,6 +2,7 @@
 
 mod fixture;
 mod rewrites;
+mod rollbacks;
 mod tables;
 
 use std::sync::Arc;

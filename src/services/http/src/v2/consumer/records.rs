@@ -264,6 +264,7 @@ mod tests {
             undecodable: Vec::new(),
             next_offset: 0,
             end_offset: 0,
+            leader_epoch: -1,
         }
     }
 

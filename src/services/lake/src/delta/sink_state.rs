@@ -1,0 +1,141 @@
+//! What sinks keep in `txn` actions besides offsets. Earlier versions take these for those of other applications.
+//!
+//! | `appId`, after `tailwater-state.` | `version` |
+//! |---|---|
+//! | `restores` | The number of `RESTORE` commits that any sink has seen |
+//! | `gaps` | How often a sink could not search all commits for those |
+//! | `SOURCE.restores`, `SOURCE.gaps` | The same at the last commit for `SOURCE` |
+//! | `SOURCE.PARTITION.INDEX` | One number of a partition's fingerprint |
+//!
+//! A `RESTORE` undoes no `txn` action, and a checkpoint omits the `commitInfo` that names it. With these counts, a sink
+//! only has to search the commits since the last one of any sink.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+use tailwater_source::Fingerprints;
+
+use crate::committer::Rollback;
+
+const PREFIX: &str = "tailwater-state.";
+const RESTORES: &str = "restores";
+const GAPS: &str = "gaps";
+/// The value of all numbers of a fingerprint that has been removed.
+const REMOVED: i64 = -1;
+
+/// The table's counts, and the entries of one source.
+#[derive(Clone, Default)]
+pub(super) struct SinkState {
+    /// The start of this source's `appId`s, after [`PREFIX`].
+    own_prefix: String,
+    /// The versions by `appId`, after [`PREFIX`].
+    entries: BTreeMap<String, i64>,
+}
+
+impl SinkState {
+    pub(super) fn new(source: &str) -> Self {
+        Self {
+            own_prefix: format!("{source}."),
+            entries: BTreeMap::new(),
+        }
+    }
+
+    /// Returns whether `action` is from a sink that has counted all earlier restores.
+    pub(super) fn has_counts(action: &Value) -> bool {
+        key(action) == Some(RESTORES)
+    }
+
+    /// Returns whether a sink has stored its counts.
+    pub(super) fn is_counting(&self) -> bool {
+        self.entries.contains_key(RESTORES)
+    }
+
+    /// Applies any action of the log.
+    pub(super) fn apply(&mut self, action: &Value) {
+        if is_restore(action) {
+            self.count(Rollback::Certain);
+        } else if let Some((key, version)) = key(action).zip(action["txn"]["version"].as_i64())
+            && (key == RESTORES || key == GAPS || key.starts_with(&self.own_prefix))
+        {
+            self.entries.insert(key.to_owned(), version);
+        }
+    }
+
+    /// Counts a rollback that follows the last commit of any sink.
+    pub(super) fn count(&mut self, rollback: Rollback) {
+        let count = self.entries.entry(counter(rollback).to_owned());
+        let count = count.or_default();
+        *count = count.saturating_add(1);
+    }
+
+    /// Returns what has been counted since this source's last commit.
+    pub(super) fn rollback(&self) -> Option<Rollback> {
+        let is_new = |name| self.get(name) > self.get(&format!("{}{name}", self.own_prefix));
+        [Rollback::Certain, Rollback::Possible]
+            .into_iter()
+            .find(|it| is_new(counter(*it)))
+    }
+
+    pub(super) fn fingerprints(&self) -> Fingerprints {
+        let stored = self.stored_fingerprints().into_iter();
+        stored
+            .filter(|(_, numbers)| *numbers != [REMOVED; 6])
+            .map(|(partition, numbers)| (partition, numbers.into()))
+            .collect()
+    }
+
+    /// Returns the `appId`s and versions for the commit that follows this state.
+    pub(super) fn changes(&self, fingerprints: &Fingerprints) -> Vec<(String, i64)> {
+        let own = &self.own_prefix;
+        let mut wanted = self.stored_fingerprints();
+        wanted.values_mut().for_each(|it| *it = [REMOVED; 6]);
+        wanted.extend(fingerprints.iter().map(|(key, it)| (*key, (*it).into())));
+        let numbers = wanted.into_iter().flat_map(|(partition, numbers)| {
+            let keys = (0..).map(move |index| format!("{own}{partition}.{index}"));
+            keys.zip(numbers)
+        });
+        let own_counts = [RESTORES, GAPS].map(|name| (format!("{own}{name}"), self.get(name)));
+        numbers
+            .chain(own_counts)
+            .filter(|(key, version)| self.entries.get(key) != Some(version))
+            .chain([RESTORES, GAPS].map(|name| (name.to_owned(), self.get(name))))
+            .map(|(key, version)| (format!("{PREFIX}{key}"), version))
+            .collect()
+    }
+
+    fn get(&self, key: &str) -> i64 {
+        self.entries.get(key).copied().unwrap_or(0)
+    }
+
+    fn stored_fingerprints(&self) -> BTreeMap<i32, [i64; 6]> {
+        let partitions = self.entries.keys().filter_map(|key| {
+            let partition = key.strip_prefix(&self.own_prefix)?.strip_suffix(".0")?;
+            partition.parse::<i32>().ok()
+        });
+        let number =
+            |partition, index| self.get(&format!("{}{partition}.{index}", self.own_prefix));
+        partitions
+            .map(|partition| {
+                (
+                    partition,
+                    std::array::from_fn(|index| number(partition, index)),
+                )
+            })
+            .collect()
+    }
+}
+
+pub(super) fn is_restore(action: &Value) -> bool {
+    action["commitInfo"]["operation"] == "RESTORE"
+}
+
+fn key(action: &Value) -> Option<&str> {
+    action["txn"]["appId"].as_str()?.strip_prefix(PREFIX)
+}
+
+fn counter(rollback: Rollback) -> &'static str {
+    match rollback {
+        Rollback::Certain => RESTORES,
+        Rollback::Possible => GAPS,
+    }
+}
