@@ -20,8 +20,8 @@ const VERSION: u16 = 1;
 /// The newest format version of the root file. That version is the highest level of `tailwater.metadata.version` that
 /// the directory may have used, so that a build without the level rejects it. See docs/stability.md.
 pub(crate) const FEATURE_LEVEL_MAX: u16 = 7;
-/// The lowest level that a root file records. Builds without it accept only version 1.
-pub(crate) const FEATURE_LEVEL_MIN: u16 = 7;
+/// The lowest level that a root file records. The oldest supported build has level 2, but accepts only version 1.
+pub(crate) const FEATURE_LEVEL_MIN: u16 = 3;
 /// Checkpoint feature bit: the checkpoint may reference compacted segments.
 const CLEANED_SEGMENTS: u32 = 1;
 /// Checkpoint feature bit: logs may have remote records. Set only once a log is tiered.

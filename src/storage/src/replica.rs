@@ -96,7 +96,7 @@ impl Storage {
     }
 
     /// Durably makes builds without `level` of `tailwater.metadata.version` reject the data directory, which cannot be
-    /// undone. Levels below 7 are not recorded. Must be called on shard 0, before the broker uses the level.
+    /// undone. Levels below 3 are not recorded. Must be called on shard 0, before the broker uses the level.
     ///
     /// # Errors
     /// Fails on an I/O error, or if this build lacks the level.

@@ -121,6 +121,12 @@ def test_upgrade(cluster, deploy, cleanup):
     upgrade.switch(rolled_back, BINARY)
     assert first.features()[1][FORMAT] == old_level
 
+    # The smallest step must be enough.
+    cluster.tool("FeatureCommand", "upgrade", f"--feature={FORMAT}={old_level + 1}")
+    cluster.wait(f"{second} uses the next level", lambda: second.features()[1][FORMAT] > old_level)
+    check_downgrade_is_refused(cluster, second)
+    faults.recover(cluster, upgrade.workload)
+
     raise_levels(cluster)
     upgrade.workload.wait_for_progress()
     for topic in [EVENTS, "orders"] if upgrade.mirror else [EVENTS]:

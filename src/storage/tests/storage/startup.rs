@@ -297,7 +297,7 @@ fn cluster_node_keeps_highest_required_feature_level() {
     assert!(node(&mut sim, &small(), |_| async {}));
     assert_eq!(root_version(&mut sim), 7);
     edit_root(&mut sim, |block| block[VERSION_AT] = 1);
-    for (level, version) in [(6, 1), (7, 7), (6, 7)] {
+    for (level, version) in [(2, 1), (3, 3), (7, 7), (6, 7)] {
         assert!(node(&mut sim, &small(), move |started| async move {
             let storage = &started.storage;
             storage.set_loss_mark(true).await.unwrap();
