@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Args as _, Command, FromArgMatches as _, value_parser};
+use tailwater_settings::client::Target;
 use tailwater_settings::{CommandLine, Key, example};
 
 use crate::encryption::{KeyArgs, KeysCommand};
@@ -107,8 +108,12 @@ fn tune_command(service_keys: &'static [Key]) -> Command {
 }
 
 fn verify_command() -> Command {
-    ReportFormat::augment_args(KeyArgs::augment_args(Command::new("verify")))
+    let command = ReportFormat::augment_args(KeyArgs::augment_args(Command::new("verify")));
+    Target::augment_args(command)
         .about("Verify the checksums and indexes of a data directory (offline) or a bucket")
+        .mut_arg("bootstrap", |arg| {
+            arg.help("The bucket's running cluster, which knows where diskless topics must end")
+        })
         .arg(
             Arg::new("dir")
                 .required(true)
@@ -138,6 +143,7 @@ fn run_verify(matches: &ArgMatches) -> Result<(), String> {
     let wal_dir: Option<PathBuf> = matches.get_one("wal-dir").cloned();
     let cluster_id: Option<uuid::Uuid> = matches.get_one("cluster-id").copied();
     let keys = KeyArgs::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
+    let target = Target::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
     let conflict = |message| {
         verify_command()
             .error(clap::error::ErrorKind::ArgumentConflict, message)
@@ -145,7 +151,8 @@ fn run_verify(matches: &ArgMatches) -> Result<(), String> {
     };
     match dir.to_str().filter(|text| text.contains("://")) {
         Some(_) if wal_dir.is_some() => conflict("--wal-dir applies only to a data directory"),
-        Some(url) => verify_bucket::verify(url, cluster_id, &keys, is_json(matches)),
+        Some(url) => verify_bucket::verify(url, cluster_id, &keys, target, is_json(matches)),
+        None if target.is_explicit() => conflict("a cluster applies only to a bucket URL"),
         None if cluster_id.is_some() => conflict("--cluster-id applies only to a bucket URL"),
         None => verify::verify(&dir, wal_dir.as_deref(), &keys, is_json(matches)),
     }

@@ -42,6 +42,7 @@ mod serve;
 mod tune;
 mod verify;
 mod verify_bucket;
+mod verify_ends;
 
 pub use boot::settings;
 pub use encryption::key_variables;

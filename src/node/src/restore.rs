@@ -36,6 +36,9 @@ const COLUMNS: [Column; 8] = [
     Column("aborted", "open transactions that were aborted"),
 ];
 
+/// The limit of every restore from journals.
+const UNVERIFIED_END: &str = "the end of diskless topics is unverified: the bucket does not show whether something else has deleted its newest journal objects";
+
 /// The arguments of `restore`.
 #[derive(Debug, Args)]
 pub struct Restore {
@@ -136,23 +139,25 @@ impl Restore {
         let name = self.new_name.clone().unwrap_or_else(|| topic.clone());
         let (target, cluster_id, is_dry_run) = (self.target.clone(), self.cluster_id, self.dry_run);
         let progress = Progress::waiting("copying the records");
-        let copy = async move || -> anyhow::Result<Vec<Row>> {
+        let copy = async move || -> anyhow::Result<(Vec<Row>, bool)> {
             let backup = TopicBackup::open(remote, cluster_id, &topic).await?;
-            restore_topic::copy_topic(&backup, target.connect()?, &name, is_dry_run).await
+            let rows = restore_topic::copy_topic(&backup, target.connect()?, &name, is_dry_run);
+            Ok((rows.await?, backup.is_diskless))
         };
-        let rows = run_on_shard(copy).map_err(|error| anyhow!(error))??;
+        let (rows, is_diskless) = run_on_shard(copy).map_err(|error| anyhow!(error))??;
         drop(progress);
         let columns = &restore_topic::COLUMNS;
         let text = if self.format.is_json() {
             let partitions = json_rows(columns, &rows);
-            format!(
-                "{:#}\n",
-                json!({"dry_run": is_dry_run, "partitions": partitions})
-            )
+            let report = json!({"dry_run": is_dry_run, "unverified_end": is_diskless, "partitions": partitions});
+            format!("{report:#}\n")
         } else {
             table(columns, &rows, None)
         };
         TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?;
+        if is_diskless {
+            notice!("{UNVERIFIED_END}");
+        }
         match is_dry_run {
             true => notice!("dry run: nothing was changed"),
             false => {
@@ -174,6 +179,7 @@ impl Restore {
                 "max_timestamp_ms": restored.max_timestamp_ms,
                 "bytes": restored.bytes,
                 "aborted_transactions": restored.aborted_transactions,
+                "unverified_end": restored.source == RestoreSource::Diskless,
                 "journal_damage": restored.journal_damage.as_ref().map(ToString::to_string),
             })
         });
@@ -243,6 +249,9 @@ impl Restore {
                     "warning: {topic}-{index} loses its records from offset {end} on: {damage}"
                 );
             }
+        }
+        if listed_partitions(report).any(|restored| restored.source == RestoreSource::Diskless) {
+            notice!("{UNVERIFIED_END}");
         }
         let Some(data_dir) = self.data_dir.as_ref().filter(|_| !self.dry_run) else {
             notice!("dry run: nothing was changed");

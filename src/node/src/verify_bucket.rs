@@ -6,7 +6,8 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use tailwater_broker::{BackupError, MetadataBackup, choose_cluster};
 use tailwater_metadata::MetadataState;
-use tailwater_terminal::{counted, one_line, to_message};
+use tailwater_settings::client::Target;
+use tailwater_terminal::{counted, one_line};
 use tailwater_tiered::{Bucket, BucketReport, RemoteConfig, RemoteError};
 use uuid::Uuid;
 
@@ -14,6 +15,7 @@ use crate::encryption::KeyArgs;
 use crate::offline::run_on_shard;
 use crate::remote_storage;
 use crate::report_format::print_line;
+use crate::verify_ends::HighWatermarks;
 
 const ORPHANS_SHOWN: usize = 10;
 const PARTITIONS_SHOWN: usize = 10;
@@ -21,10 +23,12 @@ const PARTITIONS_SHOWN: usize = 10;
 /// The results of a check.
 struct Findings {
     report: BucketReport,
-    /// The further reasons why the newest metadata backup could not be restored.
+    /// The further reasons why a restore would fail or lose records.
     backup_problems: Vec<String>,
     /// One line for each tiered or compacted topic that has partitions without objects.
     empty_topics: Vec<String>,
+    /// The names of the diskless topics that were not compared with their cluster.
+    unverified_topics: Vec<String>,
 }
 
 impl Findings {
@@ -43,10 +47,13 @@ impl Findings {
 }
 
 /// Verifies a bucket without modifying it. Returns an error if problems are found; orphans are not problems.
+///
+/// If `target` is explicit, diskless topics are compared with that cluster.
 pub(crate) fn verify(
     url: &str,
     cluster_id: Option<Uuid>,
     keys: &KeyArgs,
+    target: Target,
     is_json: bool,
 ) -> Result<(), String> {
     let config = RemoteConfig {
@@ -54,8 +61,8 @@ pub(crate) fn verify(
         is_read_only: true,
         ..RemoteConfig::new(remote_storage::open(url)?, url)
     };
-    let checked = run_on_shard(async move || check(config, cluster_id).await)?;
-    let findings = checked.map_err(to_message)?;
+    let checked = run_on_shard(async move || check(config, cluster_id, &target).await)?;
+    let findings = checked.map_err(|error| format!("{error:#}"))?;
     match is_json {
         true => print_line!("{:#}", to_json(&findings)),
         false => print_text(&findings),
@@ -78,6 +85,7 @@ fn to_json(findings: &Findings) -> Value {
         "orphan_count": report.orphan_count,
         "orphans": Vec::from_iter(report.orphans.iter().map(|name| one_line(name))),
         "notes": Vec::from_iter(findings.empty_topics.iter().map(|line| one_line(line))),
+        "unverified_topics": findings.unverified_topics,
         "problem_count": findings.problem_count(),
         "problems": findings.problems(),
     })
@@ -109,14 +117,29 @@ fn print_text(findings: &Findings) {
     for problem in findings.problems() {
         print_line!("{problem}");
     }
-    if findings.problem_count() == 0 {
-        print_line!("no problems found");
+    for name in &findings.unverified_topics {
+        print_line!("the end of diskless topic {} is unverified", one_line(name));
+    }
+    match (findings.problem_count(), findings.unverified_topics.len()) {
+        (0, 0) => print_line!("no problems found"),
+        (0, _) => print_line!(
+            "the objects are intact, but only the running cluster knows whether the newest are missing; pass -b, as a user with Describe and DescribeConfigs on these topics"
+        ),
+        _ => {}
     }
 }
 
-/// Checks the objects, and compares them with the newest metadata backup.
-async fn check(config: RemoteConfig, cluster_id: Option<Uuid>) -> Result<Findings, BackupError> {
+/// Checks the objects, and compares them with the newest metadata backup and the cluster.
+async fn check(
+    config: RemoteConfig,
+    cluster_id: Option<Uuid>,
+    target: &Target,
+) -> anyhow::Result<Findings> {
     let cluster_id = choose_cluster(&config, cluster_id).await?;
+    let watermarks = match target.is_explicit() {
+        true => HighWatermarks::load(target, cluster_id)?,
+        false => HighWatermarks::default(),
+    };
     let bucket = Bucket::new(config, cluster_id);
     let (mut empty_topics, mut diskless) = (Vec::new(), Vec::new());
     let backup_problem = match load_metadata(&bucket).await {
@@ -132,14 +155,14 @@ async fn check(config: RemoteConfig, cluster_id: Option<Uuid>) -> Result<Finding
         // The report will have these.
         Err(BackupError::Remote(RemoteError::Corrupt { .. } | RemoteError::Missing { .. })) => None,
         Err(error @ BackupError::Invalid { .. }) => Some(error.to_string()),
-        Err(error) => return Err(error),
+        Err(error) => return Err(error.into()),
     };
     // A topic leaves the backup before its objects are deleted, which may happen during the check.
     let is_deleted = async |topic| matches!(load_metadata(&bucket).await, Ok(Some((_, state))) if state.image().topic_by_id(topic).is_none());
     let report = bucket.verify_with_deletions(&is_deleted).await?;
     // This comes last, so that the leaders of a new topic have had time to write their manifests.
     let mut backup_problems = Vec::from_iter(backup_problem);
-    for topic in diskless {
+    for topic in &diskless {
         let absent = bucket
             .partitions_without_manifest(topic.id, topic.partitions)
             .await?;
@@ -151,10 +174,18 @@ async fn check(config: RemoteConfig, cluster_id: Option<Uuid>) -> Result<Finding
             ));
         }
     }
+    for (topic, problems) in watermarks.problems(&report.end_offsets) {
+        // A lost backup also omits a topic, so only the cluster can tell.
+        if !is_deleted(topic).await || HighWatermarks::load(target, cluster_id)?.contains(topic) {
+            backup_problems.extend(problems);
+        }
+    }
+    let unverified = diskless.iter().filter(|it| !watermarks.contains(it.id));
     Ok(Findings {
         report,
         backup_problems,
         empty_topics,
+        unverified_topics: unverified.map(|it| it.name.to_string()).collect(),
     })
 }
 

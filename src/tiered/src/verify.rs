@@ -35,6 +35,8 @@ pub struct BucketReport {
     pub bytes: u64,
     /// The intact record batches of diskless topics that are only in journals.
     pub journal_batches: u64,
+    /// The offset after the last record of each partition with a readable manifest, including its readable journals.
+    pub end_offsets: BTreeMap<TopicPartition, i64>,
     /// The metadata backups that pass their checksums.
     pub metadata_backups: u64,
     /// The first 10,000 missing, corrupt or undecryptable objects.
@@ -75,12 +77,18 @@ impl BucketReport {
         self.batches += topic.batches;
         self.bytes += topic.bytes;
         self.journal_batches += topic.journal_batches;
+        self.end_offsets.extend(topic.end_offsets);
         self.problem_count += topic.problem_count;
         self.problems.extend(topic.problems);
         self.problems.truncate(LISTED_MAX);
         self.orphan_count += topic.orphan_count;
         self.orphans.extend(topic.orphans);
         self.orphans.truncate(LISTED_MAX);
+    }
+
+    fn raise_end_offset(&mut self, tp: TopicPartition, offset: i64) {
+        let end = self.end_offsets.entry(tp).or_default();
+        *end = offset.max(*end);
     }
 
     fn add_orphan(&mut self, name: String) {
@@ -182,10 +190,18 @@ async fn check_journals(
                 Err(error) => report.add_problem(error)?,
             }
         }
+        for (tp, manifest) in &manifests {
+            report.raise_end_offset(*tp, manifest.end_offset());
+        }
         let mut reader = JournalReader::new(bucket, JournalAccess::Stored, manifests.clone());
         while let Some((tp, read)) = reader.next().await {
             match read {
-                Ok(bytes) => *counts.entry(tp).or_insert(0) += batches(&bytes).count() as u64,
+                Ok(bytes) => {
+                    for batch in batches(&bytes).flatten() {
+                        *counts.entry(tp).or_insert(0) += 1;
+                        report.raise_end_offset(tp, batch.header.next_offset());
+                    }
+                }
                 Err(error) => {
                     let latest = bucket.latest_manifest_number(tp).await?;
                     match latest == Some(manifests[&tp].number) || attempt == JOURNAL_ATTEMPTS_MAX {
@@ -227,6 +243,7 @@ impl PartitionCheck<'_> {
             return Ok(());
         };
         self.report.partitions += 1;
+        self.report.raise_end_offset(self.tp, manifest.end_offset());
         if !manifest.journals.is_empty() {
             self.journaled.push(self.tp);
         }

@@ -1,4 +1,5 @@
 """Diskless topics on SeaweedFS. The nodes of a cluster run on the uring, glommio and epoll engines."""
+import json
 import os
 import shutil
 import time
@@ -275,6 +276,20 @@ def test_only_bulk_requests_run_at_low_priority(deployment):
     deployment.wait("low-priority threads upload the segment", lambda: sent_mib("remote-storage"))
 
 
+@pytest.mark.parametrize("store", ["file"], indirect=True)
+def test_end_of_a_journal_is_compared_with_the_cluster_or_reported_as_unverified(deployment):
+    node = deployment.start_standalone()
+    events, root = create_events(deployment, 1), deployment.store.root / deployment.work.name
+    verify = ["verify", deployment.url, *deployment.key_flags]
+    assert "no problems found" in deployment.cli.text(*verify, "-b", node.address)
+    max(root.glob("*/journals/*/data/*")).unlink()
+    assert f"to {events.ends[0] - 1} of events-0" in deployment.cli.text(*verify, "-b", node.address, status=1)
+    deployment.lose_disks()
+    assert "no problems found" not in deployment.cli.text(*verify)
+    assert json.loads(deployment.cli.text(*verify, "--format", "json"))["unverified_topics"] == ["events"]
+    assert deployment.restore(node.data)["events"][0]["unverified_end"]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("store", ["file"], indirect=True)
 def test_removed_objects_are_reported(deployment):
@@ -286,6 +301,8 @@ def test_removed_objects_are_reported(deployment):
     leader.kill()
     wait_for_takeover(deployment, leader, "events")
     deployment.leader("events", 0).wait_for_log("put the journal objects back")
+    verify = ["verify", deployment.url, *deployment.key_flags, "-b", deployment.running()[0].address]
+    assert "events is unavailable" in deployment.cli.text(*verify, status=1)
     hidden.rename(newest)
     events.write(0.1)
     events.check()

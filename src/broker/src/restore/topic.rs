@@ -80,6 +80,8 @@ pub struct TopicBackup {
     pub partitions: i32,
     /// The topic's overrides, and the retention that it inherited.
     pub configs: Overrides,
+    /// Whether the newest records are in journals.
+    pub is_diskless: bool,
     bucket: Bucket,
     /// The start of each partition that has a manifest.
     starts: BTreeMap<TopicPartition, LogCursor>,
@@ -115,6 +117,7 @@ impl TopicBackup {
             Ok(Self {
                 partitions: topic.partitions,
                 configs: state.image().overrides_with_retention(topic),
+                is_diskless: topic.config.is_diskless,
                 bucket,
                 starts,
             })

@@ -1,0 +1,89 @@
+//! The comparison of diskless partitions in a bucket with their running cluster.
+//!
+//! A bucket that has lost its newest journal objects looks like an earlier, valid one. But a high watermark covers only
+//! records that were in the bucket, so the bucket must reach every high watermark that was requested before it was read.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use anyhow::ensure;
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use tailwater_client::{Error, OffsetQuery, Topic, block_on};
+use tailwater_settings::client::{BlockingClient, Target};
+use tailwater_storage::TopicPartition;
+use uuid::Uuid;
+
+/// The diskless topics that a cluster shows to the user, with their high watermarks.
+#[derive(Default)]
+pub(crate) struct HighWatermarks(BTreeMap<Uuid, TopicWatermarks>);
+
+struct TopicWatermarks {
+    name: Arc<str>,
+    /// The offsets by partition index, unless a partition is unavailable.
+    offsets: Result<Vec<i64>, Error>,
+}
+
+impl HighWatermarks {
+    /// Requests them from the cluster `cluster_id`, and fails if `target` is another one. Blocks.
+    pub(crate) fn load(target: &Target, cluster_id: Uuid) -> anyhow::Result<Self> {
+        let mut client = target.connect()?;
+        let cluster = block_on(client.describe(None))?;
+        let (found, expected) = (
+            cluster.id.unwrap_or_default(),
+            BASE64_URL_SAFE_NO_PAD.encode(cluster_id),
+        );
+        ensure!(
+            found == expected,
+            "the bucket belongs to cluster {expected}, but the brokers to cluster {found}; check the URL and -b"
+        );
+        let names = Vec::from_iter(cluster.topics.keys().map(|name| &**name));
+        let modes = block_on(client.topic_config_values(&names, "storage.mode"))?;
+        let is_diskless = |name: &str| modes.get(name).is_some_and(|mode| mode == "diskless");
+        let diskless = cluster.topics.values().filter(|it| is_diskless(&it.name));
+        let topics = diskless.map(|topic| {
+            let offsets = high_watermarks(&mut client, topic);
+            let name = Arc::clone(&topic.name);
+            (topic.id, TopicWatermarks { name, offsets })
+        });
+        Ok(Self(topics.collect()))
+    }
+
+    /// Returns whether the cluster has shown a topic.
+    pub(crate) fn contains(&self, topic: Uuid) -> bool {
+        self.0.contains_key(&topic)
+    }
+
+    /// Describes where the bucket's `end_offsets` fall short or cannot be compared, with each problem's topic ID.
+    pub(crate) fn problems(
+        &self,
+        end_offsets: &BTreeMap<TopicPartition, i64>,
+    ) -> BTreeMap<Uuid, Vec<String>> {
+        let mut problems = BTreeMap::<_, Vec<_>>::new();
+        for (&id, TopicWatermarks { name, offsets }) in &self.0 {
+            let mut add = |problem| problems.entry(id).or_default().push(problem);
+            let offsets = offsets.as_deref().unwrap_or_else(|error| {
+                add(format!(
+                    "diskless topic {name} is unavailable, as after a takeover that found records missing; see the brokers' logs: {error}"
+                ));
+                &[]
+            });
+            for (index, &high_watermark) in (0..).zip(offsets) {
+                let end = end_offsets.get(&TopicPartition::new(id, index));
+                let end = end.copied().unwrap_or(0);
+                if end < high_watermark {
+                    add(format!(
+                        "the bucket lacks the acknowledged offsets {end} to {} of {name}-{index}; put its journal objects back, or copy the records before its leader changes",
+                        high_watermark - 1
+                    ));
+                }
+            }
+        }
+        problems
+    }
+}
+
+fn high_watermarks(client: &mut BlockingClient, topic: &Topic) -> Result<Vec<i64>, Error> {
+    let query = |index| (Arc::clone(&topic.name), index, OffsetQuery::HighWatermark);
+    let queries = Vec::from_iter(topic.partitions.iter().map(|it| query(it.index)));
+    block_on(client.offsets_or_end(&queries))
+}
