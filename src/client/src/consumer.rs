@@ -58,8 +58,10 @@ pub struct Fetched {
     pub next_offset: i64,
     /// The last stable offset, or the high watermark with `read_uncommitted`.
     pub end_offset: i64,
-    /// The leader epoch of the last of `records`, or -1 if there is none.
+    /// The leader epoch of the last batch that was read, which may be aborted or a transaction marker, or -1.
     pub leader_epoch: i32,
+    /// An offset from which on, up to `next_offset`, this replica's compaction has removed nothing.
+    pub uncompacted_from: i64,
 }
 
 impl Fetched {

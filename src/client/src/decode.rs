@@ -179,8 +179,9 @@ pub(crate) struct PartitionReader {
     pub(crate) undecodable: Vec<Undecodable>,
     /// The first offset that has not been read.
     pub(crate) next_offset: i64,
-    /// The leader epoch of the last decoded record.
+    /// See [`Fetched`].
     leader_epoch: i32,
+    uncompacted_from: i64,
     stop_offset: i64,
     partition: i32,
     /// The batches that have not been read completely.
@@ -203,6 +204,7 @@ impl PartitionReader {
             undecodable: Vec::new(),
             next_offset: offsets.start,
             leader_epoch: -1,
+            uncompacted_from: 0,
             stop_offset: offsets.end,
             partition,
             batches,
@@ -231,6 +233,7 @@ impl PartitionReader {
             next_offset: self.next_offset,
             end_offset,
             leader_epoch: self.leader_epoch,
+            uncompacted_from: self.uncompacted_from,
         }
     }
 
@@ -266,13 +269,19 @@ impl PartitionReader {
                 computed,
             });
         }
-        if header.next_offset() > self.next_offset
-            && header.base_offset < self.stop_offset
-            && !self.aborted.has(&header)
-            && !header.attributes.is_control()
-        {
-            // Unless compaction has left gaps, the header tells which records a batch has.
-            let has_gaps = header.last_offset_delta.checked_add(1) != Some(header.record_count);
+        // Unless compaction has left gaps, the header tells which records a batch has.
+        let has_gaps = header.last_offset_delta.checked_add(1) != Some(header.record_count);
+        if has_gaps {
+            self.uncompacted_from = header.next_offset();
+        } else if header.base_offset > self.next_offset {
+            self.uncompacted_from = header.base_offset;
+        }
+        let is_in_range =
+            header.next_offset() > self.next_offset && header.base_offset < self.stop_offset;
+        if is_in_range {
+            self.leader_epoch = header.partition_leader_epoch;
+        }
+        if is_in_range && !self.aborted.has(&header) && !header.attributes.is_control() {
             let read = self.read_records(&batch, &header, allowance, workspace);
             let step = match (read, allowance.mode) {
                 (Err(_), Mode::Inline(_)) => Step::Queue,
@@ -330,7 +339,6 @@ impl PartitionReader {
                 if counted <= bytes_max {
                     allowance.memory_bytes = allowance.memory_bytes.saturating_sub(bytes);
                     self.records.push(to_owned(offset, timestamp, &record));
-                    self.leader_epoch = header.partition_leader_epoch;
                 } else if allowance.mode == Mode::Unlimited {
                     return Err(RecordError::RecordTooLarge {
                         index,

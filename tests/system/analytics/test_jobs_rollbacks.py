@@ -5,8 +5,10 @@ import time
 
 import pytest
 
-from system.analytics.jobs import orders
+from system.analytics.jobs import UNDECODABLE, orders
+from system.analytics.lake import Delta, Lake
 from system.analytics.processors import suspended
+from system.analytics.service import AnalyticsService
 
 pytestmark = [pytest.mark.slow, pytest.mark.brokers("standalone")]
 
@@ -51,12 +53,12 @@ def compact_away(broker, topic, offset, **options):
     broker.wait("the topic is compacted", is_removed)
 
 
-def abort(broker, topic, count):
+def abort(broker, topic, count, partition=0):
     producer = broker.producer({"transactional.id": topic})
     producer.init_transactions()
     producer.begin_transaction()
     for _ in range(count):
-        producer.produce(topic, "aborted", "aborted")
+        producer.produce(topic, "aborted", "aborted", partition)
     producer.flush()
     producer.abort_transaction()
 
@@ -121,14 +123,26 @@ def test_regrown_log_whose_last_record_is_compacted(broker, service, lake, evide
         service.wait_for_state("sinks", table.name, "failed", "has grown again", seconds=40)
 
 
-def test_regrown_log_that_replaces_aborted_records(broker, service, lake):
-    broker.produce(topic := broker.topic(), orders(1))
+def test_regrown_log_that_repeats_the_last_record(broker, service, lake):
+    """A producer's retry after an unclean election can do this."""
+    broker.produce(topic := broker.topic(), orders(1), timestamp=1)
+    [table] = lake.create(topic, [Delta(lake)])
+    with undone(broker, service, restarts=False):
+        broker.produce(topic, [{"id": 1}, {"id": 2}], timestamp=1)
+        lake.caught_up([table])
+    broker.produce(topic, [{"id": 9}, {"id": 2}], timestamp=1)
+    service.start().wait_for_state("sinks", table.name, "failed", "has grown again", seconds=40)
+
+
+@pytest.mark.parametrize("partition", [0, 1])
+def test_regrown_log_that_replaces_aborted_records(broker, service, lake, partition):
+    broker.produce(topic := broker.topic(2), orders(1), partition=0)
     tables = lake.caught_up(lake.create(topic, lake.formats()))
     with undone(broker, service):
-        abort(broker, topic, 3)
+        abort(broker, topic, 3, partition)
         for table in tables:
-            service.wait_for_job("sinks", table.name, lambda job: job["status"]["partitions"][0]["committed_offset"] == 5)
-    broker.produce(topic, orders(1, 7))
+            service.wait_for_job("sinks", table.name, lambda job: job["status"]["partitions"][partition]["committed_offset"] == 5 - partition)
+    broker.produce(topic, orders(1, 7), partition=partition)
     service.start()
     for table in tables:
         service.wait_for_state("sinks", table.name, "failed", "has grown again", seconds=40)
@@ -149,6 +163,39 @@ def test_compaction_is_not_taken_for_a_truncation(broker, service, lake, transfo
     compact_away(broker, topic, 2)
     service.start()
     assert [warning(service, it) for it in tables] == [None] * 3 and not transforms.caught_up(transform)["warning"]
+
+
+def test_replica_that_has_compacted_less_is_not_taken_for_a_regrown_log(cluster, cleanup):
+    first, lagging, _ = nodes = cluster.configure({"log.cleaner.backoff.ms": 100}).add_voters()
+    lagging.flags += ["--set", "log.cleaner.min.compaction.lag.ms=3600000"]
+    for node in nodes:
+        node.start()
+    cluster.wait_until_replicated()
+    cluster.move_leader(topic := cluster.topic(configs=COMPACTED), 0, first)
+    cluster.produce(topic, [("kept", {"id": 0}), ("last", {"id": 1}), ("rejected", UNDECODABLE)])
+    compact_away(cluster, topic, 1)
+    lake = Lake(AnalyticsService(cluster).start(), None, cleanup)
+    [table] = lake.create(topic, [Delta(lake)])
+    lake.service.wait_for_state("sinks", table.name, "failed", "at offset 2")
+    cluster.move_leader(topic, 0, lagging)
+    lake.delete([table])
+    lake.caught_up(lake.create(topic, [table], on_error="skip"))
+
+
+def test_accepted_loss_stays_in_the_status_and_accepts_no_later_one(broker, service, cli, lake):
+    broker.produce(topic := broker.topic(), orders(1))
+    [table] = lake.caught_up(lake.create(topic, [Delta(lake)], on_error="skip"))
+    service.stop()
+    broker.produce(topic, [*orders(1, 3), UNDECODABLE])
+    broker.delete_records(topic, 2)
+    service.start().wait_for_state("sinks", table.name, "failed", "were deleted")
+    cli.run("sinks", "resume", table.name, "--skip-deleted")
+    assert "were deleted" in warning(service, table) and "cannot process" in warning(service, table)
+    with undone(broker, service):
+        broker.produce(topic, orders(3, 5))
+        lake.caught_up([table])
+    broker.produce(topic, orders(5, 8))
+    service.start().wait_for_state("sinks", table.name, "failed", "has grown again", seconds=40)
 
 
 def test_running_transform_notices_a_restore(broker, service, transforms):

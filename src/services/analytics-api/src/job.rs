@@ -321,8 +321,12 @@ pub struct JobStatus {
     pub state: JobState,
     /// Why the job is retrying or has failed.
     pub error: Option<String>,
-    /// The last rejected record, the last deleted records or topic that were skipped, or a pattern that matches nothing.
+    /// Records that the output lacks, the last rejected record, or a pattern that matches nothing.
     pub warning: Option<String>,
+    /// The warning about lost records, which others must not replace. Only the stored status has this: a response puts it
+    /// first in `warning`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loss: Option<String>,
     /// Records committed to the output.
     pub records_written: u64,
     /// Records skipped or sent to the dead-letter topic.

@@ -72,6 +72,11 @@ pub trait JobWriter: Send {
         None
     }
 
+    /// Returns a new warning about records that the output has lost, which later warnings do not replace.
+    fn take_loss(&mut self) -> Option<String> {
+        None
+    }
+
     /// Returns whether no commit may have a record of one partition without the older records of the others.
     fn needs_time_order(&self) -> bool {
         false

@@ -27,6 +27,7 @@ mod job_type;
 mod lineage;
 mod log;
 mod login;
+mod loss;
 mod metrics;
 mod partitioners;
 mod peers;

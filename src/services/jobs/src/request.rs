@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
 use crate::instance::random_id;
+use crate::loss::show_loss;
 use crate::processing::provision;
 use crate::runner::STOP_TIMEOUT;
 use crate::session::set_end_offsets;
@@ -156,6 +157,7 @@ impl JobRequest {
                 spec,
                 skip_to: Offsets::new(),
                 skip_to_by_topic: BTreeMap::new(),
+                accepted_losses: BTreeMap::new(),
             }),
         };
         let stored = self.store_definition(id, &definition, is_limited).await;
@@ -446,6 +448,7 @@ impl JobRequest {
                 let start = stored.definition.start_in(topic.id);
                 set_end_offsets(&mut job.status, &job.spec, topic, &start);
             }
+            show_loss(&mut job.status);
             if job.status.warning.is_none() {
                 job.status.warning = topics::unmatched_warning(&job.spec, &job.status);
             }

@@ -12,8 +12,9 @@ use tailwater_analytics_api::{
 };
 use tokio::time::Instant;
 
+use crate::loss::AcceptedLoss;
 use crate::request::{JobRequest, OFFSETS_TIMEOUT, offsets_to_store, parse};
-use crate::{JobError, JobRuntime, access, lineage, validation};
+use crate::{JobError, JobRuntime, access, lineage, now_ms, validation};
 
 type Result<T> = std::result::Result<T, JobError>;
 
@@ -105,13 +106,25 @@ async fn resume(request: JobRequest, Path(name): Path<String>, body: Bytes) -> R
     let (spec, mut skipped) = (&job.settings.spec, None);
     if !body.is_empty() && parse::<ResumeRequest>(&body)?.skip_deleted {
         let topics = Box::pin(validation::snapshots(&request.caller, spec, Some(job.id))).await?;
-        skipped = Some(offsets_to_store(spec, &topics, StartPosition::Earliest));
+        let accepted = topics.iter().map(|it| {
+            let (time_ms, end_offsets) = (now_ms(), it.end_offsets());
+            (
+                it.id,
+                AcceptedLoss {
+                    time_ms,
+                    end_offsets,
+                },
+            )
+        });
+        let starts = offsets_to_store(spec, &topics, StartPosition::Earliest);
+        skipped = Some((starts, accepted.collect()));
     }
     request
         .change("resume", &job, |settings| {
             settings.set_target(TargetState::Running);
-            if let Some(skipped) = skipped {
-                (settings.skip_to, settings.skip_to_by_topic) = skipped;
+            if let Some((starts, accepted)) = skipped {
+                (settings.skip_to, settings.skip_to_by_topic) = starts;
+                settings.accepted_losses = accepted;
             }
             Ok(())
         })

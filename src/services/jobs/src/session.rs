@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::counts::{CommitId, RecordCounts};
 use crate::dead_letters::DeadLetters;
 use crate::login::OwnerLogin;
+use crate::loss::{AcceptedLoss, add_warning, report_loss};
 use crate::runner::Runner;
 use crate::time_order::TimeOrder;
 use crate::tombstones::TombstoneWatch;
@@ -39,6 +40,7 @@ pub(crate) struct Session<'a> {
     runner: &'a Runner,
     context: JobContext,
     mirrors_topic: bool,
+    accepted_loss: AcceptedLoss,
     reader: TopicReader,
     /// Present if the writer needs it and the topic has several partitions.
     order: Option<TimeOrder>,
@@ -117,6 +119,7 @@ impl<'a> Session<'a> {
         Ok(Self {
             runner,
             mirrors_topic: job_type.mirrors_topic(),
+            accepted_loss: job.settings.accepted_loss(context.topic.id),
             reader: TopicReader::new(login.client, &context.topic),
             context,
             order: None,
@@ -212,18 +215,22 @@ impl<'a> Session<'a> {
 
     /// Fails if the log has replaced records of the output, unless a user has accepted that.
     async fn check_output(&mut self) -> Result<(), JobError> {
-        if let Some(loss) = self.reader.continue_after(&mut self.fingerprints).await? {
-            let settings = &self.runner.job.settings;
-            if settings.skip_to.is_empty() && settings.skip_to_by_topic.is_empty() {
-                return Err(loss.into());
-            }
-            lock(&self.runner.status).warning = Some(loss.to_string());
+        let accepted = &self.accepted_loss.end_offsets;
+        if let Some(loss) = self
+            .reader
+            .continue_after(&mut self.fingerprints, accepted)
+            .await?
+        {
+            report_loss(&mut lock(&self.runner.status), &loss);
         }
         self.report_warning();
         Ok(())
     }
 
     fn report_warning(&mut self) {
+        if let Some(loss) = self.writer.take_loss() {
+            report_loss(&mut lock(&self.runner.status), &loss);
+        }
         if let Some(latest) = self.writer.take_warning() {
             let mut status = lock(&self.runner.status);
             status.warning = Some(add_warning(status.warning.as_deref(), shorten(&latest)));
@@ -246,11 +253,10 @@ impl<'a> Session<'a> {
         };
         let input = (Arc::clone(&self.context.topic.name), chunk.partition);
         let offsets = self.positions[&chunk.partition]..chunk.next_offset;
-        let is_accepted = !self.runner.job.settings.skip_to.is_empty();
-        let client = self.reader.client();
-        let loss = watch.check(client, &input, offsets, chunk.records.len(), is_accepted);
+        let (client, accepted) = (self.reader.client(), &self.accepted_loss);
+        let loss = watch.check(client, &input, offsets, chunk.records.len(), accepted);
         if let Some(loss) = loss.await? {
-            lock(&self.runner.status).warning = Some(loss);
+            report_loss(&mut lock(&self.runner.status), &loss);
         }
         Ok(())
     }
@@ -311,7 +317,7 @@ impl<'a> Session<'a> {
                         log_start: available.start,
                     };
                     tracing::warn!(name = self.context.spec.name, %loss, "job skipped deleted records");
-                    lock(&self.runner.status).warning = Some(loss.to_string());
+                    report_loss(&mut lock(&self.runner.status), &loss);
                 }
                 position = available.start;
             }
@@ -484,20 +490,14 @@ fn merges(spec: &JobSpec) -> bool {
 /// Resets the status of a job whose output is new.
 fn reset_progress(status: &mut JobStatus, spec: &JobSpec) {
     if matches!(spec.output, JobOutput::Sink(_)) && status.records_written > 0 {
-        status.warning = Some("the table lacks the sink's earlier commits, so the sink has started again; all instances of the service must see the same location".to_owned());
+        report_loss(
+            status,
+            &"the table lacks the sink's earlier commits, so the sink has started again; all instances of the service must see the same location",
+        );
     }
     (status.records_written, status.records_rejected) = (0, 0);
     status.records_overflowed = 0;
     status.caught_up_ms = merges(spec).then(now_ms);
-}
-
-/// Returns the first of the `current` warnings, which may be about lost records, followed by the `latest`.
-fn add_warning(current: Option<&str>, latest: String) -> String {
-    const SEPARATOR: &str = ". Also: ";
-    match current.and_then(|it| it.split(SEPARATOR).next()) {
-        Some(first) if first != latest => format!("{first}{SEPARATOR}{latest}"),
-        _ => latest,
-    }
 }
 
 fn is_of(progress: &PartitionProgress, topic: &str) -> bool {
@@ -508,9 +508,10 @@ fn is_of(progress: &PartitionProgress, topic: &str) -> bool {
 pub(crate) fn forget_topic(status: &mut JobStatus, topic: &str, event: &str) {
     let partitions = status.partitions.extract_if(.., |it| is_of(it, topic));
     let lag: i64 = partitions.map(|it| it.lag()).sum();
-    status.warning = Some(format!(
+    let loss = format!(
         "topic {topic} {event}, so its last records may be missing; the last known lag was {lag}"
-    ));
+    );
+    report_loss(status, &loss);
 }
 
 /// Sets a status's partitions of a topic, and their end offsets. A partition without progress is at its offset in `start`.
@@ -564,23 +565,4 @@ fn remedy(spec: &JobSpec) -> String {
         "buffered records keep their form when the source or the steps change, so make the destination accept it and resume the job, or correct the job and {SKIP} until those records have passed{}",
         snapshot.unwrap_or_default()
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::add_warning;
-
-    #[test]
-    fn first_and_latest_warnings_are_kept() {
-        let mut current = None;
-        for (latest, all) in [
-            ("a", "a"),
-            ("a", "a"),
-            ("b", "a. Also: b"),
-            ("c", "a. Also: c"),
-        ] {
-            current = Some(add_warning(current.as_deref(), latest.to_owned()));
-            assert_eq!(current.as_deref(), Some(all));
-        }
-    }
 }

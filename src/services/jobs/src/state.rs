@@ -18,6 +18,7 @@ use uuid::Uuid;
 
 use crate::JobError;
 use crate::counts::PendingCommits;
+use crate::loss::{AcceptedLoss, show_loss};
 
 /// A value in the jobs topic.
 pub(crate) trait Entry: Serialize + DeserializeOwned {
@@ -86,9 +87,17 @@ pub(crate) struct Settings {
     /// The same for a job with several topics, by topic ID.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) skip_to_by_topic: BTreeMap<Uuid, Offsets>,
+    /// What a user has accepted of other losses, by topic ID.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) accepted_losses: BTreeMap<Uuid, AcceptedLoss>,
 }
 
 impl Settings {
+    pub(crate) fn accepted_loss(&self, topic: Uuid) -> AcceptedLoss {
+        let accepted = self.accepted_losses.get(&topic);
+        accepted.cloned().unwrap_or_default()
+    }
+
     /// Pauses or resumes the job, and keeps its connector's state in step.
     pub(crate) fn set_target(&mut self, target: TargetState) {
         self.is_paused = target != TargetState::Running;
@@ -364,6 +373,7 @@ impl ClusterState {
             .into_iter()
             .chain(status.warning)
             .reduce(|first, second| format!("{first}; {second}"));
+        show_loss(&mut status);
         Job {
             id: job.id.to_string(),
             owner: format!("User:{}", job.definition.owner),
@@ -475,6 +485,7 @@ mod tests {
             is_paused: false,
             skip_to: Offsets::new(),
             skip_to_by_topic: BTreeMap::new(),
+            accepted_losses: BTreeMap::new(),
         });
         append(
             state,

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use tailwater_client::{Client, OffsetQuery, Tokio};
 use tailwater_source::is_uncompacted;
 
+use crate::loss::AcceptedLoss;
 use crate::{InputPartition, JobError, now_ms};
 
 /// Kafka's default `delete.retention.ms`, which is assumed without `DescribeConfigs` on the topic.
@@ -75,7 +76,7 @@ impl TombstoneWatch {
         (topic, partition): &InputPartition,
         offsets: Range<i64>,
         records: usize,
-        is_loss_accepted: bool,
+        accepted: &AcceptedLoss,
     ) -> Result<Option<String>, JobError> {
         // At offset 0, the job has no rows to delete.
         if offsets.start == 0 || offsets.end - offsets.start <= records as i64 {
@@ -97,13 +98,15 @@ impl TombstoneWatch {
             }
         };
         // Transaction markers and aborted records leave gaps too.
-        if is_recent || is_uncompacted(client, topic, *partition, offsets).await? {
+        if is_recent || is_uncompacted(client, topic, *partition, offsets.clone()).await? {
             return Ok(None);
         }
         let loss = format!(
             "the job was behind by more than delete.retention.ms of {topic}, so it may have missed deletions"
         );
-        match is_loss_accepted {
+        // The tombstones after the accepted offsets are intact until the horizon passes that time.
+        let accepted_end = accepted.end_offsets.get(partition);
+        match accepted_end > Some(&offsets.start) || accepted.time_ms > horizon_ms {
             true => Ok(Some(loss)),
             false => Err(JobError::Fatal(
                 loss + "; create it again with an empty output, or accept that by resuming it with --skip-deleted",

@@ -182,9 +182,11 @@ impl JobWriter for SinkWriter {
     }
 
     fn take_warning(&mut self) -> Option<String> {
-        let rollback = self.output.committer.take_rollback().map(Rollback::warning);
-        let other = lock(&self.decoder).warning.take();
-        merge::join_warnings([rollback, other])
+        lock(&self.decoder).warning.take()
+    }
+
+    fn take_loss(&mut self) -> Option<String> {
+        self.output.committer.take_rollback().map(Rollback::warning)
     }
 
     fn take_overflowed(&mut self) -> u64 {

@@ -270,7 +270,11 @@ impl Processor for ExternalPipeline {
             self.stored = state;
         }
         status.records_rejected += std::mem::take(&mut self.steps.rejected);
-        status.warning = self.steps.warning.take().or(status.warning.take());
+        if let Some(rejection) = self.steps.warning.take() {
+            // The source's warning may be about lost records.
+            let source = self.stored.warning.as_ref().map(|it| format!("{it}; "));
+            status.warning = Some(source.unwrap_or_default() + &rejection);
+        }
         self.steps.chain.flush(inputs, outputs, status)
     }
 

@@ -21,22 +21,32 @@ const LOOKUPS_MAX: usize = 10;
 /// The memory for the records of one lookup.
 const LOOKUP_BYTES_MAX: usize = 256 << 10;
 
-/// The fingerprint of each partition from which a record has been read.
+/// The fingerprint of each partition in which a reader has advanced.
 pub type Fingerprints = BTreeMap<i32, Fingerprint>;
 
-/// A summary of the committed records in a range of offsets. It is stored as six numbers, in the order of its fields.
+/// A summary of what was read from a partition. It is stored as six numbers, in the order of its fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "[i64; 6]", into = "[i64; 6]")]
 pub struct Fingerprint {
-    /// The offsets that were read without a gap.
+    /// The offset from which on every committed record was read. Replicas compact independently, so another may have
+    /// records where the reader found a gap. This can exceed `end`.
     start: i64,
+    /// The reader's position.
     end: i64,
-    /// The offset of the last record, and a checksum of its timestamp, key and value.
+    /// The offset of the last record or -1, and a checksum of its timestamp, key and value.
     last_offset: i64,
     checksum: i64,
-    /// The values that no record exceeds.
+    /// A leader epoch that no batch below `end` exceeds.
     leader_epoch_max: i64,
+    /// A timestamp that no committed record from `start` to `end` exceeds.
     timestamp_max_ms: i64,
+}
+
+/// What the fetches of a partition have shown, up to the reader's position or beyond. See [`Fingerprint`].
+#[derive(Clone, Copy)]
+pub(crate) struct FetchSummary {
+    start: i64,
+    leader_epoch_max: i64,
 }
 
 impl From<[i64; 6]> for Fingerprint {
@@ -74,42 +84,43 @@ fn checksum(record: &Record) -> i64 {
     digest.finalize().cast_signed()
 }
 
-/// Adds `records`, which are all that a partition has in `offsets`, to its fingerprint. After a gap, they replace
-/// it. `leader_epoch` must be at least that of the last one.
+/// Adds `records`, which are all that was read in `offsets`, to a partition's fingerprint.
 pub(crate) fn extend(
     fingerprints: &mut Fingerprints,
     partition: i32,
     offsets: Range<i64>,
     records: &[Record],
-    leader_epoch: i64,
+    fetched: FetchSummary,
 ) {
-    let earlier = fingerprints
-        .get_mut(&partition)
-        .filter(|it| (it.start..=it.end).contains(&offsets.start));
-    let Some(last) = records.last() else {
-        if let Some(earlier) = earlier {
-            earlier.end = earlier.end.max(offsets.end);
-        }
-        return;
+    let it = fingerprints
+        .entry(partition)
+        .or_insert_with(|| [0, 0, -1, 0, -1, -1].into());
+    let unread_end = if offsets.start > it.end {
+        offsets.start
+    } else {
+        0
     };
-    let (start, timestamp_ms) =
-        earlier.map_or((offsets.start, -1), |it| (it.start, it.timestamp_max_ms));
-    let timestamps = records.iter().map(|it| it.timestamp);
-    let extended = Fingerprint {
-        start,
-        end: offsets.end,
-        last_offset: last.offset,
-        checksum: checksum(last),
-        leader_epoch_max: leader_epoch,
-        timestamp_max_ms: timestamps.fold(timestamp_ms, i64::max),
-    };
-    fingerprints.insert(partition, extended);
+    it.start = it.start.max(unread_end).max(fetched.start);
+    it.leader_epoch_max = it.leader_epoch_max.max(fetched.leader_epoch_max);
+    // Offsets can be read again.
+    it.end = it.end.max(offsets.end);
+    if let Some(last) = records.last().filter(|last| last.offset > it.last_offset) {
+        (it.last_offset, it.checksum) = (last.offset, checksum(last));
+    }
+    let timestamps = records.iter().map(|record| record.timestamp);
+    it.timestamp_max_ms = timestamps.fold(it.timestamp_max_ms, i64::max);
 }
 
 impl Fingerprint {
-    /// Returns [`SourceError::Diverged`] if the offsets now have a record that was not read: another in place of the last,
-    /// one after it, or one with a higher leader epoch or timestamp. Missing records prove nothing, because of retention
-    /// and compaction.
+    /// Returns the offset below which the partition was read.
+    #[must_use]
+    pub fn end_offset(self) -> i64 {
+        self.end
+    }
+
+    /// Returns [`SourceError::Diverged`] if those offsets now have a record that cannot have been there: another in place
+    /// of the last, one after it, or one with a higher leader epoch or timestamp. Missing records prove nothing, because of
+    /// retention and compaction.
     ///
     /// # Errors
     /// Fails if the partition cannot be read.
@@ -124,47 +135,60 @@ impl Fingerprint {
             topic,
             partition,
         };
-        let (offset, next) = (self.last_offset, self.last_offset.saturating_add(1));
-        let differs = match log.record_at(offset).await? {
-            Some(record) if checksum(&record) != self.checksum => true,
-            Some(_) => self.has_unread_record(&mut log, next).await?,
-            None if is_full(log.client, topic, partition, offset..next, true).await? => true,
-            None => {
-                let start = log.start_offset().await?.max(self.start);
-                self.has_unread_record(&mut log, start).await?
-            }
-        };
+        let differs = self.differs_from(&mut log).await?;
         Ok(differs.then(|| SourceError::Diverged {
             topic: Arc::clone(topic),
             partition,
-            offset,
+            offset: self.end,
         }))
     }
 
+    async fn differs_from(self, log: &mut Lookup<'_>) -> Result<bool, SourceError> {
+        let last = self.last_offset;
+        if last >= 0 {
+            let found = log.first_records(last..self.end).await?;
+            if let Some(found) = found.filter(|it| it.records[0].offset == last) {
+                let rest = found.next_offset;
+                return Ok(self.contradicts(&found) || self.has_contradiction(log, rest).await?);
+            }
+            let is_replaced = match log.record_at(last).await? {
+                Some(uncommitted) => checksum(&uncommitted) != self.checksum,
+                None => is_full(log.client, log.topic, log.partition, last..last + 1, true).await?,
+            };
+            if is_replaced {
+                return Ok(true);
+            }
+        }
+        let start = log.start_offset().await?;
+        self.has_contradiction(log, start).await
+    }
+
     /// Bisects the offsets from `start` on for their last record, which is new if any is.
-    async fn has_unread_record(
+    async fn has_contradiction(
         self,
         log: &mut Lookup<'_>,
         start: i64,
     ) -> Result<bool, SourceError> {
-        let is_unread = |record: &Record| {
-            record.offset >= self.last_offset || record.timestamp > self.timestamp_max_ms
-        };
         let (mut rest, mut from) = (start..self.end, start);
         while !rest.is_empty() {
             match log.first_records(from..rest.end).await? {
-                Some(found)
-                    if i64::from(found.leader_epoch) > self.leader_epoch_max
-                        || found.records.iter().any(is_unread) =>
-                {
-                    return Ok(true);
-                }
+                Some(found) if self.contradicts(&found) => return Ok(true),
                 Some(found) => rest.start = found.next_offset,
                 None => rest.end = from,
             }
             from = rest.start.midpoint(rest.end);
         }
         Ok(false)
+    }
+
+    /// Returns whether the log that was read cannot have had `found`, which is below `end`.
+    fn contradicts(self, found: &Fetched) -> bool {
+        let is_new = |record: &Record| match record.offset {
+            offset if offset == self.last_offset => checksum(record) != self.checksum,
+            offset if offset < self.start => false,
+            offset => offset > self.last_offset || record.timestamp > self.timestamp_max_ms,
+        };
+        i64::from(found.leader_epoch) > self.leader_epoch_max || found.records.iter().any(is_new)
     }
 }
 
@@ -292,11 +316,12 @@ impl DivergenceWatch {
         }
     }
 
-    /// Returns a leader epoch that none of the records that were fetched from a partition exceeds.
-    pub(crate) fn leader_epoch_max(&self, partition: i32) -> i64 {
-        self.last
-            .get(&partition)
-            .map_or(-1, |it| it.leader_epoch_max)
+    /// Returns `None` before a partition's first fetch.
+    pub(crate) fn summary(&self, partition: i32) -> Option<FetchSummary> {
+        self.last.get(&partition).map(|it| FetchSummary {
+            start: it.start,
+            leader_epoch_max: it.leader_epoch_max,
+        })
     }
 
     pub(crate) fn note_response(&mut self) {
@@ -324,12 +349,18 @@ impl DivergenceWatch {
             {
                 return Err(error);
             }
-            // A partition can be read again from an earlier offset.
-            let epoch = self
-                .leader_epoch_max(partition)
-                .max(fetched.leader_epoch.into());
+            let summary = FetchSummary {
+                start: fetched.uncompacted_from,
+                leader_epoch_max: fetched.leader_epoch.into(),
+            };
             let offsets = starts[&partition]..fetched.next_offset;
-            extend(&mut self.last, partition, offsets, &fetched.records, epoch);
+            extend(
+                &mut self.last,
+                partition,
+                offsets,
+                &fetched.records,
+                summary,
+            );
             // Otherwise the comparisons of many partitions would count as a stall, and repeat with every fetch.
             self.note_response();
         }
@@ -341,39 +372,71 @@ impl DivergenceWatch {
 mod tests {
     use super::*;
 
-    /// Returns the stored form, without the checksum, after reading each range with its offsets and timestamps.
-    fn fingerprint_after(reads: &[(Range<i64>, &[(i64, i64)])]) -> Option<[i64; 5]> {
-        let mut all = Fingerprints::new();
-        for (offsets, records) in reads {
-            let records = Vec::from_iter(records.iter().map(|&(offset, timestamp)| Record {
-                offset,
-                timestamp,
-                ..Record::default()
-            }));
-            extend(&mut all, 0, offsets.clone(), &records, 7);
+    /// Returns a fetch of records with these offsets and timestamps.
+    fn fetched(records: &[(i64, i64)], next_offset: i64, leader_epoch: i32) -> Fetched {
+        let record = |&(offset, timestamp)| Record {
+            offset,
+            timestamp,
+            ..Record::default()
+        };
+        Fetched {
+            topic: "orders".into(),
+            partition: 0,
+            records: records.iter().map(record).collect(),
+            undecodable: Vec::new(),
+            next_offset,
+            end_offset: next_offset,
+            leader_epoch,
+            uncompacted_from: 0,
         }
-        let [start, end, last, _, epoch, timestamp] = (*all.get(&0)?).into();
-        Some([start, end, last, epoch, timestamp])
+    }
+
+    /// Returns the fingerprint after fetches from these offsets.
+    fn fingerprint(fetches: &[(i64, Fetched)]) -> Fingerprint {
+        let mut all = Fingerprints::new();
+        for (start, it) in fetches {
+            let summary = FetchSummary {
+                start: it.uncompacted_from,
+                leader_epoch_max: it.leader_epoch.into(),
+            };
+            extend(&mut all, 0, *start..it.next_offset, &it.records, summary);
+        }
+        all[&0]
     }
 
     #[test]
-    fn adjacent_ranges_extend_a_fingerprint() {
-        assert_eq!(fingerprint_after(&[(0..2, &[])]), None);
-        assert_eq!(
-            fingerprint_after(&[(2..5, &[(2, 90), (3, 10)]), (5..6, &[(5, 20)]), (6..9, &[])]),
-            Some([2, 9, 5, 7, 90])
-        );
+    fn only_records_that_cannot_have_been_read_contradict_a_fingerprint() {
+        let read = fingerprint(&[
+            (2, fetched(&[(2, 90), (3, 10)], 5, 7)),
+            (5, fetched(&[(5, 20)], 6, 7)),
+            (2, fetched(&[(2, 90)], 3, 7)),
+            (6, fetched(&[], 9, 8)),
+        ]);
+        for (record, epoch, is_new) in [
+            ((1, 99), 7, false),
+            ((2, 90), 7, false),
+            ((5, 20), 8, false),
+            ((5, 20), 9, true),
+            ((5, 21), 7, true),
+            ((4, 91), 7, true),
+            ((6, 20), 7, true),
+        ] {
+            let found = fetched(&[record], 9, epoch);
+            assert_eq!(read.contradicts(&found), is_new, "{record:?}, {epoch}");
+        }
     }
 
     #[test]
-    fn fingerprint_never_covers_offsets_that_were_not_read() {
-        assert_eq!(
-            fingerprint_after(&[(0..1, &[(0, 90)]), (4..5, &[])]),
-            Some([0, 1, 0, 7, 90])
-        );
-        assert_eq!(
-            fingerprint_after(&[(0..1, &[(0, 90)]), (4..5, &[(4, 10)])]),
-            Some([4, 5, 4, 7, 10])
-        );
+    fn offsets_that_were_compacted_or_skipped_may_have_any_record_of_an_old_epoch() {
+        let compacted = Fetched {
+            uncompacted_from: 4,
+            ..fetched(&[(0, 10)], 6, 7)
+        };
+        let skipping = [(0, fetched(&[(0, 10)], 1, 7)), (4, fetched(&[], 6, 7))];
+        for read in [fingerprint(&[(0, compacted)]), fingerprint(&skipping)] {
+            assert!(!read.contradicts(&fetched(&[(3, 99)], 4, 7)));
+            assert!(read.contradicts(&fetched(&[(3, 10)], 4, 8)));
+            assert!(read.contradicts(&fetched(&[(4, 10)], 5, 7)));
+        }
     }
 }

@@ -41,14 +41,14 @@ pub enum SourceError {
     },
     /// The log was truncated, and has grown again.
     #[error(
-        "{topic}-{partition} differs from what was read up to offset {offset}: the log has been truncated and has grown again, so the records that replace the lost ones were not read"
+        "{topic}-{partition} differs from what was read before offset {offset}: the log has been truncated and has grown again, so the records that replace the lost ones were not read"
     )]
     Diverged {
         /// The topic.
         topic: Arc<str>,
         /// The partition.
         partition: i32,
-        /// The offset of the last record that was read.
+        /// The reader's position.
         offset: i64,
     },
     /// The broker does not return a record that it has, as while tiered storage is down.

@@ -78,32 +78,34 @@ impl TopicReader {
         }
     }
 
-    /// Makes fetches fail with [`SourceError::Diverged`] if the log has replaced the `last` records or any that are read
-    /// later. Those that it has replaced already are removed from `last`, and the error for one of them is returned.
+    /// Makes fetches fail with [`SourceError::Diverged`] if the log replaces records of the `fingerprints`, or any that are
+    /// read later. If it has already, and their end offset is accepted, removes that fingerprint and returns the error.
     ///
     /// # Errors
-    /// Fails if a partition cannot be read.
+    /// Fails if a fingerprint that differs ends above its partition's entry in `accepted_ends`, or cannot be compared.
     pub async fn continue_after(
         &mut self,
-        last: &mut Fingerprints,
+        fingerprints: &mut Fingerprints,
+        accepted_ends: &Offsets,
     ) -> Result<Option<SourceError>, SourceError> {
         let mut divergence = None;
-        last.retain(|partition, _| self.topic.partitions.contains_key(partition));
-        for (partition, record) in last.clone() {
-            let found = record.divergence(self.consumer.client(), &self.topic.name, partition);
+        fingerprints.retain(|partition, _| self.topic.partitions.contains_key(partition));
+        for (partition, read) in fingerprints.clone() {
+            let found = read.divergence(self.consumer.client(), &self.topic.name, partition);
             if let Some(error) = Box::pin(found).await? {
-                last.remove(&partition);
+                if accepted_ends.get(&partition) < Some(&read.end_offset()) {
+                    return Err(error);
+                }
+                fingerprints.remove(&partition);
                 divergence = Some(error);
             }
         }
-        self.watch = Some(DivergenceWatch::new(last.clone()));
+        self.watch = Some(DivergenceWatch::new(fingerprints.clone()));
         Ok(divergence)
     }
 
-    /// Adds `records`, which are all that this reader has returned for `offsets` of a partition, to `fingerprints`.
-    ///
-    /// # Panics
-    /// Unless [`TopicReader::continue_after`] was called before they were read.
+    /// Adds `records`, which are all that this reader has returned for `offsets` of a partition, to `fingerprints`. Has no
+    /// effect without [`TopicReader::continue_after`].
     pub fn extend_fingerprint(
         &self,
         fingerprints: &mut Fingerprints,
@@ -111,9 +113,10 @@ impl TopicReader {
         offsets: Range<i64>,
         records: &[Record],
     ) {
-        let watch = self.watch.as_ref().expect("the reader compares the log");
-        let leader_epoch = watch.leader_epoch_max(partition);
-        continuity::extend(fingerprints, partition, offsets, records, leader_epoch);
+        let fetched = self.watch.as_ref().and_then(|it| it.summary(partition));
+        if let Some(fetched) = fetched.filter(|_| !offsets.is_empty()) {
+            continuity::extend(fingerprints, partition, offsets, records, fetched);
+        }
     }
 
     /// Returns the underlying client.

@@ -96,5 +96,6 @@ async fn fetch(caller: &Caller, topic: &Arc<str>, range: &ReadRange) -> Result<F
         next_offset: next,
         end_offset: end,
         leader_epoch: -1,
+        uncompacted_from: next,
     })
 }

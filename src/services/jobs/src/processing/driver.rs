@@ -21,6 +21,7 @@ use super::{
 };
 use crate::dead_letters::{DeadLetterOrigin, TRANSACTION_TIMEOUT};
 use crate::job_type::connect;
+use crate::loss::report_loss;
 use crate::tombstones::TombstoneWatch;
 use crate::{JobError, SettingsLoader, now_ms, shorten};
 
@@ -266,7 +267,7 @@ impl<'a> Driver<'a> {
                         offset,
                         log_start: available.start,
                     };
-                    self.checkpoint.status.warning = Some(loss.to_string());
+                    report_loss(&mut self.checkpoint.status, &loss);
                 }
             }
             self.check_tombstones(name, positions != topic.end_offsets())
@@ -277,10 +278,9 @@ impl<'a> Driver<'a> {
                 .fingerprints
                 .entry(name.clone())
                 .or_default();
-            match self.inputs.reader(name).continue_after(last).await? {
-                Some(loss) if input.skip_to.is_empty() => return Err(loss.into()),
-                Some(loss) => self.checkpoint.status.warning = Some(loss.to_string()),
-                None => {}
+            let (reader, accepted) = (self.inputs.reader(name), &input.accepted_loss.end_offsets);
+            if let Some(loss) = reader.continue_after(last, accepted).await? {
+                report_loss(&mut self.checkpoint.status, &loss);
             }
         }
         Ok(())
@@ -306,14 +306,15 @@ impl<'a> Driver<'a> {
             let loss = format!(
                 "the job was stopped for longer than delete.retention.ms of {topic}, so it may have missed deletions"
             );
+            let accepted_ms = self.context.setup.inputs[topic].accepted_loss.time_ms;
             if self.processor.needs_tombstones(topic)
-                && self.context.setup.inputs[topic].skip_to.is_empty()
+                && Some(accepted_ms) < self.checkpoint.status.last_commit_ms
             {
                 return Err(JobError::Fatal(
                     loss + "; create it again, or accept that by resuming it with --skip-deleted",
                 ));
             }
-            self.checkpoint.status.warning = Some(loss);
+            report_loss(&mut self.checkpoint.status, &loss);
         }
         Ok(())
     }
@@ -336,12 +337,14 @@ impl<'a> Driver<'a> {
             if self.processor.needs_tombstones(&input.0) {
                 let offsets = self.inputs.position(input)..*end;
                 let records = fetched.iter().map(|it| it.1.len()).sum();
-                let is_accepted = !setups[&*input.0].skip_to.is_empty();
+                let accepted = &setups[&*input.0].accepted_loss;
                 let client = &mut self.inputs.client;
                 let loss = self
                     .tombstones
-                    .check(client, input, offsets, records, is_accepted);
-                status.warning = loss.await?.or(status.warning.take());
+                    .check(client, input, offsets, records, accepted);
+                if let Some(loss) = loss.await? {
+                    report_loss(status, &loss);
+                }
             }
         }
         Ok(())
@@ -525,9 +528,10 @@ impl<'a> Driver<'a> {
         status.records_written += std::mem::take(&mut self.outputs.written);
         for (name, id) in std::mem::replace(output_ids, self.outputs.topic_ids()) {
             if output_ids.get(&name).is_some_and(|it| *it != id) {
-                status.warning = Some(format!(
+                let loss = format!(
                     "topic {name} was deleted and created again, so it lacks the job's earlier records"
-                ));
+                );
+                report_loss(status, &loss);
             }
         }
         let (offsets, mut outcome) = (self.inputs.positions(), Ok(()));

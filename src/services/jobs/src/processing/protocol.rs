@@ -8,6 +8,7 @@ use tailwater_analytics_api::{JobSpec, JobStatus};
 use tailwater_source::Offsets;
 use uuid::Uuid;
 
+use crate::loss::AcceptedLoss;
 use crate::{JobError, Secrets, WorkerLogin};
 
 /// The operator's limits on each processor.
@@ -54,6 +55,7 @@ pub(super) struct InputSetup {
     pub(super) start: Offsets,
     /// The offsets below which the loss of deleted records is accepted.
     pub(super) skip_to: Offsets,
+    pub(super) accepted_loss: AcceptedLoss,
 }
 
 #[derive(Serialize, Deserialize)]

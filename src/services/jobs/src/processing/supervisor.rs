@@ -18,6 +18,7 @@ use uuid::Uuid;
 use super::protocol::{FromWorker, InputSetup, ToWorker};
 use super::{ProcessorSetup, provision};
 use crate::login::OwnerLogin;
+use crate::loss::show_loss;
 use crate::runner::Runner;
 use crate::{JobError, WorkerLogin, lineage, now_ms, topics};
 
@@ -109,6 +110,7 @@ async fn setup(runner: &Runner, login: &mut OwnerLogin) -> Result<ProcessorSetup
                 id,
                 start: job.definition.start_in(id),
                 skip_to,
+                accepted_loss: settings.accepted_loss(id),
             },
         );
     }
@@ -194,6 +196,7 @@ impl Supervisor<'_> {
         if let buffer @ Some(_) = spec.buffer_topic(self.runner.job.id) {
             new.partitions
                 .extend(status.partitions.extract_if(.., |it| it.topic == buffer));
+            show_loss(&mut new);
             new = JobStatus {
                 before_buffer: Some((new.records_rejected, new.warning)),
                 source: new.source,

@@ -265,6 +265,7 @@ mod tests {
             next_offset: 0,
             end_offset: 0,
             leader_epoch: -1,
+            uncompacted_from: 0,
         }
     }
 
