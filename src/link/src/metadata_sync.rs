@@ -340,7 +340,8 @@ impl MetadataSync<'_> {
             it.name == "cleanup.policy" && it.value.iter().any(|it| it.contains("compact"))
         });
         let counts = |entry: &ConfigEntry| {
-            entry.is_set
+            // The source's default for this key belongs with its replication factor, which a mirror does not get either.
+            (entry.is_set && (entry.is_override || entry.name != "min.insync.replicas"))
                 // Even as the source's default, it decides whether a tombstone may have been missed.
                 || (is_compacted && entry.name == "delete.retention.ms")
                 || RETAIN_ALL_CONFIGS

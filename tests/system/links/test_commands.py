@@ -2,6 +2,7 @@
 import json
 
 import pytest
+from confluent_kafka.admin import ConfigResource, ConfigSource
 from confluent_kafka.admin import NewTopic
 
 from system.harness.cluster import StableCluster
@@ -49,6 +50,29 @@ def test_link_is_corrected_paused_and_deleted(east, west):
     links(west, "delete", "-y")
     assert west.cli.rows("links", "list") == east.cli.rows("links", "list") == []
     wait_for_records(west, "first", "second")
+
+
+def test_verify_accepts_later_records_on_a_source_that_mirrors_them(east, west):
+    mirror(west, east)
+    links(west, "switchover")
+    write(west, "second")
+    wait_for_records(east, "first", "second")
+    assert [row["status"] for row in links(west, "verify")] == ["equal"]
+
+
+def test_min_insync_replicas_is_copied_only_from_a_topic(new):
+    east, west = new("east").configure({"min.insync.replicas": 3, "message.max.bytes": 5000}).start(), new("west").start()
+    east.topic(name="orders")
+    east.topic(name="orders.own", configs={"min.insync.replicas": "2"})
+    mirror(west, east)
+    west.wait("both topics are mirrored", lambda: len(west.node.partitions()) >= 2)
+
+    def overrides(topic):
+        resource = ConfigResource("topic", topic)
+        return {name: it.value for name, it in west.admin.describe_configs([resource])[resource].result().items() if it.source == ConfigSource.DYNAMIC_TOPIC_CONFIG.value}
+
+    assert "min.insync.replicas" not in overrides("orders") and overrides("orders")["max.message.bytes"] == "5000"
+    assert overrides("orders.own")["min.insync.replicas"] == "2"
 
 
 def test_mirrors_are_marked_until_their_one_promotion(east, west):

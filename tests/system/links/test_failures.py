@@ -1,5 +1,6 @@
 """Interrupted switchovers, failovers, and sources that lose records."""
 import contextlib
+import json
 import shutil
 import threading
 
@@ -163,8 +164,8 @@ def test_way_back_after_a_failover(east, west):
     write(west, "west")
     east.start()
     links(west, "switchover", status=1, says="writable on both")
-    [row] = links(west, "verify")
-    assert (row["to"], row["lag"]) == (1, 1)
+    [row] = json.loads(links(west, "verify", "--format", "json", status=1))
+    assert (row["to"], row["lag"], row["status"]) == (1, 1, "lacks the source's offsets from 1")
     saved = east.cli.run("consume", "orders", "-p", 0, "-o", row["to"], "--format", "jsonl")
     west.cli.run("produce", "orders", "-p", 0, "--input", "jsonl", stdin=saved)
     east.delete_topic("orders")

@@ -14,7 +14,7 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use serde_json::json;
 use tailwater_client::{Client, Config, Consumer, OffsetQuery, Record, Thread, block_on};
-use tailwater_metadata::link::{LinkAction, TopicState, TopicStatus};
+use tailwater_metadata::link::{LinkAction, SOURCE_CONFIG, TopicState, TopicStatus};
 use tailwater_record::{BatchHeader, batches, computed_crc};
 use tailwater_settings::client::{BlockingClient, Target};
 use tailwater_terminal::table::{Column, Row};
@@ -46,7 +46,7 @@ const COLUMNS: [Column; 7] = [
     Column("lag", "offsets at the source beyond the compared range"),
     Column(
         "status",
-        "equal, equal by key (compacted topics), or the first offset that differs",
+        "equal, equal by key (compacted topics), or the first offset that differs or will never be mirrored",
     ),
 ];
 
@@ -116,6 +116,8 @@ fn compare_topic(
         TopicState::Promoted => topic.handovers.len() as i32,
         _ => topic.partitions.len() as i32,
     };
+    // After a switchover that has reversed the link, the source's later records come from here.
+    let is_disconnected = topic.state == TopicState::Promoted && !source_side.is_mirror()?;
     let progress = Progress::steps(
         "comparing",
         (f64::from(copied) * STEPS_PER_PARTITION) as u64,
@@ -140,9 +142,11 @@ fn compare_topic(
         if promoted_at.is_none() && (mirror.start > source.start || mirror.end < source.start) {
             difference = Some(source.start.min(mirror.start));
         }
-        differing += usize::from(difference.is_some());
+        let is_incomplete = is_disconnected && source.end > both.end;
+        differing += usize::from(difference.is_some() || is_incomplete);
         let outcome = match difference {
             Some(offset) => format!("differs at offset {offset}"),
+            None if is_incomplete => format!("lacks the source's offsets from {}", both.end),
             None if by_key => "equal by key".to_owned(),
             None => "equal".to_owned(),
         };
@@ -244,6 +248,11 @@ impl Side {
             config,
             client,
         })
+    }
+
+    fn is_mirror(&mut self) -> anyhow::Result<bool> {
+        let configs = block_on(self.client.configs(&self.topic))?;
+        Ok(configs.iter().any(|it| it.name == SOURCE_CONFIG))
     }
 
     fn offsets(&mut self, index: i32) -> anyhow::Result<Range<i64>> {
