@@ -37,7 +37,7 @@ const COLUMNS: [Column; 8] = [
 ];
 
 /// The limit of every restore from journals.
-const UNVERIFIED_END: &str = "the end of diskless topics is unverified: the bucket does not show whether something else has deleted its newest journal objects";
+const UNVERIFIED_END: &str = "the end of diskless topics is unverified: the bucket does not show whether something else has deleted its newest journal objects. If their cluster still runs, `tailwater verify URL -b HOST:PORT` finds out";
 
 /// The arguments of `restore`.
 #[derive(Debug, Args)]

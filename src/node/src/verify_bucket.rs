@@ -123,7 +123,7 @@ fn print_text(findings: &Findings) {
     match (findings.problem_count(), findings.unverified_topics.len()) {
         (0, 0) => print_line!("no problems found"),
         (0, _) => print_line!(
-            "the objects are intact, but only the running cluster knows whether the newest are missing; pass -b, as a user with Describe and DescribeConfigs on these topics"
+            "the objects are intact, but only the running cluster knows whether the newest are missing; name it with -b HOST:PORT"
         ),
         _ => {}
     }
@@ -136,10 +136,6 @@ async fn check(
     target: &Target,
 ) -> anyhow::Result<Findings> {
     let cluster_id = choose_cluster(&config, cluster_id).await?;
-    let watermarks = match target.is_explicit() {
-        true => HighWatermarks::load(target, cluster_id)?,
-        false => HighWatermarks::default(),
-    };
     let bucket = Bucket::new(config, cluster_id);
     let (mut empty_topics, mut diskless) = (Vec::new(), Vec::new());
     let backup_problem = match load_metadata(&bucket).await {
@@ -156,6 +152,10 @@ async fn check(
         Err(BackupError::Remote(RemoteError::Corrupt { .. } | RemoteError::Missing { .. })) => None,
         Err(error @ BackupError::Invalid { .. }) => Some(error.to_string()),
         Err(error) => return Err(error.into()),
+    };
+    let watermarks = match target.is_explicit() {
+        true => HighWatermarks::load(target, cluster_id)?,
+        false => HighWatermarks::default(),
     };
     // A topic leaves the backup before its objects are deleted, which may happen during the check.
     let is_deleted = async |topic| matches!(load_metadata(&bucket).await, Ok(Some((_, state))) if state.image().topic_by_id(topic).is_none());
@@ -180,12 +180,22 @@ async fn check(
             backup_problems.extend(problems);
         }
     }
-    let unverified = diskless.iter().filter(|it| !watermarks.contains(it.id));
+    let mut unverified_topics = Vec::new();
+    for topic in diskless.iter().filter(|it| !watermarks.contains(it.id)) {
+        let name = topic.name.to_string();
+        if !target.is_explicit() {
+            unverified_topics.push(name);
+        } else if HighWatermarks::is_hidden(target, &name, topic.id)? {
+            backup_problems.push(format!(
+                "diskless topic {name} cannot be compared with the cluster without Describe and DescribeConfigs on it"
+            ));
+        }
+    }
     Ok(Findings {
         report,
         backup_problems,
         empty_topics,
-        unverified_topics: unverified.map(|it| it.name.to_string()).collect(),
+        unverified_topics,
     })
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
-use tailwater_client::{Error, OffsetQuery, Topic, block_on};
+use tailwater_client::{Error, ErrorCode, OffsetQuery, Topic, block_on};
 use tailwater_settings::client::{BlockingClient, Target};
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
@@ -48,6 +48,14 @@ impl HighWatermarks {
         Ok(Self(topics.collect()))
     }
 
+    /// Returns whether a topic that [`Self::load`] has omitted may exist, because the user lacks a permission. Blocks.
+    pub(crate) fn is_hidden(target: &Target, name: &str, id: Uuid) -> anyhow::Result<bool> {
+        let cluster = block_on(target.connect()?.describe(Some(&[name])))?;
+        let denied = ErrorCode::TopicAuthorizationFailed.code();
+        let topic = cluster.topics.get(name);
+        Ok(topic.is_some_and(|it| it.id == id || it.error == denied))
+    }
+
     /// Returns whether the cluster has shown a topic.
     pub(crate) fn contains(&self, topic: Uuid) -> bool {
         self.0.contains_key(&topic)
@@ -72,7 +80,7 @@ impl HighWatermarks {
                 let end = end.copied().unwrap_or(0);
                 if end < high_watermark {
                     add(format!(
-                        "the bucket lacks the acknowledged offsets {end} to {} of {name}-{index}; put its journal objects back, or copy the records before its leader changes",
+                        "the bucket lacks the acknowledged offsets {end} to {} of {name}-{index}; put the journal objects back, or copy the records with `tailwater consume` before any broker restarts",
                         high_watermark - 1
                     ));
                 }
