@@ -330,7 +330,9 @@ impl FindHanging {
             );
         }
         if client.is_some() {
-            notice!("no hanging transaction is older than {age}");
+            notice!(
+                "no hanging transaction is older than {age}; `tailwater transactions list` shows the open ones, which block consumers too"
+            );
         }
         Ok(())
     }

@@ -27,6 +27,7 @@ const MECHANISM_CHARS_MAX: usize = 20;
 
 const MALFORMED: &str = "the SASL message is malformed";
 const INVALID_CREDENTIALS: &str = "unknown user or wrong password";
+const WRONG_CLUSTER_SECRET: &str = "the peer has a different cluster secret";
 const REVOKED: &str = "the credential was changed or revoked during the exchange";
 
 /// A failed authentication.
@@ -382,11 +383,12 @@ fn finish_scram(
 ) -> Result<(Identity, Vec<u8>), &'static str> {
     let verified = if matches!(source, CredentialSource::ClusterSecret) {
         let mut accounts = listener.peer_accounts.iter();
-        accounts.find_map(|account| exchange.finish_as(account, message).ok())
+        let found = accounts.find_map(|account| exchange.finish_as(account, message).ok());
+        found.ok_or(WRONG_CLUSTER_SECRET)
     } else {
-        exchange.finish(message).ok()
+        exchange.finish(message).or(Err(INVALID_CREDENTIALS))
     };
-    let (principal, last) = verified.ok_or(INVALID_CREDENTIALS)?;
+    let (principal, last) = verified?;
     let mut identity = Identity {
         principal,
         expires_ms: None,

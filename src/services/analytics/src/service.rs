@@ -77,7 +77,7 @@ impl Service for AnalyticsService {
         });
         let directory = |path: &str| match Path::new(path).is_dir() {
             true => Ok(PathBuf::from(path)),
-            false => Err("not a directory".to_owned()),
+            false => Err("expected an existing directory".to_owned()),
         };
         let secrets = settings.parse("analytics-secrets-dir", directory);
         let in_data_dir = context.data_dir.map(|parent| parent.join(self.name()));
