@@ -1,4 +1,5 @@
 """The statements, lookups, bad input and uses of materialized views."""
+import itertools
 import json
 import os
 import random
@@ -147,11 +148,13 @@ def test_full_state_disk(broker, service, views, cleanup):
     (state := service.directory / "state").mkdir(parents=True, exist_ok=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", state], check=True)
     cleanup.callback(subprocess.run, ["umount", "--lazy", state])
-    broker.produce(topic := broker.topic(), [{"k": f"{n:0500}"} for n in range(3000)])
+    rows = ({"k": f"{n:0500}"} for n in itertools.count())
+    broker.produce(topic := broker.topic(), itertools.islice(rows, 3000))
     name = views.create(sql=f"SELECT k, count(*) FROM {topic} GROUP BY k")
-    views.wait_for_state(name, "retrying", "No space left")
+    # The store keeps changes in memory until a later commit syncs them, so the view needs further records.
+    views.wait(name, lambda status: "No space left" in (status["error"] or "") and status["state"] == "retrying" or broker.produce(topic, [next(rows)]))
     subprocess.run(["mount", "-o", "remount,size=200m", state], check=True)
-    assert [count for _, count in views.rows(name)] == [1] * 3000
+    assert [count for _, count in views.rows(name)] == [1] * len(broker.consume(topic))
 
 
 def test_crdts_converge_under_any_order_and_duplication(broker, views, queries):
