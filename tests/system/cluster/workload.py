@@ -118,7 +118,7 @@ class Application:
     def check(self):
         if self.process.poll() is not None:
             self.restarts += 1
-            assert self.restarts <= 3, f"{self.name} keeps exiting"
+            assert self.restarts <= 3, f"{self.name} keeps exiting without progress"
             self.cluster.say(f"{self.name} exited with status {self.process.returncode}; restarting it")
             self._start()
 
@@ -132,6 +132,7 @@ class Workload:
             cluster.create_topic(topic, PARTITIONS)
             self.readers[topic] = TopicReader(cluster, topic)
         self.producers = [SequenceProducer(cluster, name) for name in PRODUCERS]
+        cluster.cleanup.callback(self._kill_clients)
         if not producers_only:
             self.groups = [self._start_group(protocol) for protocol in ("classic", "consumer")]
             self.applications = [
@@ -141,6 +142,11 @@ class Workload:
         cluster.monitors += [each.check for each in (*self.producers, *self.applications, *self.readers.values())]
         self.wait_for_progress()
         cluster.say("all clients are running")
+
+    def _kill_clients(self):
+        members = [process for group in self.groups for process in group.members.values()]
+        for process in [*members, *(each.process for each in (*self.producers, *self.applications))]:
+            process.kill()
 
     def _start_group(self, protocol):
         known = clients(self.cluster.bootstrap, SCRATCH / "classes" / "java")
@@ -180,6 +186,8 @@ class Workload:
 
         self.wait_for_acknowledgements()
         self._wait_for_growth(counters)
+        for application in self.applications:
+            application.restarts = 0
 
     def finish(self):
         """Stops the clients, and checks their results."""

@@ -1,0 +1,164 @@
+"""Three nodes with every service, under mixed load and kills, for ENDURANCE_MINUTES.
+
+A kill would hide a leak, so one node keeps running until the end. Its memory and descriptors must level off, as must
+the disk use of all nodes.
+"""
+import contextlib
+import itertools
+import os
+import signal
+import statistics
+import time
+from collections import defaultdict
+from pathlib import Path
+
+import pytest
+from services_cases import services_process
+
+from system.analytics.postgres import Postgres
+from system.cluster import faults, replicas
+from system.cluster.services_workload import ServicesWorkload
+from system.cluster.workload import Workload, start_thread
+from system.harness.cluster import Cluster, Standalone
+
+DURATION_S = 60 * float(os.environ.get("ENDURANCE_MINUTES", 0))
+FAULT_INTERVAL_S, SAMPLE_INTERVAL_S = 60, 5
+MIB = 1 << 20
+# These topics take enough records to reach their retention within minutes. Their values are the `--storage-mode`.
+BULK_TOPICS = {"bulk-local": "local", "bulk-hybrid": "hybrid", "bulk-diskless": "diskless"}
+BULK_RECORDS_PER_S = 50
+# A resource has levelled off if its median in the last third of the run exceeds that in the second by at most a tenth,
+# plus this amount.
+ALLOWANCES = {"memory": 8 * MIB, "descriptors": 8, "disk": 8 * MIB}
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(DURATION_S + 1800), pytest.mark.skipif(not DURATION_S, reason="ENDURANCE_MINUTES is not set")]
+
+
+class SmallCluster(Cluster):
+    """Nodes whose caches and WALs are full within minutes."""
+
+    memory, wal_size = "256MiB", "32MiB"
+
+
+def process_tree(pid):
+    children = [int(child) for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split()]
+    return [pid, *(each for child in children for each in process_tree(child))]
+
+
+def anonymous_bytes(pid):
+    status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    return int(status.get("RssAnon", "0").split()[0]) << 10
+
+
+def disk_bytes(directory, ignored=()):
+    total = 0
+    for parent, directories, files in os.walk(directory):
+        directories[:] = set(directories) - set(ignored)
+        for file in files:
+            with contextlib.suppress(FileNotFoundError):
+                total += Path(parent, file).stat().st_blocks * 512
+    return total
+
+
+class Resources:
+    """Samples of what `survivor` and its services use, and of all disks."""
+
+    def __init__(self, cluster, survivor):
+        self.cluster, self.survivor, self.samples = cluster, survivor, defaultdict(list)
+        self.services = services_process(survivor)
+        # The checks need every record of the other topics.
+        bounded = (*BULK_TOPICS, "_")
+        self.ignored = {str(it["topic_id"]) for it in survivor.metadata()["topics"] if not it["name"].startswith(bounded)}
+
+    def sample(self):
+        broker = self.survivor.process.pid
+        # A worker may exit meanwhile.
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            found = {("disk", "the bucket"): disk_bytes(self.cluster.work / "bucket", self.ignored)}
+            found |= {("disk", str(node)): disk_bytes(node.data, self.ignored) for node in self.cluster.nodes.values()}
+            for name, pids in (("the broker", [broker]), ("the services process", [self.services]), ("its workers", process_tree(self.services)[1:])):
+                found["memory", name] = sum(map(anonymous_bytes, pids))
+                found["descriptors", name] = sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in pids)
+            for key, value in found.items():
+                self.samples[key].append(value)
+        assert services_process(self.survivor) == self.services, "the services process has exited"
+
+    def check(self):
+        growing = []
+        for (resource, owner), values in sorted(self.samples.items()):
+            medians = [statistics.median(values[len(values) * part // 3 : len(values) * (part + 1) // 3]) for part in range(3)]
+            unit = 1 if resource == "descriptors" else MIB
+            line = f"{resource} of {owner} in each third: {', '.join(f'{it / unit:.0f}' for it in medians)}{' MiB' * (unit == MIB)}"
+            self.cluster.say(line)
+            growing += [line] * (medians[2] > medians[1] * 1.1 + ALLOWANCES[resource])
+        assert not growing
+
+
+def start_bulk_load(cluster, stopping):
+    """Returns a function that checks, after `stopping` is set, that no delivery has failed."""
+    for name, mode in BULK_TOPICS.items():
+        configs = ["segment.bytes=1048576", "retention.ms=120000", *["local.retention.ms=30000"] * (mode != "local")]
+        cluster.command("topics", "create", name, "-p", 3, "--storage-mode", mode, *(f"--config={it}" for it in configs))
+    producers, errors = {name: cluster.producer({"message.timeout.ms": 0, "linger.ms": 100}) for name in BULK_TOPICS}, []
+
+    def run():
+        while not stopping.wait(0.2):
+            for (name, producer), _ in itertools.product(producers.items(), range(BULK_RECORDS_PER_S // 5)):
+                producer.produce(name, os.urandom(2000), os.urandom(4), on_delivery=lambda error, _: error and errors.append(error))
+                producer.poll(0)
+
+    def check():
+        thread.join()
+        assert [it.flush(240) for it in producers.values()] == [0] * len(producers) and not errors
+
+    thread = start_thread(run)
+    return check
+
+
+def shorten_internal_segments(cluster):
+    """With their default segments, these topics would take more than the run to be compacted."""
+    for topic in cluster.running()[0].metadata()["topics"]:
+        if topic["name"][0] == "_":
+            cluster.command("configs", "set", "--topic", topic["name"], f"segment.bytes={MIB}")
+
+
+def kill_node(cluster, workload, node):
+    faults.inject(cluster, workload, faults.killed, "a node", node)
+
+
+def kill_services(cluster, _workload, node):
+    cluster.say(f"the services process of {node} is killed")
+    os.kill(services_process(node), signal.SIGKILL)
+
+
+def test_nothing_is_lost_and_resources_level_off(deploy, cleanup):
+    hub, cluster = cleanup.enter_context(deploy("hub", Standalone)).enable_acls().start(), cleanup.enter_context(deploy("endurance", SmallCluster))
+    cluster.configure({"log.retention.check.interval.ms": 10_000, "offsets.topic.num.partitions": 3, "transaction.state.log.num.partitions": 3})
+    (bucket := cluster.work / "bucket").mkdir()
+    survivor, *victims = cluster.add_voters("--remote-storage", bucket.as_uri(), "--remote-sweep-interval", "30s")
+    services = ServicesWorkload(cluster, hub, cleanup.enter_context(Postgres(wal_level="logical")))
+    for node in cluster.nodes.values():
+        node.start()
+    cluster.wait_until_replicated()
+    check_bulk_load = start_bulk_load(cluster, services.stopping)
+    services.start()
+    workload = Workload(cluster)
+    shorten_internal_segments(cluster)
+
+    resources, end = Resources(cluster, survivor), time.monotonic() + DURATION_S
+    kills = itertools.cycle(itertools.product((kill_node, kill_services), victims))
+    while time.monotonic() < end:
+        kill, node = next(kills)
+        kill(cluster, workload, node)
+        services.wait_for_progress()
+        for _ in range(FAULT_INTERVAL_S // SAMPLE_INTERVAL_S):
+            time.sleep(SAMPLE_INTERVAL_S)
+            resources.sample()
+
+    replicas.restart_all(cluster)
+    workload.wait_for_progress()
+    services.wait_for_progress()
+    workload.finish()
+    services.finish()
+    check_bulk_load()
+    resources.check()
