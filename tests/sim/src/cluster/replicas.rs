@@ -263,27 +263,54 @@ impl SimCluster {
         result.take().expect("the wait succeeded")
     }
 
-    /// Waits until the cluster is in sync and has committed everything, and then checks that the replicas of each
-    /// partition are equal batch by batch. Clients must have stopped writing.
-    pub fn check_replicas_agree(&mut self) {
+    fn wait_until_all_committed(&mut self) {
         self.wait_until("all replicas to commit all records", WAIT_MAX, |cluster| {
             let mut replicas = cluster.node_ids().flat_map(|node| cluster.replicas(node));
             cluster.is_in_sync() && replicas.all(|of| of.high_watermark == of.log_end)
         });
+    }
+
+    /// Returns the node and the log of each replica of a partition that was in sync in `state`.
+    ///
+    /// Reading runs the simulation, so the balancer can move the partition meanwhile. Its new replicas are then read.
+    fn read_replicas(
+        &mut self,
+        topic: &str,
+        partition: i32,
+        mut state: PartitionState,
+    ) -> Vec<(i32, Vec<Batch>)> {
+        const MOVES_MAX: usize = 5;
+        let current = |cluster: &Self| {
+            cluster
+                .partition_state(topic, partition)
+                .expect("the topic exists")
+        };
+        for _ in 0..=MOVES_MAX {
+            let read = |&node| match self.read_replica(node, topic, partition) {
+                Ok(log) => Ok((node, log)),
+                Err(error) => Err(format!(
+                    "cannot read {topic}-{partition} on node {node}: {error}"
+                )),
+            };
+            let logs: Result<_, _> = state.replicas.iter().map(read).collect();
+            if current(self).replicas == state.replicas {
+                return logs.unwrap_or_else(|error| self.fail(&error));
+            }
+            self.wait_until_all_committed();
+            state = current(self);
+        }
+        self.fail(&format!("{topic}-{partition} keeps moving"))
+    }
+
+    /// Waits until the cluster is in sync and has committed everything, and then checks that the replicas of each
+    /// partition are equal batch by batch. Clients must have stopped writing.
+    pub fn check_replicas_agree(&mut self) {
+        self.wait_until_all_committed();
         let image = self.newest_image().expect("a node is running");
         for topic in image.topics() {
             for (partition, state) in (0..).zip(&topic.states) {
                 let name = format!("{}-{partition}", topic.name);
-                let mut logs = Vec::new();
-                for node in state.replicas.iter().copied() {
-                    let log = self.read_replica(node, &topic.name, partition);
-                    logs.push((
-                        node,
-                        log.unwrap_or_else(|error| {
-                            self.fail(&format!("cannot read {name} on node {node}: {error}"))
-                        }),
-                    ));
-                }
+                let logs = self.read_replicas(&topic.name, partition, state.clone());
                 let is_compacted = topic.config.compact;
                 for (at, (a, of_a)) in logs.iter().enumerate() {
                     for (b, of_b) in &logs[at + 1..] {
