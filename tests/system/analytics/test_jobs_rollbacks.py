@@ -13,6 +13,7 @@ from system.analytics.service import AnalyticsService
 pytestmark = [pytest.mark.slow, pytest.mark.brokers("standalone")]
 
 COMPACTED = {"cleanup.policy": "compact", "segment.ms": 200, "min.cleanable.dirty.ratio": 0}
+UNVERIFIED = "cannot verify the job's position"
 
 
 @pytest.fixture(scope="module")
@@ -123,6 +124,42 @@ def test_regrown_log_whose_last_record_is_compacted(broker, service, lake, evide
         service.wait_for_state("sinks", table.name, "failed", "has grown again", seconds=40)
 
 
+@pytest.mark.parametrize("removal", ["compaction", "retention"])
+def test_regrown_log_without_evidence_causes_a_warning(broker, service, cli, lake, removal):
+    """The new records have the leader epoch and the timestamp of the lost ones."""
+    topic, now_ms = broker.topic(configs=COMPACTED if removal == "compaction" else {}), int(time.time()) * 1000
+    broker.produce(topic, [("kept", {"id": 0})], timestamp=now_ms)
+    tables = lake.caught_up(lake.create(topic, lake.formats()))
+    with undone(broker, service):
+        broker.produce(topic, [("lost", {"id": -1})] * 2, timestamp=now_ms)
+        lake.caught_up(tables)
+    broker.produce(topic, [("new", {"id": -2}), ("last", {"id": -1}), ("next", {"id": 1})], timestamp=now_ms)
+    if removal == "compaction":
+        compact_away(broker, topic, 2)
+    else:
+        broker.delete_records(topic, 3)
+    service.start()
+    for table in tables:
+        assert f"{UNVERIFIED} in {topic}-0" in str(warning(service, table))
+        cli.run("sinks", "resume", table.name, "--skip-deleted")
+        service.wait_for_job("sinks", table.name, lambda job: not job["status"]["warning"])
+
+
+def test_regrown_partition_from_which_nothing_was_read(broker, service, lake):
+    topic = broker.topic(2)
+    with undone(broker, service):
+        broker.produce(topic, orders(3), partition=0)
+        tables = lake.caught_up(lake.create(topic, lake.formats(), start="latest"))
+        broker.produce(topic, orders(1), partition=1)
+        lake.caught_up(tables)
+        [kept] = [it for it in broker.consume(topic) if it.partition() == 1]
+    broker.produce(topic, orders(3, 9), partition=0)
+    broker.produce(topic, orders(1), partition=1, timestamp=kept.timestamp()[1])
+    service.start()
+    for table in lake.create(topic, tables):
+        service.wait_for_state("sinks", table.name, "failed", f"{topic}-0 differs", seconds=40)
+
+
 def test_regrown_log_that_repeats_the_last_record(broker, service, lake):
     """A producer's retry after an unclean election can do this."""
     broker.produce(topic := broker.topic(), orders(1), timestamp=1)
@@ -149,7 +186,7 @@ def test_regrown_log_that_replaces_aborted_records(broker, service, lake, partit
 
 
 @pytest.mark.brokers("standalone", "kafka")
-def test_compaction_is_not_taken_for_a_truncation(broker, service, lake, transforms):
+def test_compaction_is_not_taken_for_a_truncation(broker, service, cli, lake, transforms):
     """The jobs start after the newest timestamp, and the last that they read is not their newest."""
     topic, now_ms = broker.topic(configs=COMPACTED), int(time.time()) * 1000
     broker.produce(topic, [("unread", {"id": 0})], timestamp=now_ms + 2)
@@ -162,7 +199,24 @@ def test_compaction_is_not_taken_for_a_truncation(broker, service, lake, transfo
     service.stop()
     compact_away(broker, topic, 2)
     service.start()
-    assert [warning(service, it) for it in tables] == [None] * 3 and not transforms.caught_up(transform)["warning"]
+    for it in [*(warning(service, it) for it in tables), transforms.caught_up(transform)["warning"]]:
+        assert it.startswith(UNVERIFIED)
+    cli.run("transforms", "resume", transform, "--skip-deleted")
+    service.wait_for_job("transforms", transform, lambda job: not job["status"]["warning"])
+
+
+@pytest.mark.brokers("standalone", "kafka")
+def test_retention_that_a_job_has_seen_causes_no_warning(broker, service, lake, transforms):
+    broker.produce(topic := broker.topic(), orders(2))
+    transforms.caught_up(transform := transforms.create(topic=topic, jq="."))
+    [table] = lake.caught_up(lake.create(topic, [Delta(lake)]))
+    broker.delete_records(topic, 2)
+    noted = f'"known":{{"{topic}"'.encode()
+    broker.wait("both jobs have noted it", lambda: len({it.key() for it in broker.consume("_tailwater_jobs") if noted in (it.value() or b"")}) == 2)
+    service.stop()
+    broker.produce(topic, orders(2, 3))
+    service.start()
+    assert not warning(service, table) and not transforms.caught_up(transform)["warning"]
 
 
 def test_replica_that_has_compacted_less_is_not_taken_for_a_regrown_log(cluster, cleanup):

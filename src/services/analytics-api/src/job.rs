@@ -1,5 +1,6 @@
 //! Jobs: what sinks, indexes, transforms and views have in common.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -327,6 +328,9 @@ pub struct JobStatus {
     /// first in `warning`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<String>,
+    /// The positions that can no longer be compared with their logs. Only the stored status has this: a response has a warning.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing_records: Option<Box<MissingRecords>>,
     /// Records committed to the output.
     pub records_written: u64,
     /// Records skipped or sent to the dead-letter topic.
@@ -380,6 +384,17 @@ impl JobStatus {
             .map(PartitionProgress::lag)
             .fold(0, i64::saturating_add)
     }
+}
+
+/// The partitions in which retention or compaction has removed the last record that a job read.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MissingRecords {
+    /// By topic and partition, the offsets of the records whose removal the job has seen or reported.
+    pub known: BTreeMap<String, BTreeMap<i32, i64>>,
+    /// Some of the partitions where it happened while the job was not reading.
+    pub unverified: BTreeSet<(String, i32)>,
+    /// The time of the last `resume --skip-deleted`, which empties `unverified`, in Unix milliseconds.
+    pub dismissed_ms: i64,
 }
 
 /// The progress of a job in one partition.

@@ -1,8 +1,18 @@
 //! The reporting of records that a job has lost, and a user's acceptance of that.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
-use tailwater_analytics_api::JobStatus;
-use tailwater_source::Offsets;
+use tailwater_analytics_api::{JobStatus, MissingRecords};
+use tailwater_source::{Fingerprints, MissingRecord, Offsets};
+
+/// Maximum size of [`MissingRecords::known`] as JSON, because a status must fit in a record. Further partitions cause a
+/// warning after a restart, until it is dismissed.
+const KNOWN_BYTES_MAX: usize = 48 << 10;
+/// The largest size of a partition in it.
+const KNOWN_ENTRY_BYTES: usize = 32;
+/// Maximum partitions that a warning names.
+const NAMED_MAX: usize = 5;
 
 /// The state of a topic at the last `resume --skip-deleted`, which accepts no later loss. The default accepts none.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -17,9 +27,120 @@ pub(crate) fn report_loss(status: &mut JobStatus, loss: &impl ToString) {
     status.loss = Some(add_warning(status.loss.as_deref(), loss.to_string()));
 }
 
+/// Warns of each of the `records` that disappeared unobserved, once. Returns whether the status has changed.
+pub(crate) fn report_missing(
+    status: &mut JobStatus,
+    topic: &str,
+    records: BTreeMap<i32, MissingRecord>,
+    accepted: &AcceptedLoss,
+) -> bool {
+    if records.is_empty() {
+        return false;
+    }
+    let MissingRecords {
+        known, unverified, ..
+    } = &mut **status.missing_records.get_or_insert_default();
+    let sizes = known
+        .iter()
+        .map(|(name, offsets)| name.len() + (1 + offsets.len()) * KNOWN_ENTRY_BYTES);
+    let mut entries_left = KNOWN_BYTES_MAX.saturating_sub(sizes.sum()) / KNOWN_ENTRY_BYTES;
+    let mut has_changed = false;
+    for (
+        partition,
+        MissingRecord {
+            offset,
+            was_observed,
+        },
+    ) in records
+    {
+        let previous = known.get(topic).and_then(|it| it.get(&partition)).copied();
+        if previous == Some(offset) {
+            continue;
+        }
+        if previous.is_some() || entries_left > 0 {
+            entries_left -= usize::from(previous.is_none());
+            known
+                .entry(topic.to_owned())
+                .or_default()
+                .insert(partition, offset);
+            has_changed = true;
+        } else if accepted.end_offsets.get(&partition) > Some(&offset) {
+            continue;
+        }
+        if !was_observed {
+            tracing::warn!(topic, partition, offset, "cannot verify a job's position");
+            if unverified.len() <= NAMED_MAX {
+                has_changed |= unverified.insert((topic.to_owned(), partition));
+            }
+        }
+    }
+    has_changed
+}
+
+/// Forgets the missing records of a topic that are no longer the last ones in the `committed` fingerprints.
+pub(crate) fn prune_missing(status: &mut JobStatus, topic: &str, committed: &Fingerprints) {
+    if let Some(missing) = &mut status.missing_records
+        && let Some(offsets) = missing.known.get_mut(topic)
+    {
+        offsets.retain(|partition, offset| {
+            committed
+                .get(partition)
+                .is_some_and(|it| it.last_or_start() <= *offset)
+        });
+        if offsets.is_empty() {
+            missing.known.remove(topic);
+        }
+    }
+}
+
+/// Forgets all missing records of a topic, and the warning about them.
+pub(crate) fn forget_missing(status: &mut JobStatus, topic: &str) {
+    if let Some(missing) = &mut status.missing_records {
+        missing.known.remove(topic);
+        missing.unverified.retain(|(name, _)| name != topic);
+    }
+}
+
+/// Removes the warning of [`report_missing`] if a user has accepted losses since the previous call.
+pub(crate) fn dismiss_missing<'a>(
+    status: &mut JobStatus,
+    accepted: impl Iterator<Item = &'a AcceptedLoss>,
+) {
+    if let Some(time_ms @ 1..) = accepted.map(|it| it.time_ms).max() {
+        let missing = status.missing_records.get_or_insert_default();
+        if std::mem::replace(&mut missing.dismissed_ms, time_ms) != time_ms {
+            missing.unverified.clear();
+        }
+    }
+}
+
+fn describe_missing(missing: MissingRecords) -> Option<String> {
+    let mut names = Vec::from_iter(
+        missing
+            .unverified
+            .iter()
+            .map(|(topic, partition)| format!("{topic}-{partition}")),
+    );
+    if let Some(extra) = names.get_mut(NAMED_MAX) {
+        *extra = "and others".to_owned();
+    }
+    (!names.is_empty()).then(|| {
+        format!(
+            "cannot verify the job's position in {}: retention or compaction has removed the last record that it read. The output is complete unless the log was also restored from a backup or truncated by an unclean election. To dismiss this, resume the job with --skip-deleted",
+            names.join(", ")
+        )
+    })
+}
+
 /// Prepares a status for a response, in which the loss comes first among the warnings.
 pub(crate) fn show_loss(status: &mut JobStatus) {
-    let warnings = status.loss.take().into_iter().chain(status.warning.take());
+    let missing = status
+        .missing_records
+        .take()
+        .and_then(|it| describe_missing(*it));
+    let warnings = [status.loss.take(), status.warning.take(), missing]
+        .into_iter()
+        .flatten();
     status.warning = warnings.reduce(|first, second| format!("{first}; {second}"));
 }
 
@@ -34,7 +155,71 @@ pub(crate) fn add_warning(current: Option<&str>, latest: String) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::add_warning;
+    use super::*;
+
+    fn report(status: &mut JobStatus, partitions: i32, offset: i64, was_observed: bool) -> bool {
+        let record = MissingRecord {
+            offset,
+            was_observed,
+        };
+        report_missing(
+            status,
+            "orders",
+            (0..partitions).map(|it| (it, record)).collect(),
+            &AcceptedLoss::default(),
+        )
+    }
+
+    fn warning(status: &JobStatus) -> Option<String> {
+        let mut shown = status.clone();
+        show_loss(&mut shown);
+        shown.warning
+    }
+
+    #[test]
+    fn dismissal_covers_only_the_records_that_were_missing_before() {
+        let status = &mut JobStatus::default();
+        let accepted = [AcceptedLoss {
+            time_ms: 1,
+            ..AcceptedLoss::default()
+        }];
+        assert!(report(status, 1, 7, false));
+        dismiss_missing(status, accepted.iter());
+        assert!(!report(status, 1, 7, false));
+        assert_eq!(warning(status), None);
+        assert!(report(status, 1, 8, false));
+        dismiss_missing(status, accepted.iter());
+        assert!(warning(status).unwrap().contains("in orders-0:"));
+    }
+
+    #[test]
+    fn missing_records_beyond_the_limit_cause_a_warning() {
+        let status = &mut JobStatus::default();
+        assert!(report(status, 10_000, i64::MAX, true));
+        assert!(!report(status, 10_000, i64::MAX, true));
+        assert!(!report(status, 1000, i64::MAX, false));
+        assert!(report(status, 10_000, i64::MAX, false));
+        assert!(warning(status).unwrap().contains(", and others:"));
+        assert!(serde_json::to_vec(status).unwrap().len() < KNOWN_BYTES_MAX + 1000);
+
+        let accepted = AcceptedLoss {
+            time_ms: 1,
+            end_offsets: [(9999, 8)].into(),
+        };
+        let record = MissingRecord {
+            offset: 7,
+            was_observed: false,
+        };
+        dismiss_missing(status, [&accepted].into_iter());
+        report_missing(status, "orders", [(9999, record)].into(), &accepted);
+        assert_eq!(warning(status), None);
+
+        prune_missing(status, "orders", &[(3, [0, 9, 8, 0, 0, 0].into())].into());
+        assert_eq!(
+            status.missing_records.as_ref().unwrap().known["orders"].len(),
+            1
+        );
+    }
 
     #[test]
     fn first_and_latest_warnings_are_kept() {

@@ -17,7 +17,10 @@ use tokio::time::Instant;
 use crate::counts::{CommitId, RecordCounts};
 use crate::dead_letters::DeadLetters;
 use crate::login::OwnerLogin;
-use crate::loss::{AcceptedLoss, add_warning, report_loss};
+use crate::loss::{
+    AcceptedLoss, add_warning, dismiss_missing, forget_missing, prune_missing, report_loss,
+    report_missing,
+};
 use crate::runner::Runner;
 use crate::time_order::TimeOrder;
 use crate::tombstones::TombstoneWatch;
@@ -156,7 +159,7 @@ impl<'a> Session<'a> {
             if Instant::now() >= self.refresh_due {
                 match self.reader.refresh().await {
                     Ok(topic) => self.follow(&topic).await?,
-                    Err(error) => return self.commit_and_fail(error.into()).await,
+                    Err(error) => return self.fail_reading(error).await,
                 }
             }
             let polled = match &mut self.order {
@@ -165,6 +168,7 @@ impl<'a> Session<'a> {
                 }
                 None => self.reader.poll(POLL_WAIT).await.map(Vec::from_iter),
             };
+            self.report_missing_records();
             match polled {
                 // A record that was produced after the job was paused must not be written.
                 Ok(round) if !self.runner.is_stopping() => {
@@ -177,14 +181,6 @@ impl<'a> Session<'a> {
                     }
                 }
                 Ok(_) => {}
-                // The next session finds the output ahead of the log, and rebuilds it.
-                Err(error @ (SourceError::Truncated { .. } | SourceError::Diverged { .. }))
-                    if self.mirrors_topic =>
-                {
-                    return self
-                        .commit_and_fail(JobError::Unavailable(error.to_string()))
-                        .await;
-                }
                 // Another instance may have delivered them, which the next session finds out.
                 Err(SourceError::Deleted { log_start, .. })
                     if self.is_past_buffer_start(log_start) =>
@@ -194,7 +190,7 @@ impl<'a> Session<'a> {
                 Err(SourceError::Deleted { .. }) if self.mirrors_topic => {
                     self.refresh_due = Instant::now()
                 }
-                Err(error) => return self.commit_and_fail(error.into()).await,
+                Err(error) => return self.fail_reading(error).await,
             }
             let is_read = |ends: &mut Offsets| {
                 ends.iter()
@@ -223,8 +219,29 @@ impl<'a> Session<'a> {
         {
             report_loss(&mut lock(&self.runner.status), &loss);
         }
+        let accepted = self.runner.job.settings.accepted_losses.values();
+        dismiss_missing(&mut lock(&self.runner.status), accepted);
+        self.report_missing_records();
         self.report_warning();
         Ok(())
+    }
+
+    fn report_missing_records(&mut self) {
+        let (mut records, topic) = (self.reader.take_missing_records(), &self.context.topic);
+        if self.mirrors_topic {
+            // The output drops what retention has deleted.
+            records.retain(|partition, record| {
+                topic
+                    .partitions
+                    .get(partition)
+                    .is_none_or(|it| it.start <= record.offset)
+            });
+        }
+        // A pipeline deletes the records of its buffer itself, once they are committed.
+        if self.context.spec.pipeline().is_none() {
+            let status = &mut lock(&self.runner.status);
+            report_missing(status, &topic.name, records, &self.accepted_loss);
+        }
     }
 
     fn report_warning(&mut self) {
@@ -324,6 +341,9 @@ impl<'a> Session<'a> {
             if current != Some(position) {
                 self.positions.insert(partition, position);
                 self.held.remove(&partition);
+                self.reader
+                    .start_fingerprint(&mut self.fingerprints, partition, position)
+                    .await;
                 self.reader.assign(partition, position..i64::MAX);
                 if topic.partitions.len() > 1 && self.writer.needs_time_order() {
                     self.order = Some(TimeOrder::default());
@@ -419,6 +439,17 @@ impl<'a> Session<'a> {
         )
     }
 
+    async fn fail_reading(&mut self, error: SourceError) -> Result<(), JobError> {
+        let error = match error {
+            // The next session finds the output ahead of the log, and rebuilds it.
+            SourceError::Truncated { .. } | SourceError::Diverged { .. } if self.mirrors_topic => {
+                JobError::Unavailable(error.to_string())
+            }
+            _ => error.into(),
+        };
+        self.commit_and_fail(error).await
+    }
+
     /// Saves what has been read, which may no longer be in the topic, before the session ends.
     async fn commit_and_fail(&mut self, error: JobError) -> Result<(), JobError> {
         self.commit().await.and(Err(error))
@@ -461,6 +492,8 @@ impl<'a> Session<'a> {
         self.trim_buffer(offsets.get(&0).copied()).await?;
         self.runner.complete_commit(id);
         self.committed = offsets;
+        let name = &self.context.topic.name;
+        prune_missing(&mut lock(&self.runner.status), name, &self.fingerprints);
         self.report_caught_up(0);
         self.commit_due = Instant::now() + self.writer.commit_interval();
         lock(&self.runner.status).bytes_rewritten += self.writer.take_rewritten_bytes();
@@ -495,6 +528,9 @@ fn reset_progress(status: &mut JobStatus, spec: &JobSpec) {
             &"the table lacks the sink's earlier commits, so the sink has started again; all instances of the service must see the same location",
         );
     }
+    if status.records_written > 0 {
+        forget_missing(status, &spec.topic);
+    }
     (status.records_written, status.records_rejected) = (0, 0);
     status.records_overflowed = 0;
     status.caught_up_ms = merges(spec).then(now_ms);
@@ -512,6 +548,7 @@ pub(crate) fn forget_topic(status: &mut JobStatus, topic: &str, event: &str) {
         "topic {topic} {event}, so its last records may be missing; the last known lag was {lag}"
     );
     report_loss(status, &loss);
+    forget_missing(status, topic);
 }
 
 /// Sets a status's partitions of a topic, and their end offsets. A partition without progress is at its offset in `start`.

@@ -118,10 +118,7 @@ async fn shared_ends(
     let mut ends = topic.end_offsets();
     for (partition, record) in last.unwrap_or_default() {
         if ends.contains_key(&partition)
-            && record
-                .divergence(client, &topic.name, partition)
-                .await?
-                .is_some()
+            && record.has_diverged(client, &topic.name, partition).await?
         {
             ends.remove(&partition);
         }

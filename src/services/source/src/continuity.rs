@@ -1,7 +1,7 @@
 //! The checks that a log still has the records that were read from it, and has lost none in between.
 //!
 //! Leader epochs (KIP-320) are not enough for the first, because a restored disk uses the same ones again. Nor is a
-//! checksum, because compaction can remove its record.
+//! checksum, because compaction can remove its record. If neither decides, the reader reports a [`MissingRecord`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -12,14 +12,16 @@ use crc_fast::CrcAlgorithm;
 use serde::{Deserialize, Serialize};
 use tailwater_client::{Client, ErrorCode, Fetched, OffsetQuery, Record, Tokio, Topic};
 
-use crate::{Offsets, SourceError};
+use crate::{Offsets, SourceError, TopicSnapshot};
 
 /// The time without a fetch response in which a broker may have been restored and restarted.
 const STALL: Duration = Duration::from_millis(500);
+/// The time without a refresh in which a log may have been truncated, grown again, and lost the new records too.
+const ABSENCE: Duration = Duration::from_secs(4);
 /// Maximum fetches at one offset. A broker returns nothing while it waits for tiered storage.
 const LOOKUPS_MAX: usize = 10;
 /// The memory for the records of one lookup.
-const LOOKUP_BYTES_MAX: usize = 256 << 10;
+pub(crate) const LOOKUP_BYTES_MAX: usize = 256 << 10;
 
 /// The fingerprint of each partition in which a reader has advanced.
 pub type Fingerprints = BTreeMap<i32, Fingerprint>;
@@ -40,6 +42,26 @@ pub struct Fingerprint {
     leader_epoch_max: i64,
     /// A timestamp that no committed record from `start` to `end` exceeds.
     timestamp_max_ms: i64,
+}
+
+/// The outcome of comparing a [`Fingerprint`] with its log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Comparison {
+    /// The log has the last record, or the reader's position is out of range, which its next fetch reports.
+    Consistent,
+    /// The last record is gone, and no other contradicts the fingerprint.
+    Inconclusive,
+    Diverged,
+}
+
+/// The last record that was read from a partition, after retention or compaction has removed it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MissingRecord {
+    /// Its [offset](Fingerprint::last_or_start).
+    pub offset: i64,
+    /// Whether the reader was following the log when it found this. If not, it cannot rule out that the log was truncated
+    /// and has grown again.
+    pub was_observed: bool,
 }
 
 /// What the fetches of a partition have shown, up to the reader's position or beyond. See [`Fingerprint`].
@@ -118,49 +140,76 @@ impl Fingerprint {
         self.end
     }
 
-    /// Returns [`SourceError::Diverged`] if those offsets now have a record that cannot have been there: another in place
-    /// of the last, one after it, or one with a higher leader epoch or timestamp. Missing records prove nothing, because of
+    /// Returns the offset of the last record, or the first offset that was read if none had a committed record.
+    #[must_use]
+    pub fn last_or_start(self) -> i64 {
+        match self.last_offset {
+            -1 => self.start,
+            last => last,
+        }
+    }
+
+    fn is_in_range(self, available: &Range<i64>) -> bool {
+        (available.start..=available.end).contains(&self.end)
+    }
+
+    /// Returns whether the offsets that were read now have a record that cannot have been there: another in place of the
+    /// last, one after it, or one with a higher leader epoch or timestamp. Missing records prove nothing, because of
     /// retention and compaction.
     ///
     /// # Errors
     /// Fails if the partition cannot be read.
-    pub async fn divergence(
+    pub async fn has_diverged(
         self,
         client: &mut Client<Tokio>,
         topic: &Arc<str>,
         partition: i32,
-    ) -> Result<Option<SourceError>, SourceError> {
-        let mut log = Lookup {
+    ) -> Result<bool, SourceError> {
+        Ok(self.compare(client, topic, partition).await? == Comparison::Diverged)
+    }
+
+    async fn compare(
+        self,
+        client: &mut Client<Tokio>,
+        topic: &Arc<str>,
+        partition: i32,
+    ) -> Result<Comparison, SourceError> {
+        let log = &mut Lookup {
             client,
             topic,
             partition,
         };
-        let differs = self.differs_from(&mut log).await?;
-        Ok(differs.then(|| SourceError::Diverged {
-            topic: Arc::clone(topic),
-            partition,
-            offset: self.end,
-        }))
-    }
-
-    async fn differs_from(self, log: &mut Lookup<'_>) -> Result<bool, SourceError> {
         let last = self.last_offset;
-        if last >= 0 {
-            let found = log.first_records(last..self.end).await?;
-            if let Some(found) = found.filter(|it| it.records[0].offset == last) {
-                let rest = found.next_offset;
-                return Ok(self.contradicts(&found) || self.has_contradiction(log, rest).await?);
-            }
-            let is_replaced = match log.record_at(last).await? {
-                Some(uncommitted) => checksum(&uncommitted) != self.checksum,
-                None => is_full(log.client, log.topic, log.partition, last..last + 1, true).await?,
-            };
-            if is_replaced {
-                return Ok(true);
-            }
+        if last >= 0
+            && let Some(found) = log.first_records(last..self.end).await?
+            && found.records[0].offset == last
+        {
+            let rest = found.next_offset;
+            let differs = self.contradicts(&found) || self.has_contradiction(log, rest).await?;
+            return Ok(match differs {
+                true => Comparison::Diverged,
+                false => Comparison::Consistent,
+            });
         }
-        let start = log.start_offset().await?;
-        self.has_contradiction(log, start).await
+        let available =
+            log.offset(OffsetQuery::Earliest).await?..log.offset(OffsetQuery::Latest).await?;
+        let (is_replaced, is_gone) = if last < 0 {
+            (false, self.start < available.start)
+        } else if let Some(uncommitted) = log.record_at(last).await? {
+            (checksum(&uncommitted) != self.checksum, false)
+        } else {
+            (
+                is_full(log.client, topic, partition, last..last + 1, true).await?,
+                true,
+            )
+        };
+        if is_replaced || self.has_contradiction(log, available.start).await? {
+            Ok(Comparison::Diverged)
+        } else if is_gone && self.is_in_range(&available) {
+            Ok(Comparison::Inconclusive)
+        } else {
+            Ok(Comparison::Consistent)
+        }
     }
 
     /// Bisects the offsets from `start` on for their last record, which is new if any is.
@@ -200,12 +249,8 @@ struct Lookup<'a> {
 }
 
 impl Lookup<'_> {
-    async fn start_offset(&mut self) -> Result<i64, SourceError> {
-        let query = [(
-            Arc::clone(self.topic),
-            self.partition,
-            OffsetQuery::Earliest,
-        )];
+    async fn offset(&mut self, query: OffsetQuery) -> Result<i64, SourceError> {
+        let query = [(Arc::clone(self.topic), self.partition, query)];
         Ok(Box::pin(self.client.offsets_or_end(&query)).await?[0])
     }
 
@@ -299,12 +344,15 @@ async fn is_full(
     Ok(true)
 }
 
-/// A reader's fingerprints, which it compares with the log after each new leader epoch and each [`STALL`].
+/// A reader's fingerprints, which it compares with the log after each new leader epoch, [`STALL`] and [`ABSENCE`].
 pub(crate) struct DivergenceWatch {
     last: Fingerprints,
     /// The partitions that have been compared since the last stall, with their leader epochs.
     compared: BTreeSet<(i32, Option<i32>)>,
     responded: Instant,
+    refreshed: Instant,
+    /// The first finding in each partition since the caller last took them.
+    pub(crate) missing: BTreeMap<i32, MissingRecord>,
 }
 
 impl DivergenceWatch {
@@ -313,7 +361,85 @@ impl DivergenceWatch {
             last,
             compared: BTreeSet::new(),
             responded: Instant::now(),
+            refreshed: Instant::now(),
+            missing: BTreeMap::new(),
         }
+    }
+
+    /// Fails with [`SourceError::Diverged`] if a partition contradicts its fingerprint.
+    pub(crate) async fn compare(
+        &mut self,
+        client: &mut Client<Tokio>,
+        topic: &Arc<str>,
+        partition: i32,
+        was_observed: bool,
+    ) -> Result<(), SourceError> {
+        let Some(read) = self.last.get(&partition).copied() else {
+            return Ok(());
+        };
+        match Box::pin(read.compare(client, topic, partition)).await? {
+            Comparison::Consistent => {}
+            Comparison::Inconclusive => self.note_missing(partition, read, was_observed),
+            Comparison::Diverged => {
+                return Err(SourceError::Diverged {
+                    topic: Arc::clone(topic),
+                    partition,
+                    offset: read.end,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    fn note_missing(&mut self, partition: i32, read: Fingerprint, was_observed: bool) {
+        self.missing.entry(partition).or_insert(MissingRecord {
+            offset: read.last_or_start(),
+            was_observed,
+        });
+    }
+
+    /// Adds the records that were fetched from `start` on, and returns their partition's fingerprint.
+    pub(crate) fn add(&mut self, start: i64, fetched: &Fetched) -> Fingerprint {
+        let summary = FetchSummary {
+            start: fetched.uncompacted_from,
+            leader_epoch_max: fetched.leader_epoch.into(),
+        };
+        let (partition, offsets) = (fetched.partition, start..fetched.next_offset);
+        extend(
+            &mut self.last,
+            partition,
+            offsets,
+            &fetched.records,
+            summary,
+        );
+        self.last[&partition]
+    }
+
+    pub(crate) fn forget(&mut self, partition: i32) {
+        self.last.remove(&partition);
+    }
+
+    /// Notes the last records that retention has deleted. After an [`ABSENCE`], compares all partitions instead.
+    pub(crate) async fn refresh(
+        &mut self,
+        client: &mut Client<Tokio>,
+        topic: &TopicSnapshot,
+    ) -> Result<(), SourceError> {
+        let was_absent = self.refreshed.elapsed() > ABSENCE;
+        for (&partition, available) in &topic.partitions {
+            match self.last.get(&partition) {
+                Some(read) if !read.is_in_range(available) => {}
+                Some(_) if was_absent => {
+                    self.compare(client, &topic.name, partition, false).await?
+                }
+                Some(&read) if read.last_or_start() < available.start => {
+                    self.note_missing(partition, read, true);
+                }
+                _ => {}
+            }
+        }
+        self.refreshed = Instant::now();
+        Ok(())
     }
 
     /// Returns `None` before a partition's first fetch.
@@ -344,23 +470,14 @@ impl DivergenceWatch {
             let partition = fetched.partition;
             let epoch = topic.partition(partition).map(|it| it.leader_epoch);
             if self.compared.insert((partition, epoch))
-                && let Some(last) = self.last.get(&partition).copied()
-                && let Some(error) = last.divergence(client, &topic.name, partition).await?
+                && let Some(read) = self.last.get(&partition)
             {
-                return Err(error);
+                let was_observed = self.refreshed.elapsed() <= ABSENCE
+                    && i64::from(fetched.leader_epoch) <= read.leader_epoch_max;
+                self.compare(client, &topic.name, partition, was_observed)
+                    .await?;
             }
-            let summary = FetchSummary {
-                start: fetched.uncompacted_from,
-                leader_epoch_max: fetched.leader_epoch.into(),
-            };
-            let offsets = starts[&partition]..fetched.next_offset;
-            extend(
-                &mut self.last,
-                partition,
-                offsets,
-                &fetched.records,
-                summary,
-            );
+            self.add(starts[&partition], fetched);
             // Otherwise the comparisons of many partitions would count as a stall, and repeat with every fetch.
             self.note_response();
         }

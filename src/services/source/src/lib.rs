@@ -23,7 +23,7 @@ mod reader;
 mod search;
 mod snapshot;
 
-pub use continuity::{Fingerprint, Fingerprints, is_uncompacted};
+pub use continuity::{Fingerprint, Fingerprints, MissingRecord, is_uncompacted};
 pub use decoder::{DecodedValue, ValueDecoder, caller_registry};
 pub use error::SourceError;
 pub use reader::{RecordChunk, TopicReader, detach};

@@ -1,6 +1,6 @@
 //! Reading of offset ranges.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use tailwater_client::{Client, Consumer, Error, ErrorCode, Record, Tokio};
 use tokio::time::Instant;
 
-use crate::continuity::{self, DivergenceWatch, Fingerprints};
+use crate::continuity::{self, DivergenceWatch, Fingerprints, LOOKUP_BYTES_MAX, MissingRecord};
 use crate::snapshot::describe;
 use crate::{Offsets, SourceError, TopicSnapshot};
 
@@ -90,18 +90,60 @@ impl TopicReader {
     ) -> Result<Option<SourceError>, SourceError> {
         let mut divergence = None;
         fingerprints.retain(|partition, _| self.topic.partitions.contains_key(partition));
+        let watch = self
+            .watch
+            .insert(DivergenceWatch::new(fingerprints.clone()));
         for (partition, read) in fingerprints.clone() {
-            let found = read.divergence(self.consumer.client(), &self.topic.name, partition);
-            if let Some(error) = Box::pin(found).await? {
-                if accepted_ends.get(&partition) < Some(&read.end_offset()) {
-                    return Err(error);
+            let is_accepted = accepted_ends.get(&partition) >= Some(&read.end_offset());
+            let client = self.consumer.client();
+            match watch
+                .compare(client, &self.topic.name, partition, false)
+                .await
+            {
+                Err(error @ SourceError::Diverged { .. }) if is_accepted => {
+                    fingerprints.remove(&partition);
+                    watch.forget(partition);
+                    divergence = Some(error);
                 }
-                fingerprints.remove(&partition);
-                divergence = Some(error);
+                outcome => outcome?,
             }
         }
-        self.watch = Some(DivergenceWatch::new(fingerprints.clone()));
         Ok(divergence)
+    }
+
+    /// Gives a partition without a fingerprint that of the record before `position`, so that a truncation is noticed even
+    /// if nothing has been read. Does nothing if that record cannot be read, which may be why the caller starts after it.
+    pub async fn start_fingerprint(
+        &mut self,
+        fingerprints: &mut Fingerprints,
+        partition: i32,
+        position: i64,
+    ) {
+        let (Some(watch), Some(available)) =
+            (&mut self.watch, self.topic.partitions.get(&partition))
+        else {
+            return;
+        };
+        // The last offset can be a transaction marker.
+        let start = available.start.max(position - 2);
+        if start < position && !fingerprints.contains_key(&partition) {
+            let (client, topic) = (self.consumer.client(), &self.topic.name);
+            let lookup =
+                client.committed_records(topic, partition, start..position, LOOKUP_BYTES_MAX);
+            if let Ok(Some(mut found)) = Box::pin(lookup).await
+                && !found.records.is_empty()
+            {
+                found.next_offset = found.next_offset.min(position);
+                fingerprints.insert(partition, watch.add(start, &found));
+            }
+        }
+    }
+
+    /// Returns, by partition, the last records that have been found missing since the previous call. The same one can be
+    /// found repeatedly. Needs [`TopicReader::continue_after`], and a [`TopicReader::refresh`] about every two seconds.
+    pub fn take_missing_records(&mut self) -> BTreeMap<i32, MissingRecord> {
+        let missing = self.watch.as_mut().map(|it| &mut it.missing);
+        missing.map(std::mem::take).unwrap_or_default()
     }
 
     /// Adds `records`, which are all that this reader has returned for `offsets` of a partition, to `fingerprints`. Has no
@@ -167,13 +209,16 @@ impl TopicReader {
     /// Requests the topic's current offsets.
     ///
     /// # Errors
-    /// Fails if the topic has been deleted or replaced, or is unavailable.
+    /// Fails if the topic has been deleted or replaced, has [diverged](TopicReader::continue_after), or is unavailable.
     pub async fn refresh(&mut self) -> Result<TopicSnapshot, SourceError> {
         let current = TopicSnapshot::load(self.consumer.client(), &self.topic.name).await?;
-        match current.id == self.topic.id {
-            true => Ok(current),
-            false => Err(SourceError::Recreated(current.name)),
+        if current.id != self.topic.id {
+            return Err(SourceError::Recreated(current.name));
         }
+        if let Some(watch) = &mut self.watch {
+            watch.refresh(self.consumer.client(), &current).await?;
+        }
+        Ok(current)
     }
 
     /// Returns some of the oldest and then some of the newest records, to infer columns from. No partition may be assigned.

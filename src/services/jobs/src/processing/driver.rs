@@ -21,7 +21,7 @@ use super::{
 };
 use crate::dead_letters::{DeadLetterOrigin, TRANSACTION_TIMEOUT};
 use crate::job_type::connect;
-use crate::loss::report_loss;
+use crate::loss::{dismiss_missing, prune_missing, report_loss, report_missing};
 use crate::tombstones::TombstoneWatch;
 use crate::{JobError, SettingsLoader, now_ms, shorten};
 
@@ -241,6 +241,11 @@ impl<'a> Driver<'a> {
     }
 
     async fn assign(&mut self) -> Result<(), JobError> {
+        let inputs = self.context.setup.inputs.values();
+        dismiss_missing(
+            &mut self.checkpoint.status,
+            inputs.map(|it| &it.accepted_loss),
+        );
         for (name, input) in &self.context.setup.inputs {
             let topic = TopicSnapshot {
                 id: input.id,
@@ -272,7 +277,7 @@ impl<'a> Driver<'a> {
             }
             self.check_tombstones(name, positions != topic.end_offsets())
                 .await?;
-            self.inputs.add(&topic, positions).await?;
+            self.inputs.add(&topic, positions.clone()).await?;
             let last = self
                 .checkpoint
                 .fingerprints
@@ -281,6 +286,9 @@ impl<'a> Driver<'a> {
             let (reader, accepted) = (self.inputs.reader(name), &input.accepted_loss.end_offsets);
             if let Some(loss) = reader.continue_after(last, accepted).await? {
                 report_loss(&mut self.checkpoint.status, &loss);
+            }
+            for (partition, position) in positions {
+                reader.start_fingerprint(last, partition, position).await;
             }
         }
         Ok(())
@@ -523,7 +531,10 @@ impl<'a> Driver<'a> {
             self.checkpoint.buffer.recent_bytes += self.outputs.bytes_for(&name);
         }
         let Checkpoint {
-            output_ids, status, ..
+            fingerprints,
+            output_ids,
+            status,
+            ..
         } = &mut self.checkpoint;
         status.records_written += std::mem::take(&mut self.outputs.written);
         for (name, id) in std::mem::replace(output_ids, self.outputs.topic_ids()) {
@@ -534,8 +545,14 @@ impl<'a> Driver<'a> {
                 report_loss(status, &loss);
             }
         }
+        let mut has_changed = false;
+        for (name, input) in &self.context.setup.inputs {
+            let records = self.inputs.reader(name).take_missing_records();
+            has_changed |= report_missing(status, name, records, &input.accepted_loss);
+            prune_missing(status, name, &fingerprints[name]);
+        }
         let (offsets, mut outcome) = (self.inputs.positions(), Ok(()));
-        let has_changed = offsets != self.checkpoint.offsets
+        has_changed |= offsets != self.checkpoint.offsets
             || !self.outputs.is_empty()
             || self.checkpoint_age_ms() > self.checkpoint_age_max_ms;
         if has_changed {
