@@ -131,6 +131,8 @@ class Deployment:
         wait_until("the topic is gone", lambda: name not in self.admin.list_topics(timeout=60).topics)
 
     def delete_records(self, topic, before, partition=0):
+        # librdkafka fails at once if it is still reconnecting after a restart of the broker.
+        self.admin.list_topics(topic, timeout=60)
         for deleted in self.admin.delete_records([TopicPartition(topic, partition, before)]).values():
             deleted.result()
 
