@@ -81,11 +81,11 @@ class Lake:
     def mutable_formats(self):
         return [Iceberg(self), Delta(self)]
 
-    def create(self, topic, tables, on_error="stop", **settings):
+    def create(self, topic, tables, on_error="stop", start="earliest", **settings):
         """Creates a sink for each table, until the end of the test."""
         for table in tables:
             sink = {"commit_interval_ms": 100, **table.settings(), **settings}
-            self.service.request("POST", "/v1/sinks", {"name": table.name, "topic": topic, "on_error": on_error, "sink": sink}).ok(201)
+            self.service.request("POST", "/v1/sinks", {"name": table.name, "topic": topic, "on_error": on_error, "start": start, "sink": sink}).ok(201)
             self.cleanup.callback(self.service.request, "DELETE", f"/v1/sinks/{table.name}")
         return tables
 

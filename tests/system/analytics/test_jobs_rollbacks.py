@@ -152,7 +152,7 @@ def test_regrown_partition_from_which_nothing_was_read(broker, service, lake):
         tables = lake.caught_up(lake.create(topic, lake.formats(), start="latest"))
         broker.produce(topic, orders(1), partition=1)
         lake.caught_up(tables)
-        [kept] = [it for it in broker.consume(topic) if it.partition() == 1]
+        [kept] = broker.consume(topic, 1)
     broker.produce(topic, orders(3, 9), partition=0)
     broker.produce(topic, orders(1), partition=1, timestamp=kept.timestamp()[1])
     service.start()
