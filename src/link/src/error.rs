@@ -27,7 +27,9 @@ pub(crate) enum LinkError {
     ErrorCode(i16),
     #[error("no leader is available on the source")]
     NoLeader,
-    #[error("a local topic with this name already exists; delete it to mirror the source topic")]
+    #[error(
+        "a local topic with this name already exists; save any records that only it has, and delete it to mirror the source topic"
+    )]
     NameTaken,
     #[error(
         "the topic was mirrored from cluster {copied}, but the source is now cluster {found}; leaving it unchanged"
@@ -41,6 +43,10 @@ pub(crate) enum LinkError {
     Deleted,
     #[error("the source is this cluster itself")]
     OwnCluster,
+    #[error(
+        "the source topic is a mirror of this one, as after a restore, so neither is writable; fail over on the cluster that has more records"
+    )]
+    Cycle,
     #[error("the source's metadata has not been read yet")]
     NoMetadata,
     #[error("the source's last response is {0} s old")]

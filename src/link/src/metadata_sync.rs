@@ -9,11 +9,13 @@ use std::time::Duration;
 
 use tailwater_broker::link::LinkReport;
 use tailwater_client::kafka_protocol::messages::ApiKey;
-use tailwater_client::{Client, Cluster, ConfigEntry, Error, Topic};
+use tailwater_client::{Client, Cluster, ConfigEntry, Error, OffsetQuery, Topic};
 use tailwater_client_shards::OnShard;
 use tailwater_metadata::link::{HISTORY_CONFIG, LINK_MARKS_LEVEL, SOURCE_CONFIG, is_local_config};
 use tailwater_metadata::request::MirrorRequest;
-use tailwater_metadata::{METADATA_FORMAT_FEATURE, Origin, SourceTopic, error_code};
+use tailwater_metadata::{
+    Handover, METADATA_FORMAT_FEATURE, Origin, Phase, SourceTopic, error_code,
+};
 use tailwater_shards::{Instant, now, yield_now};
 
 use crate::error::LinkError;
@@ -166,13 +168,32 @@ impl MetadataSync<'_> {
             requested.filter(|name| !self.report.topic_problems.contains_key(*name)),
         );
         for names in requested.chunks(DESCRIBE_CONFIGS_BATCH) {
+            let mut promoted = Vec::new();
             for (name, configs) in client.configs_of(names).await? {
                 let Some(topic) = cluster.topics.get(&*name) else {
                     continue;
                 };
+                // The image is older than the response, so a switchover in between does not look like a cycle.
+                let origin = image.topic(&topic.name).and_then(|it| it.origin.as_ref());
+                let origin = origin.filter(|it| it.link == link.name && it.is_topic(topic.id));
+                match (
+                    origin.map(|it| &it.phase),
+                    self.mirrors_this_cluster(&configs),
+                ) {
+                    (Some(Phase::Following), true) => self.note(&topic.name, Err(LinkError::Cycle)),
+                    (Some(Phase::Promoted { handovers, .. }), false) if configs.is_ok() => {
+                        promoted.push((topic, &handovers[..]));
+                    }
+                    _ => {}
+                }
                 let followed = self.follow(cluster, topic, configs).await;
                 self.note(&topic.name, followed);
                 yield_now().await;
+            }
+            if let Err(error) = Box::pin(self.note_later_records(client, &promoted)).await {
+                self.report.notes.push(format!(
+                    "cannot check the source for records after the promotion: {error}"
+                ));
             }
         }
         let is_missing =
@@ -191,6 +212,53 @@ impl MetadataSync<'_> {
             true => Ok(()),
             false => Err(LinkError::NoMatch(config.topics.text().to_owned())),
         }
+    }
+
+    fn mirrors_this_cluster(&self, configs: &Result<Vec<ConfigEntry>, Error>) -> bool {
+        let origin = configs.iter().flatten().find(|it| it.name == SOURCE_CONFIG);
+        origin
+            .and_then(|it| it.value.as_deref()?.rsplit_once('/'))
+            .is_some_and(|(cluster_id, _)| cluster_id == self.link.local_cluster_id)
+    }
+
+    /// Warns of the source topics that have records of their own beyond the point at which their mirrors were promoted.
+    async fn note_later_records(
+        &mut self,
+        client: &mut Client<OnShard>,
+        promoted: &[(&Arc<Topic>, &[Handover])],
+    ) -> Result<(), Error> {
+        let (mut queries, mut mirrored_ends) = (Vec::new(), Vec::new());
+        for (topic, handovers) in promoted {
+            for partition in topic.partitions.iter().filter(|it| it.leader.is_some()) {
+                let handover = usize::try_from(partition.index)
+                    .ok()
+                    .and_then(|it| handovers.get(it));
+                queries.push((
+                    Arc::clone(&topic.name),
+                    partition.index,
+                    OffsetQuery::HighWatermark,
+                ));
+                mirrored_ends.push(handover.map_or(0, |it| it.offset));
+            }
+        }
+        if queries.is_empty() {
+            return Ok(());
+        }
+        let ends = client.offsets(&queries).await?;
+        let ahead = (0..queries.len()).filter(|&at| ends[at] > Some(mirrored_ends[at]));
+        let mut names = Vec::from_iter(ahead.map(|at| &*queries[at].0));
+        names.dedup();
+        if names.is_empty() {
+            return Ok(());
+        }
+        // A switchover may have turned them into mirrors meanwhile.
+        for (name, configs) in client.configs_of(&names).await? {
+            if !self.mirrors_this_cluster(&configs) {
+                let note = "the source has later records, which will not be mirrored; stop its producers, and find them with `tailwater links verify`";
+                self.report.topic_notes.insert(name, note.to_owned());
+            }
+        }
+        Ok(())
     }
 
     fn note(&mut self, topic: &str, outcome: Result<(), LinkError>) {
@@ -268,14 +336,7 @@ impl MetadataSync<'_> {
                 && it.followed().is_none_or(|origin| origin.held.is_some())
         });
         // Two clusters that link to each other must not bring back a topic that one of them has deleted.
-        let origin = configs
-            .iter()
-            .flatten()
-            .find(|it| it.name == SOURCE_CONFIG)
-            .and_then(|it| it.value.as_deref()?.rsplit_once('/'));
-        if has_stopped
-            || origin.is_some_and(|(cluster_id, _)| cluster_id == self.link.local_cluster_id)
-        {
+        if has_stopped || self.mirrors_this_cluster(&configs) {
             return Ok(());
         }
         check(topic)?;

@@ -205,3 +205,31 @@ def test_mirror_keeps_what_the_source_has_lost(east, west, loss):
     assert_read_only(west)
     links(west, "failover")
     wait_for_records(west, "first", "second")
+
+
+def switch_over_and_restore(destination, source, restored):
+    """Returns one side to its state before a switchover."""
+    mirror(destination, source)
+    wait_for_records(destination, "first")
+    with restored.node.paused():
+        backup = shutil.copytree(restored.node.data, restored.work / "backup")
+    links(destination, "switchover")
+    restored.node.stop()
+    shutil.rmtree(restored.node.data)
+    backup.rename(restored.node.data)
+    restored.start()
+
+
+def test_topics_that_mirror_each_other_after_a_restore_are_reported(east, west):
+    switch_over_and_restore(west, east, restored=west)
+    for side in (east, west):
+        side.wait("the cycle is reported", lambda side=side: "neither is writable" in str(status(side)["message"]))
+    links(west, "failover")
+    write(west, "second")
+    wait_for_records(east, "first", "second")
+
+
+def test_writes_to_a_restored_source_are_reported(east, west):
+    switch_over_and_restore(west, east, restored=east)
+    write(east, "stray")
+    west.wait("the record is reported", lambda: "the source has later records" in str(status(west)["message"]))
