@@ -291,7 +291,9 @@ impl<O: JobOptions> Jobs<O> {
             .print(&COLUMNS[..LIST_COLUMNS], rows.collect())?;
         jobs.iter().for_each(warn_of_source);
         for job in jobs {
-            if let (JobKind::Pipeline, Some(warning)) = (O::KIND, &job.status.warning) {
+            if let (JobKind::Pipeline | JobKind::Sink, Some(warning)) =
+                (O::KIND, &job.status.warning)
+            {
                 notice!("warning: {}: {warning}", job.spec.name);
             }
         }
