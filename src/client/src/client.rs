@@ -64,6 +64,7 @@ pub struct Client<R: Runtime> {
     /// The connection to the first reachable broker, used for requests that any broker can serve.
     bootstrap: Option<Connection<R::Stream>>,
     connections: BTreeMap<i32, Connection<R::Stream>>,
+    connections_opened: u64,
     /// The last address that timed out. It is tried last, because each attempt may take a whole timeout.
     silent: Option<Address>,
     cluster: Cluster,
@@ -119,6 +120,12 @@ impl<R: Runtime> Client<R> {
         self.bootstrap.as_ref()?.acl_hosts.clone()
     }
 
+    /// Returns how many connections to leaders and coordinators have been opened. While that stays the same, no broker
+    /// has restarted between two of its responses.
+    pub fn connections_opened(&self) -> u64 {
+        self.connections_opened
+    }
+
     /// Creates a client that connects on first use.
     pub(crate) fn unconnected(runtime: R, config: Config) -> Self {
         Self {
@@ -126,6 +133,7 @@ impl<R: Runtime> Client<R> {
             config,
             bootstrap: None,
             connections: BTreeMap::new(),
+            connections_opened: 0,
             silent: None,
             cluster: Cluster::default(),
             coordinators: BTreeMap::new(),
@@ -192,6 +200,7 @@ impl<R: Runtime> Client<R> {
             let opened = self.runtime.open(&broker.addr, &self.config).await;
             let connection = opened.map_err(|error| self.misdirected(id, error))?;
             self.connections.insert(id, connection);
+            self.connections_opened += 1;
         }
         let now = self.runtime.now();
         let connection = self

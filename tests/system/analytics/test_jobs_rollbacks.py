@@ -145,10 +145,13 @@ def test_regrown_log_without_evidence_causes_a_warning(broker, service, cli, lak
         service.wait_for_job("sinks", table.name, lambda job: not job["status"]["warning"])
 
 
-def test_regrown_partition_from_which_nothing_was_read(broker, service, lake):
+@pytest.mark.parametrize("is_aborted", [False, True])
+def test_regrown_partition_from_which_nothing_was_read(broker, service, lake, is_aborted):
     topic = broker.topic(2)
     with undone(broker, service):
         broker.produce(topic, orders(3), partition=0)
+        if is_aborted:
+            abort(broker, topic, 1)
         tables = lake.caught_up(lake.create(topic, lake.formats(), start="latest"))
         broker.produce(topic, orders(1), partition=1)
         lake.caught_up(tables)
@@ -158,6 +161,21 @@ def test_regrown_partition_from_which_nothing_was_read(broker, service, lake):
     service.start()
     for table in lake.create(topic, tables):
         service.wait_for_state("sinks", table.name, "failed", f"{topic}-0 differs", seconds=40)
+
+
+def test_regrown_log_in_place_of_skipped_records_causes_a_warning(broker, service, cli, lake):
+    broker.produce(topic := broker.topic(), orders(1))
+    [table] = lake.caught_up(lake.create(topic, [Delta(lake)]))
+    with undone(broker, service):
+        service.stop()
+        broker.produce(topic, orders(1, 6))
+        broker.delete_records(topic, 6)
+        service.start().wait_for_state("sinks", table.name, "failed", "were deleted", seconds=40)
+        cli.run("sinks", "resume", table.name, "--skip-deleted")
+        lake.caught_up([table])
+    broker.produce(topic, orders(100, 107))
+    assert UNVERIFIED in str(warning(service.start(), table))
+    cli.run("sinks", "list", says=UNVERIFIED)
 
 
 def test_regrown_log_that_repeats_the_last_record(broker, service, lake):

@@ -342,7 +342,7 @@ impl<'a> Session<'a> {
                 self.positions.insert(partition, position);
                 self.held.remove(&partition);
                 self.reader
-                    .start_fingerprint(&mut self.fingerprints, partition, position)
+                    .start_fingerprint(&mut self.fingerprints, partition, available.start, position)
                     .await;
                 self.reader.assign(partition, position..i64::MAX);
                 if topic.partitions.len() > 1 && self.writer.needs_time_order() {

@@ -14,14 +14,12 @@ use tailwater_client::{Client, ErrorCode, Fetched, OffsetQuery, Record, Tokio, T
 
 use crate::{Offsets, SourceError, TopicSnapshot};
 
-/// The time without a fetch response in which a broker may have been restored and restarted.
-const STALL: Duration = Duration::from_millis(500);
 /// The time without a refresh in which a log may have been truncated, grown again, and lost the new records too.
 const ABSENCE: Duration = Duration::from_secs(4);
 /// Maximum fetches at one offset. A broker returns nothing while it waits for tiered storage.
 const LOOKUPS_MAX: usize = 10;
 /// The memory for the records of one lookup.
-pub(crate) const LOOKUP_BYTES_MAX: usize = 256 << 10;
+const LOOKUP_BYTES_MAX: usize = 256 << 10;
 
 /// The fingerprint of each partition in which a reader has advanced.
 pub type Fingerprints = BTreeMap<i32, Fingerprint>;
@@ -116,7 +114,7 @@ pub(crate) fn extend(
 ) {
     let it = fingerprints
         .entry(partition)
-        .or_insert_with(|| [0, 0, -1, 0, -1, -1].into());
+        .or_insert_with(|| Fingerprint::at_log_start(0));
     let unread_end = if offsets.start > it.end {
         offsets.start
     } else {
@@ -147,6 +145,11 @@ impl Fingerprint {
             -1 => self.start,
             last => last,
         }
+    }
+
+    /// Returns the fingerprint of a log that started at the reader's position.
+    fn at_log_start(position: i64) -> Self {
+        [position, position, -1, 0, -1, -1].into()
     }
 
     fn is_in_range(self, available: &Range<i64>) -> bool {
@@ -193,6 +196,10 @@ impl Fingerprint {
         }
         let available =
             log.offset(OffsetQuery::Earliest).await?..log.offset(OffsetQuery::Latest).await?;
+        if self == Self::at_log_start(self.end) && available.start < self.end {
+            // These records are new, or this replica has deleted less.
+            return Ok(Comparison::Inconclusive);
+        }
         let (is_replaced, is_gone) = if last < 0 {
             (false, self.start < available.start)
         } else if let Some(uncommitted) = log.record_at(last).await? {
@@ -344,12 +351,13 @@ async fn is_full(
     Ok(true)
 }
 
-/// A reader's fingerprints, which it compares with the log after each new leader epoch, [`STALL`] and [`ABSENCE`].
+/// A reader's fingerprints, which it compares with the log after each new leader epoch, reconnection and [`ABSENCE`].
 pub(crate) struct DivergenceWatch {
     last: Fingerprints,
-    /// The partitions that have been compared since the last stall, with their leader epochs.
+    /// The partitions that have been compared on the current connections, with their leader epochs.
     compared: BTreeSet<(i32, Option<i32>)>,
-    responded: Instant,
+    /// [`Client::connections_opened`] at the last check. A broker cannot be restored without closing its connections.
+    connections_opened: u64,
     refreshed: Instant,
     /// The first finding in each partition since the caller last took them.
     pub(crate) missing: BTreeMap<i32, MissingRecord>,
@@ -360,7 +368,7 @@ impl DivergenceWatch {
         Self {
             last,
             compared: BTreeSet::new(),
-            responded: Instant::now(),
+            connections_opened: 0,
             refreshed: Instant::now(),
             missing: BTreeMap::new(),
         }
@@ -398,8 +406,35 @@ impl DivergenceWatch {
         });
     }
 
+    /// Replaces a partition's fingerprint with that of the last of the `unread` offsets, which begin at the log start.
+    /// Returns `None` if they cannot be read.
+    pub(crate) async fn skip(
+        &mut self,
+        client: &mut Client<Tokio>,
+        topic: &Arc<str>,
+        partition: i32,
+        unread: Range<i64>,
+    ) -> Option<Fingerprint> {
+        if unread.is_empty() {
+            let empty = Fingerprint::at_log_start(unread.end);
+            self.last.insert(partition, empty);
+            return Some(empty);
+        }
+        // The last offset can be a transaction marker.
+        let start = unread.start.max(unread.end - 2);
+        let lookup =
+            client.committed_records(topic, partition, start..unread.end, LOOKUP_BYTES_MAX);
+        let mut found = Box::pin(lookup)
+            .await
+            .ok()?
+            .filter(|it| it.next_offset > start)?;
+        found.next_offset = found.next_offset.min(unread.end);
+        self.forget(partition);
+        Some(self.add(start, &found))
+    }
+
     /// Adds the records that were fetched from `start` on, and returns their partition's fingerprint.
-    pub(crate) fn add(&mut self, start: i64, fetched: &Fetched) -> Fingerprint {
+    fn add(&mut self, start: i64, fetched: &Fetched) -> Fingerprint {
         let summary = FetchSummary {
             start: fetched.uncompacted_from,
             leader_epoch_max: fetched.leader_epoch.into(),
@@ -450,13 +485,6 @@ impl DivergenceWatch {
         })
     }
 
-    pub(crate) fn note_response(&mut self) {
-        if self.responded.elapsed() > STALL {
-            self.compared.clear();
-        }
-        self.responded = Instant::now();
-    }
-
     /// Fails if the records that were fetched from `starts` on do not continue the earlier ones. `topic` must be from after
     /// the fetch.
     pub(crate) async fn check(
@@ -466,6 +494,10 @@ impl DivergenceWatch {
         starts: &Offsets,
         all: &[Fetched],
     ) -> Result<(), SourceError> {
+        if self.connections_opened != client.connections_opened() {
+            self.connections_opened = client.connections_opened();
+            self.compared.clear();
+        }
         for fetched in all {
             let partition = fetched.partition;
             let epoch = topic.partition(partition).map(|it| it.leader_epoch);
@@ -478,8 +510,6 @@ impl DivergenceWatch {
                     .await?;
             }
             self.add(starts[&partition], fetched);
-            // Otherwise the comparisons of many partitions would count as a stall, and repeat with every fetch.
-            self.note_response();
         }
         Ok(())
     }

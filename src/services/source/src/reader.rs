@@ -8,7 +8,7 @@ use std::time::Duration;
 use tailwater_client::{Client, Consumer, Error, ErrorCode, Record, Tokio};
 use tokio::time::Instant;
 
-use crate::continuity::{self, DivergenceWatch, Fingerprints, LOOKUP_BYTES_MAX, MissingRecord};
+use crate::continuity::{self, DivergenceWatch, Fingerprints, MissingRecord};
 use crate::snapshot::describe;
 use crate::{Offsets, SourceError, TopicSnapshot};
 
@@ -111,31 +111,24 @@ impl TopicReader {
         Ok(divergence)
     }
 
-    /// Gives a partition without a fingerprint that of the record before `position`, so that a truncation is noticed even
-    /// if nothing has been read. Does nothing if that record cannot be read, which may be why the caller starts after it.
+    /// Moves a partition's fingerprint to a `position` that was reached without reading, so that a truncation is noticed
+    /// there too. Does nothing if the record before it cannot be read, which may be why the caller starts after it.
     pub async fn start_fingerprint(
         &mut self,
         fingerprints: &mut Fingerprints,
         partition: i32,
+        log_start: i64,
         position: i64,
     ) {
-        let (Some(watch), Some(available)) =
-            (&mut self.watch, self.topic.partitions.get(&partition))
-        else {
-            return;
-        };
-        // The last offset can be a transaction marker.
-        let start = available.start.max(position - 2);
-        if start < position && !fingerprints.contains_key(&partition) {
-            let (client, topic) = (self.consumer.client(), &self.topic.name);
-            let lookup =
-                client.committed_records(topic, partition, start..position, LOOKUP_BYTES_MAX);
-            if let Ok(Some(mut found)) = Box::pin(lookup).await
-                && !found.records.is_empty()
-            {
-                found.next_offset = found.next_offset.min(position);
-                fingerprints.insert(partition, watch.add(start, &found));
-            }
+        let (client, topic) = (self.consumer.client(), &self.topic.name);
+        if let Some(watch) = &mut self.watch
+            && log_start <= position
+            && fingerprints.get(&partition).map_or(0, |it| it.end_offset()) < position
+            && let Some(new) = watch
+                .skip(client, topic, partition, log_start..position)
+                .await
+        {
+            fingerprints.insert(partition, new);
         }
     }
 
@@ -293,9 +286,6 @@ impl TopicReader {
         let polled = self.consumer.poll(wait).await;
         // One compressed record can grow the buffers to 128 MiB, which a job would otherwise keep.
         self.consumer.release_buffers();
-        if let Some(watch) = &mut self.watch {
-            watch.note_response();
-        }
         let all = match polled {
             Ok(all) if all.is_empty() => return Ok(()),
             Ok(all) => all,

@@ -288,7 +288,11 @@ impl<'a> Driver<'a> {
                 report_loss(&mut self.checkpoint.status, &loss);
             }
             for (partition, position) in positions {
-                reader.start_fingerprint(last, partition, position).await;
+                if let Some(available) = topic.partitions.get(&partition) {
+                    reader
+                        .start_fingerprint(last, partition, available.start, position)
+                        .await;
+                }
             }
         }
         Ok(())
