@@ -221,7 +221,7 @@ impl MetadataSync<'_> {
             .is_some_and(|(cluster_id, _)| cluster_id == self.link.local_cluster_id)
     }
 
-    /// Warns of the source topics that have records of their own beyond the point at which their mirrors were promoted.
+    /// Warns of the source topics that no longer end where their mirrors were promoted.
     async fn note_later_records(
         &mut self,
         client: &mut Client<OnShard>,
@@ -245,8 +245,9 @@ impl MetadataSync<'_> {
             return Ok(());
         }
         let ends = client.offsets(&queries).await?;
-        let ahead = (0..queries.len()).filter(|&at| ends[at] > Some(mirrored_ends[at]));
-        let mut names = Vec::from_iter(ahead.map(|at| &*queries[at].0));
+        let differing =
+            (0..queries.len()).filter(|&at| ends[at].is_some_and(|end| end != mirrored_ends[at]));
+        let mut names = Vec::from_iter(differing.map(|at| &*queries[at].0));
         names.dedup();
         if names.is_empty() {
             return Ok(());
@@ -254,7 +255,7 @@ impl MetadataSync<'_> {
         // A switchover may have turned them into mirrors meanwhile.
         for (name, configs) in client.configs_of(&names).await? {
             if !self.mirrors_this_cluster(&configs) {
-                let note = "the source has later records, which will not be mirrored; stop its producers, and find them with `tailwater links verify`";
+                let note = "the source has later records or was restored, and is no longer mirrored; stop its producers, and compare it with `tailwater links verify`";
                 self.report.topic_notes.insert(name, note.to_owned());
             }
         }

@@ -207,12 +207,14 @@ def test_mirror_keeps_what_the_source_has_lost(east, west, loss):
     wait_for_records(west, "first", "second")
 
 
-def switch_over_and_restore(destination, source, restored):
-    """Returns one side to its state before a switchover."""
+def switch_over_and_restore(destination, source, restored, *later):
+    """Returns one side to its state before the `later` records and a switchover."""
     mirror(destination, source)
     wait_for_records(destination, "first")
     with restored.node.paused():
         backup = shutil.copytree(restored.node.data, restored.work / "backup")
+    for value in later:
+        write(source, value)
     links(destination, "switchover")
     restored.node.stop()
     shutil.rmtree(restored.node.data)
@@ -229,7 +231,8 @@ def test_topics_that_mirror_each_other_after_a_restore_are_reported(east, west):
     wait_for_records(east, "first", "second")
 
 
-def test_writes_to_a_restored_source_are_reported(east, west):
-    switch_over_and_restore(west, east, restored=east)
+@pytest.mark.parametrize("later", [(), ("second", "third")])
+def test_writes_to_a_restored_source_are_reported(east, west, later):
+    switch_over_and_restore(west, east, east, *later)
     write(east, "stray")
     west.wait("the record is reported", lambda: "the source has later records" in str(status(west)["message"]))
