@@ -4,6 +4,7 @@ import shutil
 import time
 
 import pytest
+from confluent_kafka.admin import NewTopic
 
 from system.analytics.jobs import UNDECODABLE, orders
 from system.analytics.lake import Delta, Lake
@@ -252,6 +253,23 @@ def test_replica_that_has_compacted_less_is_not_taken_for_a_regrown_log(cluster,
     cluster.move_leader(topic, 0, lagging)
     lake.delete([table])
     lake.caught_up(lake.create(topic, [table], on_error="skip"))
+
+
+def test_unclean_election_before_the_first_commit(cluster, cleanup):
+    leader, stale, _ = cluster.start().running()
+    topic, configs = "orders", {"min.insync.replicas": 1, "unclean.leader.election.enable": "true"}
+    cluster.admin.create_topics([NewTopic(topic, 1, replica_assignment=[[leader.id, stale.id]], config=configs)])[topic].result()
+    lake = Lake(AnalyticsService(cluster).start(), None, cleanup)
+    cluster.wait_until_replicated()
+    stale.stop()
+    cluster.produce(topic, orders(3))
+    [table] = lake.caught_up(lake.create(topic, [Delta(lake)], start="latest"))
+    lake.service.stop()
+    leader.stop()
+    stale.start_and_wait()
+    cluster.produce(topic, orders(3, 9))
+    leader.start_and_wait()
+    lake.service.start().wait_for_state("sinks", table.name, "failed", "has grown again", seconds=40)
 
 
 def test_accepted_loss_stays_in_the_status_and_accepts_no_later_one(broker, service, cli, lake):

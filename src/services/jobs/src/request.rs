@@ -10,10 +10,10 @@ use axum::http::request::Parts;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tailwater_analytics_api::{ConnectorConfig, Job, JobKind, JobSpec, StartPosition, TargetState};
-use tailwater_client::Record;
+use tailwater_client::{Client, Record, Tokio};
 use tailwater_security::Operation;
 use tailwater_service::{Caller, ServiceError};
-use tailwater_source::{Offsets, TopicSnapshot};
+use tailwater_source::{Fingerprint, Fingerprints, Offsets, TopicSnapshot};
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
@@ -31,6 +31,8 @@ const JOBS_PER_OWNER_MAX: usize = 8;
 const BODY_BYTES_MAX: usize = 32 << 10;
 /// Time that a response waits for current end offsets. After that it has the reported ones.
 pub(crate) const OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time after which a new job's remaining partitions are not looked up, so that it warns of them.
+const FINGERPRINTS_TIMEOUT: Duration = Duration::from_secs(15);
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(50);
 
 type Result<T> = std::result::Result<T, JobError>;
@@ -52,6 +54,35 @@ pub(crate) fn offsets_to_store(
         ),
         false => (offsets(&topics[0]), BTreeMap::new()),
     }
+}
+
+/// Returns the fingerprints at one end of each topic, by ID.
+async fn fingerprints_to_store(
+    client: &mut Client<Tokio>,
+    topics: &[TopicSnapshot],
+    position: StartPosition,
+) -> BTreeMap<Uuid, Fingerprints> {
+    let deadline = Instant::now() + FINGERPRINTS_TIMEOUT;
+    let mut all = BTreeMap::<Uuid, Fingerprints>::new();
+    for topic in topics {
+        for (&partition, available) in &topic.partitions {
+            let fingerprint = match position {
+                StartPosition::Earliest => Fingerprint::at_log_start(available.start),
+                StartPosition::Latest if Instant::now() >= deadline => {
+                    Fingerprint::at_log_start(available.end)
+                }
+                StartPosition::Latest => {
+                    Fingerprint::after(client, &topic.name, partition, available.clone()).await
+                }
+            };
+            if fingerprint.end_offset() > 0 {
+                all.entry(topic.id)
+                    .or_default()
+                    .insert(partition, fingerprint);
+            }
+        }
+    }
+    all
 }
 
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
@@ -121,8 +152,9 @@ impl JobRequest {
         let is_limited = !access::is_administrator(caller).await?;
         self.check_room(&name, &owner, is_limited)?;
         runtime.instance_id().await?;
-        let (topics, client) =
+        let (topics, mut client) =
             Box::pin(validation::prepare(runtime, caller, id, &owner, &spec)).await?;
+        let start_fingerprints = fingerprints_to_store(&mut client, &topics, spec.start).await;
         let mut own_topics = BTreeMap::new();
         if kind.is_processor() {
             own_topics = Box::pin(provision::create_own_topics(
@@ -147,6 +179,7 @@ impl JobRequest {
             },
             start_offsets,
             start_offsets_by_topic,
+            start_fingerprints,
             own_topics,
             plan: prepared.plan.into(),
             initial: Arc::new(Settings {

@@ -119,6 +119,11 @@ impl<'a> Session<'a> {
         if committed.is_empty() && !is_one_of_several {
             reset_progress(&mut lock(&runner.status), spec);
         }
+        // An output that mirrors its topic is also empty after it has been discarded because of a divergence.
+        let fingerprints = match committed.is_empty() && !job_type.mirrors_topic() {
+            true => job.definition.start_fingerprints_in(context.topic.id),
+            false => writer.fingerprints(),
+        };
         Ok(Self {
             runner,
             mirrors_topic: job_type.mirrors_topic(),
@@ -131,7 +136,7 @@ impl<'a> Session<'a> {
             dead_letters: None,
             committed,
             positions: Offsets::new(),
-            fingerprints: writer.fingerprints(),
+            fingerprints,
             held: BTreeMap::new(),
             counts: RecordCounts::default(),
             commit_due: Instant::now() + writer.commit_interval(),

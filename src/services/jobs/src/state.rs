@@ -12,7 +12,7 @@ use tailwater_analytics_api::{
     ConnectorConfig, Job, JobKind, JobOutput, JobSpec, JobState, JobStatus, TargetState,
 };
 use tailwater_client::Record;
-use tailwater_source::Offsets;
+use tailwater_source::{Fingerprints, Offsets};
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -53,6 +53,9 @@ pub(crate) struct Definition {
     /// Where a job with several topics starts in those that existed when it was created, by topic ID.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) start_offsets_by_topic: BTreeMap<Uuid, Offsets>,
+    /// The fingerprints at those offsets, by topic ID. They apply until the job's first commit.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) start_fingerprints: BTreeMap<Uuid, Fingerprints>,
     /// The topics that were created for a processor and are deleted with it, with their IDs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) own_topics: BTreeMap<String, Uuid>,
@@ -74,6 +77,14 @@ impl Definition {
         let only = (topic_id == self.topic_id).then_some(&self.start_offsets);
         let start = self.start_offsets_by_topic.get(&topic_id).or(only);
         start.cloned().unwrap_or_default()
+    }
+
+    /// Returns the fingerprints at [`Self::start_in`].
+    pub(crate) fn start_fingerprints_in(&self, topic_id: Uuid) -> Fingerprints {
+        self.start_fingerprints
+            .get(&topic_id)
+            .cloned()
+            .unwrap_or_default()
     }
 }
 
@@ -496,6 +507,7 @@ mod tests {
                 topic_id: id,
                 start_offsets: Offsets::new(),
                 start_offsets_by_topic: BTreeMap::new(),
+                start_fingerprints: BTreeMap::new(),
                 initial,
             }
             .record(id),

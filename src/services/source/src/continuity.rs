@@ -131,7 +131,46 @@ pub(crate) fn extend(
     it.timestamp_max_ms = timestamps.fold(it.timestamp_max_ms, i64::max);
 }
 
+/// Adds the records that were fetched from `start` on to their partition's fingerprint.
+fn extend_by_fetch(fingerprints: &mut Fingerprints, start: i64, fetched: &Fetched) {
+    let summary = FetchSummary {
+        start: fetched.uncompacted_from,
+        leader_epoch_max: fetched.leader_epoch.into(),
+    };
+    let (partition, offsets) = (fetched.partition, start..fetched.next_offset);
+    extend(fingerprints, partition, offsets, &fetched.records, summary);
+}
+
 impl Fingerprint {
+    /// Returns the fingerprint for a reader that starts after the `unread` offsets, which begin at the log start. If their
+    /// last record cannot be read, which may be why it is skipped, a comparison reports it as a [`MissingRecord`].
+    pub async fn after(
+        client: &mut Client<Tokio>,
+        topic: &Arc<str>,
+        partition: i32,
+        unread: Range<i64>,
+    ) -> Self {
+        // The last offset can be a transaction marker.
+        let start = unread.start.max(unread.end - 2);
+        let (mut read, mut rest) = (Fingerprints::new(), start..unread.end);
+        for _ in 0..LOOKUPS_MAX {
+            if rest.is_empty() {
+                break;
+            }
+            let lookup = client.committed_records(topic, partition, rest.clone(), LOOKUP_BYTES_MAX);
+            let Ok(Some(mut found)) = Box::pin(lookup).await else {
+                break;
+            };
+            found.next_offset = found.next_offset.min(rest.end);
+            if found.next_offset > rest.start {
+                extend_by_fetch(&mut read, rest.start, &found);
+                rest.start = found.next_offset;
+            }
+        }
+        let complete = read.remove(&partition).filter(|_| rest.is_empty());
+        complete.unwrap_or(Self::at_log_start(unread.end))
+    }
+
     /// Returns the offset below which the partition was read.
     #[must_use]
     pub fn end_offset(self) -> i64 {
@@ -147,8 +186,9 @@ impl Fingerprint {
         }
     }
 
-    /// Returns the fingerprint of a log that started at the reader's position.
-    fn at_log_start(position: i64) -> Self {
+    /// Returns the fingerprint of a log that started at the reader's position. It cannot verify one with earlier records.
+    #[must_use]
+    pub fn at_log_start(position: i64) -> Self {
         [position, position, -1, 0, -1, -1].into()
     }
 
@@ -197,7 +237,7 @@ impl Fingerprint {
         let available =
             log.offset(OffsetQuery::Earliest).await?..log.offset(OffsetQuery::Latest).await?;
         if self == Self::at_log_start(self.end) && available.start < self.end {
-            // These records are new, or this replica has deleted less.
+            // These records are new or were unreadable, or this replica has deleted less.
             return Ok(Comparison::Inconclusive);
         }
         let (is_replaced, is_gone) = if last < 0 {
@@ -406,48 +446,8 @@ impl DivergenceWatch {
         });
     }
 
-    /// Replaces a partition's fingerprint with that of the last of the `unread` offsets, which begin at the log start.
-    /// Returns `None` if they cannot be read.
-    pub(crate) async fn skip(
-        &mut self,
-        client: &mut Client<Tokio>,
-        topic: &Arc<str>,
-        partition: i32,
-        unread: Range<i64>,
-    ) -> Option<Fingerprint> {
-        if unread.is_empty() {
-            let empty = Fingerprint::at_log_start(unread.end);
-            self.last.insert(partition, empty);
-            return Some(empty);
-        }
-        // The last offset can be a transaction marker.
-        let start = unread.start.max(unread.end - 2);
-        let lookup =
-            client.committed_records(topic, partition, start..unread.end, LOOKUP_BYTES_MAX);
-        let mut found = Box::pin(lookup)
-            .await
-            .ok()?
-            .filter(|it| it.next_offset > start)?;
-        found.next_offset = found.next_offset.min(unread.end);
-        self.forget(partition);
-        Some(self.add(start, &found))
-    }
-
-    /// Adds the records that were fetched from `start` on, and returns their partition's fingerprint.
-    fn add(&mut self, start: i64, fetched: &Fetched) -> Fingerprint {
-        let summary = FetchSummary {
-            start: fetched.uncompacted_from,
-            leader_epoch_max: fetched.leader_epoch.into(),
-        };
-        let (partition, offsets) = (fetched.partition, start..fetched.next_offset);
-        extend(
-            &mut self.last,
-            partition,
-            offsets,
-            &fetched.records,
-            summary,
-        );
-        self.last[&partition]
+    pub(crate) fn replace(&mut self, partition: i32, fingerprint: Fingerprint) {
+        self.last.insert(partition, fingerprint);
     }
 
     pub(crate) fn forget(&mut self, partition: i32) {
@@ -509,7 +509,7 @@ impl DivergenceWatch {
                 self.compare(client, &topic.name, partition, was_observed)
                     .await?;
             }
-            self.add(starts[&partition], fetched);
+            extend_by_fetch(&mut self.last, starts[&partition], fetched);
         }
         Ok(())
     }

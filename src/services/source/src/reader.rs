@@ -8,7 +8,7 @@ use std::time::Duration;
 use tailwater_client::{Client, Consumer, Error, ErrorCode, Record, Tokio};
 use tokio::time::Instant;
 
-use crate::continuity::{self, DivergenceWatch, Fingerprints, MissingRecord};
+use crate::continuity::{self, DivergenceWatch, Fingerprint, Fingerprints, MissingRecord};
 use crate::snapshot::describe;
 use crate::{Offsets, SourceError, TopicSnapshot};
 
@@ -112,7 +112,7 @@ impl TopicReader {
     }
 
     /// Moves a partition's fingerprint to a `position` that was reached without reading, so that a truncation is noticed
-    /// there too. Does nothing if the record before it cannot be read, which may be why the caller starts after it.
+    /// there too.
     pub async fn start_fingerprint(
         &mut self,
         fingerprints: &mut Fingerprints,
@@ -124,10 +124,9 @@ impl TopicReader {
         if let Some(watch) = &mut self.watch
             && log_start <= position
             && fingerprints.get(&partition).map_or(0, |it| it.end_offset()) < position
-            && let Some(new) = watch
-                .skip(client, topic, partition, log_start..position)
-                .await
         {
+            let new = Fingerprint::after(client, topic, partition, log_start..position).await;
+            watch.replace(partition, new);
             fingerprints.insert(partition, new);
         }
     }

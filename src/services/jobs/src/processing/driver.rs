@@ -282,7 +282,7 @@ impl<'a> Driver<'a> {
                 .checkpoint
                 .fingerprints
                 .entry(name.clone())
-                .or_default();
+                .or_insert_with(|| input.start_fingerprints.clone());
             let (reader, accepted) = (self.inputs.reader(name), &input.accepted_loss.end_offsets);
             if let Some(loss) = reader.continue_after(last, accepted).await? {
                 report_loss(&mut self.checkpoint.status, &loss);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::{JobSpec, JobStatus};
-use tailwater_source::Offsets;
+use tailwater_source::{Fingerprints, Offsets};
 use uuid::Uuid;
 
 use crate::loss::AcceptedLoss;
@@ -53,6 +53,7 @@ impl ProcessorSetup {
 pub(super) struct InputSetup {
     pub(super) id: Uuid,
     pub(super) start: Offsets,
+    pub(super) start_fingerprints: Fingerprints,
     /// The offsets below which the loss of deleted records is accepted.
     pub(super) skip_to: Offsets,
     pub(super) accepted_loss: AcceptedLoss,

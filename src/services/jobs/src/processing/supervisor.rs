@@ -109,6 +109,7 @@ async fn setup(runner: &Runner, login: &mut OwnerLogin) -> Result<ProcessorSetup
             InputSetup {
                 id,
                 start: job.definition.start_in(id),
+                start_fingerprints: job.definition.start_fingerprints_in(id),
                 skip_to,
                 accepted_loss: settings.accepted_loss(id),
             },
