@@ -192,7 +192,11 @@ impl BrokerLifecycle {
             }
             if (is_stuck || !self.has_controller()) && now() >= next_warning {
                 next_warning = now() + WARNING_INTERVAL;
-                warn_disconnected(is_stuck, &self.identity);
+                warn_disconnected(
+                    is_stuck,
+                    self.quorum.raft.has_lost_entries(),
+                    &self.identity,
+                );
             }
             self.wait_for_next_heartbeat(began, phase, metadata_version)
                 .await;
@@ -277,8 +281,12 @@ impl BrokerLifecycle {
     }
 }
 
-fn warn_disconnected(is_stuck: bool, identity: &BrokerIdentity) {
-    if is_stuck {
+fn warn_disconnected(is_stuck: bool, has_lost_entries: bool, identity: &BrokerIdentity) {
+    if has_lost_entries {
+        tracing::error!(
+            "this node cannot join, because its metadata log lacks entries that it has acknowledged; if its disk was restored, start it once with --restored-from-backup"
+        );
+    } else if is_stuck {
         let endpoint = &identity.cluster_endpoint;
         tracing::warn!(
             host = %endpoint.host,

@@ -67,6 +67,8 @@ pub(crate) struct Inbound {
     log_lock: Semaphore,
     transfer: RefCell<Option<Transfer>>,
     last_leader_contact: Cell<Option<(MemberId, Instant)>>,
+    /// The number of entries that this member has acknowledged, according to the last heartbeat.
+    acknowledged: Cell<u64>,
     /// The latest leader with a request that openraft has been given, but may not have processed yet.
     admitted_leader: Cell<Option<Vote>>,
 }
@@ -80,12 +82,17 @@ impl Inbound {
             log_lock: Semaphore::new(1),
             transfer: RefCell::new(None),
             last_leader_contact: Cell::new(None),
+            acknowledged: Cell::new(0),
             admitted_leader: Cell::new(None),
         }
     }
 
     pub(crate) fn last_leader_contact(&self) -> Option<(MemberId, Instant)> {
         self.last_leader_contact.get()
+    }
+
+    pub(crate) fn acknowledged(&self) -> u64 {
+        self.acknowledged.get()
     }
 
     /// Frees a partly received snapshot whose sender has stopped.
@@ -236,9 +243,10 @@ impl Inbound {
     ) -> Result<Response, Rejection> {
         // Without the lock, the heartbeat only defers the election: with no position it cannot affect the log.
         let lock = self.log_lock.try_acquire(1);
-        let previous = previous.filter(|_| lock.is_some());
-        let request = self.checked_append(vote, previous, committed, Vec::new());
+        let position = previous.filter(|_| lock.is_some());
+        let request = self.checked_append(vote, position, committed, Vec::new());
         self.raft.append_entries(request.await?).now_or_never();
+        self.acknowledged.set(previous.next_index());
         Ok(Response::Accepted)
     }
 

@@ -239,6 +239,13 @@ impl RaftNode {
         }
     }
 
+    /// Returns whether the log lacks entries that this member has acknowledged to the leader, as after a restore. That leader
+    /// sends it no more. The result can also be true for a moment after an append.
+    pub fn has_lost_entries(&self) -> bool {
+        let last = self.0.metrics.borrow_watched().last_log_index;
+        last.map_or(0, |index| index + 1) < self.0.inbound.acknowledged()
+    }
+
     /// Returns the term if this member [is a ready leader](QuorumStatus::is_ready_leader). Does not allocate.
     pub fn ready_leader_term(&self) -> Option<u64> {
         let leadership = self.0.leadership.get();

@@ -82,6 +82,26 @@ def test_restore_node_and_change_addresses(cluster):
     finish(cluster, workload)
 
 
+def test_node_that_is_restored_without_the_flag_asks_for_it(cluster):
+    controller, backup = cluster.start().controller(), cluster.work / "backup"
+    node = next(it for it in cluster.running() if it is not controller)
+    with node.paused():
+        shutil.copytree(node.data, backup)
+    topic = cluster.topic()
+    cluster.produce(topic, ["kept"])
+    cluster.wait_until_replicated()
+    node.kill()
+    shutil.rmtree(node.data)
+    backup.rename(node.data)
+    node.start()
+    node.wait_for_log("start it once with --restored-from-backup")
+    node.stop()
+    node.start_and_wait("--restored-from-backup")
+    cluster.wait_until_replicated()
+    cluster.move_leader(topic, 0, node)
+    assert [it.value() for it in cluster.consume(topic)] == [b"kept"]
+
+
 def test_replace_node_on_another_host(cluster):
     old, voters = cluster.start().nodes[3], VOTERS.replace("h3", "h4")
     workload = Workload(cluster, producers_only=True)
