@@ -11,7 +11,9 @@ use tailwater_broker::link::LinkReport;
 use tailwater_client::kafka_protocol::messages::ApiKey;
 use tailwater_client::{Client, Cluster, ConfigEntry, Error, OffsetQuery, Topic};
 use tailwater_client_shards::OnShard;
-use tailwater_metadata::link::{HISTORY_CONFIG, LINK_MARKS_LEVEL, SOURCE_CONFIG, is_local_config};
+use tailwater_metadata::link::{
+    HISTORY_CONFIG, LINK_MARKS_LEVEL, SOURCE_CONFIG, has_failed_over, is_local_config,
+};
 use tailwater_metadata::request::MirrorRequest;
 use tailwater_metadata::{
     Handover, METADATA_FORMAT_FEATURE, Origin, Phase, SourceTopic, error_code,
@@ -39,11 +41,15 @@ const DESCRIBE_CONFIGS_BATCH: usize = 100;
 /// The interval of a paused link's empty rounds.
 const PAUSED_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The time that a switchover may take from its promotion until the source is a mirror.
+const REVERSAL_TIME: Duration = Duration::from_secs(3);
+
 /// Runs the metadata sync until it is dropped.
 pub(crate) async fn run(link: Rc<ShardLink>) {
     let (rounds, is_stale) = (&link.metadata_rounds, &link.shared.routes_are_stale);
     let mut client = CachedClient::default();
     let (mut source, mut pause) = (None::<Arc<Source>>, TICK);
+    let mut unreversed = BTreeMap::new();
     loop {
         rounds.start();
         let (config, mut report) = (link.config(), LinkReport::default());
@@ -64,6 +70,7 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
                 link: &link,
                 source: &loaded,
                 report: &mut report,
+                unreversed: &mut unreversed,
             };
             sync.sync_once(client.get(&loaded).await?).await?;
             source = Some(loaded);
@@ -116,6 +123,8 @@ struct MetadataSync<'a> {
     link: &'a ShardLink,
     source: &'a Arc<Source>,
     report: &'a mut LinkReport,
+    /// The topics that have switched over but are not mirrored by their source, and when that was first seen.
+    unreversed: &'a mut BTreeMap<Arc<str>, Instant>,
 }
 
 impl MetadataSync<'_> {
@@ -167,6 +176,7 @@ impl MetadataSync<'_> {
         let requested = Vec::from_iter(
             requested.filter(|name| !self.report.topic_problems.contains_key(*name)),
         );
+        let mut unreversed = Vec::new();
         for names in requested.chunks(DESCRIBE_CONFIGS_BATCH) {
             let mut promoted = Vec::new();
             for (name, configs) in client.configs_of(names).await? {
@@ -174,7 +184,8 @@ impl MetadataSync<'_> {
                     continue;
                 };
                 // The image is older than the response, so a switchover in between does not look like a cycle.
-                let origin = image.topic(&topic.name).and_then(|it| it.origin.as_ref());
+                let local = image.topic(&topic.name).filter(|it| !it.config.is_frozen);
+                let origin = local.and_then(|it| it.origin.as_ref());
                 let origin = origin.filter(|it| it.link == link.name && it.is_topic(topic.id));
                 match (
                     origin.map(|it| &it.phase),
@@ -182,7 +193,10 @@ impl MetadataSync<'_> {
                 ) {
                     (Some(Phase::Following), true) => self.note(&topic.name, Err(LinkError::Cycle)),
                     (Some(Phase::Promoted { handovers, .. }), false) if configs.is_ok() => {
-                        promoted.push((topic, &handovers[..]));
+                        match local.is_some_and(|it| has_failed_over(it)) {
+                            true => promoted.push((topic, &handovers[..])),
+                            false => unreversed.push(Arc::clone(&topic.name)),
+                        }
                     }
                     _ => {}
                 }
@@ -196,6 +210,7 @@ impl MetadataSync<'_> {
                 ));
             }
         }
+        self.note_unreversed(unreversed);
         let is_missing =
             |name: &&str| !cluster.topics.contains_key(*name) && image.topic(name).is_none();
         let missing: Vec<&str> = config.topics.names().filter(is_missing).collect();
@@ -221,7 +236,22 @@ impl MetadataSync<'_> {
             .is_some_and(|(cluster_id, _)| cluster_id == self.link.local_cluster_id)
     }
 
-    /// Warns of the source topics that no longer end where their mirrors were promoted.
+    /// Warns of the `topics` whose source has not mirrored them for longer than a switchover explains.
+    fn note_unreversed(&mut self, topics: Vec<Arc<str>>) {
+        let earlier = std::mem::take(self.unreversed);
+        for name in topics {
+            let since = earlier.get(&name).copied().unwrap_or_else(now);
+            if since.elapsed() >= REVERSAL_TIME {
+                let note = "the source does not mirror this topic; repeat the switchover if it was interrupted. After a restore or failover of the source, both are writable: compare them with `tailwater links verify`";
+                self.report
+                    .topic_notes
+                    .insert(name.to_string(), note.to_owned());
+            }
+            self.unreversed.insert(name, since);
+        }
+    }
+
+    /// Warns of the source topics that no longer end where their mirrors failed over.
     async fn note_later_records(
         &mut self,
         client: &mut Client<OnShard>,
@@ -245,18 +275,12 @@ impl MetadataSync<'_> {
             return Ok(());
         }
         let ends = client.offsets(&queries).await?;
-        let differing =
-            (0..queries.len()).filter(|&at| ends[at].is_some_and(|end| end != mirrored_ends[at]));
-        let mut names = Vec::from_iter(differing.map(|at| &*queries[at].0));
-        names.dedup();
-        if names.is_empty() {
-            return Ok(());
-        }
-        // A switchover may have turned them into mirrors meanwhile.
-        for (name, configs) in client.configs_of(&names).await? {
-            if !self.mirrors_this_cluster(&configs) {
+        for ((query, end), mirrored_end) in queries.iter().zip(ends).zip(mirrored_ends) {
+            if end.is_some_and(|end| end != mirrored_end) {
                 let note = "the source has later records or was restored, and is no longer mirrored; stop its producers, and compare it with `tailwater links verify`";
-                self.report.topic_notes.insert(name, note.to_owned());
+                self.report
+                    .topic_notes
+                    .insert(query.0.to_string(), note.to_owned());
             }
         }
         Ok(())

@@ -207,14 +207,12 @@ def test_mirror_keeps_what_the_source_has_lost(east, west, loss):
     wait_for_records(west, "first", "second")
 
 
-def switch_over_and_restore(destination, source, restored, *later):
-    """Returns one side to its state before the `later` records and a switchover."""
+def switch_over_and_restore(destination, source, restored):
+    """Returns one side to its state before a switchover."""
     mirror(destination, source)
     wait_for_records(destination, "first")
     with restored.node.paused():
         backup = shutil.copytree(restored.node.data, restored.work / "backup")
-    for value in later:
-        write(source, value)
     links(destination, "switchover")
     restored.node.stop()
     shutil.rmtree(restored.node.data)
@@ -231,8 +229,6 @@ def test_topics_that_mirror_each_other_after_a_restore_are_reported(east, west):
     wait_for_records(east, "first", "second")
 
 
-@pytest.mark.parametrize("later", [(), ("second", "third")])
-def test_writes_to_a_restored_source_are_reported(east, west, later):
-    switch_over_and_restore(west, east, east, *later)
-    write(east, "stray")
-    west.wait("the record is reported", lambda: "the source has later records" in str(status(west)["message"]))
+def test_source_that_is_writable_after_a_restore_is_reported(east, west):
+    switch_over_and_restore(west, east, restored=east)
+    west.wait("the source is reported", lambda: "the source does not mirror" in str(status(west)["message"]))

@@ -26,18 +26,32 @@ pub fn history_of(topic: &Topic) -> String {
         .unwrap_or_else(|| topic.id.to_string())
 }
 
+/// Returns whether a promoted topic's last promotion was a failover, after which its source is not expected to mirror it.
+pub fn has_failed_over(topic: &Topic) -> bool {
+    let id = topic
+        .origin
+        .as_ref()
+        .map(|it| failover_id(topic, &it.epochs));
+    id.is_some_and(|id| history_of(topic).starts_with(&id.to_string()))
+}
+
+/// Returns the ID of the history that begins after the leader epochs `epochs`.
+fn failover_id(topic: &Topic, epochs: &[i32]) -> Uuid {
+    // Topic IDs are random, and each promotion of a topic has higher epochs.
+    let promotion: u128 = epochs
+        .iter()
+        .map(|it| u128::from(it.unsigned_abs()) + 1)
+        .sum();
+    Uuid::from_u128(topic.id.as_u128() ^ promotion)
+}
+
 /// Returns the history after a failover that ended the leader epochs `epochs`.
 pub(crate) fn history_after_failover(
     topic: &Topic,
     epochs: &[i32],
     handovers: &[Handover],
 ) -> String {
-    // Topic IDs are random, and each promotion of a topic has higher epochs.
-    let promotion: u128 = epochs
-        .iter()
-        .map(|it| u128::from(it.unsigned_abs()) + 1)
-        .sum();
-    let id = Uuid::from_u128(topic.id.as_u128() ^ promotion);
+    let id = failover_id(topic, epochs);
     let ends = Vec::from_iter(handovers.iter().map(|it| it.offset.to_string()));
     let mut ancestors = Vec::from_iter(
         history_of(topic)

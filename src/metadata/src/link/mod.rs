@@ -15,7 +15,7 @@ pub(crate) use action::REVISION_CONFIG;
 pub use action::{LinkAction, PromotedTopic, TopicRevision, revision_of};
 pub use config::{LinkConfig, is_local_config};
 pub(crate) use history::{FAILOVER_CONFIG, history_after_failover};
-pub use history::{HISTORY_CONFIG, history_of};
+pub use history::{HISTORY_CONFIG, has_failed_over, history_of};
 pub(crate) use imports::imports_resource;
 pub use imports::{IMPORTS_MAX, ImportKind};
 pub use marks::{MirrorMarks, SourceEnd};

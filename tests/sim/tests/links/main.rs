@@ -13,6 +13,7 @@ mod fixture;
 mod histories;
 mod metadata;
 mod model;
+mod restores;
 mod security;
 mod sites;
 mod source;
