@@ -9,7 +9,7 @@ import os
 import signal
 import statistics
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from pathlib import Path
 
 import pytest
@@ -50,14 +50,23 @@ def anonymous_bytes(pid):
     return int(status.get("RssAnon", "0").split()[0]) << 10
 
 
-def disk_bytes(directory, ignored=()):
-    total = 0
-    for parent, directories, files in os.walk(directory):
-        directories[:] = set(directories) - set(ignored)
-        for file in files:
-            with contextlib.suppress(FileNotFoundError):
-                total += Path(parent, file).stat().st_blocks * 512
-    return total
+def disk_bytes(directory, topics):
+    """Returns the sizes by topic, or else by directory. `topics` has the names by ID."""
+    sizes = Counter()
+    for parent, _, files in os.walk(directory):
+        parts = Path(parent).relative_to(directory).parts
+        topic = next((topics[it] for it in parts if it in topics), None)
+        # The checks need every record of the other topics.
+        if topic is None or topic.startswith((*BULK_TOPICS, "_")):
+            for file in files:
+                with contextlib.suppress(FileNotFoundError):
+                    sizes[topic or "/".join(parts[:2])] += Path(parent, file).stat().st_blocks * 512
+    return sizes
+
+
+def thirds(values):
+    """Returns the median of each third."""
+    return [statistics.median(values[len(values) * part // 3 : len(values) * (part + 1) // 3]) for part in range(3)]
 
 
 class Resources:
@@ -66,16 +75,17 @@ class Resources:
     def __init__(self, cluster, survivor):
         self.cluster, self.survivor, self.samples = cluster, survivor, defaultdict(list)
         self.services = services_process(survivor)
-        # The checks need every record of the other topics.
-        bounded = (*BULK_TOPICS, "_")
-        self.ignored = {str(it["topic_id"]) for it in survivor.metadata()["topics"] if not it["name"].startswith(bounded)}
+        self.topics = {str(it["topic_id"]): it["name"] for it in survivor.metadata()["topics"]}
+        self.disk_parts = defaultdict(list)
 
     def sample(self):
         broker = self.survivor.process.pid
         # A worker may exit meanwhile.
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            found = {("disk", "the bucket"): disk_bytes(self.cluster.work / "bucket", self.ignored)}
-            found |= {("disk", str(node)): disk_bytes(node.data, self.ignored) for node in self.cluster.nodes.values()}
+            found = {}
+            for name, directory in [("the bucket", self.cluster.work / "bucket"), *((str(it), it.data) for it in self.cluster.nodes.values())]:
+                self.disk_parts[name].append(sizes := disk_bytes(directory, self.topics))
+                found["disk", name] = sizes.total()
             for name, pids in (("the broker", [broker]), ("the services process", [self.services]), ("its workers", process_tree(self.services)[1:])):
                 found["memory", name] = sum(map(anonymous_bytes, pids))
                 found["descriptors", name] = sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in pids)
@@ -86,11 +96,16 @@ class Resources:
     def check(self):
         growing = []
         for (resource, owner), values in sorted(self.samples.items()):
-            medians = [statistics.median(values[len(values) * part // 3 : len(values) * (part + 1) // 3]) for part in range(3)]
+            medians = thirds(values)
             unit = 1 if resource == "descriptors" else MIB
             line = f"{resource} of {owner} in each third: {', '.join(f'{it / unit:.0f}' for it in medians)}{' MiB' * (unit == MIB)}"
             self.cluster.say(line)
             growing += [line] * (medians[2] > medians[1] * 1.1 + ALLOWANCES[resource])
+        for owner, samples in self.disk_parts.items():
+            for part in sorted(samples[-1]):
+                medians = thirds([it[part] >> 10 for it in samples])
+                if medians[2] > medians[1] + 100:
+                    self.cluster.say(f"{part} on {owner} has grown: {', '.join(f'{it:.0f}' for it in medians)} KiB")
         assert not growing
 
 
