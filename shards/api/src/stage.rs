@@ -34,6 +34,8 @@ stages! {
     SocketQueue => "socket_queue",
     /// Receiving the request, from its length prefix to its last byte.
     Read => "read",
+    /// Waiting because the client has exceeded a quota.
+    Throttle => "throttle",
     /// Waiting for earlier requests on the same connection.
     RequestQueue => "request_queue",
     /// Decoding the request and, for Produce, validating its record batches.

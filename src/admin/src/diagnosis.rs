@@ -110,6 +110,7 @@ impl Evidence {
 
     fn diagnose(&self, state: &BrokerState, serving: &ServingState) -> Vec<Finding> {
         let mut findings = Vec::from_iter(self.requested_wait().or_else(|| self.follower()));
+        findings.extend(self.quota());
         findings.extend(self.disk_limits(serving));
         if let Some((shard, duration)) = self.worst_shard(serving, Shortage::Overloaded) {
             findings.push(Finding::new(
@@ -205,6 +206,18 @@ impl Evidence {
                 100.0 * share
             ),
             format!("such waits are normal, and depend on {setting}"),
+        ))
+    }
+
+    fn quota(&self) -> Option<Finding> {
+        let share = Some(self.share(&[Stage::Throttle])).filter(|share| *share >= 0.25)?;
+        Some(Finding::new(
+            "quota",
+            format!(
+                "{:.0}% of the time is spent throttling clients that exceed a quota",
+                100.0 * share
+            ),
+            "compare the clients in `tailwater latency --slow` with `tailwater quotas list`",
         ))
     }
 

@@ -64,6 +64,12 @@ def test_capped_disk(broker, cause, limit, record_bytes):
     assert broker.node.metric("io_throttled_seconds_total") > 0
 
 
+def test_quota(broker):
+    broker.start().command("quotas", "set", "--client-id", "flood", "produce=20KB")
+    with flood(broker, 10_000):
+        wait_for(broker, "quota")
+
+
 @pytest.mark.parametrize("engine", ["uring", "glommio", "epoll"])
 def test_wal_on_a_second_device_has_its_own_limits(broker, cleanup, engine):
     if KERNEL < (6, 6):

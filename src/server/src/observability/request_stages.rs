@@ -22,6 +22,8 @@ pub struct Stages {
     pub began_ns: u64,
     /// When the frame was complete.
     pub read_ns: u64,
+    /// The stage in which the frame waited before it was decoded, if it did, and until when.
+    pub held: Option<(Stage, u64)>,
     /// When the request was decoded; equals `read_ns` for a produce that starts immediately.
     pub decoded_ns: u64,
     /// When the request started, after waiting for earlier ones on its connection.
@@ -110,6 +112,9 @@ impl Stages {
             walker.times.add(Stage::SocketQueue, self.socket_wait_ns);
         }
         walker.until(Stage::Read, self.read_ns);
+        if let Some((stage, until_ns)) = self.held {
+            walker.until(stage, until_ns);
+        }
         walker.until(Stage::Validate, self.decoded_ns);
         walker.until(Stage::RequestQueue, self.begun_ns);
         if self.produce.taken_ns > 0 {
@@ -194,6 +199,7 @@ mod tests {
             socket_wait_ns: 0,
             began_ns: 100,
             read_ns: 105,
+            held: None,
             decoded_ns: 110,
             begun_ns: 130,
             produce,

@@ -25,7 +25,9 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::future::{FutureExt, LocalBoxFuture};
-use tailwater_shards::{Counter, Instant, Sleep, count, now, poll_max, sleep_until, wake_after_io};
+use tailwater_shards::{
+    Counter, Instant, Sleep, Stage, count, now, poll_max, sleep_until, wake_after_io,
+};
 use tailwater_wire::WireError;
 
 pub(crate) use control::{ConnectionCommand, ConnectionControl};
@@ -133,6 +135,7 @@ pub(crate) async fn serve<S: Service>(
         frames,
         next: None,
         next_socket_wait: Duration::ZERO,
+        next_held_in: None,
         socket_waits: SocketWaits::new(pauses),
         last_response: Instant::from_nanos(0),
         ordered: Ordered::Idle,
@@ -155,6 +158,8 @@ struct Connection<'a, S: Service> {
     next: Option<Frame>,
     /// How long that frame waited in the socket.
     next_socket_wait: Duration,
+    /// The stage in which it waits now, if it cannot be decoded at once.
+    next_held_in: Option<Stage>,
     socket_waits: SocketWaits,
     last_response: Instant,
     ordered: Ordered<'a, S::Request>,
@@ -243,6 +248,8 @@ impl<S: Service> Connection<'_, S> {
             Poll::Pending => self.may_read = false,
             Poll::Ready(Ok(Some(frame))) => {
                 self.next_socket_wait = self.socket_wait(&frame);
+                self.next_held_in =
+                    (!matches!(self.ordered, Ordered::Idle)).then_some(Stage::RequestQueue);
                 self.next = Some(frame);
                 self.control.set_has_next_request(true);
             }
@@ -306,6 +313,7 @@ impl<S: Service> Connection<'_, S> {
             && let Some(until) = self.control.muted_until.take()
         {
             self.ordered = Ordered::Muted(sleep_until(until));
+            self.next_held_in = Some(Stage::Throttle);
         }
         if let Ordered::Muted(timer) = &mut self.ordered {
             if self.close_reason.is_none() {
@@ -339,6 +347,7 @@ impl<S: Service> Connection<'_, S> {
         };
         self.control.set_has_next_request(false);
         let read_at = frame.began;
+        let held = self.next_held_in.map(|stage| (stage, now().as_nanos()));
         let mut pending = match self.service.decode(frame) {
             Ok(pending) => pending,
             // Earlier requests still get responses; later bytes cannot be parsed.
@@ -348,6 +357,7 @@ impl<S: Service> Connection<'_, S> {
             }
         };
         pending.stages.record_socket_wait(self.next_socket_wait);
+        pending.stages.held = held;
         let (overlaps, at_once) = (pending.overlaps(), self.in_flight.admits(&pending));
         if overlaps {
             self.socket_waits.record_produce(read_at);

@@ -32,12 +32,16 @@ const GROUPINGS: [(&str, &str); 4] = [
 ];
 
 /// The stages in processing order, with what a request does in each.
-const STAGES: [(&str, &str); 13] = [
+const STAGES: [(&str, &str); 14] = [
     (
         "socket_queue",
         "Waiting in the socket for the shard to read it",
     ),
     ("read", "Receiving the request from the network"),
+    (
+        "throttle",
+        "Waiting because the client has exceeded a quota",
+    ),
     (
         "request_queue",
         "Waiting for earlier requests on the same connection",
