@@ -268,7 +268,6 @@ def test_unclean_election_before_the_first_commit(cluster, cleanup):
     leader.stop()
     stale.start_and_wait()
     cluster.produce(topic, orders(3, 9))
-    leader.start_and_wait()
     lake.service.start().wait_for_state("sinks", table.name, "failed", "has grown again", seconds=40)
 
 
