@@ -79,7 +79,7 @@ enum Action<O: JobOptions> {
     Resume {
         /// Job name
         name: String,
-        /// Accept the loss of records that were deleted or truncated so far, and dismiss the warning about an unverified position
+        /// Accept the loss of records that were deleted or replaced so far, and dismiss the warning about an unverified position
         #[arg(long)]
         skip_deleted: bool,
     },

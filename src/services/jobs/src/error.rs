@@ -64,9 +64,10 @@ impl From<SourceError> for JobError {
             SourceError::Deleted { .. } | SourceError::Diverged { .. } => Self::Fatal(format!(
                 "{error}; to accept the loss, resume the job with --skip-deleted"
             )),
-            SourceError::Truncated { .. } | SourceError::Undecodable(_) => {
-                Self::Fatal(error.to_string())
+            SourceError::Truncated { .. } => {
+                Self::Fatal(format!("{error}; create the job again, with a new output"))
             }
+            SourceError::Undecodable(_) => Self::Fatal(error.to_string()),
             SourceError::UnknownTopic(_) => Self::NotFound(error.to_string()),
             // The next attempt decides what a new topic ID means for the job.
             SourceError::Recreated(_)

@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tailwater_analytics_api::{ConnectorConfig, Job, JobKind, JobSpec, StartPosition, TargetState};
@@ -29,6 +30,8 @@ const JOBS_MAX: usize = 256;
 /// Maximum jobs of an owner who lacks `Alter` on the cluster.
 const JOBS_PER_OWNER_MAX: usize = 8;
 const BODY_BYTES_MAX: usize = 32 << 10;
+/// Maximum size of a job's start offsets and fingerprints as JSON, because its definition must fit in a record.
+const START_BYTES_MAX: usize = 900_000;
 /// Time that a response waits for current end offsets. After that it has the reported ones.
 pub(crate) const OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after which a new job's remaining partitions are not looked up, so that it warns of them.
@@ -83,6 +86,18 @@ async fn fingerprints_to_store(
         }
     }
     all
+}
+
+fn check_start_size(start: &impl Serialize) -> Result<()> {
+    match serde_json::to_vec(start)
+        .expect("offsets are valid JSON")
+        .len()
+    {
+        ..=START_BYTES_MAX => Ok(()),
+        bytes => Err(JobError::Invalid(format!(
+            "the job has too many partitions: their start positions take {bytes} bytes, and the limit is {START_BYTES_MAX}. Divide the topics among several jobs"
+        ))),
+    }
 }
 
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
@@ -155,6 +170,8 @@ impl JobRequest {
         let (topics, mut client) =
             Box::pin(validation::prepare(runtime, caller, id, &owner, &spec)).await?;
         let start_fingerprints = fingerprints_to_store(&mut client, &topics, spec.start).await;
+        let (start_offsets, start_offsets_by_topic) = offsets_to_store(&spec, &topics, spec.start);
+        check_start_size(&(&start_offsets, &start_offsets_by_topic, &start_fingerprints))?;
         let mut own_topics = BTreeMap::new();
         if kind.is_processor() {
             own_topics = Box::pin(provision::create_own_topics(
@@ -170,7 +187,6 @@ impl JobRequest {
             ))
             .await?;
         }
-        let (start_offsets, start_offsets_by_topic) = offsets_to_store(&spec, &topics, spec.start);
         let mut definition = Definition {
             owner,
             topic_id: match spec.has_several_topics() || topics.is_empty() {
@@ -539,5 +555,23 @@ impl JobRequest {
             sleep(CONFIRMATION_INTERVAL).await;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn start_positions_of_ten_thousand_partitions_fit() {
+        let offset = 999_999_999;
+        let fingerprint = [offset, offset, offset, u32::MAX.into(), 999, 1 << 41].into();
+        let check = |count| {
+            let offsets = Offsets::from_iter((0..count).map(|it| (it, offset)));
+            let fingerprints = Fingerprints::from_iter((0..count).map(|it| (it, fingerprint)));
+            check_start_size(&(offsets, fingerprints))
+        };
+        assert!(check(10_000).is_ok());
+        assert!(matches!(check(11_000), Err(JobError::Invalid(_))));
     }
 }
