@@ -77,7 +77,13 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
             Ok::<(), LinkError>(())
         };
         report.problem = Box::pin(round).await.err().map(|it| it.to_string());
-        let refresh = config.as_ref().map_or(PAUSED_INTERVAL, |it| it.refresh);
+        let mut refresh = config.as_ref().map_or(PAUSED_INTERVAL, |it| it.refresh);
+        if unreversed
+            .values()
+            .any(|since| since.elapsed() < REVERSAL_TIME)
+        {
+            refresh = refresh.min(REVERSAL_TIME);
+        }
         // Back off exponentially during an outage, and while fetchers keep reporting stale metadata.
         let has_failed = report.problem.is_some();
         pause = if has_failed || were_routes_stale {
@@ -186,16 +192,22 @@ impl MetadataSync<'_> {
                 // The image is older than the response, so a switchover in between does not look like a cycle.
                 let local = image.topic(&topic.name).filter(|it| !it.config.is_frozen);
                 let origin = local.and_then(|it| it.origin.as_ref());
-                let origin = origin.filter(|it| it.link == link.name && it.is_topic(topic.id));
+                let origin = origin.filter(|it| it.link == link.name);
+                let is_recreated = origin.is_some_and(|it| !it.is_topic(topic.id));
                 match (
                     origin.map(|it| &it.phase),
                     self.mirrors_this_cluster(&configs),
                 ) {
-                    (Some(Phase::Following), true) => self.note(&topic.name, Err(LinkError::Cycle)),
+                    (Some(Phase::Following), true) if !is_recreated => {
+                        self.note(&topic.name, Err(LinkError::Cycle))
+                    }
                     (Some(Phase::Promoted { handovers, .. }), false) if configs.is_ok() => {
-                        match local.is_some_and(|it| has_failed_over(it)) {
-                            true => promoted.push((topic, &handovers[..])),
-                            false => unreversed.push(Arc::clone(&topic.name)),
+                        if is_recreated {
+                            promoted.push((topic, &[][..]));
+                        } else if local.is_some_and(|it| has_failed_over(it)) {
+                            promoted.push((topic, handovers));
+                        } else {
+                            unreversed.push(Arc::clone(&topic.name));
                         }
                     }
                     _ => {}

@@ -213,7 +213,11 @@ fn status_rows(status: &LinkStatus) -> Vec<Row> {
         None => notice!("source {}", status.source),
     }
     print_notes(status);
-    let problems = status.problem.iter().chain(&status.groups_problem);
+    let of_groups = status
+        .groups_problem
+        .iter()
+        .filter(|_| status.groups_problem != status.problem);
+    let problems = status.problem.iter().chain(of_groups);
     let problems = problems.map(|it| {
         vec![
             Value::Null,
@@ -229,7 +233,11 @@ fn status_rows(status: &LinkStatus) -> Vec<Row> {
             json!(it.topic),
             json!(it.state),
             json!(it.partitions.len()),
-            json!(it.lag_records()),
+            // The source may have grown since its last response.
+            json!(
+                it.lag_records()
+                    .filter(|lag| *lag > 0 || it.problem.is_none())
+            ),
             json!(it.lag_ms()),
             json!(it.problem.as_ref().or(it.note.as_ref())),
         ]

@@ -48,7 +48,7 @@ pub(super) fn switch(
         );
     }
     notice!(
-        "the source still accepts writes and does not mirror this cluster: start the applications here"
+        "the source may still accept writes, and does not mirror this cluster: start the applications here"
     );
     Ok(promoted)
 }

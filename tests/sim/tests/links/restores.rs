@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tailwater_metadata::link::{LinkAction, TopicState};
 
-use crate::sites::{Site, Sites, topics};
+use crate::sites::{Site, Sites, TOPIC, topics};
 
 const STANDALONE: Site = &[1];
 const CLUSTER: Site = &[2, 3, 4];
@@ -81,4 +81,20 @@ fn source_of_a_failover_is_reported_only_once_it_has_new_records() {
         let note = sites.wait_for(mirror, TopicState::Promoted, |it| it.note);
         assert!(note.contains("the source has later records"), "{note}");
     }
+}
+
+#[test]
+fn records_in_a_recreated_source_are_reported() {
+    let mut sites = linked(STANDALONE, CLUSTER);
+    sites.set(STANDALONE, "paused", "true");
+    sites.act(CLUSTER, &LinkAction::Failover(topics()));
+    sites.on(STANDALONE, async |client, node| {
+        client.delete_topic(node, TOPIC).await
+    });
+    sites.on(STANDALONE, async |client, node| {
+        client.create_topic(node, TOPIC, &[STANDALONE], &[]).await
+    });
+    sites.produce(STANDALONE, 1);
+    let note = sites.wait_for(CLUSTER, TopicState::Promoted, |it| it.note);
+    assert!(note.contains("the source has later records"), "{note}");
 }
