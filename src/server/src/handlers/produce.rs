@@ -38,6 +38,9 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
     let Some(Request::Produce(request)) = &mut incoming.body else {
         return false;
     };
+    // If the quota were charged with the response, each new connection could pipeline many requests first.
+    let bytes = (QuotaKey::Produce, incoming.context.frame_bytes);
+    incoming.throttle_ms = incoming.context.throttle(shard, Some(bytes));
     let version = incoming.context.header.version;
     let transaction = request.transactional_id.as_ref();
     let transaction = transaction.map(|id| ProducerTransaction {
@@ -93,7 +96,6 @@ pub(crate) fn poll_reply(
     in_flight.stages.stamp_produced(produce.times());
     let context = &mut incoming.context;
     reply.slow_request = context.slow_request(&in_flight.stages, || subject(shard, request));
-    let wait_ms = context.throttle(shard, Some((QuotaKey::Produce, context.frame_bytes)));
     for rejection in produce.outcomes().filter_map(|part| part.as_ref().err()) {
         shard.errors.count(ApiKey::Produce, rejection.error.code());
     }
@@ -106,7 +108,7 @@ pub(crate) fn poll_reply(
                 &context.header,
                 request.topics.len(),
             );
-            write(shard, response, request, produce, wait_ms);
+            write(shard, response, request, produce, incoming.throttle_ms);
         }
     }
     // Free the frame's data and its memory reservation now, because the response may wait a long time for a slow

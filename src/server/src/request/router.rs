@@ -34,6 +34,8 @@ pub(crate) struct Incoming {
     pub(crate) body: Option<Request>,
     /// The state of a produce that has started.
     pub(crate) produce: Option<Produce>,
+    /// The `throttle_time_ms` of that produce's response.
+    pub(crate) throttle_ms: i32,
     /// The body of a large request, until there is working memory to decode it.
     undecoded: Option<Box<UndecodedBody>>,
 }
@@ -96,6 +98,7 @@ impl Service for Router {
             context,
             body: None,
             produce: None,
+            throttle_ms: 0,
             undecoded: None,
         };
         let stages = Stages::new(header.api, frame.began, frame.read);
