@@ -107,7 +107,7 @@ pub(crate) struct Alter {
     #[arg(long, aliases = ["delete", "delete-config"], value_name = "KEY")]
     reset: Vec<String>,
     /// Increase the partition count to N
-    #[arg(long, value_name = "N", conflicts_with_all = ["config", "reset"])]
+    #[arg(short, long, value_name = "N", conflicts_with_all = ["config", "reset"])]
     partitions: Option<i32>,
     /// Validate the request without applying it
     #[arg(long)]

@@ -106,7 +106,7 @@ def test_check_cluster_follows_failures(deploy):
         cluster.wait_until_replicated()
         cluster.cli.run("check", "cluster")
         survivor = cluster.controller()
-        stages = [(1, "1 under-replicated partition, 1 fenced broker"), (2, "no active controller, 1 under-min-isr partition")]
+        stages = [(1, "1 under-replicated partition; 1 fenced broker"), (2, "no active controller; 1 under-min-isr partition")]
         for node, (status, finding) in zip(cluster.others(survivor), stages):
             node.kill()
 

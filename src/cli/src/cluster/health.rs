@@ -66,7 +66,7 @@ pub(crate) fn check_health(target: &Target) -> anyhow::Result<(u8, String)> {
     let worst = severities.find(|code| findings.iter().any(|(it, _)| it == code));
     let texts = Vec::from_iter(findings.into_iter().map(|(_, text)| text));
     let summary = match worst {
-        Some(_) => format!("{}; see `tailwater cluster status`", texts.join(", ")),
+        Some(_) => format!("{}; see `tailwater cluster status`", texts.join("; ")),
         None => {
             let brokers = counted(report.probes.len(), "broker");
             let partitions = counted(report.snapshot.partitions().count(), "partition");
