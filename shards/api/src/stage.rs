@@ -52,6 +52,8 @@ stages! {
     WalFsync => "wal_fsync",
     /// Waiting for other nodes to acknowledge the data, after the local WAL has it.
     Replication => "replication",
+    /// Waiting until a diskless topic's records are committed in the bucket's journal.
+    Journal => "journal",
     /// Waiting for the request's task to resume after the awaited event.
     Wakeup => "wakeup",
     /// Handling a request other than Produce, including its waits. Includes a fetch's long poll, but not its wait for

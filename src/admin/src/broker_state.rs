@@ -14,7 +14,7 @@ use crate::budget::ErrorBudget;
 use crate::history::History;
 use crate::limits::{METRICS_AGE_MAX, STALLED_SAMPLES_NOT_READY, STALLED_SAMPLES_UNHEALTHY};
 use crate::otlp::OtlpCounters;
-use crate::pressure::{CpuSampler, Pressure};
+use crate::pressure::{Pressure, ShortageSampler};
 use crate::{MetricFamily, NodeDescription, metrics};
 
 /// State shared between the admin thread and the broker's startup and shutdown code.
@@ -208,7 +208,7 @@ pub(crate) struct ShardSampler {
     began: Option<Instant>,
     beats: Vec<u64>,
     budget: ErrorBudget,
-    cpus: CpuSampler,
+    shortages: ShortageSampler,
 }
 
 impl ShardSampler {
@@ -232,7 +232,7 @@ impl ShardSampler {
                     Ordering::Relaxed,
                 );
             }
-            self.cpus.sample(serving, at.duration_since(*before));
+            self.shortages.sample(serving, at.duration_since(*before));
         }
         self.last = Some((at, worked));
         let began = *self.began.get_or_insert(at);

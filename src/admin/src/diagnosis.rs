@@ -84,7 +84,7 @@ impl Evidence {
             .mul_f64((100.0 - percentile) / 400.0)
             .max(SHORTAGE_MIN);
         shortages.retain(|shortage, duration| match shortage {
-            Shortage::Paused => !duration.is_zero(),
+            Shortage::Paused | Shortage::Quota => !duration.is_zero(),
             Shortage::Disk(..) => *duration >= duration_min,
             Shortage::Overloaded(shard) | Shortage::Preempted(shard) => {
                 *duration >= duration_min && shards.contains(shard)
@@ -110,7 +110,7 @@ impl Evidence {
 
     fn diagnose(&self, state: &BrokerState, serving: &ServingState) -> Vec<Finding> {
         let mut findings = Vec::from_iter(self.requested_wait().or_else(|| self.follower()));
-        findings.extend(self.quota());
+        findings.extend(self.journal());
         findings.extend(self.disk_limits(serving));
         if let Some((shard, duration)) = self.worst_shard(serving, Shortage::Overloaded) {
             findings.push(Finding::new(
@@ -130,7 +130,9 @@ impl Evidence {
         // A pause explains only the requests that are slow enough to have met it.
         let pause = self.pause();
         let may_be_paused = pause.is_some() && Duration::from_nanos(self.at.below_ns) > PAUSE_MIN;
-        let needs_stages = findings.is_empty() && !may_be_paused;
+        let needs_stages =
+            findings.is_empty() && !may_be_paused && self.share(&[Stage::Throttle]) < 0.5;
+        findings.splice(..0, self.quota());
         findings.extend(pause);
         findings.extend(needs_stages.then(|| self.longest_stages()));
         findings
@@ -209,15 +211,29 @@ impl Evidence {
         ))
     }
 
+    /// Reports throttled clients. Those that pause by themselves (KIP-219) are slow although their requests are not.
     fn quota(&self) -> Option<Finding> {
-        let share = Some(self.share(&[Stage::Throttle])).filter(|share| *share >= 0.25)?;
+        let summary = match 100.0 * self.share(&[Stage::Throttle]) {
+            percent @ 25.0.. => format!("{percent:.0}% of the time is spent throttling clients that exceed a quota"),
+            _ if self.shortages.contains_key(&Shortage::Quota) => "clients exceeded a quota and were told to pause, which these figures do not include".to_owned(),
+            _ => return None,
+        };
         Some(Finding::new(
             "quota",
+            summary,
+            "compare `tailwater top --by client` with `tailwater quotas list`",
+        ))
+    }
+
+    fn journal(&self) -> Option<Finding> {
+        let share = Some(self.share(&[Stage::Journal])).filter(|share| *share >= 0.5)?;
+        Some(Finding::new(
+            "journal",
             format!(
-                "{:.0}% of the time is spent throttling clients that exceed a quota",
+                "{:.0}% of the time is spent waiting for the journal of diskless topics",
                 100.0 * share
             ),
-            "compare the clients in `tailwater latency --slow` with `tailwater quotas list`",
+            "such waits are normal, and depend on --remote-journal-interval and the bucket's latency",
         ))
     }
 

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use procfs::{FromRead, process::Schedstat};
-use tailwater_shards::{IoResource, ShardId, ShardMetrics};
+use tailwater_shards::{Counter, IoResource, ShardId, ShardMetrics};
 
 use crate::broker_state::{BrokerState, ServingState};
 use crate::limits::SAMPLE_INTERVAL;
@@ -30,6 +30,8 @@ pub(crate) enum Shortage {
     Paused,
     /// The named device was at its limit.
     Disk(&'static str, IoResource),
+    /// Responses had a throttle time.
+    Quota,
     Overloaded(ShardId),
     Preempted(ShardId),
 }
@@ -37,7 +39,7 @@ pub(crate) enum Shortage {
 /// How long each shortage lasted.
 pub(crate) type Shortages = BTreeMap<Shortage, Duration>;
 
-/// The shortages of CPU time since startup.
+/// The shortages of CPU time and quota since startup.
 #[derive(Debug, Default)]
 pub(crate) struct Pressure(Mutex<Shortages>);
 
@@ -69,17 +71,31 @@ fn run_queue_time(thread: i32) -> Option<Duration> {
     Some(Duration::from_nanos(stat.run_delay))
 }
 
-/// The shards' times in the kernel's run queue at the previous sample.
+/// The shards' totals at the previous sample.
 #[derive(Debug, Default)]
-pub(crate) struct CpuSampler(BTreeMap<ShardId, Duration>);
+pub(crate) struct ShortageSampler {
+    run_queue_times: BTreeMap<ShardId, Duration>,
+    throttled_responses: u64,
+}
 
-impl CpuSampler {
-    /// Records which shards were short of CPU time in the `interval` that their utilization describes.
+impl ShortageSampler {
+    /// Records the shortages in the `interval` that the shards' utilization describes.
     pub(crate) fn sample(&mut self, serving: &ServingState, interval: Duration) {
+        let of_shard = |shard| {
+            serving
+                .metrics
+                .counters
+                .of_shard(shard, Counter::ThrottledResponses)
+        };
+        let throttled = serving.shards().map(of_shard).sum();
+        if std::mem::replace(&mut self.throttled_responses, throttled) < throttled {
+            serving.pressure.add(Shortage::Quota, interval);
+        }
         for shard in serving.shards() {
             let thread = serving.metrics.busy_time.thread_id(shard);
             let total = thread.and_then(run_queue_time).unwrap_or_default();
-            let waited = total.saturating_sub(self.0.insert(shard, total).unwrap_or(total));
+            let waited =
+                total.saturating_sub(self.run_queue_times.insert(shard, total).unwrap_or(total));
             let (busy, waited) = (
                 serving.utilization(shard),
                 waited.div_duration_f64(interval),

@@ -122,6 +122,12 @@ impl CommitWait {
         ack.filter(|_| self.acks.needs_followers())
     }
 
+    /// Returns whether this is a wait for the journal of a diskless partition.
+    #[inline]
+    pub fn awaits_journal(&self) -> bool {
+        self.partition.is_diskless() && self.acks.needs_followers()
+    }
+
     /// Polls the local log. The required level is computed on every poll, because `write.caching` can change.
     fn poll_log(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), PartitionError>> {
         if self.leadership.is_none() || self.leadership != self.partition.leadership() {

@@ -64,10 +64,32 @@ def test_capped_disk(broker, cause, limit, record_bytes):
     assert broker.node.metric("io_throttled_seconds_total") > 0
 
 
-def test_quota(broker):
-    broker.start().command("quotas", "set", "--client-id", "flood", "produce=20KB")
-    with flood(broker, 10_000):
-        wait_for(broker, "quota")
+def test_quota_of_a_client_that_pauses_by_itself(broker):
+    broker.start().command("quotas", "set", "--client-id", "default", "produce=1KB")
+    broker.produce(broker.topic(), ["x" * 100_000])
+    assert "told to pause" in wait_for(broker, "quota")
+
+
+def test_quota_holds_pipelined_requests(broker):
+    """After the burst of 10 kB, each record needs half a second."""
+    broker.start().command("quotas", "set", "--client-id", "default", "produce=1KB")
+    producer, topic = broker.producer(UNBATCHED), broker.topic()
+    for size in [11_000, *[500] * 4]:
+        producer.produce(topic, "x" * size)
+    assert producer.flush(60) == 0
+    assert "spent throttling" in wait_for(broker, "quota")
+
+
+def test_diskless_topic(broker):
+    (bucket := broker.work / "bucket").mkdir()
+    broker.start("--remote-storage", bucket.as_uri()).command("topics", "create", "logs", "--storage-mode", "diskless")
+    producer = broker.producer()
+
+    def is_diagnosed():
+        producer.produce("logs", "line")
+        return producer.flush(60) == 0 and "journal" in findings(broker.node)
+
+    broker.wait("the diagnosis includes the journal", is_diagnosed)
 
 
 @pytest.mark.parametrize("engine", ["uring", "glommio", "epoll"])

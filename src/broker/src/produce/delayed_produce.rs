@@ -75,6 +75,7 @@ impl DelayedProduce {
                 times.wal_batch = wal_batch;
                 self.has_times = true;
             }
+            times.awaited_journal |= wait.awaits_journal();
             times.done_ns = times.done_ns.max(poll_began().as_nanos());
             self.waits.truncate(self.waits.len() - 1);
         }

@@ -61,6 +61,8 @@ pub struct ProduceTimes {
     pub replicated_ns: u64,
     /// That follower's broker ID.
     pub slowest_follower: i32,
+    /// Whether the produce also waited for the journal of a diskless partition.
+    pub awaited_journal: bool,
     /// When `acks` was satisfied on the owning shard.
     pub done_ns: u64,
 }

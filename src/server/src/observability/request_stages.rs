@@ -171,7 +171,10 @@ impl StageWalker {
             self.until(Stage::Replication, produce.replicated_ns);
             self.times.set_slowest_node(produce.slowest_follower);
         }
-        self.until(Stage::Wakeup, produce.done_ns);
+        match produce.awaited_journal {
+            true => self.until(Stage::Journal, produce.done_ns),
+            false => self.until(Stage::Wakeup, produce.done_ns),
+        }
     }
 }
 

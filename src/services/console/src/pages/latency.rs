@@ -32,7 +32,7 @@ const GROUPINGS: [(&str, &str); 4] = [
 ];
 
 /// The stages in processing order, with what a request does in each.
-const STAGES: [(&str, &str); 14] = [
+const STAGES: [(&str, &str); 15] = [
     (
         "socket_queue",
         "Waiting in the socket for the shard to read it",
@@ -67,6 +67,10 @@ const STAGES: [(&str, &str); 14] = [
     (
         "replication",
         "Waiting for the followers to have the records",
+    ),
+    (
+        "journal",
+        "Waiting for the bucket to have a diskless topic's records",
     ),
     ("wakeup", "Waiting for the shard to resume the request"),
     (
