@@ -167,7 +167,8 @@ impl Forwarder<'_> {
         let topic = TopicBounds::load(connections.local.client(), name).await?;
         self.correct_positions(connections, &topic).await?;
         let (fetched, has_backlog) = self.read(connections, &topic).await?;
-        if fetched.is_empty() {
+        // A clone may have been detected while this process was connecting or reading.
+        if fetched.is_empty() || self.site.progress().clones.has_conflict() {
             return Ok(false);
         }
         let Connections {
