@@ -205,8 +205,11 @@ async fn free(shared: &Rc<StorageShard>, oldest: &Rc<WalFile>) -> Result<bool, S
 }
 
 fn any_log_depends_on(logs: &[Log], is_old: impl Fn(&WalFile) -> bool) -> bool {
-    logs.iter()
-        .any(|log| !log.is_dropped() && log.health().is_ok() && log.has_extents_in(&is_old))
+    logs.iter().any(|log| depends_on(log, &is_old))
+}
+
+fn depends_on(log: &Log, is_old: impl Fn(&WalFile) -> bool) -> bool {
+    !log.is_dropped() && log.health().is_ok() && log.has_extents_in(is_old)
 }
 
 /// Moves out the record batches that exist only in the WAL files matching `is_old`.
@@ -240,12 +243,13 @@ async fn clear(
     write_logs(shared, next, |_| {}).await?;
     let (mut relocated, mut round) = (0, RelocationRound::default());
     let mut work = YieldBudget::default();
-    for log in logs {
+    let mut has_closed_rest = false;
+    for (index, log) in logs.iter().enumerate() {
         work.spend(1).await;
         if shared.stopping.get() {
             return Err(StorageError::ShuttingDown);
         }
-        if log.is_dropped() || log.health().is_err() || !log.has_extents_in(&is_old) {
+        if !depends_on(log, &is_old) {
             continue;
         }
         if relocated >= relocate_bytes_max {
@@ -255,6 +259,9 @@ async fn clear(
                 break;
             }
             log.close_active();
+            if !std::mem::replace(&mut has_closed_rest, true) {
+                Box::pin(close_together(shared, &logs[index..], &is_old)).await?;
+            }
         }
         let unflushed = log.unflushed();
         if unflushed >= shared.config.relocate_below_bytes || log.has_unflushed_closed_segment() {
@@ -274,6 +281,20 @@ async fn clear(
     }
     round.relocate(shared).await;
     Ok(())
+}
+
+/// Closes the active segments of the logs that depend on the WAL files matching `is_old`, and flushes them in groups.
+/// There can be thousands, and appends may be waiting for those files.
+async fn close_together(
+    shared: &StorageShard,
+    logs: &[Log],
+    is_old: impl Fn(&WalFile) -> bool,
+) -> Result<(), StorageError> {
+    let logs: Vec<&Log> = logs.iter().filter(|log| depends_on(log, &is_old)).collect();
+    for log in &logs {
+        log.close_active();
+    }
+    group::flush_in_groups(shared, &logs).await
 }
 
 /// Returns the logs that depend on the WAL files matching `is_old` and have too little data to justify an fsync each.

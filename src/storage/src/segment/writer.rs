@@ -73,15 +73,6 @@ async fn write_segment(
         file.close().await;
         return Ok(0);
     }
-    if next.completes {
-        let mut exact = next.upto;
-        if mutant::is(Mutant::RecordLostAtRoll) {
-            exact -= exact % BLOCK;
-        }
-        file.truncate(exact)
-            .await
-            .map_err(StorageError::io("cannot truncate", &path))?;
-    }
     sync(&file, &path).await?;
     file.close().await;
     if next.completes {
@@ -94,8 +85,8 @@ async fn write_segment(
     Ok(next.upto - next.from)
 }
 
-/// Writes the range to its open segment file, without the final fsync. Returns `false` if the log was trimmed or dropped
-/// concurrently.
+/// Writes the range to its open segment file and gives a completed one its exact length, without the final fsync. Returns
+/// `false` if the log was trimmed or dropped concurrently.
 pub(crate) async fn write_range(
     shared: &StorageShard,
     log: &Log,
@@ -117,7 +108,19 @@ pub(crate) async fn write_range(
             drop(file.preallocate(step).await);
         }
     }
-    write_steps(shared, log, next, file, path).await
+    if !write_steps(shared, log, next, file, path).await? {
+        return Ok(false);
+    }
+    if next.completes {
+        let mut exact = next.upto;
+        if mutant::is(Mutant::RecordLostAtRoll) {
+            exact -= exact % BLOCK;
+        }
+        file.truncate(exact)
+            .await
+            .map_err(StorageError::io("cannot truncate", path))?;
+    }
+    Ok(true)
 }
 
 /// Writes the range in paced steps. Returns `false` if the log was trimmed or dropped concurrently.
@@ -400,16 +403,43 @@ pub(crate) async fn write_index(
     segment_len: u64,
 ) -> Result<(), StorageError> {
     let path = index_path(&shared.config.data_dir, log.topic_partition(), name);
-    let whole = index.borrow().is_whole();
-    if !whole {
+    let Some(buf) = encode_index(shared, name, &index.borrow(), segment_len) else {
         return remove_torn_index(&path).await;
-    }
-    let buf = index
-        .borrow()
-        .encode(shared.cluster_id, shared.generation, name.base, segment_len);
+    };
     write_small(&path, &buf, IoClass::SegmentFlush)
         .await
         .map_err(StorageError::io("cannot write", &path))
+}
+
+/// Like [`write_index`] for the segment that `range` completes, but returns the file, if any, for the caller to sync.
+pub(crate) async fn write_index_unsynced(
+    shared: &StorageShard,
+    log: &Log,
+    range: &FlushRange,
+) -> Result<Option<PathBuf>, StorageError> {
+    let Some(index) = &range.index else {
+        return Ok(None);
+    };
+    let path = index_path(&shared.config.data_dir, log.topic_partition(), range.name);
+    let Some(buf) = encode_index(shared, range.name, &index.borrow(), range.upto) else {
+        return remove_torn_index(&path).await.map(|()| None);
+    };
+    let file = open_empty(&path).await;
+    let file = file.map_err(StorageError::io("cannot open", &path))?;
+    let written = file.write(IoClass::SegmentFlush, 0, &buf).await;
+    written.map_err(StorageError::io("cannot write", &path))?;
+    file.close().await;
+    Ok(Some(path))
+}
+
+fn encode_index(
+    shared: &StorageShard,
+    name: SegmentName,
+    index: &MemIndex,
+    segment_len: u64,
+) -> Option<SharedBuf> {
+    let encode = || index.encode(shared.cluster_id, shared.generation, name.base, segment_len);
+    index.is_whole().then(encode)
 }
 
 /// Durably replaces a file's contents with a single write.
@@ -418,14 +448,19 @@ pub(crate) async fn write_small(
     buf: &SharedBuf,
     class: IoClass,
 ) -> std::io::Result<()> {
-    let file = File::open_or_create(path).await?;
-    // Truncate first, for the reason given at `truncate_uncheckpointed`.
-    if file.size().await? > 0 {
-        file.truncate(0).await?;
-    }
+    let file = open_empty(path).await?;
     file.write_durable(class, 0, buf).await?;
     file.close().await;
     Ok(())
+}
+
+/// Creates a file, or truncates it for the reason given at [`truncate_uncheckpointed`].
+async fn open_empty(path: &Path) -> std::io::Result<File> {
+    let file = File::open_or_create(path).await?;
+    if file.size().await? > 0 {
+        file.truncate(0).await?;
+    }
+    Ok(file)
 }
 
 /// Removes an index file that an earlier process may have left half written.

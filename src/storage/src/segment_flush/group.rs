@@ -17,7 +17,7 @@ use crate::error::StorageError;
 use crate::log::{FlushRange, Log};
 use crate::segment::locks::SegmentLock;
 use crate::segment::log_path;
-use crate::segment::writer::{open_unsynced, write_range};
+use crate::segment::writer::{open_unsynced, write_index_unsynced, write_range};
 use crate::storage::StorageShard;
 
 /// Fewer logs than this are flushed separately, which opens each file only once.
@@ -37,7 +37,14 @@ struct UnsyncedRange<'a> {
     _lock: SegmentLock<'a>,
 }
 
-/// Flushes the durable whole blocks of the logs' open segments, if there are enough logs to form a group.
+impl UnsyncedRange<'_> {
+    /// Counts the range as flushed, and unlocks its segment.
+    fn complete(self) {
+        self.log.complete_flush(&self.range);
+    }
+}
+
+/// Flushes the next range of each log, if there are enough logs to form a group.
 pub(super) async fn flush_in_groups(
     shared: &StorageShard,
     mut logs: &[&Log],
@@ -49,8 +56,8 @@ pub(super) async fn flush_in_groups(
     Ok(())
 }
 
-/// Flushes the first logs as one group, and returns how many. If some writes fail, completes the others before it returns
-/// the first error.
+/// Flushes the first logs as one group, and returns how many. If some segment writes fail, completes the others before it
+/// returns the first error.
 async fn flush_group(shared: &StorageShard, logs: &[&Log]) -> Result<usize, StorageError> {
     let _permit = shared.writer().await;
     let lock_waits = shared.segment_locks.waits();
@@ -73,24 +80,38 @@ async fn flush_group(shared: &StorageShard, logs: &[&Log]) -> Result<usize, Stor
         }
     }
     if !mutant::is(Mutant::GroupFlushNotSynced) {
-        sync(&shared.config.data_dir, &written).await?;
+        sync_segments(&shared.config.data_dir, &written).await?;
     }
-    for UnsyncedRange { log, range, .. } in &written {
-        log.complete_flush(range);
-    }
+    let (closed, open): (Vec<_>, Vec<_>) = written.into_iter().partition(|it| it.range.completes);
+    open.into_iter().for_each(UnsyncedRange::complete);
+    write_indexes(shared, &closed).await?;
+    closed.into_iter().for_each(UnsyncedRange::complete);
     result.map(|()| handled)
 }
 
-/// Writes a log's next range. Skips a closed segment, which needs index files too, a segment whose file is missing, and
-/// a log that is bypassing the WAL, whose appends would have to wait for the group.
+/// Writes and syncs the index files of closed segments that are durable.
+async fn write_indexes(
+    shared: &StorageShard,
+    closed: &[UnsyncedRange<'_>],
+) -> Result<(), StorageError> {
+    let writes = stream::iter(closed).map(|UnsyncedRange { log, range, .. }| async move {
+        log.write_aborted(shared, range.name, range.end).await?;
+        write_index_unsynced(shared, log, range).await
+    });
+    // No write may still be in flight when an error releases the locks.
+    let results: Vec<_> = writes.buffer_unordered(WRITERS).collect().await;
+    let files = results.into_iter().filter_map(Result::transpose);
+    let files = files.collect::<Result<Vec<_>, _>>()?;
+    sync(&shared.config.data_dir, &files, BTreeSet::new()).await
+}
+
+/// Writes a log's next range. Skips a segment whose file is missing, and a log that is bypassing the WAL, whose appends
+/// would have to wait for the group.
 async fn write<'a>(
     shared: &'a StorageShard,
     log: &'a Log,
 ) -> Result<Option<UnsyncedRange<'a>>, StorageError> {
-    let next_range = || {
-        log.next_flush()
-            .filter(|range| !range.completes && !log.is_bypassing_wal())
-    };
+    let next_range = || log.next_flush().filter(|_| !log.is_bypassing_wal());
     let Some(name) = next_range().map(|range| range.name) else {
         return Ok(None);
     };
@@ -115,10 +136,24 @@ async fn write<'a>(
 }
 
 /// Makes the ranges durable, and the directories of new files up to `data_dir`.
-async fn sync(data_dir: &Path, written: &[UnsyncedRange<'_>]) -> Result<(), StorageError> {
+async fn sync_segments(data_dir: &Path, written: &[UnsyncedRange<'_>]) -> Result<(), StorageError> {
     let files: Vec<PathBuf> = written.iter().map(|next| next.path.clone()).collect();
+    let directories = written
+        .iter()
+        .filter(|next| next.range.from == 0)
+        .flat_map(|next| next.path.ancestors().skip(1))
+        .filter(|path| path.starts_with(data_dir));
+    sync(data_dir, &files, directories.collect()).await
+}
+
+/// Syncs the files and directories, or their whole file system.
+async fn sync(
+    data_dir: &Path,
+    files: &[PathBuf],
+    directories: BTreeSet<&Path>,
+) -> Result<(), StorageError> {
     if files.len() >= SYNCFS_FILES_MIN {
-        let synced = dir::try_sync_file_system(IoClass::SegmentFlush, &files).await;
+        let synced = dir::try_sync_file_system(IoClass::SegmentFlush, files).await;
         if synced.map_err(StorageError::unsynced(data_dir))? {
             return Ok(());
         }
@@ -126,12 +161,6 @@ async fn sync(data_dir: &Path, written: &[UnsyncedRange<'_>]) -> Result<(), Stor
     stream::iter(files.iter().map(Ok))
         .try_for_each_concurrent(WRITERS, |path| sync_file(path))
         .await?;
-    let directories: BTreeSet<&Path> = written
-        .iter()
-        .filter(|next| next.range.from == 0)
-        .flat_map(|next| next.path.ancestors().skip(1))
-        .filter(|path| path.starts_with(data_dir))
-        .collect();
     for path in directories {
         let synced = dir::sync(path).await;
         synced.map_err(StorageError::unsynced(path))?;

@@ -129,6 +129,7 @@ fn returning_replicas_survive_crashes() {
 #[test]
 fn group_flushes_survive_crashes() {
     run_seeds(many_partitions::history, 2);
+    run_seeds(many_partitions::tails_history, 2);
 }
 
 #[test]

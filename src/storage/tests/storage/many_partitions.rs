@@ -1,15 +1,16 @@
 //! A request with one batch for each of many partitions costs about one sync, including its share of segment flushes.
 
 use std::cell::Cell;
+use std::path::Path;
 use std::rc::Rc;
 
 use tailwater_shards::sim::{CutKind, CutMoment, ProcessExit, Simulation};
 use tailwater_shards::{IoClass, io_stats};
-use tailwater_storage::{Durability, Log, StorageConfig};
+use tailwater_storage::{Durability, Log, StorageConfig, verify, verify_directory};
 
 use crate::checks::read_all;
-use crate::harness::small;
-use crate::single_shard::{Started, append, boot, both, one, solo, until_files_are_ready};
+use crate::harness::{DATA, small};
+use crate::single_shard::{Started, append, boot, both, fill, one, solo, until_files_are_ready};
 
 /// Returns a configuration in which one request is larger than a WAL batch, and no log alone triggers a segment flush.
 fn config(wal_file_bytes: u64) -> StorageConfig {
@@ -97,9 +98,64 @@ fn request_for_many_partitions_costs_about_one_sync() {
     }
 }
 
+/// Gives the logs tails that are below one block, and together too large to relocate. Then appends more than the
+/// WAL can take without freeing their file.
+async fn close_tails(started: &Started, logs: &[Log], on_durable: impl FnOnce()) {
+    request(started, logs, |_| 3000).await;
+    on_durable();
+    fill(started, &logs[0], 600, 5000).await;
+}
+
+#[test]
+fn tails_that_exceed_relocation_limit_are_synced_together() {
+    let mut sim = Simulation::new(3);
+    solo(&mut sim, &config(512 << 10), |started| async move {
+        let logs = open_logs(&started, 130);
+        until_files_are_ready().await;
+        close_tails(&started, &logs, || ()).await;
+        let syncs = io_stats().class(IoClass::SegmentFlush).syncs;
+        assert!(syncs < 20, "{syncs} segment syncs");
+    });
+    let report = sim.run(verify(Path::new(DATA), None));
+    assert!(
+        report.problems.is_empty() && report.indexes > 64,
+        "{report:?}"
+    );
+}
+
 #[test]
 fn group_flush_loses_nothing_in_crashes() {
     [0, 3, 5, 6].into_iter().for_each(history);
+}
+
+#[test]
+fn closing_tails_loses_nothing_in_crashes() {
+    (0..8).for_each(tails_history);
+}
+
+/// Crashes twice while segments are closed in groups, and checks the records and the indexes.
+pub fn tails_history(seed: u64) {
+    // The larger group syncs the file system, and the smaller one each file.
+    let partitions = [130, 70][usize::from(seed % 2 == 1)];
+    let (mut sim, config) = (Simulation::new(seed), config(512 << 10));
+    let acknowledged = Rc::new(Cell::new(0));
+    let first = [CutKind::Kill, CutKind::PowerCut][usize::from(seed % 4 < 2)];
+    for (kind, spread) in [(first, 337), (CutKind::PowerCut, 511)] {
+        sim.cut_at_io(200 + (seed + 1) * spread % 2500, CutMoment::Completed, kind);
+        let acknowledged = Rc::clone(&acknowledged);
+        let (process, _) = boot(&mut sim, &config, both(), move |started| async move {
+            let logs = open_logs(&started, partitions);
+            for _ in 0..100 {
+                close_tails(&started, &logs, || acknowledged.update(|it| it + 1)).await;
+            }
+        });
+        let exit = sim.run_until_ended(process);
+        assert!(
+            matches!(exit, ProcessExit::Killed | ProcessExit::PowerCut),
+            "{exit:?}"
+        );
+    }
+    check_records(&mut sim, &config, partitions, acknowledged.get());
 }
 
 /// Crashes twice while requests are running, and checks that every log has all acknowledged records.
@@ -134,10 +190,22 @@ pub fn history(seed: u64) {
             "{exit:?}"
         );
     }
-    solo(&mut sim, &config, move |started| async move {
+    check_records(&mut sim, &config, partitions, acknowledged.get());
+}
+
+fn check_records(
+    sim: &mut Simulation,
+    config: &StorageConfig,
+    partitions: i32,
+    acknowledged: usize,
+) {
+    let owned = config.clone();
+    let report = sim.run(async move { verify_directory(&owned).await });
+    assert!(report.problems.is_empty(), "{report:?}");
+    solo(sim, config, move |started| async move {
         assert!(started.report.corruption.is_empty(), "{:?}", started.report);
         for log in open_logs(&started, partitions) {
-            assert!(read_all(&log).await.len() >= acknowledged.get());
+            assert!(read_all(&log).await.len() >= acknowledged);
         }
     });
 }
