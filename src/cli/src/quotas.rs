@@ -41,22 +41,20 @@ pub(crate) struct Set {
     cluster_args: ClusterArgs,
 }
 
-/// Short names of the quota keys.
-const NAMES: [(&str, QuotaKey); 5] = [
-    ("produce", QuotaKey::Produce),
-    ("fetch", QuotaKey::Fetch),
-    ("request", QuotaKey::Request),
-    ("mutations", QuotaKey::Mutation),
-    ("connections", QuotaKey::Connection),
+/// The short name, key and unit of each quota.
+const NAMES: [(&str, QuotaKey, &str); 5] = [
+    ("produce", QuotaKey::Produce, "bytes/s"),
+    ("fetch", QuotaKey::Fetch, "bytes/s"),
+    ("request", QuotaKey::Request, "% of one CPU"),
+    ("mutations", QuotaKey::Mutation, "partitions/s"),
+    ("connections", QuotaKey::Connection, "connections/s"),
 ];
 
-const COLUMNS: [Column; 4] = [
+const COLUMNS: [Column; 5] = [
     Column("entity", "user, client ID or IP address"),
     Column("quota", "quota type"),
-    Column(
-        "value",
-        "limit per second, or percent of one CPU for request",
-    ),
+    Column("value", "the limit"),
+    Column("unit", "unit of the limit"),
     Column("kafka_name", "Kafka's name for the quota"),
 ];
 
@@ -77,9 +75,9 @@ pub(crate) fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
     let (name, value) = text.split_once('=').ok_or_else(invalid)?;
     let known = NAMES
         .iter()
-        .find(|(short_name, quota_key)| *short_name == name || quota_key.name() == name);
-    let (_, name) = known.ok_or_else(|| {
-        let known: Vec<&str> = NAMES.iter().map(|(short_name, _)| *short_name).collect();
+        .find(|(short_name, quota_key, _)| *short_name == name || quota_key.name() == name);
+    let (_, name, _) = known.ok_or_else(|| {
+        let known: Vec<&str> = NAMES.iter().map(|(short_name, ..)| *short_name).collect();
         Usage(format!(
             "unknown quota `{name}`: expected one of {}",
             known.join(", ")
@@ -97,8 +95,13 @@ pub(crate) fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
 
 /// Returns the short name of a quota, given Kafka's name.
 pub(crate) fn short_name(kafka_name: &str) -> &str {
-    let known = NAMES.iter().find(|(_, key)| key.name() == kafka_name);
-    known.map_or(kafka_name, |(short_name, _)| short_name)
+    let known = NAMES.iter().find(|(_, key, _)| key.name() == kafka_name);
+    known.map_or(kafka_name, |(short_name, ..)| short_name)
+}
+
+fn unit(kafka_name: &str) -> Option<&'static str> {
+    let known = NAMES.iter().find(|(_, key, _)| key.name() == kafka_name);
+    known.map(|(.., unit)| *unit)
 }
 
 impl Set {
@@ -149,6 +152,7 @@ impl Quotas {
                             json!(format_entity(&entity)),
                             json!(short_name(&name)),
                             json!(value),
+                            json!(unit(&name)),
                             json!(name),
                         ]);
                     }
