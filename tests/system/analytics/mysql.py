@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import tempfile
+import time
 from pathlib import Path
 
 import brokers
@@ -107,6 +108,14 @@ class MySqlDatabase(Database):
     def capture(self, tables, *flags):
         super().capture(self.names(tables), *flags)
 
+    def compared(self):
+        """Waits until each table has been compared with its checksum as of now, and returns the source's status."""
+        for _ in range(2):
+            # The first comparison to end may have begun earlier.
+            now_ms = time.time() * 1000
+            source = self.wait(lambda status: (status["source"].get("compared_ms") or 0) > now_ms)["source"]
+        return source
+
     def create_types(self, types=TYPES):
         self.sql(f"CREATE TABLE types (id int AUTO_INCREMENT PRIMARY KEY, {', '.join(f'`{it}` {it}' for it in types)})")
         self.insert_types(types)
@@ -114,3 +123,13 @@ class MySqlDatabase(Database):
     def insert_types(self, types=TYPES):
         for row in (*zip(*types.values()), ["NULL"] * len(types)):
             self.sql(f"SET sql_mode = ''; INSERT INTO types VALUES (NULL, {', '.join(map(str, row))})")
+
+
+def summary(database, table="t"):
+    return " ".join(f"{op}{row['id'] if row else ''}" for op, row in database.changes(table))
+
+
+def prepare(database, xid, statements):
+    """Prepares an XA transaction that any session can complete."""
+    [(session,)] = database.sql(f"XA START '{xid}'; {statements}; XA END '{xid}'; XA PREPARE '{xid}'; SELECT connection_id()")
+    wait_until("the session has ended", lambda: session not in [it[0] for it in database.sql("SHOW PROCESSLIST")])

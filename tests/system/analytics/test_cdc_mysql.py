@@ -2,6 +2,7 @@
 import json
 import os
 import random
+import re
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -10,7 +11,7 @@ import pytest
 from waiting import wait_until
 
 from system.analytics.captures import comparable
-from system.analytics.mysql import TYPES, MySql, MySqlDatabase
+from system.analytics.mysql import TYPES, MySql, MySqlDatabase, prepare, summary
 from system.analytics.pipelines import written
 from system.analytics.postgres import debezium
 from system.analytics.processors import signal_workers
@@ -36,23 +37,13 @@ def database(server, service, cli, cleanup):
     return MySqlDatabase(server, service, cli, cleanup)
 
 
-def summary(database, table="t"):
-    return " ".join(f"{op}{row['id'] if row else ''}" for op, row in database.changes(table))
-
-
-def prepare(database, xid, statements):
-    """Prepares an XA transaction that any session can complete."""
-    [(session,)] = database.sql(f"XA START '{xid}'; {statements}; XA END '{xid}'; XA PREPARE '{xid}'; SELECT connection_id()")
-    wait_until("the session has ended", lambda: session not in [it[0] for it in database.sql("SHOW PROCESSLIST")])
-
-
 def test_log_and_snapshot_give_the_same_values_over_tls(server, service, database):
     own = {"mysql": {"vector(2)": ("STRING_TO_VECTOR('[1.5,2]')",) * 2},
            "mariadb": {"uuid": ("'123e4567-e89b-12d3-a456-426655440000'", "'a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11'"), "inet6": ("'2001:db8::'", "'2001:db8:0:1:2:3:4:5'"), "inet4": ("'10.0.0.0'",) * 2}}
     types = own[server.flavor] | TYPES | {
         "time(2)": ("'-00:00:01.25'", "'-00:00:00.01'"), "time(3)": ("'-838:59:58.999'", "'1:2:3.4'"), "timestamp(4) null": ("'2026-01-02 03:04:05.1'", 0), "set('','a')": (3, 1), "year": (0, 2000), "float": (1.2345678, 16777215), "float(7,2)": (1.23, -5), "double(9,2)": (0.07, 1),
         "enum('é','a,b') charset latin1": ("'é'", "'invalid'"), "char(2) charset utf16": ("'😀'", "''"), "bigint unsigned": (2 ** 64 - 1, 0), "date": ("'2026-00-05'", "'0000-00-00'"),
-        "json": ("JSON_ARRAY(0.10, -7, 1e100, DATE '2026-01-02')", "JSON_OBJECT('a', REPEAT('x', 70000))"),
+        "json": ("JSON_ARRAY(0.10, -7, 1e100, 1e15, DATE '2026-01-02')", "JSON_OBJECT('a', REPEAT('x', 70000))"),
     }
     database.create_types(types)
     database.sql("SET sql_mode = ''; ALTER TABLE types ADD twice bigint AS (`int` * 2), ADD " + ("INDEX ((`smallint` + 1))" if server.flavor == "mysql" else "UNIQUE (`text`, `int`, `time`)"))
@@ -61,10 +52,10 @@ def test_log_and_snapshot_give_the_same_values_over_tls(server, service, databas
     database.post(database.names("types"), password_secret="ca").rejected(40002, "needs TLS" if server.flavor == "mysql" else "Access denied")
     database.post(database.names("types"), password_secret=None).rejected(40002, "Access denied")
     database.url = database.url.replace("127.0.0.1", "localhost")
-    database.capture("types", "--ca-secret", "ca", "--text-columns", database.names("types.bigint unsigned,types.date"))
+    database.capture("types", "--ca-secret", "ca", "--text-columns", database.names("types.bigint unsigned,types.date"), "--verify-interval", "1s")
     database.sql("DELETE FROM types")
     rows = [row | {"json": json.loads(row["json"] or "0")} for _, row in database.changes("types")]
-    assert rows[:3] == rows[3:]
+    assert rows[:3] == rows[3:] and not database.compared()["diverged_tables"]
     assert len({json.dumps(json.loads(it.value())["schema"]) for it in database.messages("types") if it.value()}) == 1
     expected = {"time(2)": -1_250_000, "float": 1.2345678, "timestamp(4) null": "2026-01-02T01:04:05.1000Z", "varchar(9) charset latin1": "é€", "bigint unsigned": str(2 ** 64 - 1), "twice": -2 ** 32}
     assert {it: rows[0][it] for it in expected} == expected
@@ -111,9 +102,9 @@ def test_continues_inside_a_snapshot_and_a_compressed_transaction(server, databa
 ], ids=["xa", "xa-rollback", "savepoint", "swap", "checksum"])
 def test_topic_ends_equal_to_the_table(database, statements, expected):
     database.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-    database.capture("t", "--auto-snapshot")
+    database.capture("t", "--auto-snapshot", "--verify-interval", "1s")
     database.sql(statements)
-    assert summary(database) == expected
+    assert not database.compared()["diverged_tables"] and summary(database) == expected
 
 
 @pytest.mark.slow
@@ -191,7 +182,7 @@ def test_lake_tables_equal_the_database_after_kills(broker, server, service, dat
     pick, kills = random.Random(int(os.environ.get("CDC_SEED", "1"))), 20
     insert = "INSERT INTO t (price, day, note) VALUES " + ",".join(f"({it} / 7, CURRENT_DATE + INTERVAL {it} DAY, REPEAT('é', {it}))" for it in range(20))
     database.sql("CREATE TABLE t (id bigint AUTO_INCREMENT PRIMARY KEY, price decimal(10,2), day date, note text, mark int); CREATE TABLE log (id int AUTO_INCREMENT PRIMARY KEY)" + f"; {insert}" * 100)
-    database.capture("log", "--encoding", "json" if server.flavor == "mysql" else "avro")
+    database.capture("log", "--encoding", "json" if server.flavor == "mysql" else "avro", "--verify-interval", "1s")
     database.command("alter", "--tables", database.names("log,t"))
     tables = lake.create(database.topic("t"), lake.mutable_formats(), mode="merge", commit_interval_ms=1000)
     faults = [service.restart, lambda: signal_workers(service, signal.SIGKILL), server.restart, broker.restart]
@@ -206,7 +197,7 @@ def test_lake_tables_equal_the_database_after_kills(broker, server, service, dat
             database.sql("; ".join(["BEGIN", *statements, "INSERT INTO log VALUES ()" + ",()" * 29, "COMMIT"]))
         database.wait(lambda status: status["records_written"] > before)
     keys = [it.key() for it in database.messages("log")]
-    assert len(keys) == len(set(keys)) == 300 * kills
+    assert len(keys) == len(set(keys)) == 300 * kills and not database.compared()["diverged_tables"]
     for table in lake.caught_up(tables):
         assert table.select("id", "price", "day", "note", "mark") == database.sql("SELECT * FROM t ORDER BY id")
 
@@ -290,27 +281,6 @@ def test_notices_unlogged_columns_among_logged_statements(database):
     assert summary(database) == "r1 c2 r1 r2"
     database.sql("ALTER TABLE t ADD (a int, B int), DROP m; INSERT INTO t (id) VALUES (3)")
     assert summary(database) == "r1 c2 r1 r2 c3"
-
-
-@pytest.mark.slow
-def test_warns_of_unlogged_writes_but_not_of_ignored_duplicates(service, cli, cleanup):
-    def has_warned():
-        for it in both:
-            it.sql("INSERT IGNORE INTO quiet VALUES (2, 1); INSERT INTO quiet VALUES (2, 1) ON DUPLICATE KEY UPDATE n = n")
-        mariadb.sql("SET sql_log_bin = 0; UPDATE t SET n = n + 1")
-        return "sql_log_bin" in mariadb.warnings()
-
-    mysql, mariadb = both = [MySqlDatabase(cleanup.enter_context(MySql.ready(it)), service, cli, cleanup) for it in ("mysql", "mariadb")]
-    for it in both:
-        it.sql("CREATE TABLE t (id int PRIMARY KEY, n int UNIQUE); CREATE TABLE quiet LIKE t; INSERT INTO t VALUES (1, 1); INSERT INTO quiet VALUES (1, 1)")
-        it.capture("t,quiet")
-    wait_until("the job warns", has_warned, 120)
-    assert "quiet" not in mysql.warnings() + mariadb.warnings()
-    mariadb.command("pause")
-    mariadb.sql("INSERT INTO quiet VALUES (3, 3)")
-    mariadb.command("snapshot", mariadb.names("t"))
-    mariadb.command("resume")
-    assert summary(mariadb) == "r1 t r1" and "sql_log_bin" not in mariadb.warnings()
 
 
 @pytest.mark.slow
@@ -455,3 +425,94 @@ def test_snapshot_among_xa_transactions_has_each_committed_row_once(database):
             done.set()
     assert [it.exception() for it in writers] == [None] * 6
     assert sorted((row["id"],) for _, row in database.changes("t")) == database.sql("SELECT id FROM t ORDER BY id")
+
+
+def test_warns_of_unlogged_writes_until_a_new_snapshot(service, database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, n int UNIQUE); CREATE TABLE healthy LIKE t; INSERT INTO t VALUES (1, 1), (2, 2); INSERT INTO healthy VALUES (1, 1)")
+    database.capture("t,healthy", "--verify-interval", "1s")
+    database.sql("INSERT IGNORE INTO healthy VALUES (2, 1), (3, 3); BEGIN; DELETE FROM healthy; ROLLBACK")
+    database.sql("UPDATE t SET n = 3 WHERE id = 1; SET sql_log_bin = 0; UPDATE t SET n = 4 WHERE id = 2; SET sql_log_bin = 1; INSERT INTO t VALUES (5, 5)")
+    assert database.compared()["diverged_tables"] == 1 and "column n was written with sql_log_bin=0" in database.warnings()
+    wait_until("the metric is set", lambda: re.search(rf'job_source_diverged_tables{{.*"{database.name}".* 1', service.request("GET", "/metrics").body.decode()))
+    database.cli.run(*re.search("`tailwater (.*?)`", database.warnings())[1].split())
+    assert summary(database) == "r1 r2 u1 c5 t r1 r2 r5" and not database.compared()["diverged_tables"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("key, write, expected", [
+    ("PRIMARY KEY", "UPDATE t SET n = 3 - n", "r1 r2"),
+    ("PRIMARY KEY", "DELETE FROM t WHERE id = 1", "t r2"),
+    ("PRIMARY KEY", "UPDATE t SET id = 3 WHERE id = 1", "t r2 r3"),
+    ("PRIMARY KEY", "ALTER TABLE t ADD m int DEFAULT 7", "r1 r2"),
+    ("PRIMARY KEY", "TRUNCATE t", "t"),
+    ("", "UPDATE t SET n = NULL WHERE id = 1", "t r1 r2"),
+], ids=["swap", "delete", "key", "column", "truncate", "keyless"])
+def test_auto_snapshot_repairs_writes_that_were_not_logged_during_a_pause(database, key, write, expected):
+    database.sql(f"CREATE TABLE t (id int {key}, n int); INSERT INTO t VALUES (1, 1)")
+    database.capture("t", "--auto-snapshot", "--verify-interval", "1s")
+    database.command("pause")
+    database.sql(f"INSERT INTO t VALUES (2, 2); SET sql_log_bin = 0; {write}")
+    database.command("resume")
+    database.compared()
+    assert summary(database) == f"r1 c2 {expected}" and not database.compared()["diverged_tables"]
+
+
+@pytest.mark.slow
+def test_repeating_the_rows_for_a_new_column_does_not_hide_an_unlogged_delete(database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
+    database.capture("t")
+    database.sql("SET sql_log_bin = 0; DELETE FROM t WHERE id = 1; SET sql_log_bin = 1; ALTER TABLE t ADD n int DEFAULT 7")
+    assert summary(database) == "r1 r2 r2" and "rows in the table: 1, by the log: 2" in database.warnings()
+
+
+@pytest.mark.slow
+def test_comparisons_lock_nothing_among_overlapping_writes_and_migrations(database):
+    def write():
+        while not done.is_set():
+            database.sql("BEGIN; INSERT INTO t (s) VALUES ('é'); UPDATE t SET n = id WHERE id = last_insert_id(); DO SLEEP(0.1); COMMIT")
+
+    database.sql("CREATE TABLE t (id int AUTO_INCREMENT PRIMARY KEY, s varchar(9) CHARSET latin1, n int, old int DEFAULT 1, at datetime AS (FROM_DAYS(n + 700000)))")
+    database.capture("t", "--verify-interval", "1s")
+    locks = database.sql(count := "SHOW GLOBAL STATUS WHERE variable_name IN ('Com_flush', 'Com_lock_tables')")
+    with ThreadPoolExecutor(6) as pool:
+        done = threading.Event()
+        writers = [pool.submit(write) for _ in range(6)]
+        try:
+            for clause in "DROP old", "ADD new int FIRST", "MODIFY s text CHARSET utf8mb4":
+                assert not database.compared()["diverged_tables"]
+                database.sql(f"ALTER TABLE t {clause}")
+            assert not database.compared()["diverged_tables"]
+        finally:
+            done.set()
+    assert [it.exception() for it in writers] == [None] * 6 and database.sql(count) == locks
+
+
+@pytest.mark.slow
+def test_warns_of_a_difference_that_it_cannot_confirm(server, database):
+    if server.flavor == "mariadb":
+        pytest.skip("it takes no table locks")
+    database.sql("CREATE TABLE t (id int PRIMARY KEY)")
+    database.capture("t", "--verify-interval", "1s")
+    prepare(database, "open", "INSERT INTO t VALUES (1)")
+    database.sql("SET sql_log_bin = 0; INSERT INTO t VALUES (2)")
+    wait_until("the job warns", lambda: "seems to have writes" in database.warnings())
+    database.sql("XA COMMIT 'open'")
+    assert database.compared()["diverged_tables"] == 1 and "rows in the table: 2, by the log: 1" in database.warnings()
+
+
+@pytest.mark.slow
+def test_comparison_delays_no_change_and_yields_to_a_migration(database):
+    def scans():
+        return database.sql("SELECT id FROM information_schema.PROCESSLIST WHERE user = 'cdc' AND info LIKE 'SELECT `a`%'")
+
+    database.sql("CREATE TABLE t (a int); CREATE TABLE u (id int PRIMARY KEY)")
+    database.capture("t,u", "--verify-interval", "0")
+    # The server needs many minutes to compute this column.
+    database.sql("SET sql_log_bin = 0; INSERT INTO t VALUES (1)" + "; INSERT INTO t SELECT * FROM t" * 18 + "; ALTER TABLE t ADD slow char(128) AS (sha2(REPEAT(a, 500000), 512))")
+    database.command("alter", "--verify-interval", "1s")
+    running = wait_until("the table is being read", scans)
+    database.sql("INSERT INTO u VALUES (1)")
+    database.wait(lambda status: status["records_written"])
+    assert scans() == running
+    database.sql("ALTER TABLE t ADD b int")
+    wait_until("the comparison has yielded", lambda: "let another session alter" in database.warnings())

@@ -7,8 +7,8 @@ use serde::Serialize;
 use tailwater_analytics_api::{CdcSpec, Job, JobKind};
 use tailwater_terminal::{TerminalSafe, notice};
 
-use super::Jobs;
 use super::job_options::JobOptions;
+use super::{Jobs, parse_duration_ms};
 
 #[derive(Debug, Args, Serialize)]
 #[command(group = clap::ArgGroup::new("database").args(["postgres", "mysql"]).required(true).requires("tables"))]
@@ -50,9 +50,12 @@ pub(crate) struct CdcOptions {
     /// Let a snapshot of busy tables take MySQL's global read lock, which can stall queries of other tables
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     global_lock: Option<bool>,
-    /// Read a table again after any DDL that changes its rows, or with false never. This repeats rows in its topic [default: only to fill an added column]
+    /// Read a table again after any DDL or unlogged write that changes its rows, or with false never. This repeats rows in its topic [default: only to fill an added column]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     auto_snapshot: Option<bool>,
+    /// Time between full reads of each MySQL table, which find writes with sql_log_bin=0. 0 turns them off [default: 24h]
+    #[arg(long = "verify-interval", value_name = "DURATION", value_parser = parse_duration_ms)]
+    verify_interval_ms: Option<u64>,
     /// Policy for a change that is too large or cannot be converted [default: stop]
     #[arg(long, value_name = "POLICY", value_parser = ["stop", "skip"])]
     on_error: Option<String>,

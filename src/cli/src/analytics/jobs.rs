@@ -92,7 +92,7 @@ enum Action<O: JobOptions> {
     Own(O::Action),
 }
 
-const COLUMNS: [Column; 23] = [
+const COLUMNS: [Column; 24] = [
     Column("name", "job name"),
     Column("topic", "topic that the job reads"),
     Column("state", "starting, running, retrying, paused or failed"),
@@ -129,6 +129,10 @@ const COLUMNS: [Column; 23] = [
     ),
     Column("slot", "replication slot of a capture"),
     Column("snapshot", "progress of a capture's snapshot"),
+    Column(
+        "last_compared",
+        "time since which each MySQL table has been compared with its checksum",
+    ),
     Column("last_commit", "time of the last commit"),
     Column("owner", "principal that created the job"),
     Column("instance", "service instance that runs the job"),
@@ -140,7 +144,7 @@ const COLUMNS: [Column; 23] = [
 ];
 /// The number of leading columns in the table of `list`, and in the summary of `status`.
 const LIST_COLUMNS: usize = 7;
-const SUMMARY_COLUMNS: usize = 21;
+const SUMMARY_COLUMNS: usize = 22;
 
 fn row(job: &Job) -> Row {
     let Job { spec, status, .. } = job;
@@ -166,6 +170,7 @@ fn row(job: &Job) -> Row {
         json!(source.and_then(|it| it.retained_bytes)),
         json!(source.map(|it| &it.slot).filter(|it| !it.is_empty())),
         json!(source.and_then(|it| Some(it.snapshot.as_ref()?.to_string()))),
+        json!(source.and_then(|it| it.compared_ms.map(format_time))),
         json!(status.last_commit_ms.map(format_time)),
         json!(job.owner),
         json!(job.instance),

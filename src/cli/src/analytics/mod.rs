@@ -138,6 +138,7 @@ fn one_of<T: DeserializeOwned + Clone + Send + Sync + 'static>(
 /// Parses a duration such as `30s` into milliseconds.
 fn parse_duration_ms(text: &str) -> Result<u64, &'static str> {
     let duration = text.parse::<jiff::SignedDuration>().ok();
+    let duration = duration.or((text == "0").then(Default::default));
     let millis = duration.and_then(|duration| u64::try_from(duration.as_millis()).ok());
     millis.ok_or("expected a duration such as 500ms, 30s, 5m or 24h")
 }

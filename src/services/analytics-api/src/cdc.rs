@@ -1,8 +1,11 @@
 //! The settings and status of change data capture.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+
+const DEFAULT_VERIFY_INTERVAL: Duration = Duration::from_hours(24);
 
 /// The settings of a job that captures the changes of database tables.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +51,9 @@ pub struct CdcSpec {
     /// set, that happens only after a routine migration, such as adding a column with a default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auto_snapshot: Option<bool>,
+    /// The time between full reads of a MySQL table, which find writes that were not logged. The default is a day, and 0 is never.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify_interval_ms: Option<u64>,
 }
 
 impl CdcSpec {
@@ -58,6 +64,13 @@ impl CdcSpec {
             .as_deref()
             .or(self.mysql.as_deref())
             .unwrap_or_default()
+    }
+
+    /// Returns the time between comparisons of a MySQL table with its checksum, unless they are turned off.
+    #[must_use]
+    pub fn verify_interval(&self) -> Option<Duration> {
+        let interval = self.verify_interval_ms.map(Duration::from_millis);
+        Some(interval.unwrap_or(DEFAULT_VERIFY_INTERVAL)).filter(|it| !it.is_zero())
     }
 
     /// Returns the topic of a job's table. As in Debezium, `_` replaces the characters that a topic's name cannot have.
@@ -129,6 +142,12 @@ pub struct SourceStatus {
     pub slot: String,
     /// The current risks in the database, and the tables that need a new snapshot.
     pub warnings: Vec<String>,
+    /// The number of tables that may differ from their topics until a new snapshot.
+    #[serde(default)]
+    pub diverged_tables: usize,
+    /// The time since which each MySQL table has had a snapshot or a comparison with its checksum, in Unix milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compared_ms: Option<i64>,
 }
 
 impl SourceStatus {

@@ -99,9 +99,10 @@ impl Captures {
         } else if cdc.postgres.is_some() == cdc.mysql.is_some() {
             "a capture needs either `postgres` or `mysql`"
         } else if cdc.keep_slot && cdc.mysql.is_some()
-            || (cdc.ignore_cascades || cdc.global_lock) && cdc.postgres.is_some()
+            || (cdc.ignore_cascades || cdc.global_lock || cdc.verify_interval_ms.is_some())
+                && cdc.postgres.is_some()
         {
-            "`keep_slot` is only for PostgreSQL, and `ignore_cascades` and `global_lock` only for MySQL"
+            "`keep_slot` is only for PostgreSQL, and `ignore_cascades`, `global_lock` and `verify_interval_ms` only for MySQL"
         } else if cdc.tables.is_empty() || !cdc.tables.iter().all(|it| it.contains('.')) {
             "name each table with its schema, such as public.orders, or in MySQL with its database"
         } else if cdc.tables.iter().any(|it| it.ends_with('*')) {

@@ -150,6 +150,13 @@ pub(crate) fn rejected(spec: &JobSpec, change: &str, reason: &str) -> Result<Str
     }
 }
 
+/// Returns the error for a record of the state topic that cannot be parsed.
+pub(crate) fn damaged(error: serde_json::Error) -> JobError {
+    JobError::Fatal(format!(
+        "the job's state is damaged: {error}; delete it and create a new one"
+    ))
+}
+
 /// The contents of the state topic. A failed commit ends the process, so during each poll they are committed.
 pub(crate) struct StoredState<P, T> {
     pub(crate) position: P,
@@ -177,11 +184,7 @@ where
             Some(STATE_KEY) => serde_json::from_slice(value).map(|it| self.tables = it),
             _ => Ok(()),
         };
-        restored.map_err(|error| {
-            JobError::Fatal(format!(
-                "the job's state is damaged: {error}; delete it and create a new one"
-            ))
-        })
+        restored.map_err(damaged)
     }
 
     /// Adds what has changed to the next commit.

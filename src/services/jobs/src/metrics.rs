@@ -20,6 +20,8 @@ pub(crate) struct JobMetrics {
     state_bytes: Family<Labels, Gauge>,
     lag_bytes: Family<Labels, Gauge>,
     retained_bytes: Family<Labels, Gauge>,
+    diverged_tables: Family<Labels, Gauge>,
+    compared_time: Family<Labels, Gauge>,
 }
 
 fn labels(spec: &JobSpec) -> Labels {
@@ -77,6 +79,16 @@ impl JobMetrics {
             "Size of the log that the database retains for a capture",
             metrics.retained_bytes.clone(),
         );
+        context.register_metric(
+            "job_source_diverged_tables",
+            "Captured tables that may differ from their topics until a new snapshot",
+            metrics.diverged_tables.clone(),
+        );
+        context.register_metric(
+            "job_source_compared_timestamp_seconds",
+            "Unix time since which each captured MySQL table has been compared with its checksum",
+            metrics.compared_time.clone(),
+        );
         metrics
     }
 
@@ -88,16 +100,24 @@ impl JobMetrics {
         self.failing
             .get_or_create(&labels)
             .set(matches!(status.state, JobState::Retrying | JobState::Failed).into());
-        for (gauges, bytes) in [
+        for (gauges, value) in [
             (&self.state_bytes, status.state_bytes),
             (&self.lag_bytes, source.and_then(|it| it.lag_bytes())),
             (
                 &self.retained_bytes,
                 source.and_then(|it| it.retained_bytes),
             ),
+            (
+                &self.diverged_tables,
+                source.map(|it| it.diverged_tables as u64),
+            ),
+            (
+                &self.compared_time,
+                source.and_then(|it| Some(it.compared_ms?.cast_unsigned() / 1000)),
+            ),
         ] {
-            match bytes {
-                Some(bytes) => _ = gauges.get_or_create(&labels).set(bytes.cast_signed()),
+            match value {
+                Some(value) => _ = gauges.get_or_create(&labels).set(value.cast_signed()),
                 None => _ = gauges.remove(&labels),
             }
         }
@@ -128,5 +148,7 @@ impl JobMetrics {
         self.state_bytes.remove(&labels);
         self.lag_bytes.remove(&labels);
         self.retained_bytes.remove(&labels);
+        self.diverged_tables.remove(&labels);
+        self.compared_time.remove(&labels);
     }
 }

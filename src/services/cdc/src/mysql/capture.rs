@@ -16,7 +16,7 @@ use tailwater_jobs::{
 
 use super::binlog::Binlog;
 use super::connection::{Connection, cells, failed};
-use super::locks::TABLES_MAX;
+use super::locks::{Locking, TABLES_MAX};
 use super::position::{Coordinates, Position};
 use super::snapshot::{Event, Snapshot};
 use super::stream::{Message, Rows, Stream, Transaction};
@@ -24,6 +24,7 @@ use super::table::Origin;
 use super::table_map::TableMap;
 use super::tables::{TableState, Tables};
 use super::types::Cell;
+use super::verifier::Verifier;
 use super::xa::{Replayed, XaTransactions};
 use super::{server, setup};
 use crate::Result;
@@ -47,6 +48,7 @@ pub(crate) struct Capture {
     snapshot: Option<Snapshot>,
     /// The time of the next attempt at a snapshot, and why the last one has failed.
     postponed: Option<(Instant, String)>,
+    verifier: Verifier,
     position: Position,
     stored: StoredState<Position, BTreeMap<String, TableState>>,
     files: Vec<Coordinates>,
@@ -69,6 +71,7 @@ impl Capture {
             rows: None,
             snapshot: None,
             postponed: None,
+            verifier: Verifier::default(),
             position: Position::default(),
             stored: StoredState::new(),
             files: Vec::new(),
@@ -90,18 +93,21 @@ impl Capture {
             let is_automatic = unread
                 .iter()
                 .all(|it| self.tables.states[it].stage == Stage::Streaming);
-            let allows_global_lock = !is_automatic && settings(&self.tables.spec).global_lock;
+            let locking = match !is_automatic && settings(&self.tables.spec).global_lock {
+                true => Locking::Global,
+                false => Locking::Tables,
+            };
             if is_automatic {
                 // No writer then waits for the lock of another table.
                 unread.truncate(1);
-            } else if !allows_global_lock && !self.tables.control.is_mariadb {
+            } else if locking == Locking::Tables && !self.tables.control.is_mariadb {
                 unread.truncate(TABLES_MAX);
             }
             let snapshot = match Snapshot::open(
                 &self.endpoint,
                 &unread,
                 self.tables.allows_cascades,
-                allows_global_lock,
+                locking,
             ) {
                 // The stream continues meanwhile.
                 Err(JobError::Unavailable(reason)) if !self.position.server.is_empty() => {
@@ -113,10 +119,8 @@ impl Capture {
             if self.position.server.is_empty() {
                 self.position = snapshot.point.clone();
             }
-            // MariaDB sends a transaction before snapshots see it. The next poll tries again.
-            let is_behind = (&snapshot.point.coordinates, 0)
-                < (&self.position.coordinates, self.position.changes.len());
-            self.snapshot = (!is_behind).then_some(snapshot);
+            // If it is behind, the next poll tries again.
+            self.snapshot = Some(snapshot).filter(|it| !it.is_behind(&self.position));
         }
         Ok(())
     }
@@ -163,7 +167,7 @@ impl Capture {
                     &origin(marker),
                     outputs,
                 )?,
-                Event::End => self.tables.set_stage(&name, Stage::Streaming),
+                Event::End => self.tables.end_snapshot(&name),
             }
         }
         self.snapshot.take_if(|it| it.tables.is_empty());
@@ -333,12 +337,14 @@ impl Capture {
             (position.coordinates, position.file_created) =
                 (binlog.coordinates.clone(), Some(created));
         }
+        self.verifier.observe(&self.tables, &self.position);
         Ok(())
     }
 }
 
 impl Processor for Capture {
     fn restore(&mut self, record: &Record) -> Result<()> {
+        self.tables.checksums.restore(record)?;
         self.stored.restore(record)
     }
 
@@ -351,6 +357,9 @@ impl Processor for Capture {
                 && cdc.tables.contains(name)
                 && cdc.snapshots.get(name) <= it.request.as_ref()
         });
+        self.tables
+            .checksums
+            .retain(|name| self.stored.position.has_checksums && states.contains_key(name));
         // If no table continues, neither does the position, which may have been purged.
         if !states.is_empty() {
             self.position.clone_from(&self.stored.position);
@@ -386,14 +395,14 @@ impl Processor for Capture {
                 Instant::now() + CHECK_INTERVAL,
             );
         }
-        let Tables {
-            unlogged,
-            control,
-            states,
-            ..
-        } = &mut self.tables;
-        unlogged.check(control, states, &self.position)?;
-        self.request_snapshot()
+        self.request_snapshot()?;
+        match self.snapshot {
+            Some(_) => self.verifier.cancel(),
+            None => self
+                .verifier
+                .poll(&self.endpoint, &mut self.tables, &self.position),
+        }
+        Ok(())
     }
 
     fn flush(
@@ -406,21 +415,24 @@ impl Processor for Capture {
             std::mem::take(&mut self.tables.rejected),
             self.tables.unread(),
         );
+        self.tables.checksums.flush(outputs);
+        self.position.has_checksums = true;
         self.stored
             .update(&self.position, &self.tables.states, rejected > 0, outputs);
         status.records_rejected += rejected;
         status.warning = self.tables.warning.take().or(status.warning.take());
-        let warnings = self.tables.warnings();
         let waiting = (!unread.is_empty()).then(Default::default);
         let source = status.source.insert(SourceStatus {
             position: Some(self.stored.position.coordinates.packed()),
             snapshot: self.snapshot.as_ref().map(Snapshot::progress).or(waiting),
-            warnings: warnings
-                .take(WARNINGS_MAX)
-                .chain(self.postponed.clone().map(|it| it.1))
-                .collect(),
             ..SourceStatus::default()
         });
+        self.tables.report(source);
+        self.verifier.report(&self.tables, source);
+        source.warnings.truncate(WARNINGS_MAX);
+        source
+            .warnings
+            .extend(self.postponed.clone().map(|it| it.1));
         server::measure(&self.files, source);
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tailwater_jobs::JobError;
 
-use super::connection::{Connection, error_code, failed, identifier, literal};
+use super::connection::{Connection, identifier, literal};
 use super::types::{Column, Definition, Kind};
 use crate::Result;
 
@@ -53,6 +53,8 @@ pub(super) struct TableInfo {
     pub(super) definition: Definition,
     /// The name of its `AUTO_INCREMENT` column, in lower case.
     pub(super) auto_increment: Option<String>,
+    /// The names of the generated columns that are not stored.
+    pub(super) virtual_columns: Vec<String>,
 }
 
 pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo> {
@@ -71,6 +73,7 @@ pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo
         )));
     }
     let (mut columns, mut key_names, mut auto_increment) = (Vec::new(), Vec::new(), None);
+    let mut virtual_columns = Vec::new();
     let described = format!(
         "SELECT column_name, column_type, character_set_name, is_nullable, column_key, extra {} ORDER BY ordinal_position",
         rows_of("COLUMNS", name)
@@ -80,6 +83,7 @@ pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo
         if extra.contains("auto_increment") {
             auto_increment = Some(column.to_lowercase());
         }
+        virtual_columns.extend(extra.contains("VIRTUAL").then(|| column.clone()));
         key_names.extend((key == "PRI").then(|| column.clone()));
         columns.push(Column {
             name: column,
@@ -100,6 +104,7 @@ pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo
         estimated_rows: rows.parse().unwrap_or(0),
         definition: Definition { columns, key },
         auto_increment,
+        virtual_columns,
     })
 }
 
@@ -116,17 +121,4 @@ pub(super) fn plugin_types(
         .into_iter()
         .filter_map(|[column, declared]| Some((column, Kind::declared(&declared, "")?)))
         .collect())
-}
-
-/// Returns the Unix time of a table's last write, unless the server does not know it or the table is locked.
-pub(super) fn update_time_s(connection: &mut Connection, name: &str) -> Result<Option<u64>> {
-    let query = format!(
-        "SELECT unix_timestamp(update_time) {}",
-        rows_of("TABLES", name)
-    );
-    match connection.try_query(&query) {
-        Ok(rows) => Ok(rows.first().and_then(|[time]| time.parse().ok())),
-        Err(error) if error_code(&error).is_some() => Ok(None),
-        Err(error) => Err(failed(error)),
-    }
 }

@@ -17,13 +17,25 @@ pub(super) const TABLES_MAX: usize = 16;
 const LOCKING_TIME_MAX: Duration = Duration::from_secs(1);
 const REMEDY: &str = "set --global-lock, with which a first snapshot or `tailwater cdc snapshot` takes a lock that can stall queries of other tables";
 
-/// Returns the connections that hold the locks. On MySQL, more than [`TABLES_MAX`] tables need `allows_global`.
+/// The locks that a snapshot may take, if the server needs any.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Locking {
+    /// Its point in the log may then be later than the rows that it reads.
+    None,
+    /// MySQL's table locks, or MariaDB's global lock.
+    Tables,
+    /// Also MySQL's global lock.
+    Global,
+}
+
+/// Returns the connections that hold the locks. On MySQL, more than [`TABLES_MAX`] tables need [`Locking::Global`].
 pub(super) fn acquire(
     endpoint: &Endpoint,
     names: &[String],
     is_mariadb: bool,
-    allows_global: bool,
+    locking: Locking,
 ) -> Result<Vec<Connection>> {
+    let allows_global = locking == Locking::Global;
     // MariaDB's table locks do not cover prepared XA transactions, and its global lock does not wait for queries.
     if !is_mariadb && names.len() <= TABLES_MAX {
         let locks = lock_tables(endpoint, names);

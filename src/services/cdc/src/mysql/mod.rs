@@ -4,11 +4,17 @@
 //! groups the `binlog`'s events into transactions and keeps a `position`. A `table_map` describes logged rows, and `values` gives
 //! them the text form that a snapshot's rows have. A `table` converts both by their `types`. `tables` keeps the state
 //! of each, and learns from `statements` what DDL does. `xa` holds back the changes of XA transactions until they commit.
-//! `unlogged` looks for writes that bypass the log. `locks` holds writes back while a snapshot starts.
+//! `locks` holds writes back while a snapshot starts.
+//!
+//! Each change also updates a `checksum` in `checksums`. To find writes that bypass the log, the `verifier` schedules a
+//! `comparison` of each table with it.
 
 mod binlog;
 mod capture;
 mod catalog;
+mod checksum;
+mod checksums;
+mod comparison;
 mod connection;
 mod locks;
 mod position;
@@ -21,8 +27,8 @@ mod table;
 mod table_map;
 mod tables;
 mod types;
-mod unlogged;
 mod values;
+mod verifier;
 mod xa;
 
 pub(crate) use self::capture::Capture;

@@ -109,6 +109,9 @@ pub(super) struct Position {
     pub(super) next_gtid: Option<String>,
     /// The start of prepared XA transactions, by XID. The log is searched for those that are not here.
     pub(super) prepared: BTreeMap<String, Coordinates>,
+    /// Whether the stored checksums belong to it. A version that does not update them drops this field.
+    #[serde(default)]
+    pub(super) has_checksums: bool,
 }
 
 #[cfg(test)]

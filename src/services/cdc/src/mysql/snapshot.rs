@@ -6,8 +6,9 @@ use tailwater_analytics_api::SnapshotProgress;
 
 use super::catalog::{TableInfo, quoted};
 use super::connection::{Connection, error_code, failed, identifier, is_eof};
+use super::locks::{self, Locking};
 use super::position::Position;
-use super::{locks, server, setup};
+use super::{server, setup};
 use crate::Result;
 use crate::endpoint::Endpoint;
 use crate::recovery::snapshot_blocks_others;
@@ -43,18 +44,19 @@ impl Snapshot {
         endpoint: &Endpoint,
         names: &[String],
         allows_cascades: bool,
-        allows_global_lock: bool,
+        locking: Locking,
     ) -> Result<Self> {
         let mut connection = Connection::open(endpoint)?;
         names.iter().try_for_each(|it| {
             setup::checked_table(&mut connection, it, allows_cascades).map(drop)
         })?;
         connection.execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")?;
-        let locked = server::needs_lock(&mut connection)?
-            .then(|| locks::acquire(endpoint, names, connection.is_mariadb, allows_global_lock))
+        let may_lock = locking != Locking::None;
+        let locked = (may_lock && server::needs_lock(&mut connection)?)
+            .then(|| locks::acquire(endpoint, names, connection.is_mariadb, locking))
             .transpose()?;
         connection.execute("START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY")?;
-        if locked.is_none() && server::needs_lock(&mut connection)? {
+        if may_lock && locked.is_none() && server::needs_lock(&mut connection)? {
             return Err(failed(
                 "an XA transaction was committed while the snapshot began",
             ));
@@ -98,6 +100,11 @@ impl Snapshot {
             is_table_read: false,
             rows: 0,
         })
+    }
+
+    /// Returns whether the stream has passed its point, since MariaDB sends a transaction before snapshots see it.
+    pub(super) fn is_behind(&self, position: &Position) -> bool {
+        (&self.point.coordinates, 0) < (&position.coordinates, position.changes.len())
     }
 
     /// Fails if a new query of its tables would wait. Seeing the waiting session itself would need more privileges.

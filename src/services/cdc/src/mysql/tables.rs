@@ -6,17 +6,17 @@ use std::rc::Rc;
 use bytes::Bytes;
 use mysql_common::binlog::events::TableMapEvent;
 use serde::{Deserialize, Serialize};
-use tailwater_analytics_api::{ErrorPolicy, JobSpec};
+use tailwater_analytics_api::{ErrorPolicy, JobSpec, SourceStatus};
 use tailwater_jobs::{JobError, Outputs, ProcessorContext};
 
 use super::catalog::{self, Collations, TableInfo};
+use super::checksums::Checksums;
 use super::connection::{Connection, failed};
 use super::server::Variables;
 use super::statements::{AlteredColumn, Effect, Statement, Target};
 use super::table::{KeyColumn, Origin, TableWriter};
 use super::table_map::TableMap;
 use super::types::{Cell, Definition, Family, Kind};
-use super::unlogged::{self, LastWrite, UnloggedWrites};
 use super::{binlog, setup};
 use crate::Result;
 use crate::envelope::{Change, Format};
@@ -45,8 +45,8 @@ pub(super) struct TableState {
     altered_columns: BTreeSet<String>,
     /// See [`Target::auto_increment`]. Only a snapshot finds it, because table maps lack it.
     auto_increment: Option<String>,
-    #[serde(default)]
-    pub(super) last_write: LastWrite,
+    /// How it differed from its checksum at the last comparison. That never stops the job, since the write is long past.
+    pub(super) mismatch: Option<Divergence>,
 }
 
 impl TableState {
@@ -60,8 +60,15 @@ impl TableState {
             last_columns: None,
             altered_columns: BTreeSet::new(),
             auto_increment: None,
-            last_write: LastWrite::Recent,
+            mismatch: None,
         }
+    }
+
+    /// Returns its mismatch if the job's settings let a snapshot repair it.
+    fn mismatch_to_repair(&self, spec: &JobSpec) -> Option<&Divergence> {
+        self.mismatch
+            .as_ref()
+            .filter(|_| settings(spec).auto_snapshot == Some(true))
     }
 
     /// Notes the current columns, and returns whether others were expected.
@@ -94,7 +101,7 @@ pub(super) struct Tables {
     /// The connection for queries of the catalog.
     pub(super) control: Connection,
     pub(super) states: BTreeMap<String, TableState>,
-    pub(super) unlogged: UnloggedWrites,
+    pub(super) checksums: Checksums,
     pub(super) allows_cascades: bool,
     ignores_case: bool,
     connector: &'static str,
@@ -120,7 +127,7 @@ impl Tables {
         };
         Ok(Self {
             states: BTreeMap::new(),
-            unlogged: UnloggedWrites::new(),
+            checksums: Checksums::default(),
             allows_cascades: setup::allows_cascades(&variables, settings(&spec)),
             ignores_case: variables.get("lower_case_table_names") != "0",
             connector,
@@ -140,7 +147,7 @@ impl Tables {
         })
     }
 
-    fn state(&mut self, name: &str) -> &mut TableState {
+    pub(super) fn state(&mut self, name: &str) -> &mut TableState {
         self.states.get_mut(name).expect("the table is captured")
     }
 
@@ -148,6 +155,7 @@ impl Tables {
     pub(super) fn unread(&self) -> Vec<String> {
         let is_unread = |it: &TableState| {
             it.stage != Stage::Streaming
+                || it.mismatch_to_repair(&self.spec).is_some()
                 || it
                     .divergence
                     .as_ref()
@@ -158,6 +166,14 @@ impl Tables {
             .filter(|it| is_unread(it.1))
             .map(|it| it.0.clone())
             .collect()
+    }
+
+    /// Returns whether only a write that bypassed the log can make a table differ from its checksum.
+    pub(super) fn is_comparable(&self, name: &str) -> bool {
+        let state = &self.states[name];
+        state.stage == Stage::Streaming
+            && state.divergence.is_none()
+            && state.mismatch_to_repair(&self.spec).is_none()
     }
 
     fn diverge(&mut self, name: &str, change: Divergence) {
@@ -179,17 +195,21 @@ impl Tables {
             .filter(|it| it.1.response(&self.spec) != Response::ReadAgain)
     }
 
-    /// Returns a warning for each table that may differ from its topic.
-    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
-        let written = self
+    /// Adds the tables that may differ from their topics.
+    pub(super) fn report(&self, status: &mut SourceStatus) {
+        let mismatches = self
             .states
             .iter()
-            .filter(|it| self.control.is_mariadb && it.1.last_write == LastWrite::Unlogged);
-        self.divergences()
-            .map(|(name, it)| (name, it.cause.as_str()))
-            .chain(written.map(|it| (it.0.as_str(), unlogged::CAUSE)))
-            .map(|(name, cause)| divergence_warning(&self.spec, name, cause))
-            .chain(self.snapshot_notice.clone())
+            .filter(|it| it.1.stage == Stage::Streaming)
+            .filter_map(|(name, it)| Some((name.as_str(), it.mismatch.as_ref()?)));
+        let diverged = BTreeMap::from_iter(mismatches.chain(self.divergences()));
+        status.diverged_tables += diverged.len();
+        let warnings = diverged
+            .into_iter()
+            .map(|(name, it)| divergence_warning(&self.spec, name, &it.cause));
+        status
+            .warnings
+            .extend(self.snapshot_notice.clone().into_iter().chain(warnings));
     }
 
     /// Fails if a divergence stops the job.
@@ -226,6 +246,7 @@ impl Tables {
                 .iter()
                 .map(|it| (it.name.to_lowercase(), it.kind.family())),
         );
+        self.checksums.define(name, definition);
         self.writers.insert(name.to_owned(), writer);
         Ok(())
     }
@@ -243,8 +264,6 @@ impl Tables {
 
     /// Applies a table's description in the log.
     pub(super) fn map(&mut self, name: &str, event: &binlog::Event) -> Result<Rc<TableMap>> {
-        let state = self.states.get_mut(name).expect("the table is captured");
-        self.unlogged.note_logged(name, state);
         if let Some((_, map)) = self.maps.get(name).filter(|it| it.0 == event.body) {
             return Ok(Rc::clone(map));
         }
@@ -277,10 +296,7 @@ impl Tables {
 
     /// Notes what a statement does to the tables, and returns the one that it truncates.
     pub(super) fn apply(&mut self, statement: &Statement) -> Result<Option<String>> {
-        for (name, state) in self.states.iter_mut().filter(|it| statement.mentions(it.0)) {
-            self.unlogged.note_logged(name, state);
-            self.maps.remove(name);
-        }
+        self.maps.retain(|name, _| !statement.mentions(name));
         let is_unlogged = statement.is_unlogged_change();
         let effects = Vec::from_iter(
             self.states
@@ -363,6 +379,10 @@ impl Tables {
             self.warning = Some(rejected(&self.spec, &writer.describe(change), &reason)?);
             self.rejected += 1;
         }
+        self.checksums.apply(name, &writer.definition, change);
+        if matches!(change, Change::Truncate) {
+            self.state(name).mismatch = None;
+        }
         Ok(())
     }
 
@@ -383,11 +403,14 @@ impl Tables {
             TableState {
                 stage,
                 request,
-                divergence,
+                mut divergence,
                 ..
             },
             topic,
         ) = (self.states[name].clone(), &self.writers[name].topic);
+        if let Some(mismatch) = self.states[name].mismatch_to_repair(&self.spec) {
+            mismatch.clone().add_to(&mut divergence);
+        }
         let truncates = match stage {
             Stage::Pending => request.is_some(),
             // Repeated rows without a key would count twice.
@@ -412,8 +435,20 @@ impl Tables {
         Ok(())
     }
 
-    pub(super) fn set_stage(&mut self, name: &str, stage: Stage) {
-        self.snapshot_notice.take_if(|_| stage == Stage::Streaming);
+    /// Notes that a snapshot has written all rows of a table.
+    pub(super) fn end_snapshot(&mut self, name: &str) {
+        self.state(name).mismatch = match self.states[name].stage {
+            Stage::Streaming => self.checksums.end_repeated_snapshot(name),
+            Stage::Pending | Stage::Partial => {
+                self.checksums.end_snapshot(name);
+                None
+            }
+        };
+        self.snapshot_notice = None;
+        self.set_stage(name, Stage::Streaming);
+    }
+
+    fn set_stage(&mut self, name: &str, stage: Stage) {
         let state = self.state(name);
         (state.stage, state.divergence) = (stage, None);
     }

@@ -562,6 +562,7 @@ impl Processor for Capture {
                 .chain(self.status.warnings.iter().cloned())
                 .take(WARNINGS_MAX)
                 .collect(),
+            diverged_tables: self.state.diverged_tables(&self.spec),
             ..self.status.clone()
         });
         Ok(())

@@ -97,6 +97,14 @@ impl TableState {
         Ok(())
     }
 
+    /// Returns the cause of a difference from its topic that no automatic snapshot repairs.
+    fn lasting_divergence(&self, spec: &JobSpec) -> Option<&String> {
+        let open = self
+            .open_divergence()
+            .filter(|it| it.response(spec) != Response::ReadAgain);
+        self.divergence.as_ref().or(open.map(|it| &it.cause))
+    }
+
     /// Notes a logged TRUNCATE, which explains the new files of the table and its partitions.
     pub(super) fn note_truncate(&mut self, transaction: u32) {
         self.suspicions.retain(|it| it.transaction != transaction);
@@ -198,16 +206,19 @@ impl State {
         )
     }
 
-    /// Returns a warning for each table that differs from its topic.
+    /// Returns a warning for each table that differs from its topic, or is read again.
     pub(super) fn warnings(&self, spec: &JobSpec) -> impl Iterator<Item = String> {
         self.tables.values().filter_map(move |table| {
-            let open = table
-                .open_divergence()
-                .filter(|it| it.response(spec) != Response::ReadAgain);
-            let cause = table.divergence.as_ref().or(open.map(|it| &it.cause));
-            cause
+            table
+                .lasting_divergence(spec)
                 .map(|it| divergence_warning(spec, &table.name, it))
                 .or_else(|| table.snapshot_notice(spec))
         })
+    }
+
+    /// Returns the number of tables that differ from their topics until a snapshot is requested.
+    pub(super) fn diverged_tables(&self, spec: &JobSpec) -> usize {
+        let tables = self.tables.values();
+        tables.filter_map(|it| it.lasting_divergence(spec)).count()
     }
 }

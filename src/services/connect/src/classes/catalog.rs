@@ -94,7 +94,7 @@ const CAPTURE: &[Property] = &[
     optional("key.converter.schemas.enable", "", Boolean, "The same as value.converter.schemas.enable."),
     optional("value.converter.schemas.enable", "", Boolean, "Whether JSON includes the schema.").or("true"),
     optional("snapshot.mode", "", OneOf(&["initial"]), "Each table starts with a snapshot.").or("initial"),
-    optional("auto.snapshot", "cdc.auto_snapshot", Boolean, "Whether to read a table again when DDL changes its rows. By default, only to fill an added column."),
+    optional("auto.snapshot", "cdc.auto_snapshot", Boolean, "Whether to read a table again when DDL or an unlogged write changes its rows. By default, only to fill an added column."),
     optional("skipped.operations", "", OneOf(&["none"]), "TRUNCATE is captured too.").or("none"),
     optional("tombstones.on.delete", "", OneOf(&["true"]), "A tombstone follows each delete.").or("true"),
     optional("include.schema.changes", "", OneOf(&["false"]), "There is no topic with DDL.").or("false"),
@@ -113,6 +113,7 @@ const POSTGRES_SOURCE: &[Property] = &[
 const MYSQL_SOURCE: &[Property] = &[
     optional("database.ssl.mode", "", OneOf(&["disabled", "required", "verify_ca", "verify_identity", "disable", "trust", "verify-ca", "verify-full"]), "TLS, which by default is verified unless the server is local."),
     optional("global.lock", "cdc.global_lock", Boolean, "Whether a snapshot may take the global read lock, which can stall other queries.").or("false"),
+    optional("verify.interval.ms", "cdc.verify_interval_ms", Number, "The time between full reads of each table, which find writes with sql_log_bin=0. 0 turns them off.").or("86400000"),
     optional("ignore.cascades", "cdc.ignore_cascades", Boolean, "Whether to accept that changes by cascading foreign keys are missing.").or("false"),
 ];
 

@@ -161,6 +161,7 @@ fn source_card(source: &SourceStatus, topics: &[String]) -> Markup {
         @for topic in topics { tr { td.muted { "Topic" } td { a href=(Location::topic(topic)) { (topic) } } } }
         @if !source.slot.is_empty() { tr { td.muted { "Slot" } td.mono { (source.slot) } } }
         tr { td.muted { "Retained log" } td { (bytes(source.retained_bytes)) } }
+        @if let Some(at) = source.compared_ms { tr { td.muted { "Tables compared" } td { (format::time(at, "%b %-d, %H:%M")) } } }
         @if let Some(snapshot) = &source.snapshot { tr { td.muted { "Snapshot" } td { (visible(&snapshot.to_string())) } } }
     } } };
     card("Database", "", &body)

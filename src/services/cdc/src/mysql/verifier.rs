@@ -1,0 +1,151 @@
+//! The search for writes that bypass the log, such as those with `sql_log_bin=0`.
+//!
+//! One table at a time is compared with its checksum. A difference counts once an exact comparison has confirmed it, so a healthy
+//! table is normally never locked. A comparison that fails is a warning, and never stops the job.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use tailwater_analytics_api::{JobSpec, SourceStatus};
+
+use super::comparison::{Comparison, Outcome};
+use super::position::Position;
+use super::tables::Tables;
+use crate::endpoint::Endpoint;
+use crate::job_type::settings;
+use crate::recovery::Stage;
+
+/// The first delay after a failure. It doubles up to the job's interval.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(10);
+
+/// The last attempt to compare a table, which has failed.
+struct Failure {
+    at: Instant,
+    retry_delay: Duration,
+    reason: String,
+    /// Whether an attempt since the last result was to confirm a difference.
+    is_suspected: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Verifier {
+    running: Option<Comparison>,
+    /// By `DATABASE.TABLE`.
+    failures: BTreeMap<String, Failure>,
+}
+
+fn interval(spec: &JobSpec) -> Option<Duration> {
+    settings(spec).verify_interval()
+}
+
+impl Verifier {
+    /// See [`Comparison::observe`].
+    pub(super) fn observe(&mut self, tables: &Tables, position: &Position) {
+        if let Some(comparison) = &mut self.running {
+            comparison.observe(tables, position);
+        }
+    }
+
+    /// Abandons the running comparison, which a snapshot would make invalid.
+    pub(super) fn cancel(&mut self) {
+        self.running = None;
+    }
+
+    /// Starts or continues a comparison, and stores its result in the table's state.
+    pub(super) fn poll(&mut self, endpoint: &Endpoint, tables: &mut Tables, position: &Position) {
+        let Some(interval) = interval(&tables.spec) else {
+            return;
+        };
+        let running = self.running.take();
+        let Some(mut comparison) = running
+            .filter(|it| tables.is_comparable(&it.name))
+            .or_else(|| Some(Comparison::new(self.next_due(tables, interval)?, false)))
+        else {
+            return;
+        };
+        let outcome = match comparison.poll(endpoint, tables, position) {
+            Ok(Some(outcome)) => outcome,
+            Ok(None) => return self.running = Some(comparison),
+            Err(reason) => return self.fail(comparison, reason, interval),
+        };
+        let name = comparison.name;
+        match outcome {
+            Outcome::Equal => tables.state(&name).mismatch = None,
+            Outcome::Different(it) if comparison.is_exact => {
+                tables.state(&name).mismatch = Some(it)
+            }
+            Outcome::Different(_) if tables.states[&name].mismatch.is_some() => {}
+            Outcome::Different(_) => return self.running = Some(Comparison::new(name, true)),
+        }
+        tables.checksums.note_compared(&name);
+    }
+
+    /// Returns the table that is most overdue, and forgets the failures of those that have been read since.
+    fn next_due(&mut self, tables: &Tables, interval: Duration) -> Option<String> {
+        let now_ms = tailwater_service::now_ms();
+        // A time in the future must not prevent comparisons until then.
+        let age = |name: &str| {
+            let compared_ms = tables.checksums.get(name)?.compared_ms;
+            Some(Duration::from_millis(now_ms.abs_diff(compared_ms)))
+        };
+        self.failures
+            .retain(|name, it| age(name) > Some(it.at.elapsed()));
+        let may_retry = |it: &Failure| it.at.elapsed() >= it.retry_delay;
+        let due = tables.states.keys().filter(|name| {
+            age(name) >= Some(interval)
+                && tables.is_comparable(name)
+                && self.failures.get(*name).is_none_or(may_retry)
+        });
+        due.max_by_key(|name| age(name)).cloned()
+    }
+
+    fn fail(&mut self, comparison: Comparison, reason: String, interval: Duration) {
+        let last = self.failures.remove(&comparison.name);
+        let doubled = last
+            .as_ref()
+            .map_or(Duration::ZERO, |it| it.retry_delay * 2);
+        let failure = Failure {
+            at: Instant::now(),
+            retry_delay: doubled
+                .min(interval)
+                .max(RETRY_DELAY_MIN)
+                .max(comparison.started.elapsed()),
+            reason,
+            is_suspected: comparison.is_exact || last.is_some_and(|it| it.is_suspected),
+        };
+        self.failures.insert(comparison.name, failure);
+    }
+
+    /// Adds the time of the oldest comparison, and the tables that cannot be compared.
+    pub(super) fn report(&self, tables: &Tables, status: &mut SourceStatus) {
+        if interval(&tables.spec).is_none() {
+            return;
+        }
+        let compared_ms =
+            |name: &String| Some(tables.checksums.get(name)?.compared_ms.cast_signed());
+        status.compared_ms = tables.states.keys().map(compared_ms).min().flatten();
+        for (name, state) in &tables.states {
+            let snapshot = || format!("`tailwater cdc snapshot {} {name}`", tables.spec.name);
+            match self.failures.get(name) {
+                _ if state.stage != Stage::Streaming => {}
+                None if compared_ms(name).is_none() => status.warnings.push(format!(
+                    "an earlier version has captured {name} without a checksum, so writes with sql_log_bin=0 are not noticed until you run {}",
+                    snapshot()
+                )),
+                None => {}
+                Some(failure) if failure.is_suspected => {
+                    status.diverged_tables += usize::from(tables.is_comparable(name));
+                    status.warnings.push(format!(
+                        "{name} seems to have writes that are not in the log, which {} would repair; confirming that will be retried, because {}",
+                        snapshot(),
+                        failure.reason
+                    ));
+                }
+                Some(failure) => status.warnings.push(format!(
+                    "comparing {name} with its checksum has failed, and will be retried: {}",
+                    failure.reason
+                )),
+            }
+        }
+    }
+}
