@@ -80,7 +80,7 @@ impl<'a> Job<'a> {
 impl Drop for Job<'_> {
     fn drop(&mut self) {
         // If the service has failed, the workload reports that.
-        let _ = self.command("delete", &[]);
+        let _ = self.command("delete", &["-y"]);
     }
 }
 

@@ -27,8 +27,10 @@ def test_follows_rows_columns_and_new_tables(broker, service, database):
     assert database.changes("P_q") == [("r", {"id": 1}), ("d", {"id": 1}), ("c", {"id": 10}), ("t", None), ("r", {"id": 10})]
     assert "read again" not in database.command("status")
     assert b"Retained log" in request("GET", f"{service.console}/cdc?name={database.name}").body
-    database.command("delete")
-    assert database.sql("SELECT slot_name FROM pg_replication_slots WHERE database = current_database()") == []
+    database.cli.run("cdc", "delete", database.name, says="--execute")
+    assert database.sql(slots := "SELECT slot_name FROM pg_replication_slots WHERE database = current_database()")
+    database.command("delete", "-y")
+    assert database.sql(slots) == []
     database.post("public.t").rejected(40002, "has been written to")
     assert PASSWORD.encode() not in b"".join(it.value() or b"" for it in broker.consume("_tailwater_jobs")) + service.log.read_bytes()
 
@@ -60,9 +62,9 @@ def test_creation_prints_the_statements_that_fix_the_database(cli, database):
         database.server.restart("fast")
         cli.run(*create, says="max_slot_wal_keep_size is unlimited")
         assert database.wait(bool)["records_written"] == 1
-    cli.run("cdc", "delete", database.name, status=1, says="--keep-slot")
+    cli.run("cdc", "delete", database.name, "-y", status=1, says="--keep-slot")
     database.command("alter", "--keep-slot")
-    database.command("delete")
+    database.command("delete", "-y")
 
 
 def test_verifies_tls_and_is_managed_by_apply(broker, service, cli, database):
@@ -87,7 +89,7 @@ def test_verifies_tls_and_is_managed_by_apply(broker, service, cli, database):
     assert database.changes("t") == [("t", None)]
     assert database.sql("SELECT bool_and(ssl) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE usename = 'cdc' AND datname = current_database()") == [(True,)]
     assert [it["from_kind"] for it in cli.rows("lineage", database.topic("t"))] == ["cdc", "topic", "sink"]
-    cli.run("sinks", "delete", "archive")
+    cli.run("sinks", "delete", "archive", "-y")
 
 
 @pytest.mark.slow

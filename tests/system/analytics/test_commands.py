@@ -107,7 +107,7 @@ def test_incomplete_result_leaves_no_file_and_credentials_stay_confidential(brok
 
 def test_index_and_search(cli, cleanup):
     cli.run("indexes", "create", "by-field", "--topic", "orders", "--field", "customer,status", "--wait")
-    cleanup.callback(cli.run, "indexes", "delete", "by-field")
+    cleanup.callback(cli.run, "indexes", "delete", "by-field", "-y")
     [hit] = cli.rows("search", "orders", "customer:alice AND status:failed", "--from", "-1h")
     assert (hit["offset"], json.loads(hit["value"])) == (0, ORDERS[0])
     assert cli.rows("search", "orders", "alice", "--to", "-1h") == []
@@ -134,7 +134,7 @@ def test_failed_sink_is_altered_and_its_dead_letter_replayed(broker, service, cl
     cli.run("sinks", "alter", "lake", "--on-error", "skip")
     cli.run("sinks", "resume", "lake", "--skip-deleted")
     service.wait_for_job("sinks", "lake", lambda job: job["status"]["records_rejected"] == 2)
-    cli.run("sinks", "delete", "lake")
+    cli.run("sinks", "delete", "lake", "-y")
     assert cli.rows("sinks", "list") == []
 
 

@@ -37,7 +37,8 @@ def test_sink_fails_is_repaired_and_keeps_its_requested_state(broker, cli, conne
     assert connector("GET", "/config").ok() == {**config, "name": name, "errors.tolerance": "all"}
     assert duckdb.sql(f"SELECT list(id ORDER BY id) FROM '{config['location']}/**/*.parquet'").fetchall() == [([0, 1, 2, 3],)]
     connector("DELETE", "/offsets").rejected(400, "cannot be changed")
-    cli.run("connectors", "delete", name)
+    cli.run("connectors", "delete", name, says="--execute")
+    cli.run("connectors", "delete", name, "-y")
     assert cli.rows("sinks", "list") == []
 
 

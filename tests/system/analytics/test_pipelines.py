@@ -75,7 +75,7 @@ pipelines:
     cli.run("pipelines", "alter", "lines", "--on-error", "skip")
     cli.run("pipelines", "alter", "lines", "--source", "topics: [shouted]", status=1, says="cannot change the source")
     assert "paused" in cli.text("pipelines", "list")
-    cli.run("pipelines", "delete", "lines")
+    cli.run("pipelines", "delete", "lines", "-y")
     cli.run("pipelines", "create", "loop", "--source", "topics: [shouted]", "--output", "topic: shouted", status=1, says="cycle")
 
 

@@ -121,7 +121,7 @@ def test_buffered_record_is_replaced_by_a_snapshot_and_a_used_table_is_rejected(
     cli.run("pipelines", "snapshot", name, "--all")
     cli.run("pipelines", "status", name, "--wait")
     assert database.sql("SELECT id FROM copy") == [(1,)]
-    cli.run("pipelines", "delete", name)
+    cli.run("pipelines", "delete", name, "-y")
     pipelines.post(**copying).rejected(40002, "TRUNCATE")
 
 

@@ -57,7 +57,7 @@ def test_chain_is_exactly_once_through_kills_and_upgrades(broker, service, cli, 
         disturb()
     assert transforms.caught_up(first)["records_written"] == 5000
     assert list(map(int, transforms.values(second))) == list(range(0, 5000, 2))
-    cli.run("transforms", "delete", first)
+    cli.run("transforms", "delete", first, "-y")
     broker.wait("the state topic is gone", lambda: [it for it in broker.admin.list_topics(timeout=60).topics if first in it] == [first])
 
 

@@ -15,6 +15,7 @@ use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{TerminalSafe, Usage, notice, one_line};
 
 use super::AnalyticsArgs;
+use crate::dry_run::Execute;
 use crate::output::Output;
 
 /// Arguments of `connectors`.
@@ -83,7 +84,12 @@ enum Action {
         only_failed: bool,
     },
     /// Delete a connector. A built-in one loses its position in its source
-    Delete(Named),
+    Delete {
+        /// Connector name
+        name: String,
+        #[command(flatten)]
+        execute: Execute,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -186,16 +192,23 @@ impl Connectors {
                 ref name,
                 only_failed,
             } => (name, "restarted", R::Restart { only_failed }),
-            Action::Delete(Named { name }) => (name, "deleted", R::Delete),
+            Action::Delete { name, .. } => (name, "deleted", R::Delete),
         };
         self.output.change(name, || {
-            self.service
-                .client(&self.target)?
-                .change_connector(name, &request)
-                .map_err(|error| match self.output.is_non_default() {
+            let client = self.service.client(&self.target)?;
+            if let Action::Delete { execute, .. } = self.action
+                && !execute.is_confirmed()
+            {
+                client.connector_info(name)?;
+                notice!("would delete connector {name}");
+                return Ok(false);
+            }
+            client.change_connector(name, &request).map_err(|error| {
+                match self.output.is_non_default() {
                     true => error.into(),
                     false => super::cdc::print_statements(error.into()),
-                })?;
+                }
+            })?;
             notice!("{done} connector {name}");
             Ok(true)
         })

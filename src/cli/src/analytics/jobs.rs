@@ -17,6 +17,7 @@ use tailwater_terminal::{Progress, counted, notice, one_line, shell_word};
 
 use super::job_options::{JobOptions, merge};
 use super::{AnalyticsArgs, format_time};
+use crate::dry_run::Execute;
 use crate::output::Output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -87,6 +88,8 @@ enum Action<O: JobOptions> {
     Delete {
         /// Job name
         name: String,
+        #[command(flatten)]
+        execute: Execute,
     },
     #[command(flatten)]
     Own(O::Action),
@@ -241,9 +244,13 @@ impl<O: JobOptions> Jobs<O> {
                     },
                 )?)
             }),
-            Action::Delete { name } => self.output.change(name, || {
+            Action::Delete { name, execute } => self.output.change(name, || {
                 let client = self.client()?;
                 let old = client.job(kind, name)?;
+                if !execute.is_confirmed() {
+                    notice!("would delete {kind} {name}, and its position in its source");
+                    return Ok(false);
+                }
                 client.delete_job(kind, name)?;
                 notice!("deleted {kind} {name}");
                 O::explain(&old, None);
