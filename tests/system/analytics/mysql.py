@@ -109,7 +109,7 @@ class MySqlDatabase(Database):
         super().capture(self.names(tables), *flags)
 
     def compared(self):
-        """Waits until each table has been compared with its checksum as of now, and returns the source's status."""
+        """Waits until each table has diverged or has been compared with its checksum as of now. Returns the source's status."""
         for _ in range(2):
             # The first comparison to end may have begun earlier.
             now_ms = time.time() * 1000

@@ -43,7 +43,7 @@ def test_log_and_snapshot_give_the_same_values_over_tls(server, service, databas
     types = own[server.flavor] | TYPES | {
         "time(2)": ("'-00:00:01.25'", "'-00:00:00.01'"), "time(3)": ("'-838:59:58.999'", "'1:2:3.4'"), "timestamp(4) null": ("'2026-01-02 03:04:05.1'", 0), "set('','a')": (3, 1), "year": (0, 2000), "float": (1.2345678, 16777215), "float(7,2)": (1.23, -5), "double(9,2)": (0.07, 1),
         "enum('é','a,b') charset latin1": ("'é'", "'invalid'"), "char(2) charset utf16": ("'😀'", "''"), "bigint unsigned": (2 ** 64 - 1, 0), "date": ("'2026-00-05'", "'0000-00-00'"),
-        "json": ("JSON_ARRAY(0.10, -7, 1e100, 1e15, DATE '2026-01-02')", "JSON_OBJECT('a', REPEAT('x', 70000))"),
+        "json": ("JSON_ARRAY(0.10, -7, 1e100, 1e15, DATE '2026-01-02', 12345678901234567890.5)", "JSON_OBJECT('a', REPEAT('x', 70000))"),
     }
     database.create_types(types)
     database.sql("SET sql_mode = ''; ALTER TABLE types ADD twice bigint AS (`int` * 2), ADD " + ("INDEX ((`smallint` + 1))" if server.flavor == "mysql" else "UNIQUE (`text`, `int`, `time`)"))
@@ -432,7 +432,12 @@ def test_warns_of_unlogged_writes_until_a_new_snapshot(service, database):
     database.capture("t,healthy", "--verify-interval", "1s")
     database.sql("INSERT IGNORE INTO healthy VALUES (2, 1), (3, 3); BEGIN; DELETE FROM healthy; ROLLBACK")
     database.sql("UPDATE t SET n = 3 WHERE id = 1; SET sql_log_bin = 0; UPDATE t SET n = 4 WHERE id = 2; SET sql_log_bin = 1; INSERT INTO t VALUES (5, 5)")
-    assert database.compared()["diverged_tables"] == 1 and "column n was written with sql_log_bin=0" in database.warnings()
+    assert database.compared()["diverged_tables"] == 1 and 'column "n" has changed outside the binary log' in database.warnings()
+    # The topic may still have a value from before this.
+    database.sql("SET sql_log_bin = 0; UPDATE t SET n = 2 WHERE id = 2")
+    database.compared()
+    [row] = database.cli.rows("cdc", "status", database.name)
+    assert row["diverged_tables"] == 1 and "sql_log_bin=0" in row["source_warnings"][0]
     wait_until("the metric is set", lambda: re.search(rf'job_source_diverged_tables{{.*"{database.name}".* 1', service.request("GET", "/metrics").body.decode()))
     database.cli.run(*re.search("`tailwater (.*?)`", database.warnings())[1].split())
     assert summary(database) == "r1 r2 u1 c5 t r1 r2 r5" and not database.compared()["diverged_tables"]
@@ -440,13 +445,14 @@ def test_warns_of_unlogged_writes_until_a_new_snapshot(service, database):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key, write, expected", [
-    ("PRIMARY KEY", "UPDATE t SET n = 3 - n", "r1 r2"),
+    ("PRIMARY KEY", "UPDATE t SET n = 3 - n", "t r1 r2"),
+    ("PRIMARY KEY", "INSERT INTO t VALUES (3, 3); SET sql_log_bin = 1; UPDATE t SET n = 4 WHERE id = 3; SET sql_log_bin = 0; DELETE FROM t WHERE id = 3", "u3 t r1 r2"),
     ("PRIMARY KEY", "DELETE FROM t WHERE id = 1", "t r2"),
     ("PRIMARY KEY", "UPDATE t SET id = 3 WHERE id = 1", "t r2 r3"),
-    ("PRIMARY KEY", "ALTER TABLE t ADD m int DEFAULT 7", "r1 r2"),
+    ("PRIMARY KEY", "ALTER TABLE t ADD m int DEFAULT 7", "t r1 r2"),
     ("PRIMARY KEY", "TRUNCATE t", "t"),
     ("", "UPDATE t SET n = NULL WHERE id = 1", "t r1 r2"),
-], ids=["swap", "delete", "key", "column", "truncate", "keyless"])
+], ids=["swap", "undone", "delete", "key", "column", "truncate", "keyless"])
 def test_auto_snapshot_repairs_writes_that_were_not_logged_during_a_pause(database, key, write, expected):
     database.sql(f"CREATE TABLE t (id int {key}, n int); INSERT INTO t VALUES (1, 1)")
     database.capture("t", "--auto-snapshot", "--verify-interval", "1s")
@@ -462,7 +468,50 @@ def test_repeating_the_rows_for_a_new_column_does_not_hide_an_unlogged_delete(da
     database.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
     database.capture("t")
     database.sql("SET sql_log_bin = 0; DELETE FROM t WHERE id = 1; SET sql_log_bin = 1; ALTER TABLE t ADD n int DEFAULT 7")
-    assert summary(database) == "r1 r2 r2" and "rows in the table: 1, by the log: 2" in database.warnings()
+    assert summary(database) == "r1 r2 r2" and "rows is 1, but 2" in database.warnings()
+    database.command("alter", "--verify-interval", "0")
+    database.wait(lambda status: status["state"] == "running" and not status["source"]["diverged_tables"])
+    database.command("alter", "--verify-interval=", "--auto-snapshot=")
+    database.wait(lambda status: status["source"]["diverged_tables"])
+
+
+@pytest.mark.slow
+def test_mismatch_that_no_snapshot_can_repair_is_a_warning(broker, database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE u (id int NOT NULL)")
+    broker.cli.run("topics", "create", database.topic("t"), "-p", 3)
+    database.capture("t,u", "--auto-snapshot", "--verify-interval", "1s")
+    database.sql("SET sql_log_bin = 0; INSERT INTO t VALUES (1); SET sql_log_bin = 1; ALTER TABLE u ADD UNIQUE (id)")
+    wait_until("the job warns", lambda: all(it in database.warnings() for it in ("several partitions", "another key")))
+    database.sql("INSERT INTO t VALUES (2)")
+    assert summary(database) == "c2"
+
+
+@pytest.mark.slow
+def test_rows_that_a_cascade_logs_twice_count_once(server, database):
+    if server.flavor == "mariadb":
+        pytest.skip("it logs no cascades")
+    for table, action in {"own": "CASCADE", "nulled": "SET NULL"}.items():
+        database.sql(f"CREATE TABLE {table} (id int PRIMARY KEY, up int, FOREIGN KEY (up) REFERENCES {table} (id) ON DELETE {action}); INSERT INTO {table} VALUES (1, 1), (2, NULL)")
+    database.sql("CREATE TABLE parent SELECT 1 id; ALTER TABLE parent ADD PRIMARY KEY (id)")
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, up int, s longtext, FOREIGN KEY (up) REFERENCES parent (id) ON DELETE CASCADE); INSERT INTO t VALUES (1, 1, ''), (2, 1, REPEAT('x', 200000))")
+    database.capture("own,nulled,t", "--verify-interval", "1s")
+    database.sql("DELETE FROM own WHERE id = 1; DELETE FROM nulled WHERE id = 1")
+    database.command("pause")
+    # The job stops at the second row, and continues inside the transaction.
+    database.cli.run("configs", "set", "--topic", database.topic("t"), "max.message.bytes=100000")
+    database.sql("DELETE parent, t FROM parent JOIN t ON up = parent.id")
+    database.command("resume")
+    database.wait_for_failure("max.message.bytes")
+    database.command("alter", "--on-error", "skip")
+    assert not database.compared()["diverged_tables"] and summary(database) == "r1 r2 d1 d1"
+
+
+@pytest.mark.slow
+def test_long_binary_value_in_json_is_no_mismatch(database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, j json)")
+    database.capture("t", "--verify-interval", "1s")
+    database.sql("INSERT INTO t VALUES (1, JSON_ARRAY(CAST(REPEAT('x', 200) AS BINARY)))")
+    assert not database.compared()["diverged_tables"]
 
 
 @pytest.mark.slow
@@ -497,7 +546,7 @@ def test_warns_of_a_difference_that_it_cannot_confirm(server, database):
     database.sql("SET sql_log_bin = 0; INSERT INTO t VALUES (2)")
     wait_until("the job warns", lambda: "seems to have writes" in database.warnings())
     database.sql("XA COMMIT 'open'")
-    assert database.compared()["diverged_tables"] == 1 and "rows in the table: 2, by the log: 1" in database.warnings()
+    wait_until("the job has confirmed it", lambda: "rows is 2, but 1" in database.warnings())
 
 
 @pytest.mark.slow

@@ -156,7 +156,7 @@ def test_mariadb_in_the_console_a_connector_and_a_pipeline(service, cli, pipelin
     config = {"connector.class": "tailwater.MariaDbSource", "database.hostname": "127.0.0.1", "database.port": server.port, "database.user": "cdc", "database.password": "${secret:database}", "table.include.list": source.names("child")}
     for says, wrong in {"ignore.cascades=true": {}, "not needed": {"database.server.id": 7}, "single quotes": {"database.password": ""}}.items():
         connector.create(config | wrong).rejected(400, says)
-    connector.create(config | {"ignore.cascades": True}).ok(201)
+    connector.create(config | {"ignore.cascades": True, "verify.interval.ms": 0}).ok(201)
     assert "sync_binlog" in connector.wait_for("RUNNING", "RUNNING")["connector"]["trace"]
     assert "sync_binlog" in cli.text("connectors", "list")
 

@@ -2,8 +2,10 @@
 
 use std::io::Write as _;
 
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use serde::Serialize;
+use serde_json::Value;
 use tailwater_analytics_api::{CdcSpec, Job, JobKind};
 use tailwater_terminal::{TerminalSafe, notice};
 
@@ -51,17 +53,30 @@ pub(crate) struct CdcOptions {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     global_lock: Option<bool>,
     /// Read a table again after any DDL or unlogged write that changes its rows, or with false never. This repeats rows in its topic [default: only to fill an added column]
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    auto_snapshot: Option<bool>,
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = bool_or_empty())]
+    auto_snapshot: Option<Value>,
     /// Time between full reads of each MySQL table, which find writes with sql_log_bin=0. 0 turns them off [default: 24h]
-    #[arg(long = "verify-interval", value_name = "DURATION", value_parser = parse_duration_ms)]
-    verify_interval_ms: Option<u64>,
+    #[arg(long = "verify-interval", value_name = "DURATION", value_parser = duration_or_empty)]
+    verify_interval_ms: Option<Value>,
     /// Policy for a change that is too large or cannot be converted [default: stop]
     #[arg(long, value_name = "POLICY", value_parser = ["stop", "skip"])]
     on_error: Option<String>,
     /// File in the service's secrets directory with the job's Kafka credentials [default: the owner's permissions]
     #[arg(long, value_name = "NAME")]
     credentials_secret: Option<String>,
+}
+
+/// Returns a parser of a switch whose default is neither value. The empty value removes the setting.
+fn bool_or_empty() -> impl TypedValueParser<Value = Value> {
+    let values = ["true", "false", ""].map(|it| PossibleValue::new(it).hide(it.is_empty()));
+    PossibleValuesParser::new(values).map(|it| it.parse().map_or(it.into(), Value::Bool))
+}
+
+fn duration_or_empty(text: &str) -> Result<Value, &'static str> {
+    match text {
+        "" => Ok(text.into()),
+        _ => parse_duration_ms(text).map(Value::from),
+    }
 }
 
 impl JobOptions for CdcOptions {

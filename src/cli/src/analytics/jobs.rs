@@ -95,7 +95,7 @@ enum Action<O: JobOptions> {
     Own(O::Action),
 }
 
-const COLUMNS: [Column; 24] = [
+const COLUMNS: [Column; 26] = [
     Column("name", "job name"),
     Column("topic", "topic that the job reads"),
     Column("state", "starting, running, retrying, paused or failed"),
@@ -133,8 +133,12 @@ const COLUMNS: [Column; 24] = [
     Column("slot", "replication slot of a capture"),
     Column("snapshot", "progress of a capture's snapshot"),
     Column(
+        "diverged_tables",
+        "captured tables that may differ from their topics",
+    ),
+    Column(
         "last_compared",
-        "time since which each MySQL table has been compared with its checksum",
+        "oldest of the last comparisons of a MySQL capture's tables with their checksums",
     ),
     Column("last_commit", "time of the last commit"),
     Column("owner", "principal that created the job"),
@@ -144,10 +148,14 @@ const COLUMNS: [Column; 24] = [
         "partitions",
         "array of objects with a partition, a committed_offset and an end_offset",
     ),
+    Column(
+        "source_warnings",
+        "array of warnings about a database and its tables",
+    ),
 ];
 /// The number of leading columns in the table of `list`, and in the summary of `status`.
 const LIST_COLUMNS: usize = 7;
-const SUMMARY_COLUMNS: usize = 22;
+const SUMMARY_COLUMNS: usize = 23;
 
 fn row(job: &Job) -> Row {
     let Job { spec, status, .. } = job;
@@ -173,12 +181,14 @@ fn row(job: &Job) -> Row {
         json!(source.and_then(|it| it.retained_bytes)),
         json!(source.map(|it| &it.slot).filter(|it| !it.is_empty())),
         json!(source.and_then(|it| Some(it.snapshot.as_ref()?.to_string()))),
+        json!(source.map(|it| it.diverged_tables)),
         json!(source.and_then(|it| it.compared_ms.map(format_time))),
         json!(status.last_commit_ms.map(format_time)),
         json!(job.owner),
         json!(job.instance),
         json!(spec.settings()),
         json!(status.partitions),
+        json!(source.map(|it| &it.warnings)),
     ]
 }
 
@@ -247,12 +257,18 @@ impl<O: JobOptions> Jobs<O> {
             Action::Delete { name, execute } => self.output.change(name, || {
                 let client = self.client()?;
                 let old = client.job(kind, name)?;
+                let connector = old.spec.connector.as_ref();
+                let also = connector.map_or_else(String::new, |it| format!(" and its connector {}", it.name));
                 if !execute.is_confirmed() {
-                    notice!("would delete {kind} {name}, and its position in its source");
+                    let output = match kind {
+                        JobKind::View | JobKind::Index => "with its output",
+                        _ => "but keep its output",
+                    };
+                    notice!("would delete {kind} {name}{also}, {output}; a new job could not continue from its position");
                     return Ok(false);
                 }
                 client.delete_job(kind, name)?;
-                notice!("deleted {kind} {name}");
+                notice!("deleted {kind} {name}{also}");
                 O::explain(&old, None);
                 Ok(true)
             }),

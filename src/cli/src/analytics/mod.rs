@@ -137,10 +137,17 @@ fn one_of<T: DeserializeOwned + Clone + Send + Sync + 'static>(
 
 /// Parses a duration such as `30s` into milliseconds.
 fn parse_duration_ms(text: &str) -> Result<u64, &'static str> {
-    let duration = text.parse::<jiff::SignedDuration>().ok();
-    let duration = duration.or((text == "0").then(Default::default));
-    let millis = duration.and_then(|duration| u64::try_from(duration.as_millis()).ok());
-    millis.ok_or("expected a duration such as 500ms, 30s, 5m or 24h")
+    let span = match text {
+        "0" => Ok(jiff::Span::new()),
+        _ => text.parse(),
+    };
+    let duration = span.and_then(|it| it.to_duration(jiff::SpanRelativeTo::days_are_24_hours()));
+    // Rounding down to 0 would turn some settings off.
+    let whole = duration
+        .ok()
+        .filter(|it| it.is_zero() || it.as_millis() > 0);
+    let millis = whole.and_then(|it| u64::try_from(it.as_millis()).ok());
+    millis.ok_or("expected a duration such as 500ms, 30s, 5m, 24h or 7d")
 }
 
 /// Formats Unix milliseconds as in RFC 3339.

@@ -98,11 +98,14 @@ impl Captures {
             "a capture has no dead letters: use the error policy stop or skip"
         } else if cdc.postgres.is_some() == cdc.mysql.is_some() {
             "a capture needs either `postgres` or `mysql`"
-        } else if cdc.keep_slot && cdc.mysql.is_some()
-            || (cdc.ignore_cascades || cdc.global_lock || cdc.verify_interval_ms.is_some())
-                && cdc.postgres.is_some()
-        {
-            "`keep_slot` is only for PostgreSQL, and `ignore_cascades`, `global_lock` and `verify_interval_ms` only for MySQL"
+        } else if cdc.keep_slot && cdc.mysql.is_some() {
+            "`keep_slot` is only for PostgreSQL"
+        } else if cdc.ignore_cascades && cdc.postgres.is_some() {
+            "`ignore_cascades` is only for MySQL and MariaDB"
+        } else if cdc.global_lock && cdc.postgres.is_some() {
+            "`global_lock` is only for MySQL and MariaDB"
+        } else if cdc.verify_interval_ms.is_some() && cdc.postgres.is_some() {
+            "`verify_interval_ms` is only for MySQL and MariaDB"
         } else if cdc.tables.is_empty() || !cdc.tables.iter().all(|it| it.contains('.')) {
             "name each table with its schema, such as public.orders, or in MySQL with its database"
         } else if cdc.tables.iter().any(|it| it.ends_with('*')) {

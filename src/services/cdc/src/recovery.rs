@@ -97,7 +97,7 @@ impl Divergence {
 /// Returns the warning about a table that has diverged for this `cause`.
 pub(crate) fn divergence_warning(spec: &JobSpec, table: &str, cause: &str) -> String {
     format!(
-        "in {table}, {cause}, so older rows in its topic and lake tables may differ from the database; run `tailwater cdc snapshot {} {table}`",
+        "in {table}, {cause}, so rows in its topic and lake tables may differ from the database; run `tailwater cdc snapshot {} {table}`",
         spec.name
     )
 }

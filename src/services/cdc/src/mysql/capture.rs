@@ -242,6 +242,8 @@ impl Capture {
             };
             self.tables.write(&name, change, &origin, outputs)?;
             self.position.changes.insert(name, count);
+        } else {
+            self.tables.skip(&name, change);
         }
         Ok(())
     }
@@ -292,6 +294,7 @@ impl Capture {
                 }
                 position.changes.clear();
                 self.described.clear();
+                self.tables.checksums.end_transaction();
                 self.advance(&stream.binlog)?;
             }
             Message::Unknown(kind) => {
@@ -395,6 +398,7 @@ impl Processor for Capture {
                 Instant::now() + CHECK_INTERVAL,
             );
         }
+        self.tables.repair_mismatches(outputs);
         self.request_snapshot()?;
         match self.snapshot {
             Some(_) => self.verifier.cancel(),
@@ -427,7 +431,7 @@ impl Processor for Capture {
             snapshot: self.snapshot.as_ref().map(Snapshot::progress).or(waiting),
             ..SourceStatus::default()
         });
-        self.tables.report(source);
+        self.tables.report(outputs, source);
         self.verifier.report(&self.tables, source);
         source.warnings.truncate(WARNINGS_MAX);
         source

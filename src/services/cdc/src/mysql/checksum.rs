@@ -3,61 +3,43 @@
 //! It is a sum of hashes (Bellare and Micciancio, "A New Paradigm for Collision-free Hashing: Incrementality at Reduced Cost",
 //! 1997). With 64 bits it detects accidents, not forgeries.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::num::Wrapping;
 
 use serde::{Deserialize, Serialize};
-use twox_hash::XxHash64;
 
 use super::catalog::TableInfo;
-use super::types::{Cell, Definition, Kind};
-use crate::envelope::Change;
-use crate::recovery::Divergence;
+use super::row_hashes::{HashedChange, RowHashes};
+use super::types::Definition;
 
 type Sum = Wrapping<i64>;
 
-/// The sums over a table's rows. They are stored, so the hash of a value must never change.
+/// The sums of the [`RowHashes`] of a table.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Checksum {
     rows: Sum,
     keys: Sum,
-    /// For each column, its values hashed with their keys. NULL adds nothing, so adding or dropping a column keeps the rest valid.
+    /// NULL adds nothing, so adding or dropping a column keeps the rest valid.
     columns: BTreeMap<String, Sum>,
 }
 
 impl Checksum {
-    pub(super) fn apply(&mut self, definition: &Definition, change: &Change<Vec<Cell<'_>>>) {
-        let (removed, added) = match change {
-            Change::Read(row) | Change::Insert(row) => (None, Some(row)),
-            Change::Update(old, new) => (old.as_ref(), Some(new)),
-            Change::Delete(row) => (Some(row), None),
-            Change::Truncate => return *self = Self::default(),
-        };
-        for (row, sign) in [(removed, -1), (added, 1)] {
+    pub(super) fn apply(&mut self, definition: &Definition, change: &HashedChange) {
+        for (row, sign) in [(&change.removed, -1), (&change.added, 1)] {
             if let Some(row) = row {
                 self.add(definition, row, Wrapping(sign));
             }
         }
     }
 
-    fn add(&mut self, definition: &Definition, row: &[Cell<'_>], sign: Sum) {
-        let hash = |seed, index: usize| {
-            let value = canonical(&definition.columns[index].kind, row.get(index)?.as_ref()?);
-            Some(XxHash64::oneshot(seed, &value))
-        };
+    fn add(&mut self, definition: &Definition, row: &RowHashes, sign: Sum) {
         let term = |hash: u64| Wrapping(hash.cast_signed()) * sign;
-        let key = definition
-            .key
-            .iter()
-            .fold(0, |seed, index| hash(seed, *index).unwrap_or(seed));
         self.rows += sign;
-        self.keys += term(key);
-        for (index, column) in definition.columns.iter().enumerate() {
-            let value = term(hash(key, index).unwrap_or(0));
+        self.keys += term(row.key);
+        for (column, &hash) in definition.columns.iter().zip(&row.columns) {
             match self.columns.get_mut(&column.name) {
-                Some(sum) => *sum += value,
-                None => _ = self.columns.insert(column.name.clone(), value),
+                Some(sum) => *sum += term(hash),
+                None => _ = self.columns.insert(column.name.clone(), term(hash)),
             }
         }
     }
@@ -68,24 +50,21 @@ impl Checksum {
             .retain(|name, _| definition.columns.iter().any(|it| it.name == *name));
     }
 
-    /// Takes the columns from a snapshot that has repeated all rows. Such a snapshot removes no key from the topic.
-    pub(super) fn replace_columns(&mut self, snapshot: Self) {
-        self.columns = snapshot.columns;
-    }
-
-    /// Returns the mismatch if the table, whose checksum is `actual`, has other keys than this one.
-    pub(super) fn compare_keys(&self, actual: &Self) -> Option<Divergence> {
-        ((self.rows, self.keys) != (actual.rows, actual.keys)).then(|| {
-            let cause = format!(
-                "rows were inserted or deleted with sql_log_bin=0 or by a cascade (rows in the table: {}, by the log: {})",
+    /// Describes the mismatch if the table, whose checksum is `actual`, has other keys than this one.
+    pub(super) fn compare_keys(&self, actual: &Self) -> Option<String> {
+        if self.rows != actual.rows {
+            Some(format!(
+                "the number of rows is {}, but {} according to the binary log",
                 actual.rows, self.rows
-            );
-            Divergence::new(cause, true)
-        })
+            ))
+        } else {
+            (self.keys != actual.keys)
+                .then(|| "keys have changed outside the binary log".to_owned())
+        }
     }
 
-    /// Returns the mismatch if `table`, whose checksum is `actual`, has other keys or values.
-    pub(super) fn compare(&self, actual: &Self, table: &TableInfo) -> Option<Divergence> {
+    /// Describes the mismatch if `table`, whose checksum is `actual`, has other keys or values.
+    pub(super) fn compare(&self, actual: &Self, table: &TableInfo) -> Option<String> {
         let sum = |of: &Self, name: &String| of.columns.get(name).copied().unwrap_or_default();
         self.compare_keys(actual).or_else(|| {
             let names = table.definition.columns.iter().map(|it| &it.name);
@@ -93,64 +72,18 @@ impl Checksum {
             let name = names
                 .filter(|it| !table.virtual_columns.contains(it))
                 .find(|it| sum(self, it) != sum(actual, it))?;
-            let cause = format!("column {name} was written with sql_log_bin=0 or by a cascade");
-            Some(Divergence::new(cause, false))
+            Some(format!(
+                "column {name:?} has changed outside the binary log"
+            ))
         })
     }
 }
 
-/// Returns the same bytes for a value from a query and from the log, also after a conversion to another character set.
-fn canonical<'a>(kind: &Kind, value: &'a [u8]) -> Cow<'a, [u8]> {
-    let converted = match kind {
-        Kind::Float | Kind::Double => float_bytes(value).map(|it| it.to_vec().into()),
-        Kind::Json => Some(canonical_json(value).into()),
-        Kind::Text(_) | Kind::Inet => kind.text(value).map(|text| match text {
-            Cow::Borrowed(text) => text.as_bytes().into(),
-            Cow::Owned(text) => text.into_bytes().into(),
-        }),
-        _ => None,
-    };
-    converted.unwrap_or(value.into())
-}
-
-fn float_bytes(text: &[u8]) -> Option<[u8; 8]> {
-    let number: f64 = str::from_utf8(text).ok()?.parse().ok()?;
-    // The addition removes the sign of a zero.
-    Some((number + 0.0).to_le_bytes())
-}
-
-/// Removes the spaces between tokens, the line breaks in the server's Base64, and the notation of fractions.
-fn canonical_json(mut text: &[u8]) -> Vec<u8> {
-    let (mut canonical, mut is_in_string) = (Vec::with_capacity(text.len()), false);
-    while let Some(&first) = text.first() {
-        let is_number = !is_in_string && (first == b'-' || first.is_ascii_digit());
-        let length = match first {
-            b'\\' => text.len().min(2),
-            _ if is_number => text
-                .iter()
-                .take_while(|it| it.is_ascii_digit() || b"+-.eE".contains(it))
-                .count(),
-            _ => 1,
-        };
-        let token;
-        (token, text) = text.split_at(length);
-        is_in_string ^= first == b'"';
-        if is_number
-            && token.iter().any(|it| b".eE".contains(it))
-            && let Some(bytes) = float_bytes(token)
-        {
-            canonical.extend(bytes);
-        } else if first != b'\n' && (is_in_string || first != b' ') {
-            canonical.extend(token);
-        }
-    }
-    canonical
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::types::Column;
+    use super::super::types::{Cell, Column, Kind};
     use super::*;
+    use crate::envelope::Change;
 
     /// Returns a table of integers, whose key is its first column.
     fn table(columns: &[&str]) -> TableInfo {
@@ -177,10 +110,17 @@ mod tests {
         text.split(',').map(cell).collect()
     }
 
+    fn apply(checksum: &mut Checksum, table: &TableInfo, change: &Change<Vec<Cell<'_>>>) {
+        checksum.apply(
+            &table.definition,
+            &HashedChange::new(&table.definition, change),
+        );
+    }
+
     fn checksum(table: &TableInfo, rows: &[&str]) -> Checksum {
         let mut checksum = Checksum::default();
         for text in rows {
-            checksum.apply(&table.definition, &Change::Read(row(text)));
+            apply(&mut checksum, table, &Change::Read(row(text)));
         }
         checksum
     }
@@ -188,16 +128,14 @@ mod tests {
     #[test]
     fn changes_give_the_checksum_of_the_resulting_rows() {
         let table = table(&["id", "n"]);
-        let mut logged = checksum(&table, &["9,9"]);
+        let mut logged = checksum(&table, &["1,1"]);
         for change in [
-            Change::Truncate,
-            Change::Insert(row("1,1")),
             Change::Insert(row("2,NULL")),
             Change::Insert(row("3,3")),
             Change::Update(Some(row("1,1")), row("4,5")),
             Change::Delete(row("3,3")),
         ] {
-            logged.apply(&table.definition, &change);
+            apply(&mut logged, &table, &change);
         }
         assert!(logged == checksum(&table, &["2,NULL", "4,5"]));
     }
@@ -206,15 +144,18 @@ mod tests {
     fn tells_other_keys_from_other_values() {
         let table = table(&["id", "n"]);
         let logged = checksum(&table, &["1,7", "2,8"]);
-        for (rows, removes_keys) in [
-            (&["2,8", "1,7"][..], None),
-            (&["1,8", "2,7"], Some(false)),
-            (&["1,7", "2,NULL"], Some(false)),
-            (&["1,7", "3,8"], Some(true)),
-            (&["1,7"], Some(true)),
+        for (rows, expected) in [
+            (&["2,8", "1,7"][..], "equal"),
+            (&["1,8", "2,7"], "column"),
+            (&["1,7", "2,NULL"], "column"),
+            (&["1,7", "3,8"], "keys"),
+            (&["1,7"], "the number of rows is 1, but 2"),
         ] {
             let mismatch = logged.compare(&checksum(&table, rows), &table);
-            assert_eq!(mismatch.map(|it| it.removes_keys), removes_keys, "{rows:?}");
+            assert!(
+                mismatch.as_deref().unwrap_or("equal").starts_with(expected),
+                "{rows:?}"
+            );
         }
     }
 
@@ -228,18 +169,5 @@ mod tests {
                 .is_some()
         };
         assert!(!differs("1,NULL,3") && differs("1,2,3") && differs("1,NULL,4"));
-    }
-
-    #[test]
-    fn ignores_only_the_notation_of_json() {
-        let is_same =
-            |a: &str, b: &str| canonical_json(a.as_bytes()) == canonical_json(b.as_bytes());
-        assert!(is_same(
-            r#"{"a": [1e15, true], "b\\": "\" "}"#,
-            r#"{"a":[1000000000000000.0,true],"b\\":"\" "}"#
-        ));
-        assert!(!is_same(r#"["\" a"]"#, r#"["\"a"]"#));
-        assert!(!is_same(r#""1.0""#, r#""1.00""#));
-        assert!(!is_same("9007199254740993", "9007199254740992"));
     }
 }

@@ -9,10 +9,11 @@ use tailwater_client::Record;
 use tailwater_jobs::Outputs;
 
 use super::checksum::Checksum;
+use super::row_hashes::{HashedChange, TransactionRows};
 use super::types::{Cell, Definition};
 use crate::Result;
 use crate::envelope::Change;
-use crate::recovery::{Divergence, damaged};
+use crate::recovery::damaged;
 
 /// Each table has its own key in the state topic, because most commits change few of them.
 const KEY_PREFIX: &str = "checksum/";
@@ -25,15 +26,25 @@ pub(super) struct TableChecksum {
 }
 
 /// All collections have `DATABASE.TABLE` as their key.
-#[derive(Default)]
 pub(super) struct Checksums {
     tables: BTreeMap<String, TableChecksum>,
     uncommitted: BTreeSet<String>,
     /// The rows so far of the snapshot's current table.
     snapshot: Checksum,
+    /// `None` unless the server logs cascades.
+    transaction: Option<TransactionRows>,
 }
 
 impl Checksums {
+    pub(super) fn new(logs_cascades: bool) -> Self {
+        Self {
+            tables: BTreeMap::new(),
+            uncommitted: BTreeSet::new(),
+            snapshot: Checksum::default(),
+            transaction: logs_cascades.then(TransactionRows::default),
+        }
+    }
+
     pub(super) fn restore(&mut self, record: &Record) -> Result<()> {
         let key = record.key.as_deref().unwrap_or_default();
         let Some(name) = key.strip_prefix(KEY_PREFIX.as_bytes()) else {
@@ -89,17 +100,41 @@ impl Checksums {
         definition: &Definition,
         change: &Change<Vec<Cell<'_>>>,
     ) {
+        let hashed = self.hash(name, definition, change);
         match change {
-            Change::Read(_) => self.snapshot.apply(definition, change),
-            _ => self.modify(name, |it| it.checksum.apply(definition, change)),
+            Change::Read(_) => self.snapshot.apply(definition, &hashed),
+            Change::Truncate => self.modify(name, |it| it.checksum = Checksum::default()),
+            _ => self.modify(name, |it| it.checksum.apply(definition, &hashed)),
         }
+    }
+
+    /// Hashes the next change. After a restart, it must also see those of the open transaction that were already applied.
+    pub(super) fn hash(
+        &mut self,
+        name: &str,
+        definition: &Definition,
+        change: &Change<Vec<Cell<'_>>>,
+    ) -> HashedChange {
+        let mut hashed = HashedChange::new(definition, change);
+        if let Some(transaction) = self
+            .transaction
+            .as_mut()
+            .filter(|_| !definition.key.is_empty())
+        {
+            transaction.correct(name, &mut hashed);
+        }
+        hashed
+    }
+
+    pub(super) fn end_transaction(&mut self) {
+        self.transaction.as_mut().map(std::mem::take);
     }
 
     pub(super) fn note_compared(&mut self, name: &str) {
         self.modify(name, |it| it.compared_ms = tailwater_service::now_ms());
     }
 
-    /// Starts a table's checksum from the snapshot, after which its topic has only those rows.
+    /// Starts a table's checksum again from the rows of the snapshot.
     pub(super) fn end_snapshot(&mut self, name: &str) {
         let table = TableChecksum {
             checksum: std::mem::take(&mut self.snapshot),
@@ -109,11 +144,11 @@ impl Checksums {
         self.uncommitted.insert(name.to_owned());
     }
 
-    /// Ends a snapshot that has repeated a table's rows without a TRUNCATE. Returns the mismatch that it has not repaired.
-    pub(super) fn end_repeated_snapshot(&mut self, name: &str) -> Option<Divergence> {
+    /// Does the same after a snapshot without a TRUNCATE, which removes no key from the topic. Returns the mismatch in the keys.
+    pub(super) fn end_repeated_snapshot(&mut self, name: &str) -> Option<String> {
         let snapshot = std::mem::take(&mut self.snapshot);
         let mismatch = self.get(name)?.checksum.compare_keys(&snapshot);
-        self.modify(name, |it| it.checksum.replace_columns(snapshot));
+        self.modify(name, |it| it.checksum = snapshot);
         self.note_compared(name);
         mismatch
     }

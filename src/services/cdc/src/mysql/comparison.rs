@@ -14,13 +14,13 @@ use super::checksum::Checksum;
 use super::connection::{Connection, cells, failed};
 use super::locks::Locking;
 use super::position::{Coordinates, Position};
+use super::row_hashes::HashedChange;
 use super::server;
 use super::snapshot::{Event, Snapshot};
 use super::tables::Tables;
 use crate::Result;
 use crate::endpoint::Endpoint;
 use crate::envelope::Change;
-use crate::recovery::Divergence;
 
 /// The time that logged transactions get to become visible to a snapshot without a lock.
 const COMMIT_DELAY: Duration = Duration::from_secs(1);
@@ -42,8 +42,8 @@ struct Scan {
 
 pub(super) enum Outcome {
     Equal,
-    /// The table differs. Unless the comparison was exact, a race may be the cause.
-    Different(Divergence),
+    /// The table differs in this way. Unless the comparison was exact, a race may be the cause.
+    Different(String),
 }
 
 pub(super) struct Comparison {
@@ -141,6 +141,8 @@ impl Comparison {
         let snapshot = Snapshot::open(endpoint, names, tables.allows_cascades, locking)?;
         if snapshot.point.server != position.server {
             return Err(failed("connections reach different servers"));
+        } else if !tables.has_same_key(&snapshot.tables[0]) {
+            return Err(failed("the table has another key than its topic"));
         } else if self.is_exact {
             if snapshot.is_behind(position) {
                 return Ok(());
@@ -176,7 +178,8 @@ fn read_table(
         let deadline = Instant::now() + LOCK_CHECK_INTERVAL;
         while let Some((_, event)) = snapshot.next(deadline)? {
             if let Event::Row(row, _) = event {
-                checksum.apply(&definition, &Change::Read(cells(&row).map_err(failed)?));
+                let change = Change::Read(cells(&row).map_err(failed)?);
+                checksum.apply(&definition, &HashedChange::new(&definition, &change));
             }
         }
         if snapshot.tables.is_empty() || result.strong_count() == 0 {

@@ -6,7 +6,7 @@
 //! of each, and learns from `statements` what DDL does. `xa` holds back the changes of XA transactions until they commit.
 //! `locks` holds writes back while a snapshot starts.
 //!
-//! Each change also updates a `checksum` in `checksums`. To find writes that bypass the log, the `verifier` schedules a
+//! Each change also updates a `checksum` of `row_hashes` in `checksums`. To find writes that bypass the log, the `verifier` schedules a
 //! `comparison` of each table with it.
 
 mod binlog;
@@ -18,6 +18,7 @@ mod comparison;
 mod connection;
 mod locks;
 mod position;
+mod row_hashes;
 mod server;
 mod setup;
 mod snapshot;

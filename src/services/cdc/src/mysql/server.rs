@@ -43,6 +43,11 @@ impl Variables {
         format!("{}/{}", self.get("server_id"), self.get("server_uuid"))
     }
 
+    /// Returns whether the log has the changes that foreign keys make, as it does since MySQL 9.6.
+    pub(super) fn logs_cascades(&self) -> bool {
+        self.get("innodb_native_foreign_keys") == "OFF"
+    }
+
     /// Returns the statements that make the server log all changes in full.
     pub(super) fn fixes(&self, is_mariadb: bool) -> Vec<String> {
         let mut fixes = Vec::new();

@@ -114,9 +114,9 @@ pub(super) fn log_fixes(connection: &mut Connection, cdc: &CdcSpec) -> Result<Ve
     Ok(fixes)
 }
 
-/// Returns whether cascading actions are acceptable. MySQL logs their changes since 9.6.
+/// Returns whether cascading actions are acceptable.
 pub(super) fn allows_cascades(variables: &Variables, cdc: &CdcSpec) -> bool {
-    cdc.ignore_cascades || variables.get("innodb_native_foreign_keys") == "OFF"
+    cdc.ignore_cascades || variables.logs_cascades()
 }
 
 /// Checks that a table's snapshot will be consistent, and that the log will have its changes.

@@ -3,7 +3,7 @@
 //! Table maps describe the columns, so this is no parser of DDL. It recognizes the statements that leave rows as they are, and
 //! takes all others that name the table for a rewrite.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use mysql_common::constants::SqlMode;
@@ -158,6 +158,8 @@ pub(super) struct Target<'a> {
     pub(super) name: &'a str,
     /// Its present and dropped columns, by their names in lower case.
     pub(super) columns: &'a BTreeMap<String, Family>,
+    /// The exact names of its columns, if they are known.
+    pub(super) spellings: Option<&'a BTreeSet<String>>,
     pub(super) key: &'a [String],
     /// The column that is known to have `AUTO_INCREMENT`.
     pub(super) auto_increment: Option<&'a str>,
@@ -166,6 +168,12 @@ pub(super) struct Target<'a> {
 }
 
 impl Target<'_> {
+    /// Returns whether a name is that of a column in another case. The server then renames the column.
+    fn is_respelled(&self, name: &str) -> bool {
+        let mut spellings = self.spellings.into_iter().flatten();
+        spellings.any(|it| it != name && it.to_lowercase() == name.to_lowercase())
+    }
+
     fn same(&self, one: &str, other: &str) -> bool {
         one == other || self.ignores_case && one.to_lowercase() == other.to_lowercase()
     }
@@ -378,7 +386,10 @@ impl Statement {
                     .columns
                     .get(&word(0))
                     .is_some_and(|it| is_in_family(declaration, *it));
-                self.is_strict && !is_computed && is_same
+                let is_renamed = rest
+                    .first()
+                    .is_some_and(|it| target.is_respelled(&unquoted(it)));
+                self.is_strict && !is_computed && is_same && !is_renamed
             }
             _ => return Effect::Rewrite,
         };
@@ -402,9 +413,11 @@ mod tests {
             ("s".to_owned(), Family::Text),
             ("e".to_owned(), Family::of_labels(&["a".to_owned()])),
         ]);
+        let spellings = BTreeSet::from_iter(columns.keys().cloned());
         let target = Target {
             name: "d.t",
             columns: &columns,
+            spellings: Some(&spellings),
             key: &["id".to_owned()],
             auto_increment: None,
             ignores_case: false,
@@ -450,6 +463,7 @@ mod tests {
                 Effect::ChangeValues,
                 &[
                     "ALTER TABLE t CHANGE s z text",
+                    "ALTER TABLE t MODIFY S text",
                     "ALTER TABLE t ADD n int DEFAULT 1, MODIFY s int",
                     "ALTER TABLE t MODIFY e enum('A')",
                 ],

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use mysql_common::binlog::events::TableMapEvent;
 use serde::{Deserialize, Serialize};
-use tailwater_analytics_api::{ErrorPolicy, JobSpec, SourceStatus};
+use tailwater_analytics_api::{CdcSpec, ErrorPolicy, JobSpec, SourceStatus};
 use tailwater_jobs::{JobError, Outputs, ProcessorContext};
 
 use super::catalog::{self, Collations, TableInfo};
@@ -45,8 +45,8 @@ pub(super) struct TableState {
     altered_columns: BTreeSet<String>,
     /// See [`Target::auto_increment`]. Only a snapshot finds it, because table maps lack it.
     auto_increment: Option<String>,
-    /// How it differed from its checksum at the last comparison. That never stops the job, since the write is long past.
-    pub(super) mismatch: Option<Divergence>,
+    /// How it has differed from its checksum. The topic may stay wrong even if they agree again, so only a TRUNCATE clears this.
+    pub(super) mismatch: Option<String>,
 }
 
 impl TableState {
@@ -62,13 +62,6 @@ impl TableState {
             auto_increment: None,
             mismatch: None,
         }
-    }
-
-    /// Returns its mismatch if the job's settings let a snapshot repair it.
-    fn mismatch_to_repair(&self, spec: &JobSpec) -> Option<&Divergence> {
-        self.mismatch
-            .as_ref()
-            .filter(|_| settings(spec).auto_snapshot == Some(true))
     }
 
     /// Notes the current columns, and returns whether others were expected.
@@ -127,7 +120,7 @@ impl Tables {
         };
         Ok(Self {
             states: BTreeMap::new(),
-            checksums: Checksums::default(),
+            checksums: Checksums::new(variables.logs_cascades()),
             allows_cascades: setup::allows_cascades(&variables, settings(&spec)),
             ignores_case: variables.get("lower_case_table_names") != "0",
             connector,
@@ -155,7 +148,6 @@ impl Tables {
     pub(super) fn unread(&self) -> Vec<String> {
         let is_unread = |it: &TableState| {
             it.stage != Stage::Streaming
-                || it.mismatch_to_repair(&self.spec).is_some()
                 || it
                     .divergence
                     .as_ref()
@@ -168,12 +160,19 @@ impl Tables {
             .collect()
     }
 
-    /// Returns whether only a write that bypassed the log can make a table differ from its checksum.
+    /// Returns whether a table is expected to equal its checksum.
     pub(super) fn is_comparable(&self, name: &str) -> bool {
         let state = &self.states[name];
-        state.stage == Stage::Streaming
-            && state.divergence.is_none()
-            && state.mismatch_to_repair(&self.spec).is_none()
+        state.stage == Stage::Streaming && state.divergence.is_none() && state.mismatch.is_none()
+    }
+
+    /// Returns whether a table's key has the columns of its topic's key. A unique index can change it.
+    pub(super) fn has_same_key(&self, table: &TableInfo) -> bool {
+        let Definition { columns, key } = &table.definition;
+        let known = self.states[&table.name].key.iter().flatten();
+        known
+            .map(|it| &it.0)
+            .eq(key.iter().map(|it| &columns[*it].name))
     }
 
     fn diverge(&mut self, name: &str, change: Divergence) {
@@ -195,21 +194,56 @@ impl Tables {
             .filter(|it| it.1.response(&self.spec) != Response::ReadAgain)
     }
 
-    /// Adds the tables that may differ from their topics.
-    pub(super) fn report(&self, status: &mut SourceStatus) {
-        let mismatches = self
-            .states
+    /// Returns the tables that have differed from their checksums, unless comparisons have been turned off since.
+    fn mismatches(&self) -> impl Iterator<Item = (&str, &str)> {
+        let is_verified = settings(&self.spec).verify_interval().is_some();
+        self.states
             .iter()
-            .filter(|it| it.1.stage == Stage::Streaming)
-            .filter_map(|(name, it)| Some((name.as_str(), it.mismatch.as_ref()?)));
-        let diverged = BTreeMap::from_iter(mismatches.chain(self.divergences()));
-        status.diverged_tables += diverged.len();
-        let warnings = diverged
-            .into_iter()
-            .map(|(name, it)| divergence_warning(&self.spec, name, &it.cause));
-        status
-            .warnings
-            .extend(self.snapshot_notice.clone().into_iter().chain(warnings));
+            .filter(move |it| is_verified && it.1.stage == Stage::Streaming)
+            .filter_map(|(name, it)| Some((name.as_str(), it.mismatch.as_deref()?)))
+    }
+
+    /// Checks that a table's topic can hold a TRUNCATE. The error has the reason and the remedy.
+    fn check_truncate(&self, name: &str, outputs: &Outputs) -> Result<(), String> {
+        let has_key = self.states[name].key.iter().any(|it| !it.is_empty());
+        outputs.check_truncate(&CdcSpec::topic(&self.spec.name, name), has_key)
+    }
+
+    /// Requests a snapshot for each mismatch that the job may repair.
+    ///
+    /// It starts with a TRUNCATE, because even a mismatch in one column can stand for a key that only the topic has.
+    pub(super) fn repair_mismatches(&mut self, outputs: &Outputs) {
+        let is_allowed = settings(&self.spec).auto_snapshot == Some(true);
+        let repairable = Vec::from_iter(
+            self.mismatches()
+                .filter(|it| is_allowed && self.check_truncate(it.0, outputs).is_ok())
+                .map(|(name, cause)| (name.to_owned(), Divergence::new(cause, true))),
+        );
+        for (name, divergence) in repairable {
+            self.warning = Some(divergence.snapshot_notice(&name));
+            self.diverge(&name, divergence);
+        }
+    }
+
+    /// Adds the tables that may differ from their topics.
+    pub(super) fn report(&self, outputs: &Outputs, status: &mut SourceStatus) {
+        let mismatches = self.mismatches().map(|(name, cause)| {
+            let cause = format!("{cause} (as after writes with sql_log_bin=0)");
+            let warning = match self.check_truncate(name, outputs) {
+                Ok(()) => divergence_warning(&self.spec, name, &cause),
+                Err(reason) => format!(
+                    "in {name}, {cause}, and a new snapshot cannot repair its topic and lake tables, because {reason}"
+                ),
+            };
+            (name, warning)
+        });
+        let divergences = self
+            .divergences()
+            .map(|(name, it)| (name, divergence_warning(&self.spec, name, &it.cause)));
+        let warnings = BTreeMap::from_iter(mismatches.chain(divergences));
+        status.diverged_tables += warnings.len();
+        status.warnings.extend(self.snapshot_notice.clone());
+        status.warnings.extend(warnings.into_values());
     }
 
     /// Fails if a divergence stops the job.
@@ -308,6 +342,7 @@ impl Tables {
                     let target = Target {
                         name,
                         columns: &state.columns,
+                        spellings: state.last_columns.as_ref(),
                         key: &key,
                         auto_increment: state.auto_increment.as_deref(),
                         ignores_case: self.ignores_case,
@@ -375,15 +410,23 @@ impl Tables {
         );
         let only_removals =
             self.states[name].stage == Stage::Partial && !matches!(change, Change::Read(_));
-        if let Err(reason) = writer.write(change, &source, only_removals, outputs) {
-            self.warning = Some(rejected(&self.spec, &writer.describe(change), &reason)?);
+        let written = writer.write(change, &source, only_removals, outputs);
+        if let Err(reason) = &written {
+            self.warning = Some(rejected(&self.spec, &writer.describe(change), reason)?);
             self.rejected += 1;
         }
         self.checksums.apply(name, &writer.definition, change);
-        if matches!(change, Change::Truncate) {
+        if matches!(change, Change::Truncate) && written.is_ok() {
             self.state(name).mismatch = None;
         }
         Ok(())
+    }
+
+    /// Passes over a change that was written before a restart.
+    pub(super) fn skip(&mut self, name: &str, change: &Change<Vec<Cell<'_>>>) {
+        if let Some(writer) = self.writers.get(name) {
+            self.checksums.hash(name, &writer.definition, change);
+        }
     }
 
     /// Prepares a topic for the rows of a snapshot.
@@ -403,14 +446,11 @@ impl Tables {
             TableState {
                 stage,
                 request,
-                mut divergence,
+                divergence,
                 ..
             },
             topic,
         ) = (self.states[name].clone(), &self.writers[name].topic);
-        if let Some(mismatch) = self.states[name].mismatch_to_repair(&self.spec) {
-            mismatch.clone().add_to(&mut divergence);
-        }
         let truncates = match stage {
             Stage::Pending => request.is_some(),
             // Repeated rows without a key would count twice.
@@ -438,7 +478,10 @@ impl Tables {
     /// Notes that a snapshot has written all rows of a table.
     pub(super) fn end_snapshot(&mut self, name: &str) {
         self.state(name).mismatch = match self.states[name].stage {
-            Stage::Streaming => self.checksums.end_repeated_snapshot(name),
+            Stage::Streaming => {
+                let found = self.checksums.end_repeated_snapshot(name);
+                self.state(name).mismatch.take().or(found)
+            }
             Stage::Pending | Stage::Partial => {
                 self.checksums.end_snapshot(name);
                 None

@@ -70,11 +70,10 @@ impl Verifier {
         };
         let name = comparison.name;
         match outcome {
-            Outcome::Equal => tables.state(&name).mismatch = None,
-            Outcome::Different(it) if comparison.is_exact => {
-                tables.state(&name).mismatch = Some(it)
+            Outcome::Equal => {}
+            Outcome::Different(how) if comparison.is_exact => {
+                tables.state(&name).mismatch = Some(how)
             }
-            Outcome::Different(_) if tables.states[&name].mismatch.is_some() => {}
             Outcome::Different(_) => return self.running = Some(Comparison::new(name, true)),
         }
         tables.checksums.note_compared(&name);
@@ -123,18 +122,28 @@ impl Verifier {
         }
         let compared_ms =
             |name: &String| Some(tables.checksums.get(name)?.compared_ms.cast_signed());
-        status.compared_ms = tables.states.keys().map(compared_ms).min().flatten();
-        for (name, state) in &tables.states {
+        // A table that is known to differ is not compared again.
+        let is_expected = |name: &&String| {
+            tables.states[*name].stage != Stage::Streaming || tables.is_comparable(name)
+        };
+        status.compared_ms = tables
+            .states
+            .keys()
+            .filter(is_expected)
+            .map(compared_ms)
+            .min()
+            .flatten();
+        for name in tables.states.keys() {
             let snapshot = || format!("`tailwater cdc snapshot {} {name}`", tables.spec.name);
             match self.failures.get(name) {
-                _ if state.stage != Stage::Streaming => {}
+                _ if !tables.is_comparable(name) => {}
                 None if compared_ms(name).is_none() => status.warnings.push(format!(
                     "an earlier version has captured {name} without a checksum, so writes with sql_log_bin=0 are not noticed until you run {}",
                     snapshot()
                 )),
                 None => {}
                 Some(failure) if failure.is_suspected => {
-                    status.diverged_tables += usize::from(tables.is_comparable(name));
+                    status.diverged_tables += 1;
                     status.warnings.push(format!(
                         "{name} seems to have writes that are not in the log, which {} would repair; confirming that will be retried, because {}",
                         snapshot(),

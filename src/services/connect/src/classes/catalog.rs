@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tailwater_analytics_api::ConnectorConfig;
 use tailwater_schema::rest::escape;
 
-use super::Format::{Boolean, Code, List, Names, Number, OneOf, Secret, Text};
+use super::Format::{Boolean, Code, List, Names, Number, NumberOrZero, OneOf, Secret, Text};
 use super::{Class, Errors, Format, Property};
 
 const JSON: &str = "org.apache.kafka.connect.json.JsonConverter";
@@ -113,7 +113,7 @@ const POSTGRES_SOURCE: &[Property] = &[
 const MYSQL_SOURCE: &[Property] = &[
     optional("database.ssl.mode", "", OneOf(&["disabled", "required", "verify_ca", "verify_identity", "disable", "trust", "verify-ca", "verify-full"]), "TLS, which by default is verified unless the server is local."),
     optional("global.lock", "cdc.global_lock", Boolean, "Whether a snapshot may take the global read lock, which can stall other queries.").or("false"),
-    optional("verify.interval.ms", "cdc.verify_interval_ms", Number, "The time between full reads of each table, which find writes with sql_log_bin=0. 0 turns them off.").or("86400000"),
+    optional("verify.interval.ms", "cdc.verify_interval_ms", NumberOrZero, "The time between full reads of each table, which find writes with sql_log_bin=0. 0 turns them off.").or("86400000"),
     optional("ignore.cascades", "cdc.ignore_cascades", Boolean, "Whether to accept that changes by cascading foreign keys are missing.").or("false"),
 ];
 

@@ -45,7 +45,9 @@ enum Format {
     Text,
     /// A program or a template, which is not inspected.
     Code,
+    /// A positive integer.
     Number,
+    NumberOrZero,
     Boolean,
     List,
     /// A list of regular expressions in Debezium, of which only literal names are accepted.
@@ -89,6 +91,10 @@ impl Format {
                 .map_err(|_| "expected a positive integer")?
                 .get()
                 .into(),
+            Self::NumberOrZero => trimmed
+                .parse::<u64>()
+                .map_err(|_| "expected a positive integer or 0")?
+                .into(),
             Self::Boolean => trimmed
                 .parse::<bool>()
                 .map_err(|_| "expected true or false")?
@@ -120,7 +126,7 @@ fn definition(name: &str, property: Option<&Property>) -> Value {
     let format = property.map_or(Format::Text, |it| it.format);
     let value_type = match format {
         Format::Text | Format::Code | Format::OneOf(_) => "STRING",
-        Format::Number => "LONG",
+        Format::Number | Format::NumberOrZero => "LONG",
         Format::Boolean => "BOOLEAN",
         Format::List | Format::Names => "LIST",
         Format::Secret => "PASSWORD",

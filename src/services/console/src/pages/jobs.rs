@@ -23,7 +23,7 @@ pub(super) async fn list(cx: &mut Context, kind: JobKind) -> Result<Page> {
                 true => Cell::text(&spec.topic),
                 false => Cell::link(&spec.topic, &Location::topic(&spec.topic)),
             },
-            Cell::badge(&status.state.to_string(), tone(status.state)),
+            state_cell(status),
             Cell::text(&visible(&spec.output_summary())),
             match status.source.as_ref().filter(|_| status.lag() == 0) {
                 Some(source) => Cell::text(&bytes(source.lag_bytes())),
@@ -77,6 +77,16 @@ pub(super) async fn list(cx: &mut Context, kind: JobKind) -> Result<Page> {
         "primary",
         &[],
     )))
+}
+
+fn state_cell(status: &JobStatus) -> Cell {
+    match status.source.as_ref().map_or(0, |it| it.diverged_tables) {
+        count @ 1.. if status.state == JobState::Running => {
+            let text = format!("running, {} diverged", format::counted(count, "table"));
+            Cell::badge(&text, Tone::Warning)
+        }
+        _ => Cell::badge(&status.state.to_string(), tone(status.state)),
+    }
 }
 
 fn tone(state: JobState) -> Tone {
@@ -161,7 +171,7 @@ fn source_card(source: &SourceStatus, topics: &[String]) -> Markup {
         @for topic in topics { tr { td.muted { "Topic" } td { a href=(Location::topic(topic)) { (topic) } } } }
         @if !source.slot.is_empty() { tr { td.muted { "Slot" } td.mono { (source.slot) } } }
         tr { td.muted { "Retained log" } td { (bytes(source.retained_bytes)) } }
-        @if let Some(at) = source.compared_ms { tr { td.muted { "Tables compared" } td { (format::time(at, "%b %-d, %H:%M")) } } }
+        @if let Some(at) = source.compared_ms { tr { td.muted { "Last compared" } td { (format::time(at, "%b %-d, %H:%M")) } } }
         @if let Some(snapshot) = &source.snapshot { tr { td.muted { "Snapshot" } td { (visible(&snapshot.to_string())) } } }
     } } };
     card("Database", "", &body)
