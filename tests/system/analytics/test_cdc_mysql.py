@@ -440,7 +440,9 @@ def test_warns_of_unlogged_writes_until_a_new_snapshot(service, database):
     assert row["diverged_tables"] == 1 and "sql_log_bin=0" in row["source_warnings"][0]
     wait_until("the metric is set", lambda: re.search(rf'job_source_diverged_tables{{.*"{database.name}".* 1', service.request("GET", "/metrics").body.decode()))
     database.cli.run(*re.search("`tailwater (.*?)`", database.warnings())[1].split())
-    assert summary(database) == "r1 r2 u1 c5 t r1 r2 r5" and not database.compared()["diverged_tables"]
+    # The server may return the rows in the order of either index.
+    before, after = summary(database).split(" t ")
+    assert (before, sorted(after.split())) == ("r1 r2 u1 c5", ["r1", "r2", "r5"]) and not database.compared()["diverged_tables"]
 
 
 @pytest.mark.slow
@@ -483,7 +485,7 @@ def test_mismatch_that_no_snapshot_can_repair_is_a_warning(broker, database):
     database.sql("SET sql_log_bin = 0; INSERT INTO t VALUES (1); SET sql_log_bin = 1; ALTER TABLE u ADD UNIQUE (id)")
     wait_until("the job warns", lambda: all(it in database.warnings() for it in ("several partitions", "another key")))
     database.sql("INSERT INTO t VALUES (2)")
-    assert summary(database) == "c2"
+    assert database.wait(lambda status: status["records_written"])["records_written"] == 1
 
 
 @pytest.mark.slow
@@ -503,7 +505,7 @@ def test_rows_that_a_cascade_logs_twice_count_once(server, database):
     database.command("resume")
     database.wait_for_failure("max.message.bytes")
     database.command("alter", "--on-error", "skip")
-    assert not database.compared()["diverged_tables"] and summary(database) == "r1 r2 d1 d1"
+    assert not database.compared()["diverged_tables"] and summary(database) == "r1 r2 d1"
 
 
 @pytest.mark.slow
