@@ -499,13 +499,13 @@ def test_rows_that_a_cascade_logs_twice_count_once(server, database):
     database.capture("own,nulled,t", "--verify-interval", "1s")
     database.sql("DELETE FROM own WHERE id = 1; DELETE FROM nulled WHERE id = 1")
     database.command("pause")
-    # The job stops at the second row, and continues inside the transaction.
+    # The log has the first row before and after the second, at which the job stops.
     database.cli.run("configs", "set", "--topic", database.topic("t"), "max.message.bytes=100000")
-    database.sql("DELETE parent, t FROM parent JOIN t ON up = parent.id")
+    database.sql("DELETE parent, t FROM parent JOIN t ON up = parent.id WHERE parent.id = 1")
     database.command("resume")
     database.wait_for_failure("max.message.bytes")
     database.command("alter", "--on-error", "skip")
-    assert not database.compared()["diverged_tables"] and summary(database) == "r1 r2 d1"
+    assert not database.compared()["diverged_tables"] and summary(database) == "r1 r2 d1 d1"
 
 
 @pytest.mark.slow

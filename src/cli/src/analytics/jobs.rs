@@ -258,13 +258,15 @@ impl<O: JobOptions> Jobs<O> {
                 let client = self.client()?;
                 let old = client.job(kind, name)?;
                 let connector = old.spec.connector.as_ref();
-                let also = connector.map_or_else(String::new, |it| format!(" and its connector {}", it.name));
+                let also = connector
+                    .map_or_else(String::new, |it| format!(" and its connector {}", it.name));
                 if !execute.is_confirmed() {
                     let output = match kind {
                         JobKind::View | JobKind::Index => "with its output",
                         _ => "but keep its output",
                     };
-                    notice!("would delete {kind} {name}{also}, {output}; a new job could not continue from its position");
+                    notice!("would delete {kind} {name}{also}, {output}");
+                    notice!("a new job could not continue from its position");
                     return Ok(false);
                 }
                 client.delete_job(kind, name)?;
