@@ -466,6 +466,26 @@ def test_auto_snapshot_repairs_writes_that_were_not_logged_during_a_pause(databa
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("columns, value, harmless, harmful", [
+    ("n int, s char(5)", "'a'", "ALTER TABLE t MODIFY n bigint", "SET sql_mode = 'STRICT_ALL_TABLES,PAD_CHAR_TO_FULL_LENGTH'; ALTER TABLE t MODIFY s varchar(9)"),
+    ("s varchar(5) charset latin1, g int AS (length(s)) STORED", "'é'", "ALTER TABLE t MODIFY s varchar(9) charset latin1", "ALTER TABLE t MODIFY s varchar(9) charset utf8mb4"),
+    ("s varchar(5), g int AS (s = 'A') VIRTUAL", "'a'", "ALTER TABLE t MODIFY s varchar(9)", "ALTER TABLE t MODIFY s varchar(9) collate utf8mb4_bin"),
+    ("s timestamp NULL, g date AS (date(s)) STORED, v time AS (time(s)) VIRTUAL", "'2026-01-01 05:00'", "ALTER TABLE t FORCE", "SET time_zone = '-08:00'; CREATE INDEX i ON t (s) ALGORITHM=COPY"),
+], ids=["padded", "stored", "virtual", "rebuilt"])
+def test_compares_a_table_after_ddl_that_may_recompute_values(database, columns, value, harmless, harmful):
+    def diverges(statements):
+        before = database.wait(lambda status: status["source"].get("compared_ms"))["source"]["compared_ms"]
+        database.sql(statements)
+        return database.wait(lambda status: status["source"].get("compared_ms") != before)["source"]["diverged_tables"]
+
+    database.sql(f"CREATE TABLE t (id int PRIMARY KEY, {columns}); INSERT INTO t (id, s) VALUES (1, {value}), (2, {value})")
+    database.capture("t")
+    database.sql(f"INSERT INTO t (id, s) VALUES (3, NULL), (4, {value}); UPDATE t SET s = {value} WHERE id = 3; UPDATE t SET id = 5 WHERE id = 4; DELETE FROM t WHERE id = 3")
+    assert not diverges(harmless)
+    assert diverges(harmful) and "has changed outside the binary log" in database.warnings()
+
+
+@pytest.mark.slow
 def test_repeating_the_rows_for_a_new_column_does_not_hide_an_unlogged_delete(database):
     database.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
     database.capture("t")

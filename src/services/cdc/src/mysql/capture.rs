@@ -279,6 +279,9 @@ impl Capture {
             }
             Message::Rows(rows) => self.rows = Some(rows),
             Message::Statement(statement) => {
+                for name in self.tables.note_recomputed(&statement)? {
+                    self.verifier.cancel_table(&name);
+                }
                 if let Some(name) = self.tables.apply(&statement)? {
                     self.write(stream, name, &Change::Truncate, 0, outputs)?;
                 }

@@ -108,6 +108,14 @@ pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo
     })
 }
 
+pub(super) fn has_generated_columns(connection: &mut Connection, name: &str) -> Result<bool> {
+    let rows = connection.query::<1>(&format!(
+        "SELECT column_name {} AND generation_expression <> ''",
+        rows_of("COLUMNS", name)
+    ))?;
+    Ok(!rows.is_empty())
+}
+
 /// Returns the columns with one of the types that MariaDB logs as BINARY.
 pub(super) fn plugin_types(
     connection: &mut Connection,

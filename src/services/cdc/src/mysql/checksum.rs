@@ -14,6 +14,14 @@ use super::types::Definition;
 
 type Sum = Wrapping<i64>;
 
+/// The columns that a comparison covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Columns {
+    /// A virtual column can depend on the session or the time, and otherwise changes only with its inputs or their types.
+    Stored,
+    All,
+}
+
 /// The sums of the [`RowHashes`] of a table.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Checksum {
@@ -64,13 +72,17 @@ impl Checksum {
     }
 
     /// Describes the mismatch if `table`, whose checksum is `actual`, has other keys or values.
-    pub(super) fn compare(&self, actual: &Self, table: &TableInfo) -> Option<String> {
+    pub(super) fn compare(
+        &self,
+        actual: &Self,
+        table: &TableInfo,
+        columns: Columns,
+    ) -> Option<String> {
         let sum = |of: &Self, name: &String| of.columns.get(name).copied().unwrap_or_default();
         self.compare_keys(actual).or_else(|| {
             let names = table.definition.columns.iter().map(|it| &it.name);
-            // A virtual column can depend on the session or the time, and its inputs are compared anyway.
             let name = names
-                .filter(|it| !table.virtual_columns.contains(it))
+                .filter(|it| columns == Columns::All || !table.virtual_columns.contains(it))
                 .find(|it| sum(self, it) != sum(actual, it))?;
             Some(format!(
                 "column {name:?} has changed outside the binary log"
@@ -151,7 +163,7 @@ mod tests {
             (&["1,7", "3,8"], "keys"),
             (&["1,7"], "the number of rows is 1, but 2"),
         ] {
-            let mismatch = logged.compare(&checksum(&table, rows), &table);
+            let mismatch = logged.compare(&checksum(&table, rows), &table, Columns::Stored);
             assert!(
                 mismatch.as_deref().unwrap_or("equal").starts_with(expected),
                 "{rows:?}"
@@ -165,7 +177,7 @@ mod tests {
         let altered = table(&["id", "c", "b"]);
         let differs = |row| {
             logged
-                .compare(&checksum(&altered, &[row]), &altered)
+                .compare(&checksum(&altered, &[row]), &altered, Columns::Stored)
                 .is_some()
         };
         assert!(!differs("1,NULL,3") && differs("1,2,3") && differs("1,NULL,4"));

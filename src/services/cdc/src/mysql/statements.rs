@@ -234,6 +234,19 @@ impl Statement {
             .any(|it| unquoted(it).to_lowercase() == table)
     }
 
+    /// Returns whether it may copy the rows of `DATABASE.TABLE`, which computes their generated columns with the session's settings.
+    pub(super) fn may_rebuild(&self, name: &str) -> bool {
+        let starts = |phrase| after(&self.tokens, phrase).is_some();
+        self.mentions(name)
+            && (starts("ALTER|OPTIMIZE|REPAIR")
+                || starts("CREATE|DROP") && count(&self.tokens, "INDEX") > 0)
+    }
+
+    /// Returns whether it may give a column another type, character set or collation.
+    pub(super) fn may_redefine_columns(&self) -> bool {
+        count(&self.tokens, "MODIFY|CHANGE") > 0
+    }
+
     /// Splits off the name of a table.
     fn name<'a>(&self, tokens: &'a [String]) -> (String, &'a [String]) {
         match skip(tokens, &["."]) {

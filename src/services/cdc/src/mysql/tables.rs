@@ -10,6 +10,7 @@ use tailwater_analytics_api::{CdcSpec, ErrorPolicy, JobSpec, SourceStatus};
 use tailwater_jobs::{JobError, Outputs, ProcessorContext};
 
 use super::catalog::{self, Collations, TableInfo};
+use super::checksum::Columns;
 use super::checksums::Checksums;
 use super::connection::{Connection, failed};
 use super::server::Variables;
@@ -228,7 +229,7 @@ impl Tables {
     /// Adds the tables that may differ from their topics.
     pub(super) fn report(&self, outputs: &Outputs, status: &mut SourceStatus) {
         let mismatches = self.mismatches().map(|(name, cause)| {
-            let cause = format!("{cause} (as after writes with sql_log_bin=0)");
+            let cause = format!("{cause} (as after writes with sql_log_bin=0, or DDL that recomputes values)");
             let warning = match self.check_truncate(name, outputs) {
                 Ok(()) => divergence_warning(&self.spec, name, &cause),
                 Err(reason) => format!(
@@ -390,6 +391,24 @@ impl Tables {
             }
         }
         self.check_divergences().map(|()| None)
+    }
+
+    /// Makes a comparison due for each table in which a statement may have recomputed generated columns, or added or removed
+    /// trailing spaces. Neither is common, or can be told from its text. Returns those tables.
+    pub(super) fn note_recomputed(&mut self, statement: &Statement) -> Result<Vec<String>> {
+        let mut names = Vec::new();
+        for name in self.states.keys().filter(|it| statement.may_rebuild(it)) {
+            let columns = if statement.may_redefine_columns() {
+                Columns::All
+            } else if catalog::has_generated_columns(&mut self.control, name)? {
+                Columns::Stored
+            } else {
+                continue;
+            };
+            self.checksums.note_recomputed(name, columns);
+            names.push(name.clone());
+        }
+        Ok(names)
     }
 
     pub(super) fn write(

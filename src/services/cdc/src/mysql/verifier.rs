@@ -1,4 +1,4 @@
-//! The search for writes that bypass the log, such as those with `sql_log_bin=0`.
+//! The search for changes of rows that are not in the log: writes with `sql_log_bin=0`, and side effects of DDL.
 //!
 //! One table at a time is compared with its checksum. A difference counts once an exact comparison has confirmed it, so a healthy
 //! table is normally never locked. A comparison that fails is a warning, and never stops the job.
@@ -51,6 +51,11 @@ impl Verifier {
         self.running = None;
     }
 
+    /// Abandons the running comparison if it is of this table, which it may have read before a statement changed it.
+    pub(super) fn cancel_table(&mut self, name: &str) {
+        self.running.take_if(|it| it.name == name);
+    }
+
     /// Starts or continues a comparison, and stores its result in the table's state.
     pub(super) fn poll(&mut self, endpoint: &Endpoint, tables: &mut Tables, position: &Position) {
         let Some(interval) = interval(&tables.spec) else {
@@ -90,8 +95,14 @@ impl Verifier {
         self.failures
             .retain(|name, it| age(name) > Some(it.at.elapsed()));
         let may_retry = |it: &Failure| it.at.elapsed() >= it.retry_delay;
+        let is_recomputed = |name: &str| {
+            tables
+                .checksums
+                .get(name)
+                .is_some_and(|it| it.recomputed.is_some())
+        };
         let due = tables.states.keys().filter(|name| {
-            age(name) >= Some(interval)
+            (age(name) >= Some(interval) || is_recomputed(name))
                 && tables.is_comparable(name)
                 && self.failures.get(*name).is_none_or(may_retry)
         });
