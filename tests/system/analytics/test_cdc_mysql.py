@@ -498,6 +498,24 @@ def test_repeating_the_rows_for_a_new_column_does_not_hide_an_unlogged_delete(da
 
 
 @pytest.mark.slow
+def test_discards_checksums_after_a_version_that_did_not_update_them(broker, database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+    database.capture("t", "--auto-snapshot", "--verify-interval", "1s")
+    database.command("pause")
+    database.wait(lambda status: status["state"] == "paused")
+    [topic] = [it for it in broker.admin.list_topics().topics if it.startswith(f"_tailwater-state-{database.name}..")]
+    position = json.loads([it for it in broker.consume(topic) if it.key() == b"position"][-1].value())
+    del position["has_checksums"]
+    broker.produce(topic, [("position", position)])
+    # This stands for a change that the other version has captured.
+    database.sql("SET sql_log_bin = 0; INSERT INTO t VALUES (2); SET sql_log_bin = 1; INSERT INTO t VALUES (3)")
+    database.command("resume")
+    assert summary(database) == "r1 c3" and "without a checksum" in database.warnings()
+    database.cli.run(*re.search("`tailwater (.*?)`", database.warnings())[1].split())
+    assert summary(database) == "r1 c3 t r1 r2 r3" and not database.compared()["diverged_tables"] and "checksum" not in database.warnings()
+
+
+@pytest.mark.slow
 def test_mismatch_that_no_snapshot_can_repair_is_a_warning(broker, database):
     database.sql("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE u (id int NOT NULL)")
     broker.cli.run("topics", "create", database.topic("t"), "-p", 3)

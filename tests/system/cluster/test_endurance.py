@@ -89,6 +89,7 @@ class Resources:
             for name, pids in (("the broker", [broker]), ("the services process", [self.services]), ("its workers", process_tree(self.services)[1:])):
                 found["memory", name] = sum(map(anonymous_bytes, pids))
                 found["descriptors", name] = sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in pids)
+            found["memory", "the broker without its caches"] = found["memory", "the broker"] - self.survivor.metric("memory_used_bytes", pool="caches")
             for key, value in found.items():
                 self.samples[key].append(value)
         assert services_process(self.survivor) == self.services, "the services process has exited"
