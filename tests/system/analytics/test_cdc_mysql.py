@@ -5,6 +5,7 @@ import random
 import re
 import signal
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -99,7 +100,9 @@ def test_continues_inside_a_snapshot_and_a_compressed_transaction(server, databa
     ("BEGIN; INSERT INTO t VALUES (2); SAVEPOINT s; INSERT INTO t VALUES (3); ROLLBACK TO s; COMMIT", "r1 c2"),
     ("CREATE TABLE new (id int PRIMARY KEY) SELECT 2 id; RENAME TABLE t TO old, new TO t", "r1 t r2"),
     ("SET GLOBAL binlog_checksum = NONE; INSERT INTO t VALUES (2); SET GLOBAL binlog_checksum = CRC32; INSERT INTO t VALUES (3)", "r1 c2 c3"),
-], ids=["xa", "xa-rollback", "savepoint", "swap", "checksum"])
+    ("SET binlog_format = STATEMENT; CREATE TEMPORARY TABLE t (id int); TRUNCATE t", "r1 t r1"),
+    ("CREATE TEMPORARY TABLE u (id int); INSERT INTO u VALUES (2); INSERT INTO t SELECT id FROM u; TRUNCATE t", "r1 c2 t"),
+], ids=["xa", "xa-rollback", "savepoint", "swap", "checksum", "temporary", "beside-temporary"])
 def test_topic_ends_equal_to_the_table(database, statements, expected):
     database.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
     database.capture("t", "--auto-snapshot", "--verify-interval", "1s")
@@ -466,23 +469,28 @@ def test_auto_snapshot_repairs_writes_that_were_not_logged_during_a_pause(databa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("columns, value, harmless, harmful", [
-    ("n int, s char(5)", "'a'", "ALTER TABLE t MODIFY n bigint", "SET sql_mode = 'STRICT_ALL_TABLES,PAD_CHAR_TO_FULL_LENGTH'; ALTER TABLE t MODIFY s varchar(9)"),
-    ("s varchar(5) charset latin1, g int AS (length(s)) STORED", "'é'", "ALTER TABLE t MODIFY s varchar(9) charset latin1", "ALTER TABLE t MODIFY s varchar(9) charset utf8mb4"),
-    ("s varchar(5), g int AS (s = 'A') VIRTUAL", "'a'", "ALTER TABLE t MODIFY s varchar(9)", "ALTER TABLE t MODIFY s varchar(9) collate utf8mb4_bin"),
-    ("s timestamp NULL, g date AS (date(s)) STORED, v time AS (time(s)) VIRTUAL", "'2026-01-01 05:00'", "ALTER TABLE t FORCE", "SET time_zone = '-08:00'; CREATE INDEX i ON t (s) ALGORITHM=COPY"),
-], ids=["padded", "stored", "virtual", "rebuilt"])
-def test_compares_a_table_after_ddl_that_may_recompute_values(database, columns, value, harmless, harmful):
-    def diverges(statements):
-        before = database.wait(lambda status: status["source"].get("compared_ms"))["source"]["compared_ms"]
-        database.sql(statements)
-        return database.wait(lambda status: status["source"].get("compared_ms") != before)["source"]["diverged_tables"]
-
-    database.sql(f"CREATE TABLE t (id int PRIMARY KEY, {columns}); INSERT INTO t (id, s) VALUES (1, {value}), (2, {value})")
-    database.capture("t")
-    database.sql(f"INSERT INTO t (id, s) VALUES (3, NULL), (4, {value}); UPDATE t SET s = {value} WHERE id = 3; UPDATE t SET id = 5 WHERE id = 4; DELETE FROM t WHERE id = 3")
-    assert not diverges(harmless)
-    assert diverges(harmful) and "has changed outside the binary log" in database.warnings()
+def test_compares_tables_after_ddl_that_may_recompute_values(database):
+    at = "'2026-01-01 01:00'"
+    # The columns of each table, a value, a harmless statement and one that changes a value.
+    cases = {
+        "padded": ("n int, s char(5)", "'a'", "ALTER TABLE $ MODIFY n bigint", "SET sql_mode = 'STRICT_ALL_TABLES,PAD_CHAR_TO_FULL_LENGTH'; ALTER TABLE $ MODIFY s varchar(9)"),
+        "converted": ("s varchar(5) charset latin1, g int AS (length(s)) STORED", "'é'", "OPTIMIZE TABLE $", "ALTER TABLE $ MODIFY s varchar(9) charset utf8mb4"),
+        "collated": ("s varchar(5), g int AS (s = 'A') VIRTUAL", "'a'", "ALTER TABLE $ MODIFY s varchar(9)", "ALTER TABLE $ MODIFY s varchar(9) collate utf8mb4_bin"),
+        "defaulted": ("s int DEFAULT 1, g int AS (s = DEFAULT(s)) VIRTUAL", "1", "ALTER TABLE $ FORCE", "ALTER TABLE $ ALTER s SET DEFAULT 2"),
+        "rebuilt": ("s timestamp NULL, g date AS (date(s)) STORED, v date AS (date(s)) VIRTUAL, w int AS (day(v)) VIRTUAL", at, "ALTER TABLE $ FORCE",
+                    "SET time_zone = '-08:00'; CREATE INDEX i ON $ (s) ALGORITHM=COPY"),
+    }
+    for name, (columns, *_) in cases.items():
+        database.sql(f"CREATE TABLE {name} (id int PRIMARY KEY, {columns})")
+    database.capture(",".join(cases))
+    now_ms = time.time() * 1000
+    for name, (_, value, harmless, _) in cases.items():
+        changes = f"INSERT INTO $ (id, s) VALUES (1, NULL), (2, {value}); UPDATE $ SET s = {value}; UPDATE $ SET id = 3 WHERE id = 2; DELETE FROM $ WHERE id = 1"
+        database.sql(f"{changes}; {harmless}".replace("$", name))
+    assert not database.wait(lambda status: (status["source"].get("compared_ms") or 0) > now_ms)["source"]["diverged_tables"]
+    for name, (*_, harmful) in cases.items():
+        database.sql(harmful.replace("$", name))
+    database.wait(lambda status: status["source"]["diverged_tables"] == len(cases))
 
 
 @pytest.mark.slow
@@ -493,6 +501,8 @@ def test_repeating_the_rows_for_a_new_column_does_not_hide_an_unlogged_delete(da
     assert summary(database) == "r1 r2 r2" and "rows is 1, but 2" in database.warnings()
     database.command("alter", "--verify-interval", "0")
     database.wait(lambda status: status["state"] == "running" and not status["source"]["diverged_tables"])
+    database.sql("ALTER TABLE t ADD INDEX (n)")
+    database.wait(lambda status: "the job does not check" in (status["warning"] or ""))
     database.command("alter", "--verify-interval=", "--auto-snapshot=")
     database.wait(lambda status: status["source"]["diverged_tables"])
 

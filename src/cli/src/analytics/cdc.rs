@@ -52,10 +52,10 @@ pub(crate) struct CdcOptions {
     /// Let a snapshot of busy tables take MySQL's global read lock, which can stall queries of other tables
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     global_lock: Option<bool>,
-    /// Read a table again after any DDL or unlogged write that changes its rows, or with false never. This repeats rows in its topic [default: only to fill an added column]
+    /// Read a table again after any DDL or unlogged write that changes its rows, or with false never. This repeats rows in its topic. An empty value restores the default [default: only to fill an added column]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = bool_or_empty())]
     auto_snapshot: Option<Value>,
-    /// Time between full reads of each MySQL table, which find writes with sql_log_bin=0. 0 turns them off [default: 24h]
+    /// Time between full reads of each MySQL table, which find writes with sql_log_bin=0. 0 turns them off, and also those after DDL [default: 24h]
     #[arg(long = "verify-interval", value_name = "DURATION", value_parser = duration_or_empty)]
     verify_interval_ms: Option<Value>,
     /// Policy for a change that is too large or cannot be converted [default: stop]

@@ -110,7 +110,10 @@ const COLUMNS: [Column; 26] = [
     ),
     Column("output", "what the job writes"),
     Column("error", "why the job is retrying or has failed"),
-    Column("warning", "the last rejected record or skipped range"),
+    Column(
+        "warning",
+        "the last past event of note, such as a rejected record or a skipped range",
+    ),
     Column(
         "overflowed",
         "written records with a value in the column _overflow",

@@ -279,8 +279,8 @@ impl Capture {
             }
             Message::Rows(rows) => self.rows = Some(rows),
             Message::Statement(statement) => {
-                for name in self.tables.note_recomputed(&statement)? {
-                    self.verifier.cancel_table(&name);
+                for name in self.tables.altered_by(&statement) {
+                    self.verifier.note_altered(&mut self.tables, &name);
                 }
                 if let Some(name) = self.tables.apply(&statement)? {
                     self.write(stream, name, &Change::Truncate, 0, outputs)?;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use tailwater_jobs::JobError;
 
 use super::connection::{Connection, identifier, literal};
+use super::statements;
 use super::types::{Column, Definition, Kind};
 use crate::Result;
 
@@ -53,8 +54,8 @@ pub(super) struct TableInfo {
     pub(super) definition: Definition,
     /// The name of its `AUTO_INCREMENT` column, in lower case.
     pub(super) auto_increment: Option<String>,
-    /// The names of the generated columns that are not stored.
-    pub(super) virtual_columns: Vec<String>,
+    /// The names of the virtual columns whose values depend on the reader's session or the time.
+    pub(super) volatile_columns: Vec<String>,
 }
 
 pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo> {
@@ -73,17 +74,23 @@ pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo
         )));
     }
     let (mut columns, mut key_names, mut auto_increment) = (Vec::new(), Vec::new(), None);
-    let mut virtual_columns = Vec::new();
+    let mut expressions = Vec::new();
     let described = format!(
-        "SELECT column_name, column_type, character_set_name, is_nullable, column_key, extra {} ORDER BY ordinal_position",
+        "SELECT column_name, column_type, character_set_name, is_nullable, column_key, extra, generation_expression {} ORDER BY ordinal_position",
         rows_of("COLUMNS", name)
     );
-    for [column, declared, charset, nullable, key, extra] in connection.query(&described)? {
+    for [column, declared, charset, nullable, key, extra, expression] in
+        connection.query(&described)?
+    {
         let kind = Kind::declared(&declared, &charset).ok_or_else(|| JobError::Invalid(format!("column {name}.{column} has a type or character set that cannot be captured: {declared} {charset}")))?;
         if extra.contains("auto_increment") {
             auto_increment = Some(column.to_lowercase());
         }
-        virtual_columns.extend(extra.contains("VIRTUAL").then(|| column.clone()));
+        expressions.extend(
+            extra
+                .contains("VIRTUAL")
+                .then(|| (column.clone(), expression)),
+        );
         key_names.extend((key == "PRI").then(|| column.clone()));
         columns.push(Column {
             name: column,
@@ -102,18 +109,26 @@ pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo
         name: name.to_owned(),
         engine,
         estimated_rows: rows.parse().unwrap_or(0),
+        volatile_columns: volatile_columns(&columns, expressions),
         definition: Definition { columns, key },
         auto_increment,
-        virtual_columns,
     })
 }
 
-pub(super) fn has_generated_columns(connection: &mut Connection, name: &str) -> Result<bool> {
-    let rows = connection.query::<1>(&format!(
-        "SELECT column_name {} AND generation_expression <> ''",
-        rows_of("COLUMNS", name)
-    ))?;
-    Ok(!rows.is_empty())
+/// Takes the names and expressions of the virtual columns, in the table's order, in which each follows those that it uses.
+fn volatile_columns(columns: &[Column], expressions: Vec<(String, String)>) -> Vec<String> {
+    // An expression sees a TIMESTAMP in the session's time zone.
+    let timestamps = columns
+        .iter()
+        .filter(|it| matches!(it.kind, Kind::Timestamp(_)));
+    let mut volatile = Vec::new();
+    for (name, expression) in expressions {
+        let inputs = timestamps.clone().map(|it| &it.name).chain(&volatile);
+        if statements::is_volatile(&expression, inputs) {
+            volatile.push(name);
+        }
+    }
+    volatile
 }
 
 /// Returns the columns with one of the types that MariaDB logs as BINARY.

@@ -14,14 +14,6 @@ use super::types::Definition;
 
 type Sum = Wrapping<i64>;
 
-/// The columns that a comparison covers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Columns {
-    /// A virtual column can depend on the session or the time, and otherwise changes only with its inputs or their types.
-    Stored,
-    All,
-}
-
 /// The sums of the [`RowHashes`] of a table.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Checksum {
@@ -72,17 +64,12 @@ impl Checksum {
     }
 
     /// Describes the mismatch if `table`, whose checksum is `actual`, has other keys or values.
-    pub(super) fn compare(
-        &self,
-        actual: &Self,
-        table: &TableInfo,
-        columns: Columns,
-    ) -> Option<String> {
+    pub(super) fn compare(&self, actual: &Self, table: &TableInfo) -> Option<String> {
         let sum = |of: &Self, name: &String| of.columns.get(name).copied().unwrap_or_default();
         self.compare_keys(actual).or_else(|| {
             let names = table.definition.columns.iter().map(|it| &it.name);
             let name = names
-                .filter(|it| columns == Columns::All || !table.virtual_columns.contains(it))
+                .filter(|it| !table.volatile_columns.contains(it))
                 .find(|it| sum(self, it) != sum(actual, it))?;
             Some(format!(
                 "column {name:?} has changed outside the binary log"
@@ -113,7 +100,7 @@ mod tests {
                 key: vec![0],
             },
             auto_increment: None,
-            virtual_columns: Vec::new(),
+            volatile_columns: Vec::new(),
         }
     }
 
@@ -163,7 +150,7 @@ mod tests {
             (&["1,7", "3,8"], "keys"),
             (&["1,7"], "the number of rows is 1, but 2"),
         ] {
-            let mismatch = logged.compare(&checksum(&table, rows), &table, Columns::Stored);
+            let mismatch = logged.compare(&checksum(&table, rows), &table);
             assert!(
                 mismatch.as_deref().unwrap_or("equal").starts_with(expected),
                 "{rows:?}"
@@ -177,7 +164,7 @@ mod tests {
         let altered = table(&["id", "c", "b"]);
         let differs = |row| {
             logged
-                .compare(&checksum(&altered, &[row]), &altered, Columns::Stored)
+                .compare(&checksum(&altered, &[row]), &altered)
                 .is_some()
         };
         assert!(!differs("1,NULL,3") && differs("1,2,3") && differs("1,NULL,4"));

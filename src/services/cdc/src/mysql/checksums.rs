@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tailwater_client::Record;
 use tailwater_jobs::Outputs;
 
-use super::checksum::{Checksum, Columns};
+use super::checksum::Checksum;
 use super::row_hashes::{HashedChange, TransactionRows};
 use super::types::{Cell, Definition};
 use crate::Result;
@@ -23,8 +23,8 @@ pub(super) struct TableChecksum {
     pub(super) checksum: Checksum,
     /// The end of the table's last snapshot or comparison, in Unix milliseconds.
     pub(super) compared_ms: u64,
-    /// The columns that DDL may have recomputed since then. If there are any, a comparison is due.
-    pub(super) recomputed: Option<Columns>,
+    /// When the job last read DDL for the table, if that was later.
+    pub(super) altered_ms: Option<u64>,
 }
 
 /// All collections have `DATABASE.TABLE` as their key.
@@ -134,12 +134,12 @@ impl Checksums {
 
     pub(super) fn note_compared(&mut self, name: &str) {
         self.modify(name, |it| {
-            (it.compared_ms, it.recomputed) = (tailwater_service::now_ms(), None)
+            (it.compared_ms, it.altered_ms) = (tailwater_service::now_ms(), None)
         });
     }
 
-    pub(super) fn note_recomputed(&mut self, name: &str, columns: Columns) {
-        self.modify(name, |it| it.recomputed = it.recomputed.max(Some(columns)));
+    pub(super) fn note_altered(&mut self, name: &str) {
+        self.modify(name, |it| it.altered_ms = Some(tailwater_service::now_ms()));
     }
 
     /// Starts a table's checksum again from the rows of the snapshot.
@@ -147,7 +147,7 @@ impl Checksums {
         let table = TableChecksum {
             checksum: std::mem::take(&mut self.snapshot),
             compared_ms: tailwater_service::now_ms(),
-            recomputed: None,
+            altered_ms: None,
         };
         self.tables.insert(name.to_owned(), table);
         self.uncommitted.insert(name.to_owned());

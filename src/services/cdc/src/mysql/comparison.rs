@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::catalog::TableInfo;
-use super::checksum::{Checksum, Columns};
+use super::checksum::Checksum;
 use super::connection::{Connection, cells, failed};
 use super::locks::Locking;
 use super::position::{Coordinates, Position};
@@ -109,15 +109,10 @@ impl Comparison {
         match scan.result.get() {
             Some(Err(reason)) => Err(reason.clone()),
             Some(Ok(actual)) if self.has_all_candidates => {
-                let recomputed = tables
-                    .checksums
-                    .get(&self.name)
-                    .and_then(|it| it.recomputed);
-                let columns = recomputed.unwrap_or(Columns::Stored);
                 let mismatches: Option<Vec<_>> = self
                     .candidates
                     .iter()
-                    .map(|it| it.compare(actual, &scan.table, columns))
+                    .map(|it| it.compare(actual, &scan.table))
                     .collect();
                 let last = mismatches.and_then(|mut it| it.pop());
                 Ok(Some(last.map_or(Outcome::Equal, Outcome::Different)))

@@ -69,10 +69,33 @@ const HARMLESS_CLAUSES: [&str; 4] = [
     "ADD|REORGANIZE|COALESCE|REBUILD|OPTIMIZE|ANALYZE|CHECK PARTITION",
     "ALTER|ALGORITHM|LOCK|FORCE|COMMENT|AUTO_INCREMENT|ROW_FORMAT|KEY_BLOCK_SIZE|DEFAULT|CHARACTER|CHARSET|COLLATE|ENABLE|DISABLE|PARTITION|REMOVE",
 ];
+/// The functions whose results depend on the time or on the session.
+const VOLATILE_FUNCTIONS: &str = "now|sysdate|curdate|curtime|current_timestamp|utc_date|utc_time|utc_timestamp|unix_timestamp|from_unixtime|\
+    week|dayname|monthname|date_format|rand|uuid|uuid_short|sys_guid|random_bytes|user|current_user|current_role|database|connection_id|version|@";
+/// The words between ALTER and TABLE, in any order.
+const ALTER_OPTIONS: [&str; 2] = ["ONLINE|IGNORE"; 2];
 const CASCADE: &str = "ON DELETE|UPDATE CASCADE|SET";
 
 pub(super) fn has_cascade(definition: &str) -> bool {
     count(&tokens(definition, SqlMode::empty()), CASCADE) > 0
+}
+
+/// Returns whether the expression of a generated column depends on the session, the time, or any of these columns.
+pub(super) fn is_volatile<'a>(
+    expression: &str,
+    mut columns: impl Iterator<Item = &'a String>,
+) -> bool {
+    let tokens = tokens(expression, SqlMode::empty());
+    count(&tokens, VOLATILE_FUNCTIONS) > 0
+        || columns.any(|name| {
+            tokens
+                .iter()
+                .any(|it| is_same_name(&unquoted(it), name, true))
+        })
+}
+
+fn is_same_name(one: &str, other: &str, ignores_case: bool) -> bool {
+    one == other || ignores_case && one.to_lowercase() == other.to_lowercase()
 }
 
 /// Returns the labels in the declaration of an ENUM or SET.
@@ -175,7 +198,7 @@ impl Target<'_> {
     }
 
     fn same(&self, one: &str, other: &str) -> bool {
-        one == other || self.ignores_case && one.to_lowercase() == other.to_lowercase()
+        is_same_name(one, other, self.ignores_case)
     }
 }
 
@@ -184,12 +207,14 @@ pub(super) struct Statement {
     /// The session's default.
     database: String,
     is_strict: bool,
+    /// Whether the server has marked it as specific to its session. A name may then be that of a temporary table.
+    pub(super) uses_temporary_table: bool,
 }
 
 impl Statement {
     pub(super) fn new(text: &str, database: &str, mode: SqlMode) -> Self {
         let mut tokens = tokens(text, mode);
-        if after(&tokens, "SET STATEMENT").is_some()
+        while after(&tokens, "SET STATEMENT").is_some()
             && let Some(end) = tokens.iter().position(|it| is(it, "FOR"))
         {
             tokens.drain(..=end);
@@ -199,6 +224,7 @@ impl Statement {
             database: database.to_owned(),
             is_strict: mode
                 .intersects(SqlMode::MODE_STRICT_ALL_TABLES | SqlMode::MODE_STRICT_TRANS_TABLES),
+            uses_temporary_table: false,
         }
     }
 
@@ -234,17 +260,21 @@ impl Statement {
             .any(|it| unquoted(it).to_lowercase() == table)
     }
 
-    /// Returns whether it may copy the rows of `DATABASE.TABLE`, which computes their generated columns with the session's settings.
-    pub(super) fn may_rebuild(&self, name: &str) -> bool {
+    /// Returns whether it may redefine or rebuild `DATABASE.TABLE`, whatever its [`Effect`].
+    pub(super) fn may_alter(&self, name: &str, ignores_case: bool) -> bool {
         let starts = |phrase| after(&self.tokens, phrase).is_some();
-        self.mentions(name)
-            && (starts("ALTER|OPTIMIZE|REPAIR")
-                || starts("CREATE|DROP") && count(&self.tokens, "INDEX") > 0)
-    }
-
-    /// Returns whether it may give a column another type, character set or collation.
-    pub(super) fn may_redefine_columns(&self) -> bool {
-        count(&self.tokens, "MODIFY|CHANGE") > 0
+        let precedes_name = if starts("ALTER") {
+            "TABLE|EXISTS"
+        } else if starts("OPTIMIZE|REPAIR") {
+            "TABLE|TABLES|,"
+        } else if starts("CREATE|DROP") && count(&self.tokens, "INDEX") > 0 {
+            "ON"
+        } else {
+            return false;
+        };
+        (0..self.tokens.len())
+            .filter_map(|at| after(&self.tokens[at..], precedes_name))
+            .any(|rest| is_same_name(&self.name(rest).0, name, ignores_case))
     }
 
     /// Splits off the name of a table.
@@ -266,11 +296,14 @@ impl Statement {
                 .any(names)
         };
         let (verb, all) = (self.verb(), self.tokens.get(1..).unwrap_or_default());
-        let object = skip(all, &["OR REPLACE", "ONLINE", "IGNORE"]);
+        let object = skip(skip(all, &["OR REPLACE"]), &ALTER_OPTIONS);
         let table = after(object, "TABLE|TABLES").map(|it| skip(it, &["IF EXISTS"]));
         let is_removal = verb == "DROP" || after(all, "OR REPLACE").is_some();
         match (&*verb, table) {
-            ("TRUNCATE", _) if names(table.unwrap_or(object)) => Effect::Truncate,
+            ("TRUNCATE", _) if names(table.unwrap_or(object)) => match self.uses_temporary_table {
+                true => Effect::Rewrite,
+                false => Effect::Truncate,
+            },
             // Tools for online schema changes end with this.
             ("RENAME", Some(list)) if follows(list, "TO") => Effect::Rewrite,
             ("DROP" | "RENAME", Some(list)) if names(list) || follows(list, ",") => Effect::Remove,
@@ -278,7 +311,7 @@ impl Statement {
             ("ALTER", Some(rest)) if names(rest) => {
                 if count(rest, "RENAME") > count(rest, "RENAME COLUMN|INDEX|KEY") {
                     Effect::Remove
-                } else if count(all, "IGNORE TABLE") > 0 {
+                } else if after(skip(all, &["ONLINE"]), "IGNORE").is_some() {
                     Effect::Rewrite
                 } else {
                     self.clauses(target)
@@ -306,7 +339,7 @@ impl Statement {
     /// Returns its clauses, if it is an ALTER TABLE of the target.
     fn clauses(&self, target: &Target<'_>) -> impl Iterator<Item = &[String]> {
         let list = after(&self.tokens, "ALTER")
-            .and_then(|it| after(skip(it, &["ONLINE", "IGNORE"]), "TABLE|TABLES"))
+            .and_then(|it| after(skip(it, &ALTER_OPTIONS), "TABLE|TABLES"))
             .map(|it| self.name(skip(it, &["IF EXISTS"])))
             .filter(|it| target.same(&it.0, target.name));
         let mut depth = 0;
@@ -379,7 +412,9 @@ impl Statement {
                 !is_computed
                     && !has("NOT NULL")
                     && count(clause, "DEFAULT") == count(clause, "DEFAULT NULL")
-                    && count(clause, "TIMESTAMP") <= count(clause, "NULL")
+                    // MariaDB fills the column with a default that another clause sets.
+                    && count(&self.tokens, "SET DEFAULT") == 0
+                    && clause.split(|it| it == ",").all(|it| count(it, "TIMESTAMP") <= count(it, "NULL"))
                     && !(0..rest.len()).any(|it| {
                         (it == 0 || rest[it - 1] == ",") && target.columns.contains_key(&word(it))
                     })
@@ -418,6 +453,21 @@ impl Statement {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn finds_the_ddl_of_a_table() {
+        for (text, expected) in [
+            ("ALTER TABLE IF EXISTS `d`.t FORCE", true),
+            ("OPTIMIZE TABLE u, t", true),
+            ("CREATE UNIQUE INDEX i ON t (a)", true),
+            ("ALTER TABLE other.t FORCE", false),
+            ("ALTER TABLE u ADD t int", false),
+            ("ANALYZE TABLE t", false),
+        ] {
+            let statement = Statement::new(text, "d", SqlMode::empty());
+            assert_eq!(statement.may_alter("d.t", false), expected, "{text}");
+        }
+    }
 
     #[test]
     fn finds_the_statements_that_change_rows() {
@@ -461,6 +511,7 @@ mod tests {
                     "TRUNCATE .t",
                     "/* x */ TRUNCATE -- y\n TABLE `d` . \"t\"",
                     "SET STATEMENT a=1 FOR /*!50000 TRUNCATE t*/",
+                    "SET STATEMENT a=1 FOR SET STATEMENT b=1 FOR TRUNCATE t",
                 ],
             ),
             (
@@ -470,6 +521,8 @@ mod tests {
                     "ALTER TABLE t DROP s, ADD s text",
                     "ALTER TABLE t ADD (a int, s int)",
                     "ALTER TABLE t ADD at timestamp",
+                    "ALTER TABLE t ADD (at timestamp, n int NULL)",
+                    "ALTER TABLE t ADD n int, ALTER n SET DEFAULT 7",
                 ],
             ),
             (
@@ -492,6 +545,7 @@ mod tests {
                     "ALTER TABLE t DROP PARTITION p",
                     "ALTER TABLE u EXCHANGE PARTITION p WITH TABLE t",
                     "ALTER IGNORE TABLE t ADD UNIQUE (s)",
+                    "ALTER IGNORE ONLINE TABLE t ADD UNIQUE (s)",
                     "ALTER TABLE t IMPORT TABLESPACE",
                     "ALTER TABLE t ADD FOREIGN KEY (id) REFERENCES u (id) ON DELETE CASCADE",
                 ],

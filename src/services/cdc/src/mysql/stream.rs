@@ -334,7 +334,14 @@ impl Stream {
                 is_committed: verb == "COMMIT",
             },
             _ if text.starts_with("ROLLBACK") => Message::Rollback,
-            _ => Message::Statement(Statement::new(&text, &query.schema(), mode)),
+            _ => {
+                let mut statement = Statement::new(&text, &query.schema(), mode);
+                statement.uses_temporary_table = event
+                    .header
+                    .flags()
+                    .contains(EventFlags::LOG_EVENT_THREAD_SPECIFIC_F);
+                Message::Statement(statement)
+            }
         })
     }
 }

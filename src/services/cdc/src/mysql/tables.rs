@@ -10,7 +10,6 @@ use tailwater_analytics_api::{CdcSpec, ErrorPolicy, JobSpec, SourceStatus};
 use tailwater_jobs::{JobError, Outputs, ProcessorContext};
 
 use super::catalog::{self, Collations, TableInfo};
-use super::checksum::Columns;
 use super::checksums::Checksums;
 use super::connection::{Connection, failed};
 use super::server::Variables;
@@ -221,7 +220,13 @@ impl Tables {
                 .map(|(name, cause)| (name.to_owned(), Divergence::new(cause, true))),
         );
         for (name, divergence) in repairable {
-            self.warning = Some(divergence.snapshot_notice(&name));
+            let now =
+                chrono::DateTime::from_timestamp_millis(tailwater_service::now_ms().cast_signed());
+            self.warning = Some(format!(
+                "at {}, the job started a new snapshot of {name}, because {}",
+                now.unwrap_or_default().format("%FT%TZ"),
+                divergence.cause
+            ));
             self.diverge(&name, divergence);
         }
     }
@@ -329,6 +334,15 @@ impl Tables {
         Ok(map)
     }
 
+    /// Returns the tables that a statement may redefine or rebuild.
+    pub(super) fn altered_by(&self, statement: &Statement) -> Vec<String> {
+        let names = self.states.keys();
+        names
+            .filter(|it| statement.may_alter(it, self.ignores_case))
+            .cloned()
+            .collect()
+    }
+
     /// Notes what a statement does to the tables, and returns the one that it truncates.
     pub(super) fn apply(&mut self, statement: &Statement) -> Result<Option<String>> {
         self.maps.retain(|name, _| !statement.mentions(name));
@@ -363,6 +377,9 @@ impl Tables {
                 _ if is_unlogged => format!(
                     "a session whose binlog_format is not ROW has run {verb}, which may have changed any table"
                 ),
+                _ if statement.uses_temporary_table && verb == "TRUNCATE" => format!(
+                    "a session whose binlog_format is not ROW has run {verb} on it or on a temporary table of that name"
+                ),
                 Some(column) => format!(
                     "ALTER TABLE may have changed the values of column {:.64}",
                     column.name
@@ -391,24 +408,6 @@ impl Tables {
             }
         }
         self.check_divergences().map(|()| None)
-    }
-
-    /// Makes a comparison due for each table in which a statement may have recomputed generated columns, or added or removed
-    /// trailing spaces. Neither is common, or can be told from its text. Returns those tables.
-    pub(super) fn note_recomputed(&mut self, statement: &Statement) -> Result<Vec<String>> {
-        let mut names = Vec::new();
-        for name in self.states.keys().filter(|it| statement.may_rebuild(it)) {
-            let columns = if statement.may_redefine_columns() {
-                Columns::All
-            } else if catalog::has_generated_columns(&mut self.control, name)? {
-                Columns::Stored
-            } else {
-                continue;
-            };
-            self.checksums.note_recomputed(name, columns);
-            names.push(name.clone());
-        }
-        Ok(names)
     }
 
     pub(super) fn write(

@@ -17,6 +17,8 @@ use crate::recovery::Stage;
 
 /// The first delay after a failure. It doubles up to the job's interval.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(10);
+/// The time from a table's last DDL to its comparison, which would otherwise hold up the next step of a migration.
+const DDL_DELAY: Duration = Duration::from_secs(30);
 
 /// The last attempt to compare a table, which has failed.
 struct Failure {
@@ -51,9 +53,15 @@ impl Verifier {
         self.running = None;
     }
 
-    /// Abandons the running comparison if it is of this table, which it may have read before a statement changed it.
-    pub(super) fn cancel_table(&mut self, name: &str) {
+    /// Schedules a comparison after DDL. One that is running may have read the table before.
+    pub(super) fn note_altered(&mut self, tables: &mut Tables, name: &str) {
         self.running.take_if(|it| it.name == name);
+        tables.checksums.note_altered(name);
+        if interval(&tables.spec).is_none() {
+            tables.warning = Some(format!(
+                "DDL has altered {name}, and with --verify-interval 0 the job does not check whether that has changed generated columns or other values"
+            ));
+        }
     }
 
     /// Starts or continues a comparison, and stores its result in the table's state.
@@ -88,21 +96,14 @@ impl Verifier {
     fn next_due(&mut self, tables: &Tables, interval: Duration) -> Option<String> {
         let now_ms = tailwater_service::now_ms();
         // A time in the future must not prevent comparisons until then.
-        let age = |name: &str| {
-            let compared_ms = tables.checksums.get(name)?.compared_ms;
-            Some(Duration::from_millis(now_ms.abs_diff(compared_ms)))
-        };
+        let since = |time_ms| Duration::from_millis(now_ms.abs_diff(time_ms));
+        let age = |name: &str| Some(since(tables.checksums.get(name)?.compared_ms));
+        let ddl_age = |name: &str| tables.checksums.get(name)?.altered_ms.map(since);
         self.failures
             .retain(|name, it| age(name) > Some(it.at.elapsed()));
         let may_retry = |it: &Failure| it.at.elapsed() >= it.retry_delay;
-        let is_recomputed = |name: &str| {
-            tables
-                .checksums
-                .get(name)
-                .is_some_and(|it| it.recomputed.is_some())
-        };
         let due = tables.states.keys().filter(|name| {
-            (age(name) >= Some(interval) || is_recomputed(name))
+            (age(name) >= Some(interval) || ddl_age(name) >= Some(DDL_DELAY))
                 && tables.is_comparable(name)
                 && self.failures.get(*name).is_none_or(may_retry)
         });
