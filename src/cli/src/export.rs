@@ -172,6 +172,7 @@ impl Export {
             writeln!(out, "{}", json!({ "exported": exported }))?;
             Ok(())
         })?;
+        reader.report_open_transactions();
         let is_to_file = self
             .output
             .as_ref()

@@ -34,6 +34,8 @@ pub(crate) struct RangeReader {
     topic: Arc<str>,
     /// Each partition's log start and end offset when the reader was created.
     bounds: BTreeMap<i32, (i64, i64)>,
+    /// The partitions in which an open transaction then hid records after the end offset.
+    blocked: Vec<i32>,
     stops: BTreeMap<i32, i64>,
     /// Whether reading continues past the stop offsets.
     follows: bool,
@@ -97,10 +99,17 @@ impl RangeReader {
                 .collect();
             block_on(client.offsets(&requested))
         };
-        let (first, end) = (
-            resolve_offsets(OffsetQuery::Earliest)?,
-            resolve_offsets(end)?,
-        );
+        let first = resolve_offsets(OffsetQuery::Earliest)?;
+        // This comes first, so that only a transaction can keep the end below it.
+        let high_watermarks = match end {
+            OffsetQuery::Latest => resolve_offsets(OffsetQuery::HighWatermark)?,
+            _ => Vec::new(),
+        };
+        let end = resolve_offsets(end)?;
+        let blocked = (indexes.iter().zip(end.iter().zip(&high_watermarks)))
+            .filter(|(_, (end, high_watermark))| end < high_watermark)
+            .map(|(index, _)| *index)
+            .collect();
         let bounds = first.into_iter().zip(end);
         let bounds = bounds.map(|(first, end)| (first.unwrap_or(0), end.unwrap_or(0)));
         let bounds: BTreeMap<i32, (i64, i64)> = indexes.iter().copied().zip(bounds).collect();
@@ -112,6 +121,7 @@ impl RangeReader {
                 .map(|(index, (_, end))| (*index, *end))
                 .collect(),
             bounds,
+            blocked,
             follows,
             skips: BTreeMap::new(),
         })
@@ -259,6 +269,23 @@ impl RangeReader {
             *left -= skipped as u64;
         }
         fetched
+    }
+
+    /// Tells the user if reading stops before records that an open transaction hides.
+    pub(crate) fn report_open_transactions(&self) {
+        let blocked = self.blocked.iter();
+        let mut blocked = blocked.filter(|index| self.stop_offset(**index) == self.bounds[index].1);
+        if let Some(index) = blocked.next() {
+            let others = match blocked.count() {
+                0 => String::new(),
+                count => format!(", and records of {}", counted(count, "other partition")),
+            };
+            notice!(
+                "open transactions hide the records of {}-{index} from offset {}{others}; see `tailwater transactions list`",
+                self.topic,
+                self.stop_offset(*index)
+            );
+        }
     }
 
     /// Returns the number of offsets that are still to be read.

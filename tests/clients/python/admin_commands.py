@@ -169,7 +169,8 @@ def transactions(cli):
     def unblocks(word, *abort, says):
         cli.run("produce", "txn", word)
         cli.run(*abort, says="--execute")
-        assert word not in cli.text("consume", "txn")
+        for command in (["consume"], ["consume", "--tail", 1], ["topics", "export"]):
+            assert word not in cli.text(*command, "txn", says="open transactions hide the records of txn-0 from offset")
         cli.run(*abort, "-y", says=says)
         wait_until("read_committed consumers advance", lambda: word in cli.text("consume", "txn"))
 

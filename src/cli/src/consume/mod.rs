@@ -411,6 +411,8 @@ impl Consume {
                 printer.out.flush()?;
             }
         }
+        printer.out.flush()?;
+        reader.report_open_transactions();
         Ok(())
     }
 
@@ -439,6 +441,8 @@ impl Consume {
             reader.resume_at_end();
             return self.read(reader, printer);
         }
+        printer.out.flush()?;
+        reader.report_open_transactions();
         Ok(())
     }
 
@@ -517,7 +521,10 @@ impl Consume {
             let mut positions = member.positions().iter();
             let at_end =
                 positions.all(|((_, index), offset)| *offset >= reader.stop_offset(*index));
-            keep_going &= self.follow || !at_end;
+            if keep_going && at_end && !self.follow {
+                reader.report_open_transactions();
+                break;
+            }
         }
         Ok(())
     }
