@@ -5,6 +5,7 @@ import os
 import pty
 import re
 import threading
+from unittest import mock
 
 import pyarrow.parquet
 import pytest
@@ -199,6 +200,8 @@ def test_apply_creates_updates_exports_and_prunes_jobs(broker, cli):
     apply(text + "    colour: red\n", status=2, says=r"cluster.yaml:\d: sink s: unknown field `colour`")
     exported = cli.text("apply", "export")
     assert "vectors.field: v" in exported
+    with mock.patch.dict(cli.environment, TAILWATER_ANALYTICS_URL=""):
+        assert "sinks" not in cli.text("apply", "export", says="jobs and connectors are not exported")
     assert apply(exported, "--diff", "--prune") == ""
     apply("sinks: {}\nindexes: {}\n", "--prune", status=1, says="--allow-destructive")
     apply("sinks: {}\nindexes: {}\n", "--prune", "--allow-destructive", says="applied 2 changes")

@@ -1,6 +1,7 @@
 """Schemas in the command line and the console."""
 import json
 import re
+from unittest import mock
 
 import pytest
 
@@ -78,3 +79,5 @@ def test_apply_registers_schemas_after_their_references(stack, cli):
     exported = cli.run("apply", "export")
     assert target.encode() in exported
     cli.run("apply", "-f", "-", stdin=exported, says="nothing was changed")
+    with mock.patch.dict(cli.environment, TAILWATER_REGISTRY_URL=""):
+        assert target not in cli.text("apply", "export", says="schemas are not exported")

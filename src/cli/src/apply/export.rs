@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 
-use tailwater_analytics_api::{AnalyticsClient, AnalyticsError, JobKind, STATE_TOPIC_PREFIX};
+use tailwater_analytics_api::{
+    AnalyticsClient, AnalyticsError, JOBS_TOPIC, JobKind, STATE_TOPIC_PREFIX,
+};
 use tailwater_client::security::{Acl, NamePattern, Permission};
 use tailwater_client::{ConfigResource, DescribedConfigs, QuotaEntity};
 use tailwater_schema::{RegistryClient, RegistryError};
@@ -19,17 +21,28 @@ use super::state::{ClusterState, fenced_broker_warnings, is_secret, managed_valu
 use super::{jobs, links, schemas, users};
 use crate::{acls, quotas};
 
-/// Prints the file. A registry that the user has not named is skipped if it fails.
+/// The default topic of the schema registry.
+const SCHEMAS_TOPIC: &str = "_schemas";
+
+/// Prints the file. `jobs` is `None` if no service was found. A registry that the user has not named is skipped if it fails.
 pub(super) fn run(
     client: &mut BlockingClient,
     registry: Option<&RegistryClient>,
     is_named: bool,
-    [sinks, indexes, transforms, views, cdc, pipelines]: [Option<JobEntries>; 6],
+    jobs: Option<[Option<JobEntries>; 6]>,
     connectors: Option<ConnectorEntries>,
     is_json: bool,
 ) -> anyhow::Result<()> {
+    let state = ClusterState::read(client, None)?;
     let schemas = match registry.map(schemas::export).transpose() {
-        Err(RegistryError::Unreachable(_)) if !is_named => None,
+        Ok(None) | Err(RegistryError::Unreachable(_)) if !is_named => {
+            if state.topics.contains_key(SCHEMAS_TOPIC) {
+                notice!(
+                    "warning: schemas are not exported; name the registry with --registry-url URL"
+                );
+            }
+            None
+        }
         Err(error) if !is_named => {
             notice!(
                 "warning: schemas are not exported: {error}; name the registry with --registry-url URL"
@@ -38,7 +51,12 @@ pub(super) fn run(
         }
         schemas => schemas?.filter(|all| !all.is_empty()),
     };
-    let state = ClusterState::read(client, None)?;
+    if jobs.is_none() && state.topics.contains_key(JOBS_TOPIC) {
+        notice!(
+            "warning: jobs and connectors are not exported; name the service with --analytics-url URL"
+        );
+    }
+    let [sinks, indexes, transforms, views, cdc, pipelines] = jobs.unwrap_or_default();
     for warning in fenced_broker_warnings(client)? {
         notice!("warning: {warning}");
     }
@@ -89,11 +107,11 @@ pub(super) fn run(
     Ok(TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?)
 }
 
-/// Returns the jobs of each kind. A service that the user has not named is skipped if it fails.
+/// Returns the jobs of each kind, or `None` if no service that runs jobs is found. A service that the user has not named is skipped if it fails.
 pub(super) fn job_sections(
     service: Option<&AnalyticsClient>,
     is_named: bool,
-) -> Result<[Option<JobEntries>; 6], AnalyticsError> {
+) -> Result<Option<[Option<JobEntries>; 6]>, AnalyticsError> {
     let sections = service.map(|service| {
         Ok([
             jobs::export(service, JobKind::Sink)?,
@@ -110,14 +128,16 @@ pub(super) fn job_sections(
     });
     match sections {
         // With status 501, the service runs no jobs.
-        None | Some(Err(AnalyticsError::Rejected { status: 501, .. })) => {}
-        Some(Err(AnalyticsError::Unreachable(_))) if !is_named => {}
-        Some(Err(error)) if !is_named => notice!(
-            "warning: jobs are not exported: {error}; name the service with --analytics-url URL"
-        ),
-        Some(sections) => return sections,
+        None | Some(Err(AnalyticsError::Rejected { status: 501, .. })) => Ok(None),
+        Some(Err(AnalyticsError::Unreachable(_))) if !is_named => Ok(None),
+        Some(Err(error)) if !is_named => {
+            notice!(
+                "warning: jobs are not exported: {error}; name the service with --analytics-url URL"
+            );
+            Ok(Some(Default::default()))
+        }
+        Some(sections) => sections.map(Some),
     }
-    Ok(Default::default())
 }
 
 fn values(resource: &ConfigResource, entries: &DescribedConfigs) -> Values {

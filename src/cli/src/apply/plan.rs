@@ -13,6 +13,7 @@ use super::file::{DEFAULT, Scalar, TopicEntry, Values};
 use super::lockout::may_lock_out;
 use super::spec::{Limits, Problem, Spec, to_path, why_ineffective};
 use super::state::{ClusterState, TopicState, managed_values};
+use super::users::is_generated;
 use crate::acls::format_acl;
 use crate::configs::is_broker_key;
 use crate::quotas::short_name;
@@ -322,7 +323,12 @@ impl Plan {
         let mut after: BTreeSet<Acl> = desired.iter().cloned().collect();
         let mut added: Vec<Acl> = after.difference(current).cloned().collect();
         let mut removed: Vec<Acl> = current.difference(&after).cloned().collect();
-        let is_kept = |acl: &mut Acl| !self.prunes || is_site(acl.principal.strip_prefix("User:"));
+        let is_kept = |acl: &mut Acl| {
+            let user = acl.principal.strip_prefix("User:");
+            !self.prunes
+                || is_site(user)
+                || acl.permission == Permission::Allow && user.is_some_and(is_generated)
+        };
         after.extend(removed.extract_if(.., is_kept));
         // The first ACL on the cluster denies everyone else, so the caller's own permission must be first to come.
         let is_callers = |acl: &Acl| {
@@ -399,6 +405,19 @@ mod tests {
         assert_eq!(steps("topics: {}", &state, true), ["delete topic old"]);
         assert!(steps("topics: {}", &state, false).is_empty());
         assert!(steps("topics:\nquotas: []", &state, true).is_empty());
+    }
+
+    #[test]
+    fn keeps_the_permissions_of_the_services() {
+        let old = spec(
+            "acls: [{principal: tailwater-services, resource: 'topic:_schemas', allow: [read], deny: [write]}]",
+        );
+        let state = ClusterState {
+            acls: old.acls.map(BTreeSet::from_iter),
+            ..ClusterState::default()
+        };
+        let expected = ["delete ACL deny User:tailwater-services write topic:_schemas"];
+        assert_eq!(steps("acls: []", &state, true), expected);
     }
 
     #[test]

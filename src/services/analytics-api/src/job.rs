@@ -10,6 +10,8 @@ use crate::{
     SourceStatus, TransformSpec, ViewSpec,
 };
 
+/// The topic with the definitions and statuses of all jobs.
+pub const JOBS_TOPIC: &str = "_tailwater_jobs";
 /// The start of the names of all state topics.
 pub const STATE_TOPIC_PREFIX: &str = "_tailwater-state-";
 

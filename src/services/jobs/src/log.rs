@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tailwater_analytics_api::JOBS_TOPIC;
 use tailwater_client::{Config, Producer, ProducerConfig, Record, Tokio};
 use tailwater_service::{KnownBrokers, create_state_topic, lock, missing_topic_permission};
 use tailwater_source::{SourceError, TopicReader, TopicSnapshot};
@@ -13,8 +14,6 @@ use uuid::Uuid;
 use crate::job_type::connect;
 use crate::{JobDirectory, JobError};
 
-/// The name of the jobs topic.
-pub(crate) const TOPIC: &str = "_tailwater_jobs";
 /// Small segments, so that heartbeats and statuses are compacted soon and a new instance has little to read.
 const TOPIC_CONFIGS: [(&str, &str); 1] = [("segment.bytes", "16777216")];
 /// Time allowed for one call, including the wait for earlier ones.
@@ -50,9 +49,9 @@ impl JobLog {
     /// Checks that the credentials may use the topic. It logs in again, because open connections outlast a password.
     pub(crate) async fn check_access(&self) -> Result<(), JobError> {
         let mut client = connect(&self.config()).await?;
-        match missing_topic_permission(&mut client, TOPIC).await? {
+        match missing_topic_permission(&mut client, JOBS_TOPIC).await? {
             Some(operation) => Err(JobError::Forbidden(format!(
-                "its Kafka user lacks {operation:?} on {TOPIC}"
+                "its Kafka user lacks {operation:?} on {JOBS_TOPIC}"
             ))),
             None => Ok(()),
         }
@@ -71,7 +70,7 @@ impl JobLog {
             Err(_) => "timed out".to_owned(),
         };
         Err(JobError::Unavailable(format!(
-            "the analytics service cannot use its topic {TOPIC}: {reason}"
+            "the analytics service cannot use its topic {JOBS_TOPIC}: {reason}"
         )))
     }
 
@@ -98,9 +97,9 @@ impl JobLog {
             // A produce request could otherwise create the topic with the broker's defaults.
             self.read(&mut clients).await?;
             if clients.reader.is_none() {
-                create_state_topic(clients.producer.client(), TOPIC, &TOPIC_CONFIGS).await?;
+                create_state_topic(clients.producer.client(), JOBS_TOPIC, &TOPIC_CONFIGS).await?;
             }
-            let topic = Arc::from(TOPIC);
+            let topic = Arc::from(JOBS_TOPIC);
             for record in records {
                 clients.producer.send(&topic, Some(0), record).await?;
             }
@@ -117,7 +116,7 @@ impl JobLog {
 
     async fn read(&self, clients: &mut LogClients) -> Result<(), JobError> {
         clients.read_at = Instant::now();
-        let topic = match TopicSnapshot::load(clients.producer.client(), TOPIC).await {
+        let topic = match TopicSnapshot::load(clients.producer.client(), JOBS_TOPIC).await {
             Err(SourceError::UnknownTopic(_)) => {
                 clients.reader = None;
                 lock(&self.jobs.state).reset(Uuid::nil());
@@ -153,7 +152,7 @@ impl JobLog {
         self.known_brokers
             .update(brokers.into_values().map(|broker| broker.addr));
         let policy = client
-            .configs(TOPIC)
+            .configs(JOBS_TOPIC)
             .await?
             .into_iter()
             .find(|entry| entry.name == "cleanup.policy");

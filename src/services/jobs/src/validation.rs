@@ -1,6 +1,6 @@
 //! The checks of a new or changed job, so that its creator sees mistakes at once.
 
-use tailwater_analytics_api::{ErrorPolicy, JobKind, JobSpec, STATE_TOPIC_PREFIX};
+use tailwater_analytics_api::{ErrorPolicy, JOBS_TOPIC, JobKind, JobSpec, STATE_TOPIC_PREFIX};
 use tailwater_client::{Client, ErrorCode, NewTopic, Tokio};
 use tailwater_security::Operation;
 use tailwater_service::{Caller, ServiceError};
@@ -10,7 +10,7 @@ use uuid::Uuid;
 use crate::dead_letters::start_producer;
 use crate::login::{OwnerLogin, needs_alter};
 use crate::processing::provision;
-use crate::{JobError, JobRuntime, log, topics};
+use crate::{JobError, JobRuntime, topics};
 
 const NAME_BYTES_MAX: usize = 100;
 /// Maximum inputs of a processor, and maximum topics that it writes to.
@@ -41,7 +41,7 @@ pub(crate) fn check_spec(runtime: &JobRuntime, spec: &JobSpec) -> Result<(), Job
     check_name(&spec.kind().to_string(), &spec.name)?;
     let written = spec.written_topics();
     let is_internal = |topic: &String| {
-        [log::TOPIC, "_schemas", "_tailwater_mqtt"].contains(&topic.as_str())
+        [JOBS_TOPIC, "_schemas", "_tailwater_mqtt"].contains(&topic.as_str())
             || topic.starts_with("__")
             || topic.starts_with(STATE_TOPIC_PREFIX)
     };
