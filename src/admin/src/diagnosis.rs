@@ -221,7 +221,7 @@ impl Evidence {
         Some(Finding::new(
             "quota",
             summary,
-            "compare `tailwater top --by client` with `tailwater quotas list`",
+            "`tailwater quotas list` shows the limits, and the users and client IDs that they apply to",
         ))
     }
 

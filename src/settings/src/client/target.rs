@@ -21,7 +21,7 @@ pub type BlockingClient = Client<Thread>;
 /// The options that select a cluster and configure the client.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Target {
-    /// Bootstrap servers [default: from --profile, $TAILWATER_BOOTSTRAP, the active profile, or localhost:9092]
+    /// Bootstrap servers [default: from -F, --profile, $TAILWATER_BOOTSTRAP, the active profile, or localhost:9092]
     #[arg(short = 'b', long, visible_aliases = ["bootstrap-server", "brokers"], alias = "broker-list", global = true, value_name = "HOST:PORT,...")]
     bootstrap: Option<String>,
     /// Client properties file, as used by Kafka's tools
