@@ -268,7 +268,7 @@ quotas: [{user: =default, client_id: default, limits: {request: 12.5}}]
     cli.run("configs", "set", "--broker", 1, f"{secret}=env:SECRET", status=0 if has_secret else 1, says="^(?!.*hunter2)")
     cli.run("configs", "set", "leader.replication.throttled.rate=1000000000")
     wait_until("the throttle is set", lambda: "leader.replication.throttled.rate" in values(cli))
-    exported = cli.text("apply", "export", says=f"omitted the secret {secret}" if has_secret else "^$")
+    exported = cli.text("apply", "export", says="^warning: schemas are not exported.*\n" + (f"omitted the secret {secret}" if has_secret else "$"))
     assert not any(word in exported for word in ("hunter2", "password", "throttled", "__consumer", "retention.hours")), exported
     assert apply(cli, exported, "--prune", says="matches") == ""
     assert apply(cli, json.dumps(cli.rows("apply", "export")), "--prune", says="matches") == ""
