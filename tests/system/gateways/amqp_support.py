@@ -55,6 +55,10 @@ class Client(BlockingConnection):
         with contextlib.suppress(ProtonException):
             self.close()
 
+    def on_transport_closed(self, event):
+        # Proton ignores this during `close`, which would then wait for a killed server until the timeout.
+        self.disconnected = event.transport.condition or "unknown"
+
     def sender(self, address, *options):
         return self.create_sender(address, name=unique("sender"), options=list(options))
 
