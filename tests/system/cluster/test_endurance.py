@@ -5,6 +5,7 @@ the disk use of all nodes.
 """
 import contextlib
 import itertools
+import json
 import os
 import signal
 import statistics
@@ -23,13 +24,13 @@ from system.harness.cluster import Cluster, Standalone
 
 DURATION_S = 60 * float(os.environ.get("ENDURANCE_MINUTES", 0))
 FAULT_INTERVAL_S, SAMPLE_INTERVAL_S = 60, 5
-MIB = 1 << 20
+KIB, MIB = 1 << 10, 1 << 20
 # These topics take enough records to reach their retention within minutes. Their values are the `--storage-mode`.
 BULK_TOPICS = {"bulk-local": "local", "bulk-hybrid": "hybrid", "bulk-diskless": "diskless"}
 BULK_RECORDS_PER_S = 50
 # A resource has levelled off if its median in the last third of the run exceeds that in the second by at most a tenth,
-# plus this amount.
-ALLOWANCES = {"memory": 8 * MIB, "descriptors": 8, "disk": 8 * MIB}
+# plus this amount. Four jobs have a worker process, and all of them may move to the sampled node.
+ALLOWANCES = {"memory": 8 * MIB, "descriptors": 8, "processes": 4, "disk": 8 * MIB, "topic size": 256 * KIB}
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(DURATION_S + 1800), pytest.mark.skipif(not DURATION_S, reason="ENDURANCE_MINUTES is not set")]
 
@@ -69,44 +70,57 @@ def thirds(values):
     return [statistics.median(values[len(values) * part // 3 : len(values) * (part + 1) // 3]) for part in range(3)]
 
 
+def worker_name(pid):
+    role = Path(f"/proc/{pid}/cmdline").read_text().rstrip("\0").split("\0")[-1]
+    return f"the {role} worker {pid}"
+
+
 class Resources:
-    """Samples of what `survivor` and its services use, and of all disks."""
+    """Samples of what `survivor` and its services use, and of all disks.
+
+    Jobs move between nodes, so each worker is compared with itself, over its own lifetime.
+    """
 
     def __init__(self, cluster, survivor):
         self.cluster, self.survivor, self.samples = cluster, survivor, defaultdict(list)
         self.services = services_process(survivor)
         self.topics = {str(it["topic_id"]): it["name"] for it in survivor.metadata()["topics"]}
-        self.disk_parts = defaultdict(list)
 
     def sample(self):
-        broker = self.survivor.process.pid
         # A worker may exit meanwhile.
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            found = {}
-            for name, directory in [("the bucket", self.cluster.work / "bucket"), *((str(it), it.data) for it in self.cluster.nodes.values())]:
-                self.disk_parts[name].append(sizes := disk_bytes(directory, self.topics))
-                found["disk", name] = sizes.total()
-            for name, pids in (("the broker", [broker]), ("the services process", [self.services]), ("its workers", process_tree(self.services)[1:])):
-                found["memory", name] = sum(map(anonymous_bytes, pids))
-                found["descriptors", name] = sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in pids)
-            found["memory", "the broker without its caches"] = found["memory", "the broker"] - self.survivor.metric("memory_used_bytes", pool="caches")
-            for key, value in found.items():
+            for key, value in (self._disk_use() | self._process_use()).items():
                 self.samples[key].append(value)
         assert services_process(self.survivor) == self.services, "the services process has exited"
 
+    def _disk_use(self):
+        found = {}
+        for owner, directory in [("the bucket", self.cluster.work / "bucket"), *((str(it), it.data) for it in self.cluster.nodes.values())]:
+            sizes = disk_bytes(directory, self.topics)
+            found["disk", owner] = sizes.total()
+            found |= {("topic size", f"{name} on {owner}"): size for name, size in sizes.items() if name.startswith("_")}
+        return found
+
+    def _process_use(self):
+        workers = {worker_name(pid): pid for pid in process_tree(self.services)[1:]}
+        found = {("processes", "the services"): 1 + len(workers)}
+        for name, pid in {"the broker": self.survivor.process.pid, "the services process": self.services, **workers}.items():
+            found["memory", name] = anonymous_bytes(pid)
+            found["descriptors", name] = len(os.listdir(f"/proc/{pid}/fd"))
+        found["memory", "the broker without its caches"] = found["memory", "the broker"] - self.survivor.metric("memory_used_bytes", pool="caches")
+        return found
+
     def check(self):
-        growing = []
+        """Checks everything that has existed for a third of the run. Saves all samples in resources.json."""
+        (self.cluster.work / "resources.json").write_text(json.dumps({" of ".join(key): values for key, values in self.samples.items()}))
+        growing, samples_min = [], len(self.samples["memory", "the broker"]) // 3
         for (resource, owner), values in sorted(self.samples.items()):
-            medians = thirds(values)
-            unit = 1 if resource == "descriptors" else MIB
-            line = f"{resource} of {owner} in each third: {', '.join(f'{it / unit:.0f}' for it in medians)}{' MiB' * (unit == MIB)}"
-            self.cluster.say(line)
-            growing += [line] * (medians[2] > medians[1] * 1.1 + ALLOWANCES[resource])
-        for owner, samples in self.disk_parts.items():
-            for part in sorted(samples[-1]):
-                medians = thirds([it[part] >> 10 for it in samples])
-                if medians[2] > medians[1] + 100:
-                    self.cluster.say(f"{part} on {owner} has grown: {', '.join(f'{it:.0f}' for it in medians)} KiB")
+            if len(values) >= samples_min:
+                medians = thirds(values)
+                unit, suffix = {"memory": (MIB, " MiB"), "disk": (MIB, " MiB"), "topic size": (KIB, " KiB")}.get(resource, (1, ""))
+                line = f"{resource} of {owner} in each third: {', '.join(f'{it / unit:.0f}' for it in medians)}{suffix}"
+                self.cluster.say(line)
+                growing += [line] * (medians[2] > medians[1] * 1.1 + ALLOWANCES[resource])
         assert not growing
 
 
@@ -131,11 +145,11 @@ def start_bulk_load(cluster, stopping):
     return check
 
 
-def shorten_internal_segments(cluster):
-    """With their default segments, these topics would take more than the run to be compacted."""
+def shorten_internal_retention(cluster):
+    """By default, these topics roll their segments after a week, and keep each transaction's marker for a day."""
     for topic in cluster.running()[0].metadata()["topics"]:
         if topic["name"][0] == "_":
-            cluster.command("configs", "set", "--topic", topic["name"], f"segment.bytes={MIB}")
+            cluster.command("configs", "set", "--topic", topic["name"], "segment.ms=120000", "delete.retention.ms=120000")
 
 
 def kill_node(cluster, workload, node):
@@ -159,7 +173,7 @@ def test_nothing_is_lost_and_resources_level_off(deploy, cleanup):
     check_bulk_load = start_bulk_load(cluster, services.stopping)
     services.start()
     workload = Workload(cluster)
-    shorten_internal_segments(cluster)
+    shorten_internal_retention(cluster)
 
     resources, end = Resources(cluster, survivor), time.monotonic() + DURATION_S
     kills = itertools.cycle(itertools.product((kill_node, kill_services), victims))
