@@ -110,9 +110,11 @@ class Resources:
         found["memory", "the broker without its caches"] = found["memory", "the broker"] - self.survivor.metric("memory_used_bytes", pool="caches")
         return found
 
-    def check(self):
-        """Checks everything that has existed for a third of the run. Saves all samples in resources.json."""
+    def save(self):
         (self.cluster.work / "resources.json").write_text(json.dumps({" of ".join(key): values for key, values in self.samples.items()}))
+
+    def check(self):
+        """Checks everything that has existed for a third of the run."""
         growing, samples_min = [], len(self.samples["memory", "the broker"]) // 3
         for (resource, owner), values in sorted(self.samples.items()):
             if len(values) >= samples_min:
@@ -184,6 +186,7 @@ def test_nothing_is_lost_and_resources_level_off(deploy, cleanup):
         for _ in range(FAULT_INTERVAL_S // SAMPLE_INTERVAL_S):
             time.sleep(SAMPLE_INTERVAL_S)
             resources.sample()
+        resources.save()
 
     replicas.restart_all(cluster)
     workload.wait_for_progress()

@@ -29,14 +29,16 @@ def kafka(services, cleanup):
 
 def mqtt(services, cleanup):
     client, events = paho.Client(paho.CallbackAPIVersion.VERSION2, "<b>thermostat"), queue.Queue()
-    client.on_subscribe = lambda *_: events.put(None)
+    client.on_subscribe = lambda *_: events.put("subscribed")
+    # Paho reconnects, but does not subscribe again.
+    client.on_disconnect = lambda *_: events.put(None)
     client.on_message = lambda _client, _data, it: events.put((it.topic.encode(), it.payload))
     client.connect("127.0.0.1", urlsplit(services.urls["mqtt"]).port)
     client.loop_start()
     cleanup.callback(client.loop_stop)
     cleanup.callback(client.disconnect)
     client.subscribe("from/#", qos=1)
-    events.get(timeout=TIMEOUT_S)
+    assert events.get(timeout=TIMEOUT_S) == "subscribed"
 
     def write(key, value):
         sent = client.publish(key.decode(), value, qos=2)
