@@ -12,6 +12,7 @@ from system.cluster import faults, replicas
 from system.cluster.rpc import IDENTIFY, rpc_frame, send_to_cluster_listener
 from system.cluster.workload import Workload
 from system.harness.cluster import VOTERS
+from system.harness.network import address
 from system.harness.node import AuthenticationFailed, Login, NamespaceNode
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -137,5 +138,6 @@ def test_secret_is_rotated_under_load(cluster):
     restart_in_turn("--cluster-secret-file", new, "--cluster-secondary-secret-file", old)
     restart_in_turn("--cluster-secret-file", new)
     check_rejected(old, 5)
-    assert not [node for node in cluster.running() if "different cluster secret" in node.log.read_text()]
+    logs = "".join(node.log.read_text() for node in cluster.running())
+    assert set(re.findall(r"peer=([\d.]+):.*different cluster secret", logs)) == {address(4), address(5)}
     replicas.finish(cluster, workload)
