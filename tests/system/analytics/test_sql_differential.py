@@ -19,6 +19,9 @@ SEED, ROUNDS = int(os.environ.get("SQL_SEED", "1")), int(os.environ.get("SQL_ROU
 NUMBER_OIDS = {psycopg.postgres.types[name].oid for name in ("int2", "int4", "int8", "float4", "float8", "numeric")}
 # A double has only one zero here.
 NEGATIVE_ZERO = re.compile(rb"-0(?![.\d])")
+TIMESTAMP = re.compile(rb"((\d{4,})-\d\d-\d\d \d\d:\d\d:\d\d)(\.\d+)?\+00")
+# PostgreSQL's to_timestamp counts microseconds in a double, which is inexact after this year.
+EXACT_YEAR_MAX = 2284
 # An integer literal has 64 bits here, and PostgreSQL has fewer functions and casts.
 ERRORS_OF_POSTGRES_ONLY = (psycopg.errors.NumericValueOutOfRange, psycopg.ProgrammingError, psycopg.NotSupportedError)
 
@@ -55,8 +58,28 @@ def is_same(expected, actual):
         # The two round quotients at different places, and use different libraries for functions of doubles.
         return math.isclose(expected, actual, rel_tol=1e-13, abs_tol=1e-18)
     if isinstance(expected, bytes) and isinstance(actual, bytes):
+        times = [TIMESTAMP.fullmatch(it) for it in (expected, actual)]
+        if all(times) and int(times[0][2]) > EXACT_YEAR_MAX:
+            return times[0][1] == times[1][1] and abs(float(times[0][3] or 0) - float(times[1][3] or 0)) < 1e-4
         return with_canonical_doubles(expected) == with_canonical_doubles(actual)
     return expected == actual
+
+
+def operands(expression):
+    """Returns the parts in parentheses."""
+    starts, found = [], []
+    for index, character in enumerate(expression):
+        if character == "(":
+            starts.append(index)
+        elif character == ")" and starts:
+            found.append(expression[starts.pop() : index + 1])
+    return found
+
+
+def skips_failing_operand(ours, oracle, expression, table, error):
+    """Returns whether PostgreSQL's `error` is that of an operand, which also fails here if it is evaluated."""
+    queries = (f"SELECT {it} FROM {table}" for it in operands(expression))
+    return any(str(evaluate(oracle, it)) == str(error) and isinstance(evaluate(ours, it), psycopg.DataError) for it in queries)
 
 
 def compare(ours, oracle, templates, depth, query):
@@ -66,7 +89,8 @@ def compare(ours, oracle, templates, depth, query):
         expression = expressions.expand(template, generator, depth)
         # One row's error would hide the others, so single rows are tried after it.
         for rows in [range(expressions.ROWS), *([row] for row in generator.sample(range(expressions.ROWS), 3))]:
-            sql = query.format(expression, expressions.table(expression, rows))
+            table = expressions.table(expression, rows)
+            sql = query.format(expression, table)
             expected = evaluate(oracle, sql)
             # As in PostgreSQL 18, a JSON null can be cast.
             if isinstance(expected, ERRORS_OF_POSTGRES_ONLY) or "cannot cast jsonb null" in str(expected):
@@ -79,13 +103,13 @@ def compare(ours, oracle, templates, depth, query):
                     refused.append(f"{sql}\n  {actual}")
                     break
                 continue
-            elif isinstance(expected, Exception) and "WHERE" in query:
-                pass  # SQL need not evaluate the operands on which a filter does not depend.
+            elif isinstance(expected, Exception) and ("WHERE" in query or skips_failing_operand(ours, oracle, expression, table, expected)):
+                pass  # SQL need not evaluate the operands on which a result does not depend.
             elif isinstance(expected, Exception) or not all(map(is_same, expected, actual)) or len(expected) != len(actual):
                 wrong.append(f"{sql}\n  expected {expected}\n  actual   {actual}")
             break
     print(*refused, sep="\n")
-    assert not wrong, "\n".join(wrong)
+    assert not wrong, "\n".join([f"SQL_SEED={SEED} SQL_ROUNDS={ROUNDS}", *wrong])
     return refused
 
 
