@@ -14,17 +14,18 @@ use std::ffi::c_int;
 pub(crate) use caching::enable_thread_cache;
 pub use caching::{BUFFER_CACHE_BYTES_DEFAULT, CachingAllocator, set_buffer_cache_limit};
 
-/// glibc's mmap threshold: allocations of at least this size are returned to the kernel when freed.
-const MMAP_THRESHOLD_BYTES: c_int = 128 * 1024;
+/// The mmap threshold of a process with shards, which cache the larger buffers themselves.
+pub(crate) const SHARD_MMAP_THRESHOLD_BYTES: c_int = 128 * 1024;
 
 /// glibc's trim threshold: the most free memory that an arena retains at its top.
 const TRIM_THRESHOLD_BYTES: c_int = 8 * 1024 * 1024;
 
-/// Sets glibc's mmap and trim thresholds, so that freed memory is returned to the kernel.
-pub(crate) fn set_malloc_thresholds() {
+/// Sets glibc's mmap and trim thresholds (mallopt(3)) for the whole process, so that freed memory is returned to the
+/// kernel. Allocations of at least `mmap_threshold_bytes` are returned as soon as they are freed.
+pub fn set_malloc_thresholds(mmap_threshold_bytes: c_int) {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     for (what, bytes) in [
-        (libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES),
+        (libc::M_MMAP_THRESHOLD, mmap_threshold_bytes),
         (libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES),
     ] {
         // SAFETY: `mallopt` takes two integers and may be called at any time.

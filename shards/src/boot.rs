@@ -324,7 +324,7 @@ where
         return Err(BootError::ShardCount(cfg.cpus.len()));
     }
     if !cfg.is_embedded {
-        crate::allocator::set_malloc_thresholds();
+        crate::allocator::set_malloc_thresholds(crate::allocator::SHARD_MMAP_THRESHOLD_BYTES);
     }
     let main: Main = Arc::new(move |id| Box::pin(main(id)));
     let candidates = match &cfg.engine {

@@ -47,7 +47,9 @@ mod worker_pool;
 mod yielding;
 
 pub use acknowledgements::{AckCounts, AckLatencyStats, record_acknowledgement};
-pub use allocator::{BUFFER_CACHE_BYTES_DEFAULT, CachingAllocator, set_buffer_cache_limit};
+pub use allocator::{
+    BUFFER_CACHE_BYTES_DEFAULT, CachingAllocator, set_buffer_cache_limit, set_malloc_thresholds,
+};
 pub use boot::{BootError, Engine, PollMode, Release, RunConfig, Running, ShardPanicked, run};
 pub use buf::{
     Arena, ArenaSlice, BLOCK_BYTES, BufferPool, DmaBuf, SharedBuf, allocation_of, footprint,

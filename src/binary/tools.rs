@@ -12,6 +12,10 @@ use super::serve::serve;
 use super::{command, finish, playground_cluster, reference, service_keys};
 use crate::catalog;
 
+/// The services' memory limit counts resident memory, so freed buffers must not stay in glibc's heap. Smaller ones, such
+/// as those of most record batches, are too frequent to map each.
+const SERVICES_MMAP_THRESHOLD_BYTES: i32 = 1 << 20;
+
 #[cfg(feature = "analytics")]
 const LOAD_TRANSFORM: Option<cli::TransformLoader> = Some(tailwater_analytics::load_transform);
 #[cfg(not(feature = "analytics"))]
@@ -95,7 +99,12 @@ pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
             Some(&nodes @ 2..) => playground_cluster::run(line(), nodes),
             _ => serve(line(), own.get_flag("playground"), own.get_flag("secure")),
         }),
-        "services" => finish(services::run(catalog(), own, tailwater_node::settings)),
+        "services" => {
+            if !own.contains_id("worker") {
+                tailwater_shards::set_malloc_thresholds(SERVICES_MMAP_THRESHOLD_BYTES);
+            }
+            finish(services::run(catalog(), own, tailwater_node::settings))
+        }
         "reference" => finish(reference::write(own)),
         "restore" => cli::finish(Restore::from_arg_matches(own)?.run()).into(),
         "quickstart" => cli::finish(Quickstart::from_arg_matches(own)?.run(service_keys())).into(),

@@ -11,6 +11,7 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from waiting import wait_until
 
 from system.analytics.indexes import ORDERS
+from system.harness.process import anonymous_bytes
 from system.harness.web import request
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
@@ -152,6 +153,17 @@ def test_rebuilds_lost_and_corrupt_indexes(service, indexes):
         for topic, build in zip(topics, builds):
             wait_until("the index is replaced", lambda: set(glob.glob(f"{build.parent}/*")) - {str(build)})
             indexes.wait_for_total(topic, "alice", 3)
+
+
+@pytest.mark.slow
+def test_memory_does_not_grow_with_each_commit(broker, service, indexes):
+    service.restart()
+    topic = indexes.indexed_topic(ORDERS)
+    before = anonymous_bytes(service.process.pid)
+    for _ in range(60):
+        broker.produce(topic, ORDERS)
+        indexes.catch_up(topic)
+    assert anonymous_bytes(service.process.pid) - before < 20 << 20
 
 
 def kill_while_indexing(broker, service, indexes, kills, configs=None):

@@ -21,6 +21,7 @@ from system.cluster import faults, replicas
 from system.cluster.services_workload import ServicesWorkload
 from system.cluster.workload import Workload, start_thread
 from system.harness.cluster import Cluster, Standalone
+from system.harness.process import anonymous_bytes
 
 DURATION_S = 60 * float(os.environ.get("ENDURANCE_MINUTES", 0))
 FAULT_INTERVAL_S, SAMPLE_INTERVAL_S = 60, 5
@@ -44,11 +45,6 @@ class SmallCluster(Cluster):
 def process_tree(pid):
     children = [int(child) for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split()]
     return [pid, *(each for child in children for each in process_tree(child))]
-
-
-def anonymous_bytes(pid):
-    status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
-    return int(status.get("RssAnon", "0").split()[0]) << 10
 
 
 def disk_bytes(directory, topics):

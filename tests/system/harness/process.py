@@ -4,11 +4,18 @@ import os
 import re
 import signal
 import subprocess
+from pathlib import Path
 
 # No check depends on speed, so this only limits how long a failing test hangs.
 TIMEOUT_S = 240
 # A command prefix that kills the process when the thread that started it exits.
 CHILD = ["setpriv", "--pdeathsig", "KILL"]
+
+
+def anonymous_bytes(pid):
+    """Returns a process's resident memory without mapped files."""
+    status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    return int(status.get("RssAnon", "0").split()[0]) << 10
 
 
 class Process:
