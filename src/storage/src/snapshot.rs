@@ -188,49 +188,46 @@ impl Log {
     pub fn open_snapshot(&self) -> LocalBoxFuture<'_, Option<SnapshotReader>> {
         Box::pin(async move {
             let shared = self.shared().ok()?;
-            let path = directory(&shared, self.topic_partition()).join(NAME);
+            let partition = self.topic_partition();
+            let path = directory(&shared, partition).join(NAME);
             let file = File::open(&path, READ_ONLY).await.ok()?;
             match self.read_header(&shared, &file, &path).await {
-                Ok(reader) => Some(reader),
-                Err(what) => {
-                    let partition = self.topic_partition();
-                    tracing::warn!(%partition, what, "ignoring invalid snapshot");
-                    file.close().await;
-                    None
-                }
+                Ok(Some(reader)) => return Some(reader),
+                Ok(None) => tracing::debug!(%partition, "ignoring outdated snapshot"),
+                Err(what) => tracing::warn!(%partition, what, "ignoring invalid snapshot"),
             }
+            file.close().await;
+            None
         })
     }
 
+    /// Returns `None` if the log has outdated the snapshot in normal operation, as it does on a follower.
     async fn read_header(
         &self,
         shared: &StorageShard,
         file: &File,
         path: &Path,
-    ) -> Result<SnapshotReader, String> {
+    ) -> Result<Option<SnapshotReader>, String> {
         let opened = SnapshotReader::open(file, path, self.topic_partition()).await;
         let (cluster_id, span, reader) = opened.map_err(|error| error.to_string())?;
         if cluster_id != shared.cluster_id {
             return Err("snapshot belongs to another cluster".to_owned());
         }
+        // Compaction may have removed a tombstone for a key that the snapshot still contains.
+        if span.from < self.log_start().max(self.cleaned_end()) {
+            return Ok(None);
+        }
         self.check(span)?;
-        Ok(reader)
+        Ok(Some(reader))
     }
 
     /// Checks that the log still matches the snapshot's range.
     fn check(&self, span: SnapshotRange) -> Result<(), &'static str> {
-        if span.from < self.log_start() {
-            return Err("snapshot is below the log start offset");
-        }
         if mutant::is(Mutant::SnapshotAheadOfLog) {
             return Ok(());
         }
         if span.upto > self.durable_offset().0 || span.from > span.upto {
             return Err("snapshot is ahead of the log");
-        }
-        // Compaction may have removed a tombstone for a key that the snapshot still contains.
-        if span.from < self.cleaned_end() {
-            return Err("log was compacted past the snapshot");
         }
         let epochs = (self.epoch_before(span.from), self.epoch_before(span.upto));
         if epochs != span.epochs {
