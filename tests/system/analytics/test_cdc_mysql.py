@@ -84,7 +84,7 @@ def test_continues_inside_a_snapshot_and_a_compressed_transaction(server, databa
     database.wait_for_failure("id=2: column day has the value 0000-00-00")
     database.sql("DELETE FROM t WHERE id = 1")
     database.command("alter", "--text-columns", database.names("t.day"))
-    assert summary(database) == "r1 d1 r2"
+    assert summary(database) == "r1 d1 r2" and "deleted with sql_log_bin=0" in database.wait(bool)["warning"]
     compress = "SET binlog_transaction_compression = 1" if server.flavor == "mysql" else "SET GLOBAL log_bin_compress = 1, GLOBAL log_bin_compress_min_len = 10"
     database.sql(f"{compress}; INSERT INTO t (id, s) VALUES (3, ''), (4, REPEAT('x', 2000000)), (5, ''); UPDATE t SET s = 'x' WHERE id = 5; TRUNCATE TABLE t")
     database.wait_for_failure("max.message.bytes")
@@ -457,7 +457,8 @@ def test_warns_of_unlogged_writes_until_a_new_snapshot(service, database):
     ("PRIMARY KEY", "ALTER TABLE t ADD m int DEFAULT 7", "t r1 r2"),
     ("PRIMARY KEY", "TRUNCATE t", "t"),
     ("", "UPDATE t SET n = NULL WHERE id = 1", "t r1 r2"),
-], ids=["swap", "undone", "delete", "key", "column", "truncate", "keyless"])
+    ("", "UPDATE t SET n = 3 - n", "t r1 r2"),
+], ids=["swap", "undone", "delete", "key", "column", "truncate", "keyless", "keyless-swap"])
 def test_auto_snapshot_repairs_writes_that_were_not_logged_during_a_pause(database, key, write, expected):
     database.sql(f"CREATE TABLE t (id int {key}, n int); INSERT INTO t VALUES (1, 1)")
     database.capture("t", "--auto-snapshot", "--verify-interval", "1s")
@@ -466,6 +467,22 @@ def test_auto_snapshot_repairs_writes_that_were_not_logged_during_a_pause(databa
     database.command("resume")
     database.compared()
     assert summary(database) == f"r1 c2 {expected}" and not database.compared()["diverged_tables"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ddl", ["TRUNCATE t; INSERT INTO t (id) VALUES (1)", "ALTER TABLE t DROP old", "ALTER TABLE t ADD new int FIRST"], ids=["truncate", "drop", "add"])
+def test_notices_a_restored_value_that_a_logged_change_has_carried_into_the_topic(database, ddl):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, old int DEFAULT 5, n int DEFAULT 0, flag int DEFAULT 0); INSERT INTO t (id) VALUES (1)")
+    database.capture("t", "--verify-interval", "1s")
+    database.sql(ddl)
+    assert not database.compared()["diverged_tables"]
+    database.sql("UPDATE t SET n = 1")
+    assert not database.compared()["diverged_tables"]
+    database.command("pause")
+    database.wait(lambda status: status["state"] == "paused")
+    database.sql("SET sql_log_bin = 0; UPDATE t SET flag = 1; SET sql_log_bin = 1; UPDATE t SET n = 2; SET sql_log_bin = 0; UPDATE t SET flag = 0")
+    database.command("resume")
+    wait_until("the job warns", lambda: "changed and restored" in database.warnings())
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::num::Wrapping;
 
 use serde::{Deserialize, Serialize};
+use twox_hash::XxHash64;
 
 use super::catalog::TableInfo;
 use super::row_hashes::{HashedChange, RowHashes};
@@ -21,9 +22,42 @@ pub(super) struct Checksum {
     keys: Sum,
     /// NULL adds nothing, so adding or dropping a column keeps the rest valid.
     columns: BTreeMap<String, Sum>,
+    #[serde(default)]
+    whole_rows: WholeRowSum,
+}
+
+/// The sum of one hash for each row. Unlike the sums of the columns, it depends on which values are in a row together.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct WholeRowSum {
+    sum: Sum,
+    /// See [`TableInfo::volatile_columns`].
+    omitted_columns: Vec<String>,
+    /// If not, as after a column was dropped, it still follows the changes but is off by an unknown constant.
+    is_calibrated: bool,
 }
 
 impl Checksum {
+    /// Returns the checksum of `table` without any rows.
+    pub(super) fn empty(table: &TableInfo) -> Self {
+        Self::omitting(table.volatile_columns.clone())
+    }
+
+    fn omitting(omitted_columns: Vec<String>) -> Self {
+        Self {
+            whole_rows: WholeRowSum {
+                sum: Sum::default(),
+                omitted_columns,
+                is_calibrated: true,
+            },
+            ..Self::default()
+        }
+    }
+
+    /// Removes all rows.
+    pub(super) fn clear(&mut self) {
+        *self = Self::omitting(std::mem::take(&mut self.whole_rows.omitted_columns));
+    }
+
     pub(super) fn apply(&mut self, definition: &Definition, change: &HashedChange) {
         for (row, sign) in [(&change.removed, -1), (&change.added, 1)] {
             if let Some(row) = row {
@@ -36,18 +70,55 @@ impl Checksum {
         let term = |hash: u64| Wrapping(hash.cast_signed()) * sign;
         self.rows += sign;
         self.keys += term(row.key);
+        let mut values = Wrapping(0);
         for (column, &hash) in definition.columns.iter().zip(&row.columns) {
             match self.columns.get_mut(&column.name) {
                 Some(sum) => *sum += term(hash),
                 None => _ = self.columns.insert(column.name.clone(), term(hash)),
             }
+            if hash != 0 && !self.whole_rows.omitted_columns.contains(&column.name) {
+                values += XxHash64::oneshot(hash, column.name.as_bytes());
+            }
         }
+        self.whole_rows.sum += term(XxHash64::oneshot(values.0, &[]));
     }
 
     /// Forgets the columns that have been dropped.
     pub(super) fn retain_columns(&mut self, definition: &Definition) {
-        self.columns
-            .retain(|name, _| definition.columns.iter().any(|it| it.name == *name));
+        let count = self.columns.len();
+        self.columns.retain(|name, _| has_column(definition, name));
+        self.whole_rows.is_calibrated &= self.columns.len() == count;
+    }
+
+    /// Returns whether its sum of whole rows can be compared with that of `table`.
+    fn covers_whole_rows(&self, table: &TableInfo) -> bool {
+        self.whole_rows.is_calibrated
+            && self.whole_rows.omitted_columns == table.volatile_columns
+            && self
+                .columns
+                .keys()
+                .all(|it| has_column(&table.definition, it))
+    }
+
+    /// Makes the sum of whole rows comparable again. `matches` are its earlier states that may be the one that `actual` shows.
+    pub(super) fn calibrate(&mut self, matches: &[&Self], actual: &Self, table: &TableInfo) {
+        if self.covers_whole_rows(table) {
+            return;
+        }
+        self.retain_columns(&table.definition);
+        let whole_rows = &mut self.whole_rows;
+        whole_rows.is_calibrated = false;
+        if whole_rows.omitted_columns != table.volatile_columns {
+            // The changes since the scan were hashed with other columns, so this takes another comparison.
+            whole_rows
+                .omitted_columns
+                .clone_from(&table.volatile_columns);
+        } else if let [first, others @ ..] = matches
+            && others.iter().all(|it| it.whole_rows == first.whole_rows)
+        {
+            whole_rows.sum += actual.whole_rows.sum - first.whole_rows.sum;
+            whole_rows.is_calibrated = true;
+        }
     }
 
     /// Describes the mismatch if the table, whose checksum is `actual`, has other keys than this one.
@@ -68,14 +139,27 @@ impl Checksum {
         let sum = |of: &Self, name: &String| of.columns.get(name).copied().unwrap_or_default();
         self.compare_keys(actual).or_else(|| {
             let names = table.definition.columns.iter().map(|it| &it.name);
-            let name = names
+            let column = names
                 .filter(|it| !table.volatile_columns.contains(it))
-                .find(|it| sum(self, it) != sum(actual, it))?;
-            Some(format!(
-                "column {name:?} has changed outside the binary log"
-            ))
+                .find(|it| sum(self, it) != sum(actual, it));
+            match column {
+                Some(name) => Some(format!(
+                    "column {name:?} has changed outside the binary log"
+                )),
+                None if self.covers_whole_rows(table) && self.whole_rows != actual.whole_rows => {
+                    Some(
+                        "values were swapped, or changed and restored, outside the binary log"
+                            .to_owned(),
+                    )
+                }
+                None => None,
+            }
         })
     }
+}
+
+fn has_column(definition: &Definition, name: &str) -> bool {
+    definition.columns.iter().any(|it| it.name == name)
 }
 
 #[cfg(test)]
@@ -117,7 +201,7 @@ mod tests {
     }
 
     fn checksum(table: &TableInfo, rows: &[&str]) -> Checksum {
-        let mut checksum = Checksum::default();
+        let mut checksum = Checksum::empty(table);
         for text in rows {
             apply(&mut checksum, table, &Change::Read(row(text)));
         }
@@ -156,6 +240,85 @@ mod tests {
                 "{rows:?}"
             );
         }
+    }
+
+    #[test]
+    fn notices_values_that_are_swapped_in_a_table_without_a_key() {
+        let mut table = table(&["a", "b"]);
+        table.definition.key.clear();
+        let logged = checksum(&table, &["1,2", "2,1"]);
+        assert!(
+            logged
+                .compare(&checksum(&table, &["2,1", "1,2"]), &table)
+                .is_none()
+        );
+        assert!(
+            logged
+                .compare(&checksum(&table, &["1,1", "2,2"]), &table)
+                .is_some()
+        );
+    }
+
+    /// Applies a logged update that has an unlogged value in the last column, and compares with the row after that was restored.
+    fn notices_restored_value(mut logged: Checksum, table: &TableInfo) -> bool {
+        assert_eq!(logged.compare(&checksum(table, &["1,1,0"]), table), None);
+        apply(
+            &mut logged,
+            table,
+            &Change::Update(Some(row("1,1,9")), row("1,2,9")),
+        );
+        logged
+            .compare(&checksum(table, &["1,2,0"]), table)
+            .is_some()
+    }
+
+    #[test]
+    fn notices_a_restored_value_that_a_logged_change_has_carried_into_the_topic() {
+        let mut table = table(&["id", "n", "flag"]);
+        assert!(notices_restored_value(checksum(&table, &["1,1,0"]), &table));
+        table.volatile_columns.push("flag".to_owned());
+        assert!(!notices_restored_value(
+            checksum(&table, &["1,1,0"]),
+            &table
+        ));
+    }
+
+    #[test]
+    fn is_calibrated_after_a_dropped_column_while_changes_continue() {
+        let mut logged = checksum(&table(&["id", "old", "n", "flag"]), &["1,5,7,0"]);
+        let (table, scanned) = (table(&["id", "n", "flag"]), logged.clone());
+        logged.retain_columns(&table.definition);
+        apply(
+            &mut logged,
+            &table,
+            &Change::Update(Some(row("1,7,0")), row("1,1,0")),
+        );
+        let actual = checksum(&table, &["1,7,0"]);
+
+        let mut ambiguous = logged.clone();
+        ambiguous.calibrate(&[&scanned, &logged], &actual, &table);
+        assert!(!notices_restored_value(ambiguous, &table));
+        logged.calibrate(&[&scanned], &actual, &table);
+        assert!(notices_restored_value(logged, &table));
+    }
+
+    #[test]
+    fn is_calibrated_after_a_version_without_the_sum_of_whole_rows() {
+        let mut table = table(&["id", "n", "flag", "now"]);
+        table.volatile_columns.push("now".to_owned());
+        let actual = checksum(&table, &["1,1,0,5"]);
+        let mut stored = serde_json::to_value(checksum(&table, &["1,1,0,4"])).unwrap();
+        stored
+            .as_object_mut()
+            .unwrap()
+            .remove("whole_rows")
+            .unwrap();
+        let mut logged: Checksum = serde_json::from_value(stored).unwrap();
+        for _ in 0..2 {
+            assert!(!notices_restored_value(logged.clone(), &table));
+            logged.calibrate(&[&logged.clone()], &actual, &table);
+        }
+        assert!(notices_restored_value(logged, &table));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use tailwater_client::Record;
 use tailwater_jobs::Outputs;
 
+use super::catalog::TableInfo;
 use super::checksum::Checksum;
 use super::row_hashes::{HashedChange, TransactionRows};
 use super::types::{Cell, Definition};
@@ -105,7 +106,7 @@ impl Checksums {
         let hashed = self.hash(name, definition, change);
         match change {
             Change::Read(_) => self.snapshot.apply(definition, &hashed),
-            Change::Truncate => self.modify(name, |it| it.checksum = Checksum::default()),
+            Change::Truncate => self.modify(name, |it| it.checksum.clear()),
             _ => self.modify(name, |it| it.checksum.apply(definition, &hashed)),
         }
     }
@@ -132,6 +133,18 @@ impl Checksums {
         self.transaction.as_mut().map(std::mem::take);
     }
 
+    /// See [`Checksum::calibrate`].
+    pub(super) fn calibrate(
+        &mut self,
+        matches: &[&Checksum],
+        actual: &Checksum,
+        table: &TableInfo,
+    ) {
+        self.modify(&table.name, |it| {
+            it.checksum.calibrate(matches, actual, table)
+        });
+    }
+
     pub(super) fn note_compared(&mut self, name: &str) {
         self.modify(name, |it| {
             (it.compared_ms, it.altered_ms) = (tailwater_service::now_ms(), None)
@@ -140,6 +153,10 @@ impl Checksums {
 
     pub(super) fn note_altered(&mut self, name: &str) {
         self.modify(name, |it| it.altered_ms = Some(tailwater_service::now_ms()));
+    }
+
+    pub(super) fn begin_snapshot(&mut self, table: &TableInfo) {
+        self.snapshot = Checksum::empty(table);
     }
 
     /// Starts a table's checksum again from the rows of the snapshot.

@@ -109,13 +109,18 @@ impl Comparison {
         match scan.result.get() {
             Some(Err(reason)) => Err(reason.clone()),
             Some(Ok(actual)) if self.has_all_candidates => {
-                let mismatches: Option<Vec<_>> = self
-                    .candidates
-                    .iter()
-                    .map(|it| it.compare(actual, &scan.table))
-                    .collect();
-                let last = mismatches.and_then(|mut it| it.pop());
-                Ok(Some(last.map_or(Outcome::Equal, Outcome::Different)))
+                let (mut matches, mut last_mismatch) = (Vec::new(), None);
+                for candidate in &self.candidates {
+                    match candidate.compare(actual, &scan.table) {
+                        None => matches.push(candidate),
+                        mismatch => last_mismatch = mismatch,
+                    }
+                }
+                if let Some(how) = last_mismatch.filter(|_| matches.is_empty()) {
+                    return Ok(Some(Outcome::Different(how)));
+                }
+                tables.checksums.calibrate(&matches, actual, &scan.table);
+                Ok(Some(Outcome::Equal))
             }
             _ => Ok(None),
         }
@@ -171,7 +176,8 @@ fn read_table(
     endpoint: &Endpoint,
     result: &Weak<ScanResult>,
 ) -> Result<Checksum> {
-    let (definition, mut checksum) = (snapshot.tables[0].definition.clone(), Checksum::default());
+    let table = &snapshot.tables[0];
+    let (definition, mut checksum) = (table.definition.clone(), Checksum::empty(table));
     let mut probe = Connection::open(endpoint)?;
     probe.execute("SET lock_wait_timeout = 1")?;
     loop {

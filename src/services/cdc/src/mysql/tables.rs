@@ -486,6 +486,15 @@ impl Tables {
             _ => {}
         }
         self.snapshot_notice = cause;
+        self.checksums.begin_snapshot(table);
+        if stage == Stage::Partial && !truncates && settings(&self.spec).verify_interval().is_some()
+        {
+            self.warning = Some(format!(
+                "the snapshot of {name} was interrupted, so the job cannot tell whether rows were deleted with sql_log_bin=0 before it started again; \
+                 only if that is possible, run `tailwater cdc snapshot {} {name}`",
+                self.spec.name
+            ));
+        }
         // Otherwise all changes are still written, also if the snapshot is interrupted.
         if truncates || stage == Stage::Pending {
             self.set_stage(name, Stage::Partial);
