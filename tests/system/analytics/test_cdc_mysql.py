@@ -84,7 +84,9 @@ def test_continues_inside_a_snapshot_and_a_compressed_transaction(server, databa
     database.wait_for_failure("id=2: column day has the value 0000-00-00")
     database.sql("DELETE FROM t WHERE id = 1")
     database.command("alter", "--text-columns", database.names("t.day"))
-    assert summary(database) == "r1 d1 r2" and "deleted with sql_log_bin=0" in database.wait(bool)["warning"]
+    assert summary(database) == "r1 d1 r2" and "deleted with sql_log_bin=0" in database.warnings()
+    database.command("alter", "--verify-interval", "1s")
+    assert not database.compared()["diverged_tables"] and "interrupted" not in database.warnings()
     compress = "SET binlog_transaction_compression = 1" if server.flavor == "mysql" else "SET GLOBAL log_bin_compress = 1, GLOBAL log_bin_compress_min_len = 10"
     database.sql(f"{compress}; INSERT INTO t (id, s) VALUES (3, ''), (4, REPEAT('x', 2000000)), (5, ''); UPDATE t SET s = 'x' WHERE id = 5; TRUNCATE TABLE t")
     database.wait_for_failure("max.message.bytes")

@@ -90,19 +90,24 @@ impl Checksum {
         self.whole_rows.is_calibrated &= self.columns.len() == count;
     }
 
+    fn has_dropped_column(&self, table: &TableInfo) -> bool {
+        self.columns
+            .keys()
+            .any(|it| !has_column(&table.definition, it))
+    }
+
     /// Returns whether its sum of whole rows can be compared with that of `table`.
     fn covers_whole_rows(&self, table: &TableInfo) -> bool {
         self.whole_rows.is_calibrated
             && self.whole_rows.omitted_columns == table.volatile_columns
-            && self
-                .columns
-                .keys()
-                .all(|it| has_column(&table.definition, it))
+            && !self.has_dropped_column(table)
     }
 
     /// Makes the sum of whole rows comparable again. `matches` are its earlier states that may be the one that `actual` shows.
     pub(super) fn calibrate(&mut self, matches: &[&Self], actual: &Self, table: &TableInfo) {
-        if self.covers_whole_rows(table) {
+        // The scan can already lack a column that the changes since then still had.
+        let is_behind_ddl = self.has_dropped_column(table) && !matches.contains(&&*self);
+        if is_behind_ddl || self.covers_whole_rows(table) {
             return;
         }
         self.retain_columns(&table.definition);

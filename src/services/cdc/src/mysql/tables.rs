@@ -47,6 +47,9 @@ pub(super) struct TableState {
     auto_increment: Option<String>,
     /// How it has differed from its checksum. The topic may stay wrong even if they agree again, so only a TRUNCATE clears this.
     pub(super) mismatch: Option<String>,
+    /// Whether its last snapshot has followed an interrupted one, whose rows no checksum covers. The next comparison clears this.
+    #[serde(default)]
+    pub(super) was_interrupted: bool,
 }
 
 impl TableState {
@@ -61,6 +64,7 @@ impl TableState {
             altered_columns: BTreeSet::new(),
             auto_increment: None,
             mismatch: None,
+            was_interrupted: false,
         }
     }
 
@@ -250,6 +254,22 @@ impl Tables {
         status.diverged_tables += warnings.len();
         status.warnings.extend(self.snapshot_notice.clone());
         status.warnings.extend(warnings.into_values());
+        if settings(&self.spec).verify_interval().is_some() {
+            let interrupted = self.states.iter().filter(|it| it.1.was_interrupted);
+            status
+                .warnings
+                .extend(interrupted.map(|it| self.interruption_warning(it.0, outputs)));
+        }
+    }
+
+    fn interruption_warning(&self, name: &str, outputs: &Outputs) -> String {
+        let remedy = match self.check_truncate(name, outputs) {
+            Ok(()) => format!("run `tailwater cdc snapshot {} {name}`", self.spec.name),
+            Err(reason) => format!("its topic needs a TRUNCATE, but {reason}"),
+        };
+        format!(
+            "the snapshot of {name} was interrupted and repeated, which needs no action unless rows were deleted with sql_log_bin=0 in between; in that case {remedy}"
+        )
     }
 
     /// Fails if a divergence stops the job.
@@ -487,14 +507,7 @@ impl Tables {
         }
         self.snapshot_notice = cause;
         self.checksums.begin_snapshot(table);
-        if stage == Stage::Partial && !truncates && settings(&self.spec).verify_interval().is_some()
-        {
-            self.warning = Some(format!(
-                "the snapshot of {name} was interrupted, so the job cannot tell whether rows were deleted with sql_log_bin=0 before it started again; \
-                 only if that is possible, run `tailwater cdc snapshot {} {name}`",
-                self.spec.name
-            ));
-        }
+        self.state(name).was_interrupted = stage == Stage::Partial && !truncates;
         // Otherwise all changes are still written, also if the snapshot is interrupted.
         if truncates || stage == Stage::Pending {
             self.set_stage(name, Stage::Partial);

@@ -90,6 +90,7 @@ impl Verifier {
             Outcome::Different(_) => return self.running = Some(Comparison::new(name, true)),
         }
         tables.checksums.note_compared(&name);
+        tables.state(&name).was_interrupted = false;
     }
 
     /// Returns the table that is most overdue, and forgets the failures of those that have been read since.
