@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::IndexSpec;
 use tailwater_service::lock;
 use tailwater_source::{Fingerprints, Offsets};
-use tantivy::directory::META_LOCK;
+use tantivy::directory::{META_LOCK, MmapDirectory};
 use tantivy::index::SegmentComponent::{
     Delete, FastFields, FieldNorms, Positions, Postings, Store, Terms,
 };
@@ -66,6 +66,8 @@ type VerifiedFiles = BTreeMap<PathBuf, (u64, SystemTime)>;
 /// An open index, which its writer shares with searches. Its methods block.
 pub(crate) struct TopicIndex {
     path: PathBuf,
+    /// The one that `index` uses.
+    directory: MmapDirectory,
     index: Index,
     reader: IndexReader,
     commit: Mutex<Arc<CommitPayload>>,
@@ -85,23 +87,22 @@ impl TopicIndex {
             docstore_compress_dedicated_thread: false,
             ..IndexSettings::default()
         };
-        let index = Index::builder()
-            .schema(FIELDS.schema.clone())
-            .settings(settings)
-            .create_in_dir(&path)?;
+        let directory = MmapDirectory::open(&path).map_err(TantivyError::from)?;
+        let index = Index::create(directory.clone(), FIELDS.schema.clone(), settings)?;
         let commit = CommitPayload {
             format_version: FORMAT_VERSION,
             identity,
             ..CommitPayload::default()
         };
-        let created = Self::new(path, index, commit.clone(), VerifiedFiles::new())?;
+        let created = Self::new(path, directory, index, commit.clone(), VerifiedFiles::new())?;
         created.commit(&mut created.writer()?, &commit)?;
         Ok(created)
     }
 
     /// Opens an index after verifying all its checksums.
     pub(crate) fn open(path: PathBuf) -> Result<Self> {
-        let index = Index::open_in_dir(&path)?;
+        let directory = MmapDirectory::open(&path).map_err(TantivyError::from)?;
+        let index = Index::open(directory.clone())?;
         let commit =
             serde_json::from_str::<CommitPayload>(&index.load_metas()?.payload.unwrap_or_default());
         let commit = commit.ok().filter(|commit| {
@@ -109,11 +110,12 @@ impl TopicIndex {
         });
         let commit = commit.ok_or_else(|| SearchError::Corrupt("unknown format".to_owned()))?;
         let verified = verify_files(&path, &index, &VerifiedFiles::new(), true)?;
-        Self::new(path, index, commit, verified)
+        Self::new(path, directory, index, commit, verified)
     }
 
     fn new(
         path: PathBuf,
+        directory: MmapDirectory,
         index: Index,
         commit: CommitPayload,
         verified: VerifiedFiles,
@@ -124,6 +126,7 @@ impl TopicIndex {
         index.tokenizers().register(STEM_TOKENIZER, stem_analyzer());
         Ok(Self {
             path,
+            directory,
             reader: index
                 .reader_builder()
                 .reload_policy(ReloadPolicy::Manual)
@@ -193,6 +196,8 @@ impl TopicIndex {
         if current != *verified {
             self.reader.reload()?;
             *verified = current;
+            // Tantivy keeps an entry for every file that it has ever mapped, and only this call removes those of closed ones.
+            self.directory.get_cache_info();
         }
         Ok(())
     }
