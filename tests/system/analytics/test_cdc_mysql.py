@@ -87,6 +87,7 @@ def test_continues_inside_a_snapshot_and_a_compressed_transaction(server, databa
     assert summary(database) == "r1 d1 r2" and "deleted with sql_log_bin=0" in database.warnings()
     database.command("alter", "--verify-interval", "1s")
     assert not database.compared()["diverged_tables"] and "interrupted" not in database.warnings()
+    assert "interrupted" in database.wait(bool)["warning"]
     compress = "SET binlog_transaction_compression = 1" if server.flavor == "mysql" else "SET GLOBAL log_bin_compress = 1, GLOBAL log_bin_compress_min_len = 10"
     database.sql(f"{compress}; INSERT INTO t (id, s) VALUES (3, ''), (4, REPEAT('x', 2000000)), (5, ''); UPDATE t SET s = 'x' WHERE id = 5; TRUNCATE TABLE t")
     database.wait_for_failure("max.message.bytes")
@@ -484,7 +485,43 @@ def test_notices_a_restored_value_that_a_logged_change_has_carried_into_the_topi
     database.wait(lambda status: status["state"] == "paused")
     database.sql("SET sql_log_bin = 0; UPDATE t SET flag = 1; SET sql_log_bin = 1; UPDATE t SET n = 2; SET sql_log_bin = 0; UPDATE t SET flag = 0")
     database.command("resume")
-    wait_until("the job warns", lambda: "changed and restored" in database.warnings())
+    wait_until("the job warns", lambda: "other combinations" in database.warnings())
+
+
+@pytest.mark.slow
+def test_swap_that_is_logged_but_not_yet_visible_after_a_dropped_column_is_no_mismatch(server, database, cleanup):
+    if server.flavor != "mariadb":
+        pytest.skip("MySQL needs a plugin to delay a commit")
+    database.sql("CREATE TABLE t (id int, n int, old int); INSERT INTO t VALUES (1, 1, 5), (2, 2, 5)")
+    database.capture("t", "--verify-interval", "1s")
+    database.command("pause")
+    database.wait(lambda status: status["state"] == "paused")
+    cleanup.callback(database.sql, "SET GLOBAL rpl_semi_sync_master_enabled = 0")
+    database.sql("ALTER TABLE t DROP old; SET GLOBAL rpl_semi_sync_master_wait_point = AFTER_SYNC, GLOBAL rpl_semi_sync_master_timeout = 7000, GLOBAL rpl_semi_sync_master_enabled = 1")
+    with ThreadPoolExecutor() as pool:
+        swap = pool.submit(database.sql, "UPDATE t SET n = 3 - n")
+        wait_until("the commit waits for a replica", lambda: swap.done() or database.sql("SELECT 1 FROM information_schema.processlist WHERE state LIKE '%semi-sync%'"))
+        database.command("resume")
+        swap.result()
+    assert not database.compared()["diverged_tables"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("column", ["old", "volatile"])
+def test_first_comparison_after_a_dropped_column_prepares_the_next_for_swaps(database, column):
+    database.sql("CREATE TABLE t (id int, n int, old int, at timestamp NULL, volatile date AS (date(at)) VIRTUAL); INSERT INTO t (id, n) VALUES (1, 1), (2, 2), (3, 1), (4, 2)")
+    database.capture("t")
+    now_ms = time.time() * 1000
+    database.sql(f"ALTER TABLE t DROP {column}")
+
+    def swap_with_logging(status):
+        database.sql("UPDATE t SET n = 3 - n WHERE id > 2")
+        return (status["source"].get("compared_ms") or 0) > now_ms
+
+    database.wait(swap_with_logging)
+    database.sql("SET sql_log_bin = 0; UPDATE t SET n = 3 - n WHERE id < 3")
+    database.command("alter", "--verify-interval", "1s")
+    wait_until("the job warns", lambda: "other combinations" in database.warnings())
 
 
 @pytest.mark.slow

@@ -97,33 +97,27 @@ impl Checksum {
     }
 
     /// Returns whether its sum of whole rows can be compared with that of `table`.
-    fn covers_whole_rows(&self, table: &TableInfo) -> bool {
+    pub(super) fn covers_whole_rows(&self, table: &TableInfo) -> bool {
         self.whole_rows.is_calibrated
             && self.whole_rows.omitted_columns == table.volatile_columns
             && !self.has_dropped_column(table)
     }
 
-    /// Makes the sum of whole rows comparable again. `matches` are its earlier states that may be the one that `actual` shows.
-    pub(super) fn calibrate(&mut self, matches: &[&Self], actual: &Self, table: &TableInfo) {
+    /// Makes the sum of whole rows comparable again, if it can. `scanned` is its earlier state at the point of `actual`.
+    pub(super) fn calibrate(&mut self, scanned: &Self, actual: &Self, table: &TableInfo) {
         // The scan can already lack a column that the changes since then still had.
-        let is_behind_ddl = self.has_dropped_column(table) && !matches.contains(&&*self);
+        let is_behind_ddl = self.has_dropped_column(table) && self != scanned;
         if is_behind_ddl || self.covers_whole_rows(table) {
             return;
         }
         self.retain_columns(&table.definition);
         let whole_rows = &mut self.whole_rows;
-        whole_rows.is_calibrated = false;
-        if whole_rows.omitted_columns != table.volatile_columns {
-            // The changes since the scan were hashed with other columns, so this takes another comparison.
-            whole_rows
-                .omitted_columns
-                .clone_from(&table.volatile_columns);
-        } else if let [first, others @ ..] = matches
-            && others.iter().all(|it| it.whole_rows == first.whole_rows)
-        {
-            whole_rows.sum += actual.whole_rows.sum - first.whole_rows.sum;
-            whole_rows.is_calibrated = true;
-        }
+        whole_rows.sum += actual.whole_rows.sum - scanned.whole_rows.sum;
+        // Otherwise the changes since the scan were hashed with other columns, and it takes another comparison.
+        whole_rows.is_calibrated = whole_rows.omitted_columns == table.volatile_columns;
+        whole_rows
+            .omitted_columns
+            .clone_from(&table.volatile_columns);
     }
 
     /// Describes the mismatch if the table, whose checksum is `actual`, has other keys than this one.
@@ -153,7 +147,7 @@ impl Checksum {
                 )),
                 None if self.covers_whole_rows(table) && self.whole_rows != actual.whole_rows => {
                     Some(
-                        "values were swapped, or changed and restored, outside the binary log"
+                        "the rows have other combinations of values than in the binary log"
                             .to_owned(),
                     )
                 }
@@ -299,11 +293,8 @@ mod tests {
             &Change::Update(Some(row("1,7,0")), row("1,1,0")),
         );
         let actual = checksum(&table, &["1,7,0"]);
-
-        let mut ambiguous = logged.clone();
-        ambiguous.calibrate(&[&scanned, &logged], &actual, &table);
-        assert!(!notices_restored_value(ambiguous, &table));
-        logged.calibrate(&[&scanned], &actual, &table);
+        assert!(!notices_restored_value(logged.clone(), &table));
+        logged.calibrate(&scanned, &actual, &table);
         assert!(notices_restored_value(logged, &table));
     }
 
@@ -321,7 +312,7 @@ mod tests {
         let mut logged: Checksum = serde_json::from_value(stored).unwrap();
         for _ in 0..2 {
             assert!(!notices_restored_value(logged.clone(), &table));
-            logged.calibrate(&[&logged.clone()], &actual, &table);
+            logged.calibrate(&logged.clone(), &actual, &table);
         }
         assert!(notices_restored_value(logged, &table));
     }

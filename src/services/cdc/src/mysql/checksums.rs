@@ -134,14 +134,9 @@ impl Checksums {
     }
 
     /// See [`Checksum::calibrate`].
-    pub(super) fn calibrate(
-        &mut self,
-        matches: &[&Checksum],
-        actual: &Checksum,
-        table: &TableInfo,
-    ) {
+    pub(super) fn calibrate(&mut self, scanned: &Checksum, actual: &Checksum, table: &TableInfo) {
         self.modify(&table.name, |it| {
-            it.checksum.calibrate(matches, actual, table)
+            it.checksum.calibrate(scanned, actual, table)
         });
     }
 

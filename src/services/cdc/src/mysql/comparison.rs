@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::catalog::TableInfo;
 use super::checksum::Checksum;
+use super::checksums::Checksums;
 use super::connection::{Connection, cells, failed};
 use super::locks::Locking;
 use super::position::{Coordinates, Position};
@@ -42,15 +43,26 @@ struct Scan {
 
 pub(super) enum Outcome {
     Equal,
+    /// The columns are equal, but the sum of whole rows needs an exact comparison before it can be used again.
+    Uncalibrated,
     /// The table differs in this way. Unless the comparison was exact, a race may be the cause.
     Different(String),
+}
+
+/// The reason for a comparison. All but `Check` are exact: they find the snapshot's point, with the locks that this needs.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Purpose {
+    Check,
+    /// A check has found a difference.
+    Confirm,
+    /// A check has ended with [`Outcome::Uncalibrated`].
+    Calibrate,
 }
 
 pub(super) struct Comparison {
     /// `DATABASE.TABLE`.
     pub(super) name: String,
-    /// Whether it finds the snapshot's exact point, with the locks that this needs.
-    pub(super) is_exact: bool,
+    pub(super) purpose: Purpose,
     pub(super) started: Instant,
     /// The earliest point in the log that the scan can show, once it is known.
     start: Option<Coordinates>,
@@ -61,16 +73,20 @@ pub(super) struct Comparison {
 }
 
 impl Comparison {
-    pub(super) fn new(name: String, is_exact: bool) -> Self {
+    pub(super) fn new(name: String, purpose: Purpose) -> Self {
         Self {
             name,
-            is_exact,
+            purpose,
             started: Instant::now(),
             start: None,
             scan: None,
             candidates: VecDeque::new(),
             has_all_candidates: false,
         }
+    }
+
+    pub(super) fn is_exact(&self) -> bool {
+        self.purpose != Purpose::Check
     }
 
     /// Notes the table's checksum at a position. It must be called after each transaction.
@@ -108,21 +124,29 @@ impl Comparison {
         };
         match scan.result.get() {
             Some(Err(reason)) => Err(reason.clone()),
-            Some(Ok(actual)) if self.has_all_candidates => {
-                let (mut matches, mut last_mismatch) = (Vec::new(), None);
-                for candidate in &self.candidates {
-                    match candidate.compare(actual, &scan.table) {
-                        None => matches.push(candidate),
-                        mismatch => last_mismatch = mismatch,
-                    }
-                }
-                if let Some(how) = last_mismatch.filter(|_| matches.is_empty()) {
-                    return Ok(Some(Outcome::Different(how)));
-                }
-                tables.checksums.calibrate(&matches, actual, &scan.table);
-                Ok(Some(Outcome::Equal))
-            }
+            Some(Ok(actual)) if self.has_all_candidates => Ok(Some(self.conclude(
+                actual,
+                &scan.table,
+                &mut tables.checksums,
+            ))),
             _ => Ok(None),
+        }
+    }
+
+    /// Compares the candidates with the scanned table, and calibrates its checksum if one is certain to be of the same point.
+    fn conclude(&self, actual: &Checksum, table: &TableInfo, checksums: &mut Checksums) -> Outcome {
+        let mismatch = |it: &Checksum| it.compare(actual, table);
+        let Some(scanned) = self.candidates.iter().rfind(|it| mismatch(it).is_none()) else {
+            let last = self.candidates.back().and_then(mismatch);
+            return last.map_or(Outcome::Equal, Outcome::Different);
+        };
+        // Without a key, the columns also match at a point where the same values were in other rows.
+        if self.is_exact() || !table.definition.key.is_empty() {
+            checksums.calibrate(scanned, actual, table);
+        }
+        match checksums.get(&self.name) {
+            Some(it) if !it.checksum.covers_whole_rows(table) => Outcome::Uncalibrated,
+            _ => Outcome::Equal,
         }
     }
 
@@ -133,7 +157,7 @@ impl Comparison {
         tables: &mut Tables,
         position: &Position,
     ) -> Result<()> {
-        let locking = match self.is_exact {
+        let locking = match self.is_exact() {
             true => Locking::Tables,
             false if self.start.is_none() => {
                 self.start = server::files(&mut tables.control)?.pop();
@@ -148,7 +172,7 @@ impl Comparison {
             return Err(failed("connections reach different servers"));
         } else if !tables.has_same_key(&snapshot.tables[0]) {
             return Err(failed("the table has another key than its topic"));
-        } else if self.is_exact {
+        } else if self.is_exact() {
             if snapshot.is_behind(position) {
                 return Ok(());
             }

@@ -210,7 +210,7 @@ pub(crate) fn log_status(endpoint: &Endpoint, status: &mut SourceStatus) -> Resu
     }
     if variables.get("sync_binlog") != "1" {
         status.warnings.push(
-            "sync_binlog is not 1, so the job needs a new snapshot if the server loses power"
+            "sync_binlog is not 1, so the job needs a new snapshot if the database server loses power; SET GLOBAL sync_binlog = 1 prevents that"
                 .to_owned(),
         );
     }

@@ -47,7 +47,7 @@ pub(super) struct TableState {
     auto_increment: Option<String>,
     /// How it has differed from its checksum. The topic may stay wrong even if they agree again, so only a TRUNCATE clears this.
     pub(super) mismatch: Option<String>,
-    /// Whether its last snapshot has followed an interrupted one, whose rows no checksum covers. The next comparison clears this.
+    /// Whether its last snapshot has followed an interrupted one, whose rows no checksum covers. The next comparison moves this to the last warning.
     #[serde(default)]
     pub(super) was_interrupted: bool,
 }

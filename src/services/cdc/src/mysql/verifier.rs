@@ -1,14 +1,14 @@
 //! The search for changes of rows that are not in the log: writes with `sql_log_bin=0`, and side effects of DDL.
 //!
 //! One table at a time is compared with its checksum. A difference counts once an exact comparison has confirmed it, so a healthy
-//! table is normally never locked. A comparison that fails is a warning, and never stops the job.
+//! table is normally never locked, except to calibrate its checksum. A comparison that fails is a warning, and never stops the job.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use tailwater_analytics_api::{JobSpec, SourceStatus};
 
-use super::comparison::{Comparison, Outcome};
+use super::comparison::{Comparison, Outcome, Purpose};
 use super::position::Position;
 use super::tables::Tables;
 use crate::endpoint::Endpoint;
@@ -70,9 +70,15 @@ impl Verifier {
             return;
         };
         let running = self.running.take();
-        let Some(mut comparison) = running
-            .filter(|it| tables.is_comparable(&it.name))
-            .or_else(|| Some(Comparison::new(self.next_due(tables, interval)?, false)))
+        let Some(mut comparison) =
+            running
+                .filter(|it| tables.is_comparable(&it.name))
+                .or_else(|| {
+                    Some(Comparison::new(
+                        self.next_due(tables, interval)?,
+                        Purpose::Check,
+                    ))
+                })
         else {
             return;
         };
@@ -82,15 +88,22 @@ impl Verifier {
             Err(reason) => return self.fail(comparison, reason, interval),
         };
         let name = comparison.name;
-        match outcome {
-            Outcome::Equal => {}
-            Outcome::Different(how) if comparison.is_exact => {
-                tables.state(&name).mismatch = Some(how)
+        match (outcome, comparison.purpose) {
+            (Outcome::Different(_), Purpose::Check) => {
+                return self.running = Some(Comparison::new(name, Purpose::Confirm));
             }
-            Outcome::Different(_) => return self.running = Some(Comparison::new(name, true)),
+            (Outcome::Different(how), _) => tables.state(&name).mismatch = Some(how),
+            (Outcome::Uncalibrated, _) => {
+                return self.running = Some(Comparison::new(name, Purpose::Calibrate));
+            }
+            (Outcome::Equal, _) => {}
         }
         tables.checksums.note_compared(&name);
-        tables.state(&name).was_interrupted = false;
+        if std::mem::take(&mut tables.state(&name).was_interrupted) {
+            tables.warning = Some(format!(
+                "the snapshot of {name} was interrupted and repeated, and no comparison can notice rows that were deleted with sql_log_bin=0 in between"
+            ));
+        }
     }
 
     /// Returns the table that is most overdue, and forgets the failures of those that have been read since.
@@ -123,7 +136,8 @@ impl Verifier {
                 .max(RETRY_DELAY_MIN)
                 .max(comparison.started.elapsed()),
             reason,
-            is_suspected: comparison.is_exact || last.is_some_and(|it| it.is_suspected),
+            is_suspected: comparison.purpose == Purpose::Confirm
+                || last.is_some_and(|it| it.is_suspected),
         };
         self.failures.insert(comparison.name, failure);
     }
