@@ -35,3 +35,13 @@ pub fn set_malloc_thresholds(mmap_threshold_bytes: c_int) {
         }
     }
 }
+
+/// Returns the free pages inside glibc's arenas to the kernel (malloc_trim(3)). By itself, glibc returns only those at the
+/// top of an arena. This locks each arena in turn, so a process with shards must not call it.
+pub fn trim_malloc_arenas() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    // SAFETY: `malloc_trim` takes an integer and may be called at any time.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}

@@ -49,6 +49,7 @@ mod yielding;
 pub use acknowledgements::{AckCounts, AckLatencyStats, record_acknowledgement};
 pub use allocator::{
     BUFFER_CACHE_BYTES_DEFAULT, CachingAllocator, set_buffer_cache_limit, set_malloc_thresholds,
+    trim_malloc_arenas,
 };
 pub use boot::{BootError, Engine, PollMode, Release, RunConfig, Running, ShardPanicked, run};
 pub use buf::{

@@ -1,6 +1,7 @@
 //! The editions with the `tools` feature, which adds the client commands, the playground and the services.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Args as _, Command, FromArgMatches as _, value_parser};
 use tailwater_cli::{self as cli, Confirmation, canonical_arguments};
@@ -15,6 +16,8 @@ use crate::catalog;
 /// The services' memory limit counts resident memory, so freed buffers must not stay in glibc's heap. Smaller ones, such
 /// as those of most record batches, are too frequent to map each.
 const SERVICES_MMAP_THRESHOLD_BYTES: i32 = 1 << 20;
+/// How often the pages of those smaller buffers are returned.
+const SERVICES_TRIM_INTERVAL: Duration = Duration::from_secs(10);
 
 #[cfg(feature = "analytics")]
 const LOAD_TRANSFORM: Option<cli::TransformLoader> = Some(tailwater_analytics::load_transform);
@@ -101,7 +104,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
         }),
         "services" => {
             if !own.contains_id("worker") {
-                tailwater_shards::set_malloc_thresholds(SERVICES_MMAP_THRESHOLD_BYTES);
+                keep_returning_freed_memory();
             }
             finish(services::run(catalog(), own, tailwater_node::settings))
         }
@@ -110,6 +113,17 @@ pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
         "quickstart" => cli::finish(Quickstart::from_arg_matches(own)?.run(service_keys())).into(),
         _ => cli::run(matches, with_shell_commands, LOAD_TRANSFORM)?.into(),
     })
+}
+
+/// Keeps the resident memory of the services process close to what it has allocated.
+fn keep_returning_freed_memory() {
+    tailwater_shards::set_malloc_thresholds(SERVICES_MMAP_THRESHOLD_BYTES);
+    std::thread::spawn(|| {
+        loop {
+            std::thread::sleep(SERVICES_TRIM_INTERVAL);
+            tailwater_shards::trim_malloc_arenas();
+        }
+    });
 }
 
 #[cfg(test)]

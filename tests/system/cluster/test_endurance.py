@@ -29,9 +29,10 @@ KIB, MIB = 1 << 10, 1 << 20
 # These topics take enough records to reach their retention within minutes. Their values are the `--storage-mode`.
 BULK_TOPICS = {"bulk-local": "local", "bulk-hybrid": "hybrid", "bulk-diskless": "diskless"}
 BULK_RECORDS_PER_S = 50
-# A resource has levelled off if its median in the last third of the run exceeds that in the second by at most a tenth,
-# plus this amount. Four jobs have a worker process, and all of them may move to the sampled node.
-ALLOWANCES = {"memory": 8 * MIB, "descriptors": 8, "processes": 4, "disk": 8 * MIB, "topic size": 256 * KIB}
+# A resource has levelled off if its median in the last third of the run exceeds that in the second by at most this share
+# plus this amount. Four jobs have a worker process, and all of them may move to the sampled node. The broker's latency
+# history grows by up to 8 MiB during its first hour.
+ALLOWANCES = {"memory": (0.05, 2 * MIB), "descriptors": (0.1, 8), "processes": (0, 4), "disk": (0.1, 8 * MIB), "topic size": (0.1, 256 * KIB)}
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(DURATION_S + 1800), pytest.mark.skipif(not DURATION_S, reason="ENDURANCE_MINUTES is not set")]
 
@@ -118,7 +119,8 @@ class Resources:
                 unit, suffix = {"memory": (MIB, " MiB"), "disk": (MIB, " MiB"), "topic size": (KIB, " KiB")}.get(resource, (1, ""))
                 line = f"{resource} of {owner} in each third: {', '.join(f'{it / unit:.0f}' for it in medians)}{suffix}"
                 self.cluster.say(line)
-                growing += [line] * (medians[2] > medians[1] * 1.1 + ALLOWANCES[resource])
+                share, amount = ALLOWANCES[resource]
+                growing += [line] * (medians[2] > medians[1] * (1 + share) + amount)
         assert not growing
 
 

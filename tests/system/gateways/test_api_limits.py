@@ -9,6 +9,7 @@ import h2.events
 import pytest
 
 from system.gateways.api_clients import Graphql, Grpc, Http2, framed, metric, pb
+from system.harness.process import anonymous_bytes
 from system.harness.services import ServicesProcess
 from system.harness.web import authority, request
 
@@ -115,6 +116,20 @@ def test_idle_connections_are_evicted(broker, services, cleanup, name, per_addre
         fill(2 + host)
     # An evicted connection counts until its task has ended.
     assert metric(services, name, "connections") < total + 100
+
+
+@pytest.mark.slow
+def test_memory_of_closed_connections_returns_to_the_kernel(broker, services, cleanup):
+    address, pid = authority(services.urls["graphql"]).split(":"), services.process.pid
+    before = anonymous_bytes(pid)
+    with contextlib.ExitStack() as senders:
+        for _ in range(400):
+            senders.enter_context(create_connection(address)).sendall(b"GET /health HTTP/1.1\r\nX: " + b"x" * 50_000)
+            # These stay open, so the freed buffers are not at the top of the heap.
+            cleanup.enter_context(create_connection(address))
+        broker.wait("the headers are read", lambda: anonymous_bytes(pid) > before + (20 << 20))
+        peak = anonymous_bytes(pid)
+    broker.wait("half of the memory is returned", lambda: anonymous_bytes(pid) < (before + peak) / 2)
 
 
 @pytest.mark.slow

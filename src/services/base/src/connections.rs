@@ -12,6 +12,10 @@ use tokio::time::Instant;
 
 use crate::{Caller, Quota, QuotaPermit, ServiceError, lock};
 
+/// The closed connections that a table may remember, beyond one for each open connection. Each keeps its allocation, and
+/// with it a page of the heap.
+const CLOSED_ALLOWANCE: usize = 16;
+
 /// Returns the address by which a client is limited. For IPv6 that is its /64 prefix, all of which one host can use.
 #[must_use]
 pub fn limit_key(client: IpAddr) -> IpAddr {
@@ -34,7 +38,7 @@ pub struct ConnectionTable {
 struct Addresses {
     total_max: usize,
     per_address_max: usize,
-    /// The connections that count, and those that have closed since a limit was last reached.
+    /// The connections that count, and those that have closed since the last `forget_closed`.
     by_address: HashMap<IpAddr, Vec<Weak<CountedConnection>>>,
     /// The sum of the lengths in `by_address`.
     total: usize,
@@ -106,7 +110,8 @@ impl ConnectionTable {
 
 impl Addresses {
     fn insert(&mut self, address: IpAddr, connection: &Arc<CountedConnection>) -> Option<()> {
-        if self.is_full_for(address) {
+        let open = usize::try_from(connection.open.get()).unwrap_or(0);
+        if self.is_full_for(address) || self.total >= 2 * open + CLOSED_ALLOWANCE {
             self.forget_closed();
         }
         if self.is_full_for(address) {
@@ -248,6 +253,15 @@ mod tests {
         let key = |address: &str| limit_key(address.parse().unwrap()).to_string();
         assert_eq!(key("2001:db8:0:1:ffff::7"), "2001:db8:0:1::");
         assert_eq!(key("::ffff:10.0.0.1"), "10.0.0.1");
+    }
+
+    #[test]
+    fn forgets_closed_connections_below_the_limits() {
+        let mut table = ConnectionTable::new(1000, 1000, Gauge::default());
+        for host in 0..=u8::MAX {
+            drop(table.admit([10, 0, 0, host].into()).unwrap());
+            assert!(lock(&table.addresses).total <= 2 + CLOSED_ALLOWANCE);
+        }
     }
 
     #[test]
