@@ -30,9 +30,10 @@ KIB, MIB = 1 << 10, 1 << 20
 BULK_TOPICS = {"bulk-local": "local", "bulk-hybrid": "hybrid", "bulk-diskless": "diskless"}
 BULK_RECORDS_PER_S = 50
 # A resource has levelled off if its median in the last third of the run exceeds that in the second by at most this share
-# plus this amount. Four jobs have a worker process, and all of them may move to the sampled node. The broker's latency
-# history grows by up to 8 MiB during its first hour.
-ALLOWANCES = {"memory": (0.05, 2 * MIB), "descriptors": (0.1, 8), "processes": (0, 4), "disk": (0.1, 8 * MIB), "topic size": (0.1, 256 * KIB)}
+# plus this amount. Four jobs have a worker process, and all of them may move to the sampled node.
+ALLOWANCES = {"memory": (0.05, 2 * MIB), "descriptors": (0.1, 8), "processes": (0, 4), "disk": (0.1, 8 * MIB), "topic size": (0, 64 * KIB)}
+# The broker's latency history and its shards' caches of freed buffers are still filling after an hour.
+BROKER_WARM_UP_BYTES = 4 * MIB
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(DURATION_S + 1800), pytest.mark.skipif(not DURATION_S, reason="ENDURANCE_MINUTES is not set")]
 
@@ -65,6 +66,16 @@ def disk_bytes(directory, topics):
 def thirds(values):
     """Returns the median of each third."""
     return [statistics.median(values[len(values) * part // 3 : len(values) * (part + 1) // 3]) for part in range(3)]
+
+
+def is_growing(resource, owner, values):
+    (_, earlier, last), (share, amount) = thirds(values), ALLOWANCES[resource]
+    if resource == "topic size":
+        # Between two compactions a topic triples in size, so the median depends on when they ran.
+        earlier = max(values[: len(values) * 2 // 3])
+    if resource == "memory" and owner.startswith("the broker"):
+        amount += BROKER_WARM_UP_BYTES
+    return last > earlier * (1 + share) + amount
 
 
 def worker_name(pid):
@@ -119,8 +130,7 @@ class Resources:
                 unit, suffix = {"memory": (MIB, " MiB"), "disk": (MIB, " MiB"), "topic size": (KIB, " KiB")}.get(resource, (1, ""))
                 line = f"{resource} of {owner} in each third: {', '.join(f'{it / unit:.0f}' for it in medians)}{suffix}"
                 self.cluster.say(line)
-                share, amount = ALLOWANCES[resource]
-                growing += [line] * (medians[2] > medians[1] * (1 + share) + amount)
+                growing += [line] * is_growing(resource, owner, values)
         assert not growing
 
 
