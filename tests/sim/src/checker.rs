@@ -8,7 +8,7 @@ use tailwater_broker::fetch::FetchOutcome;
 use tailwater_broker::offsets::{EpochQuery, OffsetQuery};
 use tailwater_metadata::{Topic, TopicTarget, error_code as code};
 use tailwater_partition::Isolation;
-use tailwater_shards::wall_clock_ms;
+use tailwater_shards::{now, wall_clock_ms};
 
 use crate::clients::{name, parse, request, scan};
 use crate::event::{Event, FetchedBatch, FullRead, Tp};
@@ -180,7 +180,12 @@ pub(crate) async fn fetch(
     isolation: Isolation,
 ) -> FetchOutcome {
     let request = |wait_ms| request(&[(tp, from, -1)], 1 << 20, wait_ms, isolation);
+    let began_ns = now().as_nanos();
     let outcome = broker.fetch(request(0)).await;
+    // Only this read holds response memory for long. Fetches that waited for it may end before the download does.
+    world.report(Event::PartitionScanned {
+        took_ns: now().as_nanos() - began_ns,
+    });
     let mut parts = outcome.partitions.iter();
     if parts.all(|part| part.error.is_none() && part.records.is_empty())
         && is_remote(broker, world, tp, from).await

@@ -310,7 +310,7 @@ pub(crate) enum Event {
         transaction: u64,
     },
     TransactionsRead(Box<TransactionsRead>),
-    /// The `read_committed` scanner completed a fetch of a whole partition.
+    /// The checker or the `read_committed` scanner completed a local read of a whole partition.
     PartitionScanned {
         took_ns: u64,
     },

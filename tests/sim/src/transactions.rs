@@ -174,11 +174,7 @@ async fn committed(broker: &Broker, world: &World, tp: Tp) -> Option<Committed> 
     let mut records = Vec::new();
     let mut from = 0;
     loop {
-        let began_ns = tailwater_shards::now().as_nanos();
         let outcome = checker::fetch(broker, world, tp, from, Isolation::ReadCommitted).await;
-        world.report(Event::PartitionScanned {
-            took_ns: tailwater_shards::now().as_nanos() - began_ns,
-        });
         let part = outcome.partitions.first()?;
         if part.error.is_some() {
             return None;
