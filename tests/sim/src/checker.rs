@@ -195,13 +195,18 @@ pub(crate) async fn fetch(
     outcome
 }
 
-/// Returns whether the broker uses tiered storage and `from` is below the partition's local log start offset. A broker
-/// that is shutting down does not report that offset and abandons its downloads, so any offset then counts.
+/// Returns whether the broker uses tiered storage and `from` is below the partition's local log start offset. A deleted
+/// topic and a broker that is shutting down do not report that offset, so any offset then counts.
 pub(crate) async fn is_remote(broker: &Broker, world: &World, tp: Tp, from: i64) -> bool {
     world.bucket().is_some()
         && match offset(broker, tp, -4).await {
             Ok((start, _, _)) => from < start,
-            Err(error) => error == code::NOT_LEADER_OR_FOLLOWER,
+            Err(error) => matches!(
+                error,
+                code::NOT_LEADER_OR_FOLLOWER
+                    | code::UNKNOWN_TOPIC_OR_PARTITION
+                    | code::UNKNOWN_TOPIC_ID
+            ),
         }
 }
 
