@@ -95,7 +95,7 @@ impl KillRun {
         flags: &Flags,
     ) -> Result<(Broker, Round), Failure> {
         let mut did = Round::default();
-        self.pause(workload, false)?;
+        workload.pause(self.java.as_mut(), false)?;
         did.load = Duration::from_micros(rng.between(20_000, 700_000));
         sleep(did.load);
         broker.kill()?;
@@ -110,16 +110,9 @@ impl KillRun {
         let (broker, recovery) = self.setup.start(flags)?;
         did.recovery = recovery;
         // Half of the checks run during produce load, and half on an idle log.
-        self.pause(workload, rng.chance(50))?;
-        did.checked = workload
-            .checker
-            .check(&self.setup.bootstrap(), &workload.ledger)?;
+        did.checked =
+            workload.check(&self.setup.bootstrap(), self.java.as_mut(), rng.chance(50))?;
         Ok((broker, did))
-    }
-
-    fn pause(&mut self, workload: &Workload, paused: bool) -> Result<(), Failure> {
-        workload.pause(paused);
-        self.java.as_mut().map_or(Ok(()), |java| java.pause(paused))
     }
 }
 

@@ -61,7 +61,7 @@ impl Power {
             for _ in 0..ROUNDS_PER_WORKLOAD.min(self.run.rounds - round) {
                 round += 1;
                 let next = self.run.setup.flags(&mut rng);
-                self.pause(&workload, false)?;
+                workload.pause(self.run.java.as_mut(), false)?;
                 let load = Duration::from_micros(rng.between(20_000, 500_000));
                 sleep(load);
                 let stats = self.cut(&mut rng, broker)?;
@@ -73,8 +73,7 @@ impl Power {
                     more += 1;
                 }
                 let (after, recovery) = self.run.setup.start(&next)?;
-                self.pause(&workload, rng.chance(50))?;
-                let checked = workload.checker.check(&bootstrap, &workload.ledger)?;
+                let checked = workload.check(&bootstrap, self.run.java.as_mut(), rng.chance(50))?;
                 report(round, &flags, load, &stats, more, &recovery, checked);
                 recovery.print_if_slow();
                 summary.round(&recovery, 1 + more, checked);
@@ -93,12 +92,6 @@ impl Power {
         }
         drop(broker);
         Ok(())
-    }
-
-    fn pause(&mut self, workload: &Workload, paused: bool) -> Result<(), Failure> {
-        workload.pause(paused);
-        let java = self.run.java.as_mut();
-        java.map_or(Ok(()), |java| java.pause(paused))
     }
 
     /// Simulates a power cut: kills the broker, discards unsynced data at random, remounts the disk and verifies it.

@@ -1,6 +1,6 @@
 //! A workload: a set of topics and clients that lasts for several rounds and is then replaced.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use crate::admin::Admin;
@@ -13,6 +13,9 @@ use crate::rng::Rng;
 
 /// Timeout for the clients to receive all responses once the broker stays up.
 const FINISH_MAX: Duration = Duration::from_secs(90);
+/// How long the writers continue during a check. They can be faster than the checker, so without a limit each check
+/// would leave more records for the next one than it read.
+const LOAD_DURING_CHECK: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(2);
 
 #[derive(Debug, Clone, Copy)]
@@ -122,7 +125,7 @@ impl WorkloadPlan {
 pub(crate) struct Workload {
     pub(crate) plan: Arc<WorkloadPlan>,
     pub(crate) ledger: Arc<Ledger>,
-    pub(crate) checker: Checker,
+    checker: Checker,
     writers: Vec<Writer>,
     reader: Reader,
 }
@@ -162,10 +165,31 @@ impl Workload {
         })
     }
 
-    pub(crate) fn pause(&self, paused: bool) {
-        for writer in &self.writers {
-            writer.pause(paused);
-        }
+    pub(crate) fn pause(&self, java: Option<&mut Java>, paused: bool) -> Result<(), Failure> {
+        pause(&self.writers, java, paused)
+    }
+
+    /// Checks the records added since the last check and returns their count. The writers are paused at once if `idle`
+    /// is set, and otherwise after [`LOAD_DURING_CHECK`] or at the end of the check.
+    pub(crate) fn check(
+        &mut self,
+        bootstrap: &str,
+        mut java: Option<&mut Java>,
+        idle: bool,
+    ) -> Result<u64, Failure> {
+        self.pause(java.as_deref_mut(), idle)?;
+        let (checker, ledger) = (&mut self.checker, &self.ledger);
+        let (running, ended) = mpsc::channel::<()>();
+        std::thread::scope(|scope| {
+            let check = scope.spawn(move || {
+                let _running = running;
+                checker.check(bootstrap, ledger)
+            });
+            // Returns early when the check drops the sender.
+            let _ = ended.recv_timeout(LOAD_DURING_CHECK);
+            pause(&self.writers, java, true)?;
+            check.join().expect("the checker does not panic")
+        })
     }
 
     /// Stops sending and waits for the responses to all sent records. Returns each writer's record count.
@@ -210,4 +234,11 @@ impl Workload {
         }
         Ok(checked)
     }
+}
+
+fn pause(writers: &[Writer], java: Option<&mut Java>, paused: bool) -> Result<(), Failure> {
+    for writer in writers {
+        writer.pause(paused);
+    }
+    java.map_or(Ok(()), |java| java.pause(paused))
 }
