@@ -66,9 +66,32 @@ public class AvroOracle {
       }
     } catch (RuntimeException e) {
       if (!String.valueOf(e.getMessage()).contains("matches multiple fields")) throw e;
+      // Avro also throws for a union's branch with another name, which would never read the record. Leave that out.
+      if (!hasAmbiguousField(reader, writer)) return pair();
       line.put("ambiguous", true);
     }
     return line;
+  }
+
+  /** Returns whether a reader's field matches several fields of a writer's record with a matching name. */
+  static boolean hasAmbiguousField(Schema reader, Schema writer) {
+    for (Schema one : records(reader)) {
+      for (Schema other : records(writer)) {
+        if (!SchemaCompatibility.schemaNameEquals(one, other)) continue;
+        try {
+          one.getFields().forEach(field -> SchemaCompatibility.lookupWriterField(other, field));
+        } catch (RuntimeException ambiguous) {
+          return true;
+        }
+      }
+    }
+    return false;
+  }
+
+  static List<Schema> records(Schema schema) {
+    Schema.Parser parser = new Schema.Parser().setValidateDefaults(false);
+    parser.parse(schema.toString());
+    return parser.getTypes().values().stream().filter(type -> type.getType() == Schema.Type.RECORD).toList();
   }
 
   static Schema parse(JsonNode json, ObjectNode result) {

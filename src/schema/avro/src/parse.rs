@@ -1,8 +1,8 @@
 //! Parsing of schema text, after Java's `Schema.Parser`.
 //!
 //! It also accepts what only some versions of Java do, because existing registries may hold it: any characters in a
-//! namespace or alias, `{"type": "Name"}` as a reference, and a reference from inside a namespace to an enclosing
-//! record that has none.
+//! namespace or alias, `{"type": "Name"}` as a reference, an equal second definition of a type, and a reference from
+//! inside a namespace to an enclosing record that has none.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -11,7 +11,7 @@ use serde_json::Number;
 use tailwater_schema_format::{DEPTH_MAX, Json, SchemaError, check_limit};
 
 use crate::types::{
-    Enum, Field, Kind, Properties, Record, TypeId, TypeName, TypeTable, quote, split_name,
+    Enum, Field, Kind, Properties, Record, Type, TypeId, TypeName, TypeTable, quote, split_name,
 };
 
 /// Maximum size of a full name, field name, alias or symbol. It bounds the cost of comparing two of them.
@@ -178,33 +178,33 @@ impl Parser {
         let name = self.parse_name(json, keyword, enclosing)?;
         let full = name.full.clone();
         let mut properties = properties(json, TYPE_ATTRIBUTES);
+        let id = self.declare(&full);
+        let is_first = self.undefined.remove(&id);
         let kind = match keyword {
             "enum" => {
                 properties.retain(|(key, _)| key != "default");
                 parse_enum(json, &full)?
             }
             "fixed" => parse_fixed(json, &full)?,
-            _ => Kind::Record(Box::default()),
+            // A record remains a placeholder while its fields are parsed, so no definition among them equals it.
+            _ => Kind::Record(Box::new(Record {
+                is_error: keyword == "error",
+                ..self.parse_record(json, &full, depth)?
+            })),
         };
-        let id = self.declare(&full);
-        let slot = &mut self.types[id];
-        if !self.undefined.remove(&id) {
-            // Java allows an equal definition of an enum or fixed type, but never of a record.
-            let is_equal = match (&slot.kind, &kind) {
-                (Kind::Enum(old), Kind::Enum(new)) => old.symbols == new.symbols,
-                (Kind::Fixed(old), Kind::Fixed(new)) => old == new,
-                _ => false,
+        let slot = &self.types[id];
+        if is_first {
+            let name = Some(Box::new(name));
+            self.types[id] = Type {
+                kind,
+                name,
+                properties,
             };
-            return match is_equal && slot.properties == properties {
-                true => Ok(id),
-                false => invalid(format!("the type {} is defined twice", quote(&full))),
-            };
-        }
-        (slot.kind, slot.name, slot.properties) = (kind, Some(Box::new(name)), properties);
-        if matches!(slot.kind, Kind::Record(_)) {
-            let mut record = self.parse_record(json, &full, depth)?;
-            record.is_error = keyword == "error";
-            self.types[id].kind = Kind::Record(Box::new(record));
+        } else if slot.properties != properties || !self.types.are_equal(&slot.kind, &kind) {
+            return invalid(format!(
+                "the type {} is defined twice, in different ways",
+                quote(&full)
+            ));
         }
         Ok(id)
     }

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::iter::zip;
 use std::ops::{Index, IndexMut};
 
 use tailwater_schema_format::Json;
@@ -35,6 +36,37 @@ impl TypeTable {
             properties,
         });
         id
+    }
+
+    /// Returns whether two definitions are equal by Java's `Schema.equals`, which ignores documentation and aliases.
+    /// It does not follow named types, so the parser's depth limit bounds the recursion.
+    pub(crate) fn are_equal(&self, one: &Kind, other: &Kind) -> bool {
+        let same = |one: TypeId, other: TypeId| match (&self[one], &self[other]) {
+            (one @ Type { name: None, .. }, other @ Type { name: None, .. }) => {
+                one.properties == other.properties && self.are_equal(&one.kind, &other.kind)
+            }
+            _ => one == other,
+        };
+        let same_field = |(one, other): (&Field, &Field)| {
+            (&one.name, &one.default, one.order) == (&other.name, &other.default, other.order)
+                && one.properties == other.properties
+                && same(one.type_id, other.type_id)
+        };
+        match (one, other) {
+            (&Kind::Array(one), &Kind::Array(other)) | (&Kind::Map(one), &Kind::Map(other)) => {
+                same(one, other)
+            }
+            (Kind::Union(one), Kind::Union(other)) => {
+                one.len() == other.len() && zip(one, other).all(|(&one, &other)| same(one, other))
+            }
+            (Kind::Record(one), Kind::Record(other)) => {
+                one.fields.len() == other.fields.len()
+                    && zip(&one.fields, &other.fields).all(same_field)
+            }
+            (Kind::Enum(one), Kind::Enum(other)) => one.symbols == other.symbols,
+            (Kind::Fixed(one), Kind::Fixed(other)) => one == other,
+            _ => one.keyword() == other.keyword(),
+        }
     }
 }
 

@@ -50,11 +50,39 @@ fn referenced_types_stay_names() {
     assert_eq!(parse(r#""shop.State""#).record_name(), None);
     let text = record("shop.R", &field("f", r#"["shop.State",".State"]"#));
     assert!(parse(&text).canonical().contains(r#"["State",".State"]"#));
-    assert_fails(parse_with(ORDER, &dependencies), "defined twice");
+    assert_fails(
+        parse_with(&record("shop.Order", ""), &dependencies),
+        "defined twice",
+    );
     assert_fails(
         parse_with(r#""int""#, &[r#""X""#]),
         "in the reference dependency",
     );
+}
+
+#[test]
+fn a_record_may_be_defined_again_only_in_the_same_way() {
+    let outer =
+        |one: &str, other: &str| record("R", &[field("a", one), field("b", other)].join(","));
+    let inner = |field_type| record("T", &field("x", field_type));
+    let first = inner(r#"["null",{"type":"array","items":"int"}]"#);
+    let by_name = outer(&first, r#""T""#);
+    assert_eq!(schema(&outer(&first, &first)).canonical(), by_name);
+    for other in [
+        record("T", ""),
+        record("R", ""),
+        inner(r#"["null"]"#),
+        inner(r#"["null","R"]"#),
+        first.replace("int", "long"),
+        first.replace(r#""x""#, r#""y""#),
+        first.replace(r#""x""#, r#""x","default":null"#),
+        first.replace(r#""array""#, r#""array","p":1"#),
+    ] {
+        assert_fails(
+            AvroSchema::parse(&outer(&first, &other), &[]),
+            "defined twice",
+        );
+    }
 }
 
 #[test]
