@@ -21,6 +21,11 @@ import org.apache.kafka.common.serialization.StringDeserializer;
  * The output format is documented in groups/lane.py.
  */
 public final class Member {
+    /**
+     * With group.protocol=consumer, poll throws this if the client's background thread reacts to a new leader while poll
+     * collects records (FetchCollector in 4.3.0). Those records are dropped, so only a new consumer is safe.
+     */
+    private static final String POSITION_RACE = "Cannot set a new position without a valid current position";
     private static final FileOutputStream OUT = new FileOutputStream(FileDescriptor.out);
     private static volatile boolean leaving;
     private static String name;
@@ -28,8 +33,21 @@ public final class Member {
     public static void main(String[] args) throws Exception {
         name = args[4];
         sun.misc.Signal.handle(new sun.misc.Signal("TERM"), signal -> leaving = true);
-        try (var consumer = new KafkaConsumer<>(config(args), new StringDeserializer(), new StringDeserializer())) {
-            consumer.subscribe(List.of(args[1]), new Assignments());
+        while (!leaving) {
+            try {
+                consume(config(args), args[1]);
+            } catch (IllegalStateException error) {
+                if (!POSITION_RACE.equals(error.getMessage())) {
+                    throw error;
+                }
+                say("E replacing the consumer: " + error);
+            }
+        }
+    }
+
+    private static void consume(Properties config, String topic) {
+        try (var consumer = new KafkaConsumer<>(config, new StringDeserializer(), new StringDeserializer())) {
+            consumer.subscribe(List.of(topic), new Assignments());
             while (!leaving) {
                 Map<TopicPartition, OffsetAndMetadata> next = new HashMap<>();
                 for (var one : consumer.poll(Duration.ofMillis(100))) {
