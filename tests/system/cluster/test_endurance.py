@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import signal
 import statistics
 import time
@@ -29,6 +30,7 @@ KIB, MIB = 1 << 10, 1 << 20
 # These topics take enough records to reach their retention within minutes. Their values are the `--storage-mode`.
 BULK_TOPICS = {"bulk-local": "local", "bulk-hybrid": "hybrid", "bulk-diskless": "diskless"}
 BULK_RECORDS_PER_S = 50
+SEGMENT = re.compile(r"/\d{20}[^/]*\.log$")
 # A resource has levelled off if its median in the last third of the run exceeds that in the second by at most this share
 # plus this amount. Four jobs have a worker process, and all of them may move to the sampled node.
 ALLOWANCES = {"memory": (0.05, 2 * MIB), "descriptors": (0.1, 8), "processes": (0, 4), "disk": (0.1, 8 * MIB), "topic size": (0, 64 * KIB)}
@@ -47,6 +49,18 @@ class SmallCluster(Cluster):
 def process_tree(pid):
     children = [int(child) for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split()]
     return [pid, *(each for child in children for each in process_tree(child))]
+
+
+def descriptors(pid):
+    """Counts descriptors, except one for each existing segment, because the hourly scrub fills the cache of open segments.
+
+    A segment that is open twice, or open after its deletion, counts.
+    """
+    targets = []
+    for link in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            targets.append(os.readlink(link))
+    return len(targets) - len({it for it in targets if SEGMENT.search(it)})
 
 
 def disk_bytes(directory, topics):
@@ -114,7 +128,7 @@ class Resources:
         found = {("processes", "the services"): 1 + len(workers)}
         for name, pid in {"the broker": self.survivor.process.pid, "the services process": self.services, **workers}.items():
             found["memory", name] = anonymous_bytes(pid)
-            found["descriptors", name] = len(os.listdir(f"/proc/{pid}/fd"))
+            found["descriptors", name] = descriptors(pid)
         found["memory", "the broker without its caches"] = found["memory", "the broker"] - self.survivor.metric("memory_used_bytes", pool="caches")
         return found
 
