@@ -34,14 +34,14 @@ macro_rules! services {
 services! {
     console: "tools", tailwater_console::ConsoleService, "services/console/src/keys.rs";
     registry: "tools", tailwater_registry::RegistryService, "services/registry/src/keys.rs";
-    http: "tools", tailwater_http::HttpService(tailwater_cli::apply_remote_file), "services/http/src/keys.rs";
-    analytics: "analytics", tailwater_analytics::AnalyticsService, "services/analytics/src/keys.rs";
+    http: "tools", tailwater_http::HttpService(tailwater_cli::apply_remote_file), "services/gateways/http/src/keys.rs";
+    analytics: "analytics", tailwater_analytics::AnalyticsService, "services/analytics/service/src/keys.rs";
     edge: "edge", tailwater_edge::EdgeService, "services/edge/src/keys.rs";
-    mqtt: "mqtt", tailwater_mqtt::MqttService, "services/mqtt/src/keys.rs";
-    amqp: "amqp", tailwater_amqp::AmqpService, "services/amqp/src/keys.rs";
-    redis: "redis", tailwater_redis::RedisService, "services/redis/src/keys.rs";
-    grpc: "grpc", tailwater_grpc::GrpcService, "services/grpc/src/keys.rs";
-    graphql: "graphql", tailwater_graphql::GraphqlService, "services/graphql/src/keys.rs";
+    mqtt: "mqtt", tailwater_mqtt::MqttService, "services/gateways/mqtt/src/keys.rs";
+    amqp: "amqp", tailwater_amqp::AmqpService, "services/gateways/amqp/src/keys.rs";
+    redis: "redis", tailwater_redis::RedisService, "services/gateways/redis/src/keys.rs";
+    grpc: "grpc", tailwater_grpc::GrpcService, "services/gateways/grpc/src/keys.rs";
+    graphql: "graphql", tailwater_graphql::GraphqlService, "services/gateways/graphql/src/keys.rs";
 }
 
 fn main() -> ExitCode {

@@ -15,7 +15,7 @@ from system.harness import installation
 pytestmark = pytest.mark.brokers("standalone", "kafka")
 
 
-REFERENCE = json.loads((TESTS.parent / "src/services/embeddings/testdata/reference.json").read_text())
+REFERENCE = json.loads((TESTS.parent / "src/services/analytics/embeddings/testdata/reference.json").read_text())
 MODEL = REFERENCE["model"]
 MODELS = installation.CACHE / "models"
 TICKETS = [
