@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use tailwater_client::{Fetched, Header, Record};
 use tailwater_fleet::{Delivery, EdgeSettings, ForwardedTopic, SchemaIds, SiteName};
-use tailwater_jobs::{SchemaTranslator, registered_schema_id};
 use tailwater_schema::RegistryClient;
 use tailwater_service::lock;
+use tailwater_source::{SchemaTranslator, registered_schema_id};
 use tokio::task::spawn_blocking;
 
 use crate::checkpoint::{Advance, Fingerprint, Position};

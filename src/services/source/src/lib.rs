@@ -20,6 +20,7 @@ mod continuity;
 mod decoder;
 mod error;
 mod reader;
+mod schema_ids;
 mod search;
 mod snapshot;
 
@@ -27,6 +28,7 @@ pub use continuity::{Fingerprint, Fingerprints, MissingRecord, is_uncompacted};
 pub use decoder::{DecodedValue, ValueDecoder, caller_registry};
 pub use error::SourceError;
 pub use reader::{RecordChunk, TopicReader, detach};
+pub use schema_ids::{SchemaTranslator, registered_schema_id};
 pub use search::{ScoredRecord, TopicSearch};
 pub use snapshot::{Offsets, TopicSnapshot};
 pub use tailwater_client::Record;

@@ -37,7 +37,6 @@ mod routes;
 mod runner;
 mod runtime;
 mod scheduler;
-mod schema_ids;
 pub mod secret_patterns;
 mod secrets;
 mod session;
@@ -60,7 +59,6 @@ pub use processing::{
     ProcessorLimits, ProcessorSetup, ProcessorType, RequestHandler, run_processor,
 };
 pub use runtime::{CredentialsLoader, JobRuntime, JobsConfig};
-pub use schema_ids::{SchemaTranslator, registered_schema_id};
 pub use secrets::Secrets;
 pub use topics::matches as matches_pattern;
 pub use validation::is_encrypted;

@@ -9,10 +9,12 @@ use tailwater_client::{
     TransactionalProducer,
 };
 use tailwater_jobs::secret_patterns::is_url_with_credential;
-use tailwater_jobs::{JobError, SchemaTranslator, Secrets, registered_schema_id};
+use tailwater_jobs::{JobError, Secrets};
 use tailwater_security::tls::{Keystore, Secret};
 use tailwater_settings::client::Target;
-use tailwater_source::{RegistryClient, SourceError, TopicSnapshot};
+use tailwater_source::{
+    RegistryClient, SchemaTranslator, SourceError, TopicSnapshot, registered_schema_id,
+};
 use tokio::runtime::Handle;
 use uuid::Uuid;
 

@@ -6,7 +6,8 @@ use tailwater_schema::{
     DEPENDENCIES_MAX, RegistryClient, RegistryError, SchemaSource, UnionStyle, check_limit,
     schema_id_header, split_schema_id, subject_name,
 };
-use tailwater_source::{Record, SourceError};
+
+use crate::{Record, SourceError};
 
 /// The number of cached IDs at which all are forgotten.
 const CACHED_IDS_MAX: usize = 4096;
