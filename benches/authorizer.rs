@@ -1,4 +1,4 @@
-//! Benchmarks one authorization decision: `cargo bench --bench authorizer`. The ACL store has 100,000 entries for other
+//! Benchmarks one authorization decision: `cargo bench -p tailwater-benches --bench authorizer`. The ACL store has 100,000 entries for other
 //! users and 100 for the measured user. Measures both a cached decision and a decision after an ACL change.
 #![allow(missing_docs, reason = "criterion's macros make public items")]
 

@@ -1,4 +1,4 @@
-//! Benchmarks validating and rewriting one record batch: `cargo bench --bench batch`.
+//! Benchmarks validating and rewriting one record batch: `cargo bench -p tailwater-benches --bench batch`.
 //!
 //! Batches are 1 KiB or 16 KiB uncompressed, and hold either 100-byte records or a single record. The record text
 //! compresses to about a third.

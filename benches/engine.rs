@@ -1,6 +1,6 @@
 //! Benchmarks the I/O engine: task polls, durable writes and loopback round trips.
 //!
-//! Run with `cargo bench --bench engine [-- DIRECTORY]`. Prints microseconds. Results depend on the disk and the
+//! Run with `cargo bench -p tailwater-benches --bench engine [-- DIRECTORY]`. Prints microseconds. Results depend on the disk and the
 //! machine, so compare only within one run.
 #![allow(
     clippy::disallowed_methods,
@@ -36,7 +36,7 @@ const WARM_UP: usize = 1000;
 const MESSAGE_BYTES: usize = 64;
 
 fn main() {
-    // `cargo bench` adds --bench.
+    // `cargo bench -p tailwater-benches` adds --bench.
     let dir = std::env::args().skip(1).find(|arg| !arg.starts_with('-'));
     let dir = dir.map_or_else(std::env::temp_dir, PathBuf::from);
     let cpus = shards::usable_cpus().unwrap();

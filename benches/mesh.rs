@@ -1,6 +1,6 @@
 //! Benchmarks cross-shard requests: round trips between two pinned shards, in each poll mode.
 //!
-//! Run with `cargo bench --bench mesh`. Prints, in nanoseconds, the latency of sequential calls, the amortized cost of
+//! Run with `cargo bench -p tailwater-benches --bench mesh`. Prints, in nanoseconds, the latency of sequential calls, the amortized cost of
 //! concurrent calls, and the timer delay on the calling shard. Needs two idle CPUs.
 #![allow(
     clippy::unwrap_used,

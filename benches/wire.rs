@@ -1,4 +1,4 @@
-//! Benchmarks per-request protocol decoding and encoding, in nanoseconds: `cargo bench --bench wire`.
+//! Benchmarks per-request protocol decoding and encoding, in nanoseconds: `cargo bench -p tailwater-benches --bench wire`.
 
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 #![allow(clippy::print_stdout, reason = "a benchmark prints")]

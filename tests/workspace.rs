@@ -16,7 +16,7 @@ const BROKER: &[&str] = &[
 const COMMANDS: &str = "tailwater-cli";
 const HOST: &str = "tailwater-service-host";
 /// Programs that test or measure the others, and may depend on anything.
-const TOOL_DIRECTORIES: &[&str] = &["tests/", "perf/"];
+const TOOL_DIRECTORIES: &[&str] = &["tests/", "perf/", "benches/"];
 
 fn cargo(arguments: &str) -> String {
     let output = Command::new(env!("CARGO"))
@@ -198,7 +198,13 @@ fn embedded_libraries_compile_no_commands_or_services() {
 fn edge_site_compiles_no_sql() {
     let compiled = names_of("--edges=no-dev -p tailwater --features=edge,mqtt");
     assert!(compiled.contains("tailwater-edge"));
-    for name in ["datafusion", "arrow-schema", "tantivy", "wasmi"] {
+    for name in [
+        "datafusion",
+        "arrow-schema",
+        "tantivy",
+        "wasmi",
+        "tailwater-jobs",
+    ] {
         assert!(!compiled.contains(name), "an edge site compiles {name}");
     }
 }
@@ -230,6 +236,20 @@ fn default_members_are_the_default_edition() {
             "`cargo test` compiles {name}, which only the full edition needs"
         );
     }
+    for name in ["criterion", "loom", "rdkafka-sys", "tailwater-sim"] {
+        assert!(
+            !tested.contains(name),
+            "`cargo test` compiles {name}: move the tests that need it out of the default members"
+        );
+    }
+}
+
+#[test]
+fn tests_use_the_same_profile_as_the_binary() {
+    assert!(
+        !include_str!("../Cargo.toml").contains("[profile.test"),
+        "`cargo test` would compile crates again: put the setting in tests/optimized.toml"
+    );
 }
 
 #[test]

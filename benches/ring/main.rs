@@ -1,6 +1,6 @@
 //! Compares optional io_uring features with what the `uring` engine would do without them.
 //!
-//! Run with `cargo bench --bench ring [-- DIRECTORY]`. The variants are interleaved round by round on one core, while a
+//! Run with `cargo bench -p tailwater-benches --bench ring [-- DIRECTORY]`. The variants are interleaved round by round on one core, while a
 //! peer spins on another. Prints the median and range of the rounds.
 #![allow(
     clippy::disallowed_methods,
@@ -25,7 +25,7 @@ use rustix::time::{ClockId, clock_gettime};
 const ROUNDS: usize = 20;
 
 fn main() {
-    // `cargo bench` adds --bench.
+    // `cargo bench -p tailwater-benches` adds --bench.
     let dir = std::env::args().skip(1).find(|arg| !arg.starts_with('-'));
     let dir = dir.map_or_else(std::env::temp_dir, PathBuf::from);
     pin(0);

@@ -8,8 +8,8 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::common::clients::produce_one;
-use crate::common::{Broker, Options, binary, finish, raw, scratch};
+use tailwater_kit::produce_one;
+use tailwater_kit::{Broker, Options, binary, finish, raw, scratch};
 
 /// A secret that the tests put in the broker's input. It must never appear in any output.
 const SECRET: &str = "Hunter2Hunter2";

@@ -12,8 +12,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use seccompiler::{BpfProgram, apply_filter, compile_from_json};
 use serde_json::{Value, json};
 
-use crate::common::clients::produce_one;
-use crate::common::{Broker, Options, eventually, scratch};
+use tailwater_kit::produce_one;
+use tailwater_kit::{Broker, Options, eventually, scratch};
 
 /// A Docker seccomp profile, compiled to equivalent BPF filters.
 ///

@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output};
 
-use crate::common::{disk, scratch};
+use tailwater_kit::{disk, scratch};
 
 fn doctor(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tailwater"));

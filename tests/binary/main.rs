@@ -1,4 +1,5 @@
 //! Tests of the built `tailwater` binary. They are one executable, so that their helpers are compiled and linked once.
+//! The tests that use librdkafka are in `tests/rdkafka`.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -6,19 +7,9 @@
     reason = "these tests run outside the simulator"
 )]
 
-#[path = "../common/mod.rs"]
-mod common;
-
-mod budget;
 mod client_on_tokio;
-mod clients_rdkafka;
+mod cluster;
 mod configuration;
 mod container;
-mod counters;
 mod doctor;
-mod encryption;
-mod hostile;
-mod hostile_readers;
-mod shard_direct;
 mod startup_errors;
-mod verify;

@@ -9,9 +9,9 @@ use std::process::{Command, ExitStatus};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, apply_filter};
 use tempfile::TempDir;
 
-use crate::common::clients::produce_one;
-use crate::common::disk::{self, assert_unaltered, contents, header};
-use crate::common::{Options, eventually, finish, lines_without_stall_warnings, scratch};
+use tailwater_kit::disk::{self, assert_unaltered, contents, header};
+use tailwater_kit::produce_one;
+use tailwater_kit::{Options, eventually, finish, lines_without_stall_warnings, scratch};
 
 /// A scratch directory containing a data directory from a cleanly stopped broker.
 struct UsedDataDir {

@@ -24,10 +24,14 @@ impl Fixture {
     pub(crate) fn start() -> Self {
         if let Ok(bootstrap) = std::env::var("TEST_BOOTSTRAP") {
             let addresses = bootstrap.split(',').map(|it| it.parse().unwrap());
-            let config = Config::new(addresses.collect());
-            return Self { config, own: None };
+            return Self::external(Config::new(addresses.collect()));
         }
         Self::start_own("127.0.0.1:0", |options| options)
+    }
+
+    /// Returns a fixture for brokers that the caller starts and stops.
+    pub(crate) fn external(config: Config) -> Self {
+        Self { config, own: None }
     }
 
     pub(crate) fn start_own(listen: &str, configure: impl FnOnce(Options) -> Options) -> Self {

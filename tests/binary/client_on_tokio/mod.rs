@@ -5,7 +5,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod commands;
-mod fixture;
+pub(crate) mod fixture;
 mod groups;
 mod producer;
 mod security;

@@ -8,8 +8,11 @@
     reason = "these tests run outside the simulator and panic on failure"
 )]
 
+pub mod disk;
 mod process;
+mod produce;
 pub mod raw;
 pub mod watch;
 
 pub use process::*;
+pub use produce::produce_one;

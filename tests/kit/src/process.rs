@@ -6,6 +6,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -16,7 +17,24 @@ pub fn binary() -> PathBuf {
     if let Some(given) = std::env::var_os("BROKER_BIN") {
         return PathBuf::from(given);
     }
+    // Cargo builds a binary only for the tests of its own package. Those of other packages would
+    // find an outdated one, or none.
+    static BUILD: Once = Once::new();
+    if std::env::var("CARGO_PKG_NAME").is_ok_and(|package| package == "tailwater-rdkafka") {
+        BUILD.call_once(build_binary);
+    }
     beside("tailwater")
+}
+
+/// Builds the binary with the profile of the running test.
+fn build_binary() {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["build", "--quiet", "--package=tailwater"]);
+    if !cfg!(debug_assertions) {
+        cargo.arg("--release");
+    }
+    let status = cargo.status().expect("Cargo starts");
+    assert!(status.success(), "building the broker failed");
 }
 
 /// Returns the path of `name` in the running program's build directory. Tests and benches are one level deeper, in

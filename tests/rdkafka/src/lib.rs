@@ -1,13 +1,14 @@
-//! Shared helpers for tests of the built binary: `tailwater-kit` plus librdkafka clients.
+//! Helpers for the tests that drive the broker binary with librdkafka: `tailwater-kit` plus clients.
+//!
+//! These tests have a crate of their own, so that `cargo test` does not compile the C library. Run
+//! them with `cargo test -p tailwater-rdkafka`.
 #![allow(
-    dead_code,
-    unreachable_pub,
-    unused_imports,
+    missing_docs,
     clippy::disallowed_methods,
-    clippy::disallowed_types
+    clippy::disallowed_types,
+    reason = "these tests run outside the simulator"
 )]
 
 pub mod clients;
-pub mod disk;
 
 pub use tailwater_kit::*;

@@ -2,15 +2,13 @@
 //! line by line with acks=all, while the broker is repeatedly killed with SIGKILL and restarted. Every acknowledged
 //! line must then be present exactly once, at its acknowledged offset.
 //!
-//! `cargo test --release --test survive -- --megabytes 100 --kills 5` runs the full test. The default run is short, to
+//! `cargo test --release -p tailwater-rdkafka --test survive -- --megabytes 100 --kills 5` runs the full test. The default run is short, to
 //! keep `cargo test` fast.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
     clippy::print_stdout
 )]
-
-mod common;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -25,6 +23,7 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::message::Message;
 use rdkafka::producer::{BaseRecord, DeliveryResult, Producer, ProducerContext, ThreadedProducer};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
+use tailwater_rdkafka as common;
 
 const TOPIC: &str = "sources";
 const PARTITIONS: i32 = 4;

@@ -597,7 +597,7 @@ fn rejects_invalid_requests_with_kafka_error_codes() {
 #[test]
 fn starts_with_kafka_default_properties_and_kubernetes_env() {
     let dir = scratch();
-    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/kafka/server.properties");
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../kafka/server.properties");
     let mut options = Options::new(dir.path()).flag("--config", file);
     options = options.flag("--advertise", "127.0.0.1:0");
     let of_service = [

@@ -178,7 +178,7 @@ fn reports_missing_objects_orphans_and_an_absent_backup_in_a_bucket() {
     assert_fails_with(&["check the URL"]);
 
     // The segments of this bucket are intact, but its backup is left out.
-    for line in include_str!("../../src/tiered/tests/tiered/golden_unencrypted.txt").lines() {
+    for line in include_str!("../../../../src/tiered/tests/tiered/golden_unencrypted.txt").lines() {
         let (name, hex) = line.split_once(' ').unwrap();
         if name.contains("/metadata/") {
             continue;

@@ -7,7 +7,7 @@
 //! Flips target live bytes, because corruption elsewhere need not be detected. One extra flip per file type hits a
 //! random position: it may have no effect, but any effect must be reported.
 //!
-//! `cargo test --test damage -- --flips 60` sets the number of flips per file type, and `--seed` selects other
+//! `cargo test -p tailwater-rdkafka --test damage -- --flips 60` sets the number of flips per file type, and `--seed` selects other
 //! positions. The default run is short, to keep `cargo test` fast. The test then runs again with encryption at rest,
 //! and a quarter of the flips.
 #![allow(
@@ -16,8 +16,6 @@
     clippy::print_stdout
 )]
 
-#[path = "../common/mod.rs"]
-mod common;
 mod encryption;
 mod groups;
 mod live_ranges;
@@ -31,6 +29,7 @@ use std::process::Command;
 use common::clients::Admin;
 use common::raw::{self, Numbers};
 use common::{Options, disk, scratch};
+use tailwater_rdkafka as common;
 
 const TOPIC: &str = "t";
 const PARTITIONS: i32 = 4;
