@@ -221,8 +221,18 @@ pub(crate) const AUDIT_STOP_MAX: Duration = Duration::from_secs(2);
 /// unauthenticated one, or one that has been idle for [`PEER_IDLE_MIN`]. If there is none, it is closed.
 pub(crate) const PEER_CONNECTIONS_MAX: usize = 2048;
 
-/// The part of [`PEER_CONNECTIONS_MAX`] that may be unauthenticated. At the limit, the oldest of them is closed.
-pub(crate) const PEER_UNAUTHENTICATED_MAX: usize = 512;
+/// The maximum unauthenticated connections to a node's cluster listener, which its shards divide among themselves.
+const PEER_UNAUTHENTICATED_MAX: usize = 512;
+
+/// The smallest part of [`PEER_UNAUTHENTICATED_MAX`] that a shard gets, so that other nodes can authenticate several
+/// connections to it at once.
+const PEER_UNAUTHENTICATED_PER_SHARD_MIN: usize = 16;
+
+/// Returns the part of [`PEER_CONNECTIONS_MAX`] that may be unauthenticated on each of `shards` shards. At the limit, the
+/// oldest of them is closed.
+pub(crate) fn peer_unauthenticated_per_shard(shards: usize) -> usize {
+    (PEER_UNAUTHENTICATED_MAX / shards).max(PEER_UNAUTHENTICATED_PER_SHARD_MIN)
+}
 
 /// The idle time after which another node's connection may be closed to admit a new one.
 pub(crate) const PEER_IDLE_MIN: Duration = Duration::from_secs(60);
@@ -263,8 +273,8 @@ pub(crate) const SURVIVOR_CONNECTION_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Returns the file descriptors that a cluster node with `shards` shards must keep free of client connections: for as
 /// many unauthenticated connections as its cluster listener allows, and as many again to and from other nodes.
-pub const fn cluster_file_descriptors(shards: usize) -> usize {
-    PREAMBLES_PENDING_MAX + shards * 2 * PEER_UNAUTHENTICATED_MAX
+pub fn cluster_file_descriptors(shards: usize) -> usize {
+    PREAMBLES_PENDING_MAX + 2 * shards * peer_unauthenticated_per_shard(shards)
 }
 
 /// The shortest wait in a socket that the kernel's clock can measure.

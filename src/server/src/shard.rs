@@ -221,7 +221,9 @@ impl Shard {
     /// is exempt from the fair scheduling of clients.
     pub(crate) fn serve_peer(self: &Rc<Self>, stream: Stream) {
         let peer = stream.peer_addr().ok();
-        if !self.registry.make_room_for_peer() {
+        let shards = usize::from(tailwater_shards::shard_count());
+        let unauthenticated_max = crate::constants::peer_unauthenticated_per_shard(shards);
+        if !self.registry.make_room_for_peer(unauthenticated_max) {
             count(Counter::RejectedMaxConnections);
             tracing::debug!(
                 ?peer,

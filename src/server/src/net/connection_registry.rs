@@ -11,7 +11,6 @@ use tailwater_shards::{Counter, count, now, sleep, timeout};
 
 use crate::constants::{
     IDLE_SWEEP_INTERVAL_MAX, IDLE_SWEEP_INTERVAL_MIN, PEER_CONNECTIONS_MAX, PEER_IDLE_MIN,
-    PEER_UNAUTHENTICATED_MAX,
 };
 use crate::net::connection::{ConnectionCommand, ConnectionControl};
 
@@ -111,8 +110,8 @@ impl ConnectionRegistry {
 
     /// Returns whether the cluster listener may take another connection, after closing one if a limit requires that.
     /// Unauthenticated connections thus never keep a node out, and neither do those of nodes that have vanished.
-    pub(crate) fn make_room_for_peer(&self) -> bool {
-        if self.len() < PEER_UNAUTHENTICATED_MAX {
+    pub(crate) fn make_room_for_peer(&self, unauthenticated_max: usize) -> bool {
+        if self.len() < unauthenticated_max {
             return true;
         }
         let (at, open) = (now(), self.open.borrow());
@@ -122,7 +121,7 @@ impl ConnectionRegistry {
         };
         let unauthenticated = || served().filter(|control| control.auth_deadline.get().is_some());
         if served().count() < PEER_CONNECTIONS_MAX
-            && unauthenticated().count() < PEER_UNAUTHENTICATED_MAX
+            && unauthenticated().count() < unauthenticated_max
         {
             return true;
         }
@@ -162,6 +161,7 @@ mod tests {
     use tailwater_shards::spawn;
 
     use super::*;
+    use crate::constants::peer_unauthenticated_per_shard;
 
     /// Simulates a connection that closes on the command `ends_at` or a more severe one.
     fn connection(
@@ -218,19 +218,20 @@ mod tests {
             let is_closed =
                 |registered: &Registered| registered.control.order() == ConnectionCommand::Close;
             let node = registry.register(None);
-            let strangers = open(PEER_UNAUTHENTICATED_MAX);
+            let unauthenticated_max = peer_unauthenticated_per_shard(16);
+            let strangers = open(unauthenticated_max);
             for stranger in &strangers {
                 stranger.control.auth_deadline.set(Some(now()));
             }
-            assert!(registry.make_room_for_peer());
+            assert!(registry.make_room_for_peer(unauthenticated_max));
             assert!(is_closed(&strangers[0]) && !is_closed(&strangers[1]) && !is_closed(&node));
             drop(strangers);
 
             sleep(PEER_IDLE_MIN / 2).await;
             let _nodes = open(PEER_CONNECTIONS_MAX - 1);
-            assert!(!registry.make_room_for_peer());
+            assert!(!registry.make_room_for_peer(unauthenticated_max));
             sleep(PEER_IDLE_MIN / 2).await;
-            assert!(registry.make_room_for_peer() && is_closed(&node));
+            assert!(registry.make_room_for_peer(unauthenticated_max) && is_closed(&node));
         });
     }
 
