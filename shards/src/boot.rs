@@ -21,10 +21,10 @@ use crate::metrics::ShardMetrics;
 /// The I/O engine that the shards run on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Engine {
-    /// Tailwater's own executor on io_uring.
-    Uring,
-    /// The glommio executor on io_uring. Also runs on kernels that are too old for `uring`.
+    /// The glommio executor on io_uring, which is the default.
     Glommio,
+    /// Tailwater's own executor on io_uring, which makes fewer system calls and needs a newer kernel.
+    Uring,
     /// The same executor as `uring`, on epoll, for hosts where io_uring is unavailable.
     Epoll,
     /// The deterministic simulator. Started by [`crate::sim::Simulation`], never by [`run`].
@@ -35,8 +35,11 @@ pub enum Engine {
 pub type Release = (u32, u32);
 
 impl Engine {
+    /// The engine that is tried first unless another is configured.
+    pub const DEFAULT: Engine = Engine::REAL[0];
+
     /// The non-simulated engines in order of preference. By default [`run`] uses the first that starts.
-    pub const REAL: [Engine; 3] = [Engine::Uring, Engine::Glommio, Engine::Epoll];
+    pub const REAL: [Engine; 3] = [Engine::Glommio, Engine::Uring, Engine::Epoll];
 
     /// Returns the engine's name as used in configuration.
     pub const fn name(self) -> &'static str {
@@ -171,10 +174,22 @@ pub enum BootError {
         /// The kernel release, as printed by `uname -r`.
         release: String,
     },
+    /// NAPI busy polling is configured, which the `glommio` engine cannot do.
+    #[error("the glommio engine does not support NAPI busy polling")]
+    GlommioLacksNapi,
+    /// glommio cannot read the limits of a directory's device from sysfs.
+    #[error("the device of {} cannot be used: {source}", dir.display())]
+    GlommioDevice {
+        /// The directory.
+        dir: PathBuf,
+        /// The missing or unreadable entry.
+        source: io::Error,
+    },
     /// RLIMIT_MEMLOCK is too low and cannot be raised.
     #[error(
         "the locked memory limit is {hard_bytes} bytes, but at least {needed_bytes} are \
-         required: raise RLIMIT_MEMLOCK (ulimit -l, LimitMEMLOCK=, --ulimit memlock=)"
+         required: raise RLIMIT_MEMLOCK (ulimit -l {}, LimitMEMLOCK=, --ulimit memlock=)",
+        needed_bytes / 1024
     )]
     LockedMemory {
         /// The hard RLIMIT_MEMLOCK in bytes, or the soft one for embedded shards.
@@ -220,7 +235,7 @@ pub enum BootError {
 }
 
 impl BootError {
-    /// Returns advice on how to make io_uring available, including the command if there is one.
+    /// Returns advice on how to make the engine available, including the command if there is one.
     pub fn remedy(&self) -> &'static str {
         match self {
             BootError::IoUringForbidden => {
@@ -234,6 +249,8 @@ impl BootError {
             BootError::NoIoUring
             | BootError::KernelTooOld { .. }
             | BootError::UringLacks { .. } => "Linux 6.1 or newer, built with io_uring",
+            BootError::GlommioLacksNapi => "remove --napi-busy-poll-us",
+            BootError::GlommioDevice { .. } => "use a directory on another device",
             _ => "see io_uring_setup(2) for what this error means",
         }
     }
@@ -247,6 +264,8 @@ impl BootError {
             | BootError::IoUringFails(_)
             | BootError::KernelTooOld { .. }
             | BootError::UringLacks { .. }
+            | BootError::GlommioLacksNapi
+            | BootError::GlommioDevice { .. }
             | BootError::LockedMemory { .. }
             | BootError::LockedMemoryUsedUp
             | BootError::Executor { .. } => true,
@@ -271,12 +290,21 @@ pub struct ShardPanicked {
     pub message: String,
 }
 
+/// An engine that automatic selection tried first and could not start.
+#[derive(Debug)]
+pub struct SkippedEngine {
+    /// The engine.
+    pub engine: Engine,
+    /// The reason why it did not start.
+    pub reason: BootError,
+}
+
 /// A handle to the running shards.
 #[derive(Debug)]
 pub struct Running {
     inner: threads::Running,
     engine: Engine,
-    fallback_reason: Option<BootError>,
+    skipped: Vec<SkippedEngine>,
 }
 
 impl Running {
@@ -285,9 +313,9 @@ impl Running {
         self.engine
     }
 
-    /// Returns why the preferred engine could not start, if automatic selection fell back to another.
-    pub fn fallback_reason(&self) -> Option<&BootError> {
-        self.fallback_reason.as_ref()
+    /// Returns the engines that automatic selection passed over, in order of preference.
+    pub fn skipped_engines(&self) -> &[SkippedEngine] {
+        &self.skipped
     }
 
     /// Returns the shards' counters, which any thread may read, even after the shards exit.
@@ -331,25 +359,19 @@ where
         Some(engine) => std::slice::from_ref(engine),
         None => &Engine::REAL,
     };
-    let mut fallback_reason = None;
+    let mut skipped = Vec::new();
     for &engine in candidates {
-        // Falling back to glommio helps only if the kernel lacks a feature that `uring` needs. Any other io_uring
-        // failure affects both engines.
-        let affects_glommio = |error: &BootError| !matches!(error, BootError::UringLacks { .. });
-        if engine == Engine::Glommio && fallback_reason.as_ref().is_some_and(affects_glommio) {
-            continue;
-        }
         let is_last = Some(&engine) == candidates.last();
         match start(engine, &cfg, &main) {
             Ok(inner) => {
                 return Ok(Running {
                     inner,
                     engine,
-                    fallback_reason,
+                    skipped,
                 });
             }
-            Err(error) if !is_last && error.is_engine_specific() => {
-                fallback_reason = fallback_reason.or(Some(error));
+            Err(reason) if !is_last && reason.is_engine_specific() => {
+                skipped.push(SkippedEngine { engine, reason });
             }
             Err(error) => return Err(error),
         }

@@ -45,7 +45,7 @@ counters! {
     WalWrites => "wal_writes",
     /// Fsyncs of the WAL.
     WalFsyncs => "wal_fsyncs",
-    /// Event loop system calls to submit I/O, poll for it or sleep. Not reported by the glommio engine.
+    /// Event loop system calls to submit I/O, poll for it or sleep. The glommio engine reports only its sleeps.
     ReactorSyscalls => "reactor_syscalls",
     /// Task polls that blocked the shard's event loop for more than 10 ms.
     ReactorStalls => "reactor_stalls",

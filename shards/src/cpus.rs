@@ -92,6 +92,15 @@ fn whole_cpus(quota_us: u64, period_us: u64) -> Option<usize> {
     Some(usize::try_from(cpus).unwrap_or(usize::MAX).max(1))
 }
 
+/// Returns the affinity mask of `cpus`.
+pub(crate) fn cpu_set(cpus: impl IntoIterator<Item = usize>) -> rustix::thread::CpuSet {
+    let mut set = rustix::thread::CpuSet::new();
+    for cpu in cpus {
+        set.set(cpu);
+    }
+    set
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

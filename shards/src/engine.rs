@@ -5,7 +5,7 @@
 //!
 //! - A shard handle (`Shard`: cheap to clone, `!Send`), stored in the context's [`EngineHandle`], with:
 //!   - `sleep_until(&self, at_nanos: u64) -> Sleep`, a `Future<Output = ()> + Unpin` that cancels its timer when
-//!     dropped.
+//!     dropped (real engines: [`timers`]).
 //!   - `spawn<F>(&self, name: &'static str, f: F) -> TaskHandle<F::Output>`, which never polls `f` before returning.
 //!     The facade passes a future that catches its own panics. `TaskHandle<T>` is `Future<Output = T> + Unpin`;
 //!     dropping it cancels the task, and `detach()` lets the task run on.
@@ -23,6 +23,8 @@
 //! An engine creates a `ShardContext` for each shard and keeps it entered (`context::enter`) while that shard's code
 //! runs, including while futures are dropped. Wakers may be cloned, woken and dropped on any thread.
 
+mod blocking;
+mod epoll_wait;
 mod fair_queue;
 pub(crate) mod files;
 pub(crate) mod fs_ops;
@@ -39,6 +41,8 @@ pub(crate) mod stall;
 pub(crate) mod syncfs;
 pub(crate) mod thread_id;
 pub(crate) mod threads;
+pub(crate) mod timers;
+mod wake_signal;
 
 use std::sync::Arc;
 

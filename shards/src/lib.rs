@@ -2,7 +2,7 @@
 //!
 //! This crate provides executors, timers, tasks, sockets, direct I/O files, cross-shard messaging (the mesh) and the
 //! simulator. It is the lowest layer and knows nothing about Kafka, records, storage or the broker. Only this crate
-//! refers to an engine (`uring`, `glommio`, `epoll`, `sim`), a socket call or a clock.
+//! refers to an engine (`glommio`, `uring`, `epoll`, `sim`), a socket call or a clock.
 //!
 //! Other crates use the concrete types here, which dispatch to the engine through an enum. The free functions ([`now`],
 //! [`spawn`], [`shard`], ...) act on the current shard, and panic outside one. The current shard is a thread-local,
@@ -51,7 +51,9 @@ pub use allocator::{
     BUFFER_CACHE_BYTES_DEFAULT, CachingAllocator, set_buffer_cache_limit, set_malloc_thresholds,
     trim_malloc_arenas,
 };
-pub use boot::{BootError, Engine, PollMode, Release, RunConfig, Running, ShardPanicked, run};
+pub use boot::{
+    BootError, Engine, PollMode, Release, RunConfig, Running, ShardPanicked, SkippedEngine, run,
+};
 pub use buf::{
     Arena, ArenaSlice, BLOCK_BYTES, BufferPool, DmaBuf, SharedBuf, allocation_of, footprint,
 };

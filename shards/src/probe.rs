@@ -19,8 +19,8 @@ pub struct Space {
 /// Checks that `engine` would start on this host with `shards` shards.
 pub fn probe_engine(engine: Engine, shards: usize) -> Result<(), BootError> {
     match engine {
-        Engine::Glommio => probe::rings(shards, false),
-        Engine::Uring => probe::rings(shards, false).and_then(|()| probe_ring()),
+        Engine::Glommio => probe::rings(engine, shards, false),
+        Engine::Uring => probe::rings(engine, shards, false).and_then(|()| probe_ring()),
         Engine::Epoll => Ok(()),
         Engine::Sim => Err(BootError::SimEngine),
     }
@@ -61,9 +61,9 @@ pub fn space_of(path: &Path) -> io::Result<Space> {
     })
 }
 
-/// Returns the RLIMIT_MEMLOCK required for `shards` shards, in bytes.
-pub fn locked_bytes_needed(shards: usize) -> u64 {
-    memlock::needed_bytes(shards)
+/// Returns the RLIMIT_MEMLOCK that `engine` requires for `shards` shards, in bytes.
+pub fn locked_bytes_needed(engine: Engine, shards: usize) -> u64 {
+    memlock::needed_bytes(engine, shards)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use crate::context;
-use crate::engine::{EngineHandle, glommio, host, native};
+use crate::engine::{EngineHandle, host, timers};
 use crate::sim::engine as sim;
 
 /// A point on the monotonic clock, in nanoseconds since engine startup.
@@ -125,8 +125,7 @@ impl Future for Sleep {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         match &mut self.0 {
-            SleepOf::Glommio(sleep) => Pin::new(sleep).poll(cx),
-            SleepOf::Native(sleep) => Pin::new(sleep).poll(cx),
+            SleepOf::Real(sleep) => Pin::new(sleep).poll(cx),
             SleepOf::Sim(sleep) => Pin::new(sleep).poll(cx),
         }
     }
@@ -154,16 +153,15 @@ pub async fn timeout<F: Future>(duration: Duration, future: F) -> Result<F::Outp
 }
 
 enum SleepOf {
-    Glommio(glommio::Sleep),
-    Native(native::Sleep),
+    Real(timers::Sleep),
     Sim(sim::Sleep),
 }
 
 impl SleepOf {
     fn until(at: Instant) -> SleepOf {
         context::with(|context| match &context.engine {
-            EngineHandle::Glommio(shard) => SleepOf::Glommio(shard.sleep_until(at.0)),
-            EngineHandle::Native(shard) => SleepOf::Native(shard.sleep_until(at.0)),
+            EngineHandle::Glommio(shard) => SleepOf::Real(shard.sleep_until(at.0)),
+            EngineHandle::Native(shard) => SleepOf::Real(shard.sleep_until(at.0)),
             EngineHandle::Sim(shard) => SleepOf::Sim(shard.sleep_until(at.0)),
         })
     }

@@ -16,7 +16,9 @@ mod real {
     mod boot;
     mod buffers;
     mod files;
+    mod half_closed;
     mod mesh;
+    mod parking;
     mod polling;
     mod rings;
     mod sockets;

@@ -18,6 +18,7 @@ mod real {
     mod files;
     mod half_closed;
     mod mesh;
+    mod parking;
     mod polling;
     mod rings;
     mod sockets;

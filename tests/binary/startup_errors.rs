@@ -443,7 +443,7 @@ fn rejects_invalid_values() {
         ("--shards", "1000", "from 1 to 256"),
         ("--poll", "fast", "park, adaptive, spin"),
         ("--spin-us", "0", "whole number"),
-        ("--engine", "tokio", "uring, glommio, epoll"),
+        ("--engine", "tokio", "glommio, uring, epoll"),
         ("--advertise", "here", "HOST:PORT"),
         ("--advertise", "SSL://h:9092", "no listener is named SSL"),
         ("--advertise", "0.0.0.0:9092", "no client can connect"),

@@ -77,7 +77,7 @@ pub(crate) fn invalid_settings_are_rejected() {
         (memory().memory_bytes(1), "at least 32 MiB"),
         (
             memory().engine(Engine::Sim),
-            "one of: uring, glommio, epoll",
+            "one of: glommio, uring, epoll",
         ),
         (memory().in_memory_bytes(1 << 20), "at least 40MiB"),
         (memory().in_memory_bytes(1 << 60), "/dev/shm has only"),

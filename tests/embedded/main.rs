@@ -71,6 +71,6 @@ fn main() {
         in_memory::next_start_removes_data_of_killed_broker,
     ];
     for (name, case) in others {
-        run(name, Engine::Uring, &case);
+        run(name, Engine::DEFAULT, &case);
     }
 }

@@ -411,7 +411,7 @@ mod switch {
     pub fn set(mutant: Option<Mutant>) {
         assert!(
             mutant.is_none(),
-            "a release build has no mutants; build with `--profile test`"
+            "a release build has no mutants; build without `--release`"
         );
     }
 

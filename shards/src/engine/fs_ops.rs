@@ -20,7 +20,7 @@ pub(crate) async fn run_blocking<R: Send + 'static>(
     let guarded = move || catch_unwind(AssertUnwindSafe(call));
     let engine = context::with(|context| context.engine.clone());
     let called = match engine {
-        EngineHandle::Glommio(_) => glommio::executor().spawn_blocking(guarded).await,
+        EngineHandle::Glommio(shard) => shard.blocking().call(guarded).await?,
         EngineHandle::Native(shard) => shard.blocking().call(guarded).await?,
         EngineHandle::Sim(_) => unreachable!("a simulated disk has no thread"),
     };

@@ -2,6 +2,10 @@
 //!
 //! All use of glommio is in this module, except for its buffer types.
 //!
+//! glommio runs the tasks and performs the file and socket I/O. Timers, blocking calls, wakeups from
+//! other threads and sleeping are ours, because glommio's cost several times as many system calls:
+//! start at [`event_loop`]. `docs/decisions/glommio-engine.md` has the measurements.
+//!
 //! Workarounds for glommio 0.9:
 //! - A panic ends the executor, so every spawn (in the facade) and the shard's thread catch panics.
 //! - `spawn_local` would run the task inside the call, so tasks are spawned into the queue instead.
@@ -9,10 +13,7 @@
 //!   wakers ([`wake`]).
 //! - On exit it neither drops its tasks nor waits for in-flight I/O, so [`Shard::end`] does both.
 //! - If its preempt timer expires before the first task of an iteration, as when the thread is paused, it parks although
-//!   tasks are ready. So that timer never expires, and [`io_poll`] makes it poll for I/O while tasks are ready.
-//!
-//! Known limitation: glommio treats a peer's FIN as write readiness. A half-closed peer that does not read keeps the
-//! shard busy until the connection is closed.
+//!   tasks are ready. So that timer never expires, and [`event_loop`] makes it poll for I/O while tasks are ready.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -20,29 +21,34 @@ use std::net::IpAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use glommio::TaskQueueHandle;
-use glommio::timer::Timer;
 
-use super::host;
+use super::blocking::Blocking;
+use super::timers::Sleep;
 use crate::buf::remote_free::RemoteFreeList;
 use crate::embedded::Embedded;
 
 mod barrier;
 pub(crate) mod boot;
 mod client_tasks;
+mod devices;
+mod event_loop;
 pub(crate) mod file;
-mod io_poll;
 pub(crate) mod net;
+mod parker;
+mod rings;
 pub(crate) mod wake;
 
 use client_tasks::ClientTasks;
-use wake::{RemoteWakeQueue, Tasks, WithWaker};
+use devices::Devices;
+use event_loop::EventLoop;
+use wake::{OnShutdown, Tasks, WithWaker};
 
-/// The maximum time that shard shutdown waits for abandoned calls on the blocking thread.
-const BLOCKING_END_MAX: Duration = Duration::from_millis(100);
+/// How long shard shutdown sleeps to let the kernel complete operations.
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The maximum time that shard shutdown waits for in-flight file operations.
 const DRAIN_MAX: Duration = Duration::from_secs(2);
@@ -54,7 +60,10 @@ pub(crate) struct Shard {
 }
 
 struct Inner {
+    event_loop: Rc<EventLoop>,
     tasks: Tasks,
+    blocking: Blocking,
+    devices: Devices,
     clients: Rc<ClientTasks>,
     free_list: Arc<RemoteFreeList>,
     /// Whether the shard sleeps or busy-polls when idle.
@@ -68,15 +77,19 @@ struct Inner {
 }
 
 impl Shard {
-    /// Creates the shard for the calling thread. If `busy_time` is given, task poll times are added to it.
+    /// Creates the shard for the calling thread.
     fn for_current_thread(
+        event_loop: Rc<EventLoop>,
+        tasks: Tasks,
+        blocking: Blocking,
         poll: crate::boot::PollMode,
-        busy_time: Option<crate::busy_time::BusyTime>,
     ) -> Shard {
-        host::begin();
         Shard {
             inner: Rc::new(Inner {
-                tasks: Tasks::new(RemoteWakeQueue::for_current_thread(), busy_time),
+                event_loop,
+                tasks,
+                blocking,
+                devices: Devices::default(),
                 clients: Rc::default(),
                 free_list: RemoteFreeList::for_current_thread(),
                 poll,
@@ -96,10 +109,7 @@ impl Shard {
     }
 
     pub(crate) fn sleep_until(&self, at_nanos: u64) -> Sleep {
-        let left = at_nanos.saturating_sub(host::now_nanos());
-        Sleep {
-            timer: (left > 0).then(|| Timer::new(Duration::from_nanos(left))),
-        }
+        self.inner.event_loop.timers.sleep_until(at_nanos)
     }
 
     pub(crate) fn spawn<F: Future + 'static>(
@@ -107,10 +117,12 @@ impl Shard {
         name: &'static str,
         future: F,
     ) -> TaskHandle<F::Output> {
-        let future = WithWaker::new(&self.inner.tasks, name, future);
-        let task = glommio::spawn_local_into(future, TaskQueueHandle::default())
-            .expect("the default queue is always there");
-        TaskHandle { task: Some(task) }
+        TaskHandle::spawn(WithWaker::new(
+            &self.inner.tasks,
+            name,
+            OnShutdown::Cancel,
+            future,
+        ))
     }
 
     /// See [`crate::spawn_for`].
@@ -132,46 +144,58 @@ impl Shard {
     }
 
     pub(crate) fn poll_began_nanos(&self) -> u64 {
-        self.inner.tasks.poll_began_nanos()
+        self.inner.event_loop.watch.last_poll_end_nanos()
     }
 
     /// Wakes the task after the executor next polls for I/O.
     pub(crate) fn wake_after_io(&self, cx: &mut Context<'_>) {
         self.inner.clients.has_yielded.set(true);
-        self.inner.tasks.io_poll_waker.wake(cx);
+        self.inner.event_loop.wake_after_io(cx);
     }
 
     pub(crate) fn poll(&self) -> crate::boot::PollMode {
         self.inner.poll
     }
 
-    /// Yields the CPU if a file operation is in flight, and always returns true. Fsyncs, and sometimes writes, run on
-    /// an io_uring worker bound to this CPU. A spinning thread would block that worker for its whole time slice of
-    /// several milliseconds.
+    /// Returns true, after giving the CPU to any I/O worker that needs it.
     pub(crate) fn may_busy_poll(&self) -> bool {
+        self.yield_to_io_workers();
+        true
+    }
+
+    /// Yields the CPU if a file operation is in flight. Fsyncs, and sometimes writes, run on an io_uring worker bound to
+    /// this CPU. A spinning thread would block that worker for its whole time slice of several milliseconds.
+    fn yield_to_io_workers(&self) {
         if self.inner.in_flight.get() > 0 {
             rustix::thread::sched_yield();
         }
-        true
     }
 
     /// Marks the current task poll as idle, so that it does not count as busy time.
     pub(crate) fn mark_idle_poll(&self) {
-        self.inner.tasks.mark_idle_poll();
+        self.inner.event_loop.watch.mark_idle_poll();
     }
 
     pub(crate) fn free_list(&self) -> &Arc<RemoteFreeList> {
         &self.inner.free_list
     }
 
-    /// Starts the shard's internal background tasks.
+    pub(super) fn blocking(&self) -> &Blocking {
+        &self.inner.blocking
+    }
+
+    /// Starts the shard's internal background tasks. Returns the event loop's driver.
     fn begin(&self) -> TaskHandle<()> {
-        // This task forwards wakeups from other threads to the shard's tasks. It is not in the task table and uses
-        // glommio's own waker. Other threads may safely use that waker, because this task lives until the table is
-        // empty.
-        let forwarder =
-            glommio::spawn_local_into(self.inner.tasks.serve(), TaskQueueHandle::default())
-                .expect("the default queue is always there");
+        // The driver is not in the task table, because shutdown needs it until the table is empty.
+        let inner = Rc::clone(&self.inner);
+        let driver = TaskHandle::spawn(async move {
+            let on_iteration = || {
+                inner.clients.begin_slice();
+                inner.tasks.forward_remote_wakes();
+            };
+            inner.event_loop.drive(on_iteration).await;
+        });
+
         self.spawn(
             "client dispatcher",
             Rc::clone(&self.inner.clients).dispatch(),
@@ -185,13 +209,11 @@ impl Shard {
             }
         })
         .detach();
-        TaskHandle {
-            task: Some(forwarder),
-        }
+        driver
     }
 
     /// Drops every task's future and gives the kernel time to cancel their operations.
-    async fn end(&self, forwarder: TaskHandle<()>) {
+    async fn end(&self, driver: TaskHandle<()>) {
         // Dropping a future may spawn another task. Give up after 64 rounds.
         for _ in 0..64 {
             if self.inner.tasks.cancel_all() == 0 {
@@ -200,12 +222,13 @@ impl Shard {
             crate::task::yield_now().await;
         }
         self.drain_file_operations().await;
-        self.end_blocking_calls().await;
-        self.inner.tasks.io_poll_waker.end();
-        self.inner.tasks.close();
-        drop(forwarder);
+        self.inner.blocking.end();
+
         // Cancellations are submitted in the executor's next iteration.
-        Timer::new(Duration::from_millis(1)).await;
+        crate::time::sleep(SHUTDOWN_POLL_INTERVAL).await;
+        self.inner.event_loop.end();
+        drop(driver);
+        self.inner.tasks.close();
         self.inner.free_list.free();
     }
 
@@ -213,22 +236,11 @@ impl Shard {
     async fn drain_file_operations(&self) {
         let until = crate::now() + DRAIN_MAX;
         while self.inner.in_flight.get() > 0 && crate::now() < until {
-            Timer::new(Duration::from_millis(1)).await;
+            crate::time::sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
     }
 
-    /// Waits for glommio's blocking thread to finish its calls, because that thread panics if a call finishes after the
-    /// executor is gone. Calls run in order, so once a final no-op completes, all abandoned calls have too. If a call
-    /// hangs, the wait times out and the executor is leaked.
-    async fn end_blocking_calls(&self) {
-        let last = super::fs_ops::run_blocking(|| Ok(()));
-        if crate::time::timeout(BLOCKING_END_MAX, last).await.is_err() {
-            self.inner.abandoned.set(self.inner.abandoned.get() + 1);
-        }
-    }
-
-    /// Returns whether the executor may be dropped: the kernel holds none of its buffers, and the blocking thread is
-    /// done.
+    /// Returns whether the executor may be dropped, because the kernel holds none of its buffers.
     fn kernel_is_done(&self) -> bool {
         self.inner.abandoned.get() == 0 && self.inner.in_flight.get() == 0
     }
@@ -237,16 +249,21 @@ impl Shard {
     /// operation leaks the executor, which is acceptable only if the process exits with its shards.
     async fn file_operation<T: 'static>(&self, operation: impl Future<Output = T> + 'static) -> T {
         let in_flight = self.in_flight();
+        let operation = parker::noting_requests(operation);
         if !self.inner.is_embedded {
             let output = operation.await;
             in_flight.completed();
             return output;
         }
-        let task = glommio::spawn_local(async move {
+        let to_completion = async move {
             let output = operation.await;
             in_flight.completed();
             output
-        });
+        };
+        let tasks = &self.inner.tasks;
+        let future = WithWaker::new(tasks, "file operation", OnShutdown::Finish, to_completion);
+        let task = glommio::spawn_local_into(future, TaskQueueHandle::default())
+            .expect("the default queue is always there");
         task.detach().await.expect("nothing cancels the task")
     }
 
@@ -285,30 +302,22 @@ impl Drop for InFlight {
     }
 }
 
-pub(crate) struct Sleep {
-    /// The timer, or `None` if the deadline has passed.
-    timer: Option<Timer>,
-}
-
-impl Future for Sleep {
-    type Output = ();
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let this = self.get_mut();
-        if let Some(timer) = &mut this.timer {
-            ready!(Pin::new(timer).poll(cx));
-            this.timer = None;
-        }
-        Poll::Ready(())
-    }
-}
-
 pub(crate) struct TaskHandle<T> {
     /// The glommio task. `None` only during `detach`.
     task: Option<glommio::Task<T>>,
 }
 
 impl<T> TaskHandle<T> {
+    /// Queues `future` as a glommio task.
+    fn spawn(future: impl Future<Output = T> + 'static) -> TaskHandle<T>
+    where
+        T: 'static,
+    {
+        let task = glommio::spawn_local_into(future, TaskQueueHandle::default())
+            .expect("the default queue is always there");
+        TaskHandle { task: Some(task) }
+    }
+
     pub(crate) fn detach(mut self) {
         if let Some(task) = self.task.take() {
             drop(task.detach());

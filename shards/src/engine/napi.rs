@@ -40,21 +40,6 @@ pub(super) fn enable_for_ring(ring: RawFd, busy_poll_us: u32) -> io::Result<()> 
     })
 }
 
-/// Enables it for every io_uring of the process, because glommio does not expose the descriptors of its rings.
-pub(super) fn enable_for_all_rings(busy_poll_us: u32) -> io::Result<()> {
-    let mut result = Err(io::Error::other("/proc/self/fd lists no io_uring"));
-    for entry in std::fs::read_dir("/proc/self/fd")?.flatten() {
-        if std::fs::read_link(entry.path())
-            .is_ok_and(|target| target.as_os_str() == "anon_inode:[io_uring]")
-            && let Ok(ring) = entry.file_name().to_string_lossy().parse()
-        {
-            // A ring for polled disk I/O rejects it.
-            result = result.or(enable_for_ring(ring, busy_poll_us));
-        }
-    }
-    result
-}
-
 pub(super) fn enable_for_epoll(epoll: &OwnedFd, busy_poll_us: u32) -> io::Result<()> {
     // SAFETY: `epoll_params` consists of integers.
     let mut params: libc::epoll_params = unsafe { std::mem::zeroed() };

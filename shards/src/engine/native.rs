@@ -8,9 +8,7 @@
 //! - op.rs: the I/O operations that can be submitted.
 //! - [`operations`]: in-flight operations and the resources they hold.
 //! - [`kernel`]: submission, completion and sleeping.
-//! - [`timers`]: the timer queue.
 //! - event_loop.rs: the event loop.
-//! - [`blocking`]: the thread for calls that have no asynchronous form.
 //! - [`mod@file`], [`net`]: the implementations of the public file and socket types.
 //!
 //! Invariant: everything except [`queue::RunQueue`] and the jobs that [`kernel`] gives to worker threads stays on the
@@ -27,12 +25,13 @@ use std::task::{Context, Poll, Waker};
 
 use slab::Slab;
 
+use super::blocking::Blocking;
 use super::host;
 use super::stall::StallDetector;
+use super::timers::{Sleep, Timers};
 
 use crate::buf::remote_free::RemoteFreeList;
 
-mod blocking;
 pub(crate) mod boot;
 mod event_loop;
 pub(crate) mod file;
@@ -43,16 +42,10 @@ mod operations;
 mod queue;
 #[cfg(test)]
 mod tests;
-mod timers;
 
-use blocking::Blocking;
 use event_loop::AdaptiveSpin;
 use operations::OpTable;
 use queue::{RunQueue, TaskMeta};
-use timers::{Timer, Timers};
-
-/// A time longer than any task poll is expected to take.
-const FAR_NANOS: u64 = 100_000_000;
 
 /// The shard's handle.
 #[derive(Clone)]
@@ -65,7 +58,7 @@ struct Inner {
     /// A waker for each live task, used to cancel them all at shutdown.
     alive: RefCell<Slab<Waker>>,
     operations: Rc<OpTable>,
-    timers: Timers,
+    timers: Rc<Timers>,
     /// Tasks to wake after the next I/O poll.
     after_io_poll: RefCell<Vec<Waker>>,
     blocking: Rc<Blocking>,
@@ -120,11 +113,7 @@ impl Shard {
     }
 
     pub(crate) fn sleep_until(&self, at_nanos: u64) -> Sleep {
-        Sleep {
-            shard: self.clone(),
-            at_nanos,
-            timer: None,
-        }
+        self.inner.timers.sleep_until(at_nanos)
     }
 
     /// Wakes the task after the next I/O poll.
@@ -161,7 +150,7 @@ impl Shard {
         &self.inner.free_list
     }
 
-    pub(crate) fn blocking(&self) -> &Rc<Blocking> {
+    pub(super) fn blocking(&self) -> &Blocking {
         &self.inner.blocking
     }
 }
@@ -199,46 +188,6 @@ impl Drop for TaskRegistration {
             self.inner
                 .queue
                 .with_local(|local| local.scheduler.leave(flow));
-        }
-    }
-}
-
-/// The future returned by [`Shard::sleep_until`].
-pub(crate) struct Sleep {
-    shard: Shard,
-    at_nanos: u64,
-    /// `None` until the first poll that returns `Pending`.
-    timer: Option<Timer>,
-}
-
-impl Future for Sleep {
-    type Output = ();
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let this = self.get_mut();
-        let timers = &this.shard.inner.timers;
-        if let Some(timer) = this.timer {
-            if timers.renew(timer, cx.waker()) {
-                return Poll::Pending;
-            }
-            this.timer = None;
-        }
-        // Skip reading the clock if the deadline is far in the future.
-        let ahead = this
-            .at_nanos
-            .saturating_sub(this.shard.inner.watch.last_poll_end_nanos());
-        if ahead < FAR_NANOS && host::now_nanos() >= this.at_nanos {
-            return Poll::Ready(());
-        }
-        this.timer = Some(timers.set(this.at_nanos, cx.waker()));
-        Poll::Pending
-    }
-}
-
-impl Drop for Sleep {
-    fn drop(&mut self) {
-        if let Some(timer) = self.timer.take() {
-            self.shard.inner.timers.forget(timer);
         }
     }
 }

@@ -2,16 +2,15 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::os::fd::OwnedFd;
+use std::path::Path;
 
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::io_uring::{io_uring_params, io_uring_setup};
 
 use super::memlock;
-use crate::boot::BootError;
-use crate::buf::{BLOCK_BYTES, DmaBuf};
+use crate::boot::{BootError, Engine};
 
 /// The temporary name of a probe file on file systems without O_TMPFILE.
 const PROBE_NAME: &str = ".probe";
@@ -19,13 +18,16 @@ const PROBE_NAME: &str = ".probe";
 /// The minimum kernel version that glommio supports.
 const KERNEL_MIN: (u32, u32) = (5, 8);
 
-/// Checks that this process can create io_uring instances for `shards` shards. Raises the locked memory limit if
-/// necessary, unless the shards are embedded.
-pub(crate) fn rings(shards: usize, is_embedded: bool) -> Result<(), BootError> {
-    match is_embedded {
-        true => memlock::check(shards)?,
-        false => memlock::ensure(shards)?,
+/// Checks that this process can create the io_uring instances of `engine` for `shards` shards. Raises
+/// the locked memory limit if necessary, unless the shards are embedded.
+pub(crate) fn rings(engine: Engine, shards: usize, is_embedded: bool) -> Result<(), BootError> {
+    let needed_bytes = memlock::needed_bytes(engine, shards);
+    if is_embedded {
+        memlock::check(needed_bytes)?;
+    } else {
+        memlock::ensure(needed_bytes)?;
     }
+
     let mut params = io_uring_params::default();
     // SAFETY: `params` is valid and zeroed but for what the call sets; no memory is mapped.
     let ring = unsafe { io_uring_setup(8, &mut params) };
@@ -143,52 +145,6 @@ fn named_direct_io(dir: &Path) -> io::Result<Result<(), BootError>> {
 fn no_direct_io(dir: &Path) -> BootError {
     BootError::NoDirectIo {
         dir: dir.to_owned(),
-    }
-}
-
-/// A one-block file that each glommio executor opens first on each device.
-///
-/// glommio's probe for polled I/O must read a block. With an empty file it would wrongly assume support, and later
-/// operations would fail with EOPNOTSUPP.
-///
-/// The file is unnamed and disappears with its descriptor, so a directory that is later rejected stays unmodified. It
-/// is written with direct I/O: a block that is only in the page cache would first have to be written back by a kernel
-/// worker, which needs the CPU that the executor is polling on.
-#[derive(Debug)]
-pub(crate) struct ProbeFile(OwnedFd);
-
-impl ProbeFile {
-    /// Creates a probe file on the device of `dir`.
-    pub(crate) fn make(dir: &Path) -> Result<Self, BootError> {
-        let report_failure = |source: io::Error| BootError::Directory {
-            dir: dir.to_owned(),
-            source,
-        };
-        let file = unnamed(dir).map_err(report_failure)?;
-        let mut file = fs::File::from(file);
-        let block = DmaBuf::zeroed(BLOCK_BYTES);
-        io::Write::write_all(&mut file, &block).map_err(report_failure)?;
-        Ok(Self(file.into()))
-    }
-
-    /// Returns a path that opens the file for as long as `self` exists.
-    pub(crate) fn path(&self) -> PathBuf {
-        format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
-    }
-}
-
-/// Creates an unnamed file for direct I/O on the file system of `dir`.
-fn unnamed(dir: &Path) -> io::Result<OwnedFd> {
-    let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::DIRECT;
-    let mode = Mode::RUSR | Mode::WUSR;
-    match rustix::fs::open(dir, flags | OFlags::TMPFILE, mode) {
-        Err(Errno::OPNOTSUPP | Errno::ISDIR) => {
-            let path = dir.join(format!("{PROBE_NAME}-{}", std::process::id()));
-            let file = rustix::fs::open(&path, flags | OFlags::CREATE | OFlags::EXCL, mode)?;
-            fs::remove_file(&path)?;
-            Ok(file)
-        }
-        opened => Ok(opened?),
     }
 }
 

@@ -3,6 +3,8 @@
 use std::future::Future;
 use std::io::ErrorKind;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 
 use tailwater_shards::{self as shards, DmaBuf, File, IoClass, OpenOptions, dir};
 
@@ -231,7 +233,7 @@ fn abandoned_directory_call_finishes_before_shard_exits() {
         }
     })
     .unwrap();
-    // Shard shutdown must wait for the abandoned blocking call, or glommio's blocking thread would panic.
+    // Shard shutdown must wait for the abandoned blocking call.
     assert!(!to_remove.exists());
 }
 
@@ -249,5 +251,37 @@ fn file_system_sync_is_counted_and_rejects_other_file_systems() {
         let is_synced = sync(&files[..1]).await.unwrap();
         let syncs = shards::io_stats().class(IoClass::SegmentFlush).syncs;
         assert_eq!(syncs, u64::from(is_synced));
+    });
+}
+
+#[test]
+fn file_that_is_deleted_while_it_is_opened_is_opened_or_missing() {
+    let scratch = scratch();
+    let path = scratch.path().join("segment");
+    let is_done = AtomicBool::new(false);
+
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                std::fs::write(&path, b"").unwrap();
+                thread::yield_now();
+                std::fs::remove_file(&path).unwrap();
+            }
+        });
+
+        let path = path.clone();
+        let opened = on_shards_with_files(1, scratch.path(), move |_| {
+            let path = path.clone();
+            async move {
+                for _ in 0..2_000 {
+                    match File::open(&path, READ).await {
+                        Ok(file) => file.close().await,
+                        Err(error) => assert_eq!(error.kind(), ErrorKind::NotFound),
+                    }
+                }
+            }
+        });
+        is_done.store(true, Ordering::Relaxed);
+        opened.unwrap();
     });
 }

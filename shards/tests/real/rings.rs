@@ -34,7 +34,7 @@ fn low_memlock_error_reports_limit_in_bytes() {
     if std::env::var_os(CHILD_ENV).is_some() {
         let message = boot_error(config(1)).to_string();
         assert!(
-            message.contains("65536") && message.contains("RLIMIT_MEMLOCK"),
+            message.contains("32768") && message.contains("RLIMIT_MEMLOCK"),
             "{message}"
         );
         return;
@@ -43,7 +43,7 @@ fn low_memlock_error_reports_limit_in_bytes() {
     assert_passed(&run_in_child(
         "rings::low_memlock_error_reports_limit_in_bytes",
         "",
-        "ulimit -l 64 && exec unshare --map-root-user $TEST",
+        "ulimit -l 32 && exec unshare --map-root-user $TEST",
     ));
 }
 
@@ -59,6 +59,6 @@ fn raises_soft_memlock_limit() {
     assert_passed(&run_in_child(
         "rings::raises_soft_memlock_limit",
         "",
-        "ulimit -S -l 64 && exec unshare --map-root-user $TEST",
+        "ulimit -S -l 32 && exec unshare --map-root-user $TEST",
     ));
 }

@@ -9,10 +9,12 @@ fn assert_falls_back_to_epoll(mut config: RunConfig, is_expected: fn(&BootError)
     config.engine = None;
     let running = shards::run(config, |_| async {}).unwrap();
     assert_eq!(running.engine(), Engine::Epoll);
-    let reason = running
-        .fallback_reason()
-        .expect("a fallback reason is reported");
-    assert!(is_expected(reason), "{reason}");
+    let skipped = running.skipped_engines();
+    let engines: Vec<Engine> = skipped.iter().map(|skipped| skipped.engine).collect();
+    assert_eq!(engines, [Engine::Glommio, Engine::Uring]);
+    for skipped in skipped {
+        assert!(is_expected(&skipped.reason), "{}", skipped.reason);
+    }
     running.join().unwrap();
 }
 
@@ -45,6 +47,6 @@ fn falls_back_to_epoll_when_memlock_is_too_low() {
     assert_passed(&run_in_child(
         "without_rings::falls_back_to_epoll_when_memlock_is_too_low",
         "",
-        "ulimit -l 64 && exec unshare --map-root-user $TEST",
+        "ulimit -l 32 && exec unshare --map-root-user $TEST",
     ));
 }

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use tailwater_server::{ClusterInfo, Engine, ListenerInfo, PollMode, RunningServer, ShardInfo};
-use tailwater_shards::BootError;
+use tailwater_server::{ClusterInfo, ListenerInfo, PollMode, RunningServer, ShardInfo};
+use tailwater_shards::SkippedEngine;
 use tailwater_terminal::{build_line, service_lines, version};
 
 /// Formats the banner: listeners, shards and their CPUs, I/O engine, poll mode, memory, data directory, admin API
@@ -21,10 +21,7 @@ pub(crate) fn startup_banner(
         false => "without CPU pinning".to_owned(),
     };
     let engine = running.engine().name();
-    let fallback_reason = running
-        .fallback_reason()
-        .map(|reason| fallback_reason(running.engine(), reason));
-    let fallback_reason = fallback_reason.unwrap_or_default();
+    let skipped_engines = skipped_engine_lines(running.skipped_engines());
     let poll = match info.poll {
         PollMode::Park => "park".to_owned(),
         PollMode::Adaptive { spin } => format!("adaptive, {} us", spin.as_micros()),
@@ -55,7 +52,7 @@ pub(crate) fn startup_banner(
          {others}  \
          shards    {} {placement}\n  \
          engine    {engine}, poll {poll}{napi}\n  \
-         {fallback_reason}\
+         {skipped_engines}\
          memory    {}\n  \
          data      {}{in_memory}{encrypted} (cluster {})\n  \
          staging   {}\n\
@@ -97,15 +94,21 @@ fn cluster(info: &ClusterInfo) -> String {
     )
 }
 
-/// Explains why the preferred I/O engine is unavailable, what the fallback engine costs and how to fix the cause.
-fn fallback_reason(engine: Engine, error: &BootError) -> String {
-    let cost = match engine {
-        // Measured in docs/decisions/epoll-engine.md.
-        Engine::Epoll => "; epoll uses up to 25% more CPU time per request",
-        _ => "",
+/// Explains why each preferred I/O engine is not used, and how to enable it. Engines that failed for the same reason,
+/// such as a seccomp filter, share their lines.
+fn skipped_engine_lines(skipped: &[SkippedEngine]) -> String {
+    let has_same_reason = |first: &SkippedEngine, second: &SkippedEngine| {
+        first.reason.to_string() == second.reason.to_string()
     };
-    let remedy = error.remedy();
-    format!("uring     not used: {error}{cost}\n            to enable it: {remedy}\n  ")
+    let mut lines = String::new();
+    for group in skipped.chunk_by(has_same_reason) {
+        let names: Vec<&str> = group.iter().map(|skipped| skipped.engine.name()).collect();
+        let names = names.join(" and ");
+        let reason = &group[0].reason;
+        let remedy = reason.remedy();
+        lines += &format!("not used  {names}: {reason}\n            to enable: {remedy}\n  ");
+    }
+    lines
 }
 
 /// Formats a listener's address, advertised address and protocol, and one line for each shard's own port
@@ -162,6 +165,26 @@ fn is_loopback_address(address: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn engines_that_fail_for_the_same_reason_are_named_together() {
+        use tailwater_shards::{BootError, Engine};
+
+        let skip = |engine, reason| SkippedEngine { engine, reason };
+        let forbidden = skipped_engine_lines(&[
+            skip(Engine::Glommio, BootError::IoUringForbidden),
+            skip(Engine::Uring, BootError::IoUringForbidden),
+        ]);
+        assert!(forbidden.starts_with("not used  glommio and uring: a seccomp filter"));
+        assert_eq!(forbidden.matches("to enable").count(), 1);
+
+        let different = skipped_engine_lines(&[
+            skip(Engine::Glommio, BootError::GlommioLacksNapi),
+            skip(Engine::Uring, BootError::LockedMemoryUsedUp),
+        ]);
+        assert!(different.contains("not used  uring: this user's processes"));
+        assert_eq!(different.matches("to enable").count(), 2);
+    }
 
     #[test]
     fn detects_loopback_addresses() {

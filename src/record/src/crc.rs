@@ -15,19 +15,17 @@ pub fn crc32c(bytes: &[u8]) -> u32 {
 
 /// Extends `crc`, the CRC-32C of some data, by the `bytes` that follow that data. The checksum of no data is 0.
 pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
-    append(CrcAlgorithm::Crc32Iscsi, crc, bytes)
+    // The checksum is the inverted state.
+    let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, u64::from(!crc));
+    digest.update(bytes);
+    digest.finalize() as u32
 }
 
 /// Like [`crc32c_append`], for CRC-32 (IEEE).
 pub(crate) fn crc32_ieee_append(crc: u32, bytes: &[u8]) -> u32 {
-    append(CrcAlgorithm::Crc32IsoHdlc, crc, bytes)
-}
-
-fn append(algorithm: CrcAlgorithm, crc: u32, bytes: &[u8]) -> u32 {
-    // In both algorithms, the checksum is the inverted state.
-    let mut digest = Digest::new_with_init_state(algorithm, u64::from(!crc));
-    digest.update(bytes);
-    digest.finalize() as u32
+    let mut hasher = crc32fast::Hasher::new_with_initial(crc);
+    hasher.update(bytes);
+    hasher.finalize()
 }
 
 /// Computes the checksum of `batch`, which must be exactly one batch. Returns `None` if the batch is too short to have

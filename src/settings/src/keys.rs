@@ -494,13 +494,13 @@ const TRAILING_KEYS: &[Key] = &[
         name: "napi-busy-poll-us",
         shape: "N",
         default: Some("0"),
-        doc: "Microseconds that the kernel polls the network card's receive queues before a shard sleeps (NAPI busy polling; Linux 6.9 or later). 0 disables this.",
+        doc: "Microseconds that the kernel polls the network card's receive queues before a shard sleeps (NAPI busy polling; Linux 6.9 or later, and not on the `glommio` engine). 0 disables this.",
     },
     Key {
         name: "engine",
         shape: "NAME",
         default: None,
-        doc: "I/O engine: `uring` (built-in io_uring executor; Linux 5.19 or later, 6.1 recommended), `glommio` (io_uring; Linux 5.8 or later) or `epoll` (built-in executor without io_uring). Default: the first of these that works on this host.",
+        doc: "I/O engine: `glommio` (the Glommio executor on io_uring; Linux 5.8 or later), `uring` (built-in io_uring executor with fewer system calls; Linux 5.19 or later, 6.1 recommended) or `epoll` (built-in executor without io_uring). Default: the first of these that works on this host.",
     },
     Key {
         name: "disk-iops",

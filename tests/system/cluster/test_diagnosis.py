@@ -224,8 +224,9 @@ def test_broker_starts_with_the_settings_of_tune(broker):
     broker.cli.run("tune", "--data-dir", broker.node.data, status=1, says="stop it first")
 
 
-@pytest.mark.parametrize("engine", ["uring", "glommio", "epoll"])
+@pytest.mark.parametrize("engine", [None, "uring", "epoll"])
 def test_napi_busy_polling(broker, engine):
+    """Without --engine, the broker passes over glommio, which cannot do it."""
     if KERNEL < (6, 13) or not Path("/proc/sys/net/core/busy_poll").exists():
         pytest.skip("the kernel does not report NAPI busy polling")
     broker.node.engine = engine

@@ -23,7 +23,7 @@ class Cluster(Deployment):
 
     node_class = Node
     # The engines and shard counts, which the nodes take in turn. None is the default engine.
-    shapes = (("uring", 2), ("glommio", 1), ("epoll", 3))
+    shapes = (("glommio", 2), ("uring", 1), ("epoll", 3))
     memory, wal_size = "512MiB", "64MiB"
     disk_reserve = "64MiB"
 

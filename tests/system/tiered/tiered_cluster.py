@@ -25,7 +25,7 @@ class TieredCluster(Cluster):
     def node_flags(self):
         return [*super().node_flags(), *self.key_flags]
 
-    def start_standalone(self, engine="uring"):
+    def start_standalone(self, engine="glommio"):
         node = self.add(1, *self.remote_flags)
         node.engine = engine
         node.start_and_wait()

@@ -1,7 +1,7 @@
 //! Early registration for `membarrier`, which glommio's threads use to wake each other.
 //!
-//! glommio registers when its first executor parks. By then the process has several threads, so the kernel waits for an
-//! RCU grace period, which adds 5 to 15 ms to startup. Registering while single-threaded needs no wait, and the second
+//! glommio registers when an executor first tries to park, which is rare with our parker. With several threads, the kernel
+//! then waits for an RCU grace period, which would stall the shard for 5 to 15 ms. Registering while single-threaded needs no wait, and the second
 //! registration is then free.
 
 use std::ffi::c_long;

@@ -24,6 +24,8 @@ pub(super) struct ClientTasks {
     queued: Cell<usize>,
     /// The used part of the time slice.
     spent: Cell<Nanos>,
+    /// How long the latest poll of a client task took.
+    last_poll_nanos: Cell<Nanos>,
     /// Wakes the dispatcher when a task queues, or when the dispatched one has run.
     changed: Notify,
     /// How long the running task was queued.
@@ -76,6 +78,11 @@ impl ClientTasks {
         self.scheduler.borrow().poll_max()
     }
 
+    /// Starts a new time slice. The event loop calls this after each poll for I/O.
+    pub(super) fn begin_slice(&self) {
+        self.spent.set(0);
+    }
+
     /// Runs the dispatcher. Never completes.
     pub(super) async fn dispatch(self: Rc<Self>) {
         loop {
@@ -83,7 +90,6 @@ impl ClientTasks {
                 self.changed.notified().await;
             }
             yield_now().await;
-            self.spent.set(0);
             while self.queued.get() > 0 && self.spent.get() < CLIENT_SLICE_NANOS {
                 self.dispatch_next().await;
             }
@@ -92,7 +98,7 @@ impl ClientTasks {
 
     async fn dispatch_next(&self) {
         let task = self.scheduler.borrow_mut().pop().expect("a task is queued");
-        let spent_before = self.spent.get();
+        self.last_poll_nanos.set(0);
         if task.state.get() == TaskState::Dropped {
             self.scheduler.borrow_mut().leave(task.flow);
         } else {
@@ -104,7 +110,7 @@ impl ClientTasks {
         }
         self.scheduler
             .borrow_mut()
-            .charge(self.spent.get() - spent_before);
+            .charge(self.last_poll_nanos.get());
         self.queued.update(|count| count - 1);
     }
 }
@@ -149,9 +155,10 @@ impl<F: Future + Unpin> Future for ClientTask<F> {
         let polled = Pin::new(&mut this.future).poll(cx);
         this.has_yielded = tasks.has_yielded.get();
         tasks.delay.set(0);
+        tasks.last_poll_nanos.set(host::now_nanos() - began);
         tasks
             .spent
-            .update(|spent| spent + (host::now_nanos() - began));
+            .update(|spent| spent + tasks.last_poll_nanos.get());
         polled
     }
 }

@@ -3,14 +3,15 @@
 use std::fmt;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::ptr::NonNull;
 use std::rc::Rc;
 
 use bytes::Bytes;
 use glommio::io::{DmaFile, OpenOptions, ReadResult};
 
-use super::Shard;
+use super::devices::Completions;
+use super::{Shard, parker};
 use crate::buf::SharedBuf;
 use crate::buf::remote_free::{BufferOwner, Payload};
 use crate::engine::files::{Descriptor, check_full_write, read_all};
@@ -19,20 +20,55 @@ use crate::engine::{FILE_MODE, host};
 #[derive(Clone)]
 pub(crate) struct File {
     file: Rc<DmaFile>,
+    completions: Completions,
     shard: Shard,
 }
 
 impl File {
     pub(crate) async fn open(path: &Path, create_new: bool, write: bool) -> io::Result<File> {
         let shard = Shard::current();
-        let path = path.to_owned();
-        let open = async move {
-            let mut options = OpenOptions::new();
-            options.read(true).write(write).create_new(create_new);
-            options.mode(FILE_MODE).dma_open(path).await
+        let open = Self::open_on(shard.clone(), path.to_owned(), create_new, write);
+        shard.file_operation(Box::pin(open)).await
+    }
+
+    /// Opens the file twice. glommio looks up the path of a `DmaFile` again after opening it, and
+    /// panics if the file has been deleted or renamed meanwhile. So the file is first opened in the
+    /// ordinary way, and glommio gets the path of that descriptor.
+    async fn open_on(
+        shard: Shard,
+        path: PathBuf,
+        create_new: bool,
+        write: bool,
+    ) -> io::Result<File> {
+        let mut options = OpenOptions::new();
+        options.read(true).write(write).create_new(create_new);
+        let held = options.mode(FILE_MODE).buffered_open(path).await?;
+        let stable_path = PathBuf::from(format!("/proc/self/fd/{}", held.as_raw_fd()));
+
+        let device = rustix::fs::stat(&stable_path)?.st_dev;
+        let parker = &shard.inner.event_loop.parker;
+        let completions = shard
+            .inner
+            .devices
+            .prepare(device, &stable_path, parker)
+            .await?;
+
+        let file = {
+            let _awake = (completions == Completions::MaybePolled).then(|| parker.stay_awake());
+            options.create_new(false).dma_open(&stable_path).await?
         };
-        let file = Rc::new(shard.file_operation(Box::pin(open)).await?);
-        Ok(File { file, shard })
+        Ok(File {
+            file: Rc::new(file),
+            completions,
+            shard,
+        })
+    }
+
+    /// Runs a read or a write.
+    async fn transfer<T: 'static>(&self, operation: impl Future<Output = T> + 'static) -> T {
+        let parker = &self.shard.inner.event_loop.parker;
+        let _awake = (self.completions == Completions::MaybePolled).then(|| parker.stay_awake());
+        self.shard.file_operation(operation).await
     }
 
     pub(crate) fn descriptor(&self) -> Descriptor<'_> {
@@ -43,7 +79,7 @@ impl File {
     pub(crate) async fn write(&self, pos: u64, buf: &SharedBuf) -> io::Result<()> {
         let (file, source) = (Rc::clone(&self.file), buf.write_source());
         let write = async move { file.write_rc_at(source, pos).await };
-        let written = self.shard.file_operation(write).await;
+        let written = self.transfer(write).await;
         check_full_write(written?, pos, buf)
     }
 
@@ -72,16 +108,25 @@ impl File {
     async fn read_once(&self, pos: u64, len: usize) -> io::Result<Bytes> {
         let file = Rc::clone(&self.file);
         let read = async move { file.read_at_aligned(pos, len).await };
-        Ok(ReadBytes::share(self.shard.file_operation(read).await?))
+        Ok(ReadBytes::share(self.transfer(read).await?))
     }
 
     pub(crate) async fn close(self) {
-        let File { file, shard } = self;
+        let file = Rc::clone(&self.file);
+        let shard = self.shard.clone();
+        drop(self);
         if let Err(error) = shard.file_operation(file.close_rc()).await {
             // A failed close is only logged: important data was synced earlier, and the descriptor is released either
             // way.
             tracing::warn!(%error, "closing a file failed");
         }
+    }
+}
+
+impl Drop for File {
+    fn drop(&mut self) {
+        // glommio queues a close when the last handle is dropped.
+        parker::note_request();
     }
 }
 

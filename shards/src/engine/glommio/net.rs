@@ -13,20 +13,25 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::io::{AsyncRead, AsyncWrite};
 use glommio::net::{TcpListener, TcpStream};
 use rustix::io::Errno;
 use rustix::net::{Shutdown, SocketFlags, sockopt};
 
-use super::{Shard, TaskHandle};
+use super::{Shard, TaskHandle, parker};
 use crate::engine::sockets::{self, Descriptor};
 use crate::sync::Notify;
 use crate::task::{CatchPanic, TaskPanicked};
+use crate::time::Sleep;
 
 /// The maximum bytes passed to the glommio write that waits for buffer space. Small, because that write is not
 /// vectored.
 const WAITING_PIECE_BYTES: usize = 4096;
+
+/// The interval at which a write retries while the socket is full and the peer has closed its side.
+const HALF_CLOSED_RETRY_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The maximum number of accepted sockets queued for `accept`. Further connections wait in the kernel's backlog.
 const ACCEPTED_MAX: usize = 16;
@@ -101,7 +106,7 @@ async fn accept_all(listener: Rc<TcpListener>, accepted: Rc<AcceptedQueue>) {
         // The process of an embedded shard continues, so even the last accept must close its socket.
         let next = match shard.inner.is_embedded {
             true => shard.file_operation(accept).await,
-            false => accept.await,
+            false => parker::noting_requests(accept).await,
         };
         let failed = next.is_err();
         accepted.queue.borrow_mut().push_back(next);
@@ -146,17 +151,21 @@ impl Accepted {
 
 pub(crate) struct Stream {
     stream: RefCell<TcpStream>,
+    /// The timer of a write that waits for a half-closed peer.
+    retry_timer: RefCell<Option<Sleep>>,
 }
 
 impl Stream {
     fn new(stream: TcpStream) -> Stream {
+        parker::note_request();
         Stream {
             stream: RefCell::new(stream),
+            retry_timer: RefCell::new(None),
         }
     }
 
     pub(crate) async fn connect(addr: SocketAddr) -> io::Result<Stream> {
-        let stream = Stream::new(TcpStream::connect(addr).await?);
+        let stream = Stream::new(parker::noting_requests(TcpStream::connect(addr)).await?);
         sockopt::set_tcp_nodelay(stream.descriptor().0, true)?;
         Ok(stream)
     }
@@ -174,6 +183,7 @@ impl Stream {
         if buf.is_empty() {
             return Poll::Ready(Ok(0));
         }
+        parker::note_request();
         Pin::new(&mut *self.stream.borrow_mut()).poll_read(cx, buf)
     }
 
@@ -182,18 +192,27 @@ impl Stream {
         cx: &mut Context<'_>,
         bufs: &[impl Deref<Target = [u8]>],
     ) -> Poll<io::Result<usize>> {
-        match (
-            self.descriptor().send(bufs),
-            bufs.iter().find(|buf| !buf.is_empty()),
-        ) {
-            // A pending write only waits for writability and sends nothing until polled again, so the next call may
-            // pass different buffers.
-            (Err(Errno::AGAIN), Some(piece)) => {
-                let piece = &piece[..piece.len().min(WAITING_PIECE_BYTES)];
-                Pin::new(&mut *self.stream.borrow_mut()).poll_write(cx, piece)
+        let sent = self.descriptor().send(bufs);
+        let first_piece = bufs.iter().find(|buf| !buf.is_empty());
+        let Some(piece) = first_piece.filter(|_| sent == Err(Errno::AGAIN)) else {
+            return Poll::Ready(Ok(sent?));
+        };
+
+        // glommio takes a peer's FIN for writability. Waiting for that would keep the shard busy.
+        if self.descriptor().peer_has_closed()? {
+            let mut timer = crate::time::sleep_until(crate::now() + HALF_CLOSED_RETRY_INTERVAL);
+            if Pin::new(&mut timer).poll(cx).is_ready() {
+                cx.waker().wake_by_ref();
             }
-            (sent, _) => Poll::Ready(Ok(sent?)),
+            self.retry_timer.replace(Some(timer));
+            return Poll::Pending;
         }
+
+        // A pending write only waits for writability and sends nothing until polled again, so the next call may pass
+        // different buffers.
+        let piece = &piece[..piece.len().min(WAITING_PIECE_BYTES)];
+        parker::note_request();
+        Pin::new(&mut *self.stream.borrow_mut()).poll_write(cx, piece)
     }
 
     pub(crate) fn shutdown(&self) -> io::Result<()> {
@@ -206,5 +225,6 @@ impl Drop for Stream {
         // A pending io_uring poll keeps the socket alive after the descriptor is closed. Shut it down so that the peer
         // does not have to wait. This fails if the peer closed first.
         drop(self.shutdown());
+        parker::note_request();
     }
 }

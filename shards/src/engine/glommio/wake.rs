@@ -2,64 +2,52 @@
 //!
 //! glommio's wakers are not safe for this: one dropped on another thread accesses its task after releasing its
 //! reference, and a task supports at most 32,767 of them. So each task's future gets our own waker, which wraps
-//! glommio's and uses it only on the owning thread. A wakeup from another thread goes into the shard's inbox, and one
-//! forwarding task per shard passes it on.
+//! glommio's and uses it only on the owning thread. A wakeup from another thread goes into the shard's inbox, a
+//! lock-free channel, and the event loop passes it on.
 //!
 //! Invariants:
 //! - A [`TaskWaker`]'s inner waker is accessed only on the owning thread, and is dropped before the future that stored
 //!   it.
-//! - A remote wakeup stays in the inbox until the forwarding task has seen it. That task is woken when the inbox
-//!   becomes non-empty.
+//! - A remote wakeup stays in the inbox until the event loop has seen it.
 
 use std::cell::{RefCell, UnsafeCell};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 
-use super::io_poll::IoPollWaker;
-use crate::engine::stall::StallDetector;
+use super::event_loop::EventLoop;
+use super::parker;
 use crate::engine::thread_id::ShardThreadId;
+use crate::engine::wake_signal::WakeSignal;
 
-/// A shard's receiver for wakeups from other threads.
-pub(super) struct RemoteWakeQueue {
+/// The sending side of a shard's inbox.
+struct RemoteWakeQueue {
     owner_thread: ShardThreadId,
-    inbox: Mutex<Inbox>,
-}
-
-#[derive(Default)]
-struct Inbox {
-    /// The tasks woken by other threads. Each appears at most once, which bounds the list.
-    woken: Vec<Arc<TaskWaker>>,
-    /// glommio's waker for the forwarding task. `None` before its first poll and after the shard exits.
-    forwarder: Option<Waker>,
+    /// The tasks woken by other threads. Each appears at most once, which bounds the channel.
+    inbox: mpsc::Sender<Arc<TaskWaker>>,
+    signal: Arc<WakeSignal>,
 }
 
 impl RemoteWakeQueue {
-    /// Creates the receiver for the shard on this thread.
-    pub(super) fn for_current_thread() -> Arc<RemoteWakeQueue> {
-        Arc::new(RemoteWakeQueue {
-            owner_thread: ShardThreadId::current(),
-            inbox: Mutex::default(),
-        })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inbox> {
-        // Poisoning is harmless: no critical section leaves the inbox inconsistent.
-        self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn wake_remote(&self, task: Arc<TaskWaker>) {
-        let mut inbox = self.lock();
-        let was_empty = inbox.woken.is_empty();
-        inbox.woken.push(task);
-        if was_empty && let Some(forwarder) = &inbox.forwarder {
-            // Wake by reference under the lock, so that the last reference is never dropped on this thread.
-            forwarder.wake_by_ref();
+        // Sending fails once the shard has exited, and the wakeup then has no effect.
+        if self.inbox.send(task).is_ok() {
+            self.signal.publish_work();
+            self.signal.wake();
         }
     }
+}
+
+/// What shard shutdown does with a task.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OnShutdown {
+    /// Drops the task's future.
+    Cancel,
+    /// Lets the task run on.
+    Finish,
 }
 
 /// The waker of one task.
@@ -106,6 +94,7 @@ impl TaskWaker {
         // The clone keeps the waker alive even if waking drops this task.
         let inner = self.with_state(|state| state.inner.clone());
         if let Some(inner) = inner {
+            parker::note_task_woken();
             inner.wake();
         }
     }
@@ -130,60 +119,52 @@ impl Wake for TaskWaker {
 pub(super) struct Tasks {
     remote_queue: Arc<RemoteWakeQueue>,
     table: Rc<RefCell<Table>>,
-    watch: Rc<StallDetector>,
-    pub(super) io_poll_waker: Rc<IoPollWaker>,
+    event_loop: Rc<EventLoop>,
 }
 
 #[derive(Default)]
 struct Table {
+    /// The receiving side of the inbox. `None` after shutdown.
+    inbox: Option<mpsc::Receiver<Arc<TaskWaker>>>,
+    /// The tasks that shutdown cancels.
     live: Vec<Option<Arc<TaskWaker>>>,
     free: Vec<usize>,
 }
 
 impl Tasks {
-    pub(super) fn new(
-        remote_queue: Arc<RemoteWakeQueue>,
-        busy_time: Option<crate::busy_time::BusyTime>,
-    ) -> Tasks {
+    /// Creates the table for the shard on this thread, which `signal` wakes.
+    pub(super) fn for_current_thread(event_loop: Rc<EventLoop>, signal: Arc<WakeSignal>) -> Tasks {
+        let (sender, receiver) = mpsc::channel();
+        let remote_queue = RemoteWakeQueue {
+            owner_thread: ShardThreadId::current(),
+            inbox: sender,
+            signal,
+        };
+        let table = Table {
+            inbox: Some(receiver),
+            ..Table::default()
+        };
         Tasks {
-            remote_queue,
-            table: Rc::default(),
-            io_poll_waker: Rc::default(),
-            watch: Rc::new(StallDetector::new(busy_time)),
+            remote_queue: Arc::new(remote_queue),
+            table: Rc::new(RefCell::new(table)),
+            event_loop,
         }
     }
 
-    /// Marks the current task poll as idle, so that it does not count as busy time.
-    pub(super) fn mark_idle_poll(&self) {
-        self.watch.mark_idle_poll();
-    }
-
-    pub(super) fn poll_began_nanos(&self) -> u64 {
-        self.watch.last_poll_end_nanos()
-    }
-
-    /// Returns the task that forwards wakeups from other threads. It never completes.
-    pub(super) fn serve(&self) -> impl Future<Output = ()> + 'static {
-        let remote_queue = Arc::clone(&self.remote_queue);
-        let mut batch = Vec::new();
-        std::future::poll_fn(move |cx| {
-            let old = {
-                let mut inbox = remote_queue.lock();
-                std::mem::swap(&mut batch, &mut inbox.woken);
-                // Keep the stored waker if it is unchanged, as it is after the first poll.
-                match &inbox.forwarder {
-                    Some(known) if known.will_wake(cx.waker()) => None,
-                    _ => inbox.forwarder.replace(cx.waker().clone()),
-                }
-            };
-            drop(old);
-            for task in batch.drain(..) {
-                // Clear the flag before waking, so that a later remote wakeup queues the task again.
-                task.queued.store(false, Ordering::Release);
-                task.wake_local();
-            }
-            Poll::Pending
-        })
+    /// Passes the wakeups from other threads on to glommio.
+    pub(super) fn forward_remote_wakes(&self) {
+        if !self.remote_queue.signal.take_work() {
+            return;
+        }
+        // Waking a task only queues it, so nothing else borrows the table meanwhile.
+        let table = self.table.borrow();
+        let Some(inbox) = &table.inbox else { return };
+        for task in inbox.try_iter() {
+            // Clear the flag before waking, so that a later remote wakeup queues the task again. The
+            // swap also acquires the writes of the threads that found the flag set.
+            task.queued.swap(false, Ordering::AcqRel);
+            task.wake_local();
+        }
     }
 
     /// Makes every task drop its future at its next poll. Returns the number of live tasks.
@@ -196,14 +177,9 @@ impl Tasks {
         live.len()
     }
 
-    /// Drops the forwarding task's waker. Later remote wakeups have no effect.
+    /// Closes the inbox. Later remote wakeups have no effect.
     pub(super) fn close(&self) {
-        let (forwarder, woken) = {
-            let mut inbox = self.remote_queue.lock();
-            (inbox.forwarder.take(), std::mem::take(&mut inbox.woken))
-        };
-        drop(forwarder);
-        drop(woken);
+        self.table.borrow_mut().inbox = None;
     }
 
     fn add(&self, task: &Arc<TaskWaker>) -> usize {
@@ -239,7 +215,7 @@ pub(super) struct WithWaker<F> {
 /// A task's entry in the table.
 struct TableEntry {
     tasks: Tasks,
-    /// `None` once removed from the table.
+    /// `None` if the task is not in the table, or no longer.
     index: Option<usize>,
 }
 
@@ -252,7 +228,12 @@ impl TableEntry {
 }
 
 impl<F> WithWaker<F> {
-    pub(super) fn new(tasks: &Tasks, name: &'static str, future: F) -> WithWaker<F> {
+    pub(super) fn new(
+        tasks: &Tasks,
+        name: &'static str,
+        on_shutdown: OnShutdown,
+        future: F,
+    ) -> WithWaker<F> {
         let task = Arc::new(TaskWaker {
             remote_queue: Arc::clone(&tasks.remote_queue),
             queued: AtomicBool::new(false),
@@ -263,7 +244,7 @@ impl<F> WithWaker<F> {
             future: Some(future),
             waker: Waker::from(Arc::clone(&task)),
             entry: TableEntry {
-                index: Some(tasks.add(&task)),
+                index: (on_shutdown == OnShutdown::Cancel).then(|| tasks.add(&task)),
                 tasks: tasks.clone(),
             },
             task,
@@ -287,6 +268,7 @@ impl<F: Future> Future for WithWaker<F> {
         let this = unsafe { self.get_unchecked_mut() };
         // SAFETY: `this.future` is a structurally pinned field of the pinned `self`.
         let mut slot = unsafe { Pin::new_unchecked(&mut this.future) };
+        parker::note_task_polled();
         let (cancelled, old) = this.task.with_state(|state| match &state.inner {
             Some(inner) if inner.will_wake(cx.waker()) => (state.cancelled, None),
             _ => (state.cancelled, state.inner.replace(cx.waker().clone())),
@@ -299,13 +281,14 @@ impl<F: Future> Future for WithWaker<F> {
         }
         let future = slot.as_mut().as_pin_mut().expect("polled after completion");
         let cx = &mut Context::from_waker(&this.waker);
-        if this.entry.tasks.io_poll_waker.defer_if_due(cx) {
+        let event_loop = &this.entry.tasks.event_loop;
+        if event_loop.defer_if_due(cx) {
             return Poll::Pending;
         }
-        let watch = &this.entry.tasks.watch;
         let mut polled = Poll::Pending;
-        watch.begin_polling();
-        watch.watch(this.name, || polled = future.poll(cx));
+        event_loop
+            .watch
+            .watch(this.name, || polled = future.poll(cx));
         if polled.is_ready() {
             slot.set(None);
             Self::release_task(&this.task, &mut this.entry);

@@ -8,20 +8,18 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use io_uring::{IoUring, Probe, opcode};
-use rustix::thread::CpuSet;
 
-use super::blocking::Blocking;
 use super::event_loop::AdaptiveSpin;
 use super::kernel::uring::Ring;
 use super::kernel::{Kernel, epoll};
 use super::operations::OpTable;
 use super::queue::RunQueue;
-use super::timers::Timers;
 use super::{Inner, Shard};
-use crate::boot::{BootError, PollMode, RunConfig};
+use crate::boot::{BootError, Engine, PollMode, RunConfig};
 use crate::buf::remote_free::RemoteFreeList;
-use crate::cpus::{pin, usable_cpus};
+use crate::cpus::{cpu_set, pin, usable_cpus};
 use crate::embedded::run_main;
+use crate::engine::blocking::Blocking;
 use crate::engine::stall::StallDetector;
 use crate::engine::threads::{Main, ShardThread, ThreadEngine};
 use crate::engine::{EngineHandle, host, napi, probe};
@@ -57,7 +55,7 @@ impl ThreadEngine for Uring {
     type Prepared = Prepared;
 
     fn prepare(cfg: &RunConfig) -> Result<Prepared, BootError> {
-        probe::rings(cfg.cpus.len(), cfg.is_embedded)?;
+        probe::rings(Engine::Uring, cfg.cpus.len(), cfg.is_embedded)?;
         probe_ring()?;
         Prepared::for_current_thread()
     }
@@ -152,7 +150,7 @@ impl Shard {
                 queue,
                 alive: RefCell::default(),
                 operations: OpTable::new(kernel),
-                timers: Timers::default(),
+                timers: Rc::default(),
                 after_io_poll: RefCell::default(),
                 defers_until_nanos: Cell::new(None),
                 blocking: Rc::new(Blocking::new(cpu_set(prepared.usable.iter().copied()))),
@@ -195,12 +193,6 @@ impl Shard {
         self.run_until(is_over);
         ended.take().expect("the loop runs until main has a result")
     }
-}
-
-fn cpu_set(cpus: impl IntoIterator<Item = usize>) -> CpuSet {
-    let mut set = CpuSet::new();
-    cpus.into_iter().for_each(|cpu| set.set(cpu));
-    set
 }
 
 /// Binds this ring's kernel workers to the shard's CPU, where the shard sleeps to let them run. On another CPU they

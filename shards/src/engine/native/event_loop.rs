@@ -25,9 +25,6 @@ use crate::engine::EngineHandle;
 use crate::engine::host;
 use crate::engine::scheduler::CLIENT_SLICE_NANOS;
 
-/// The longest single sleep. A deadline may be further away than the kernel's timeout can represent.
-const SLEEP_MAX: Duration = Duration::from_secs(3_600);
-
 /// The maximum time that shard shutdown waits for in-flight operations.
 const DRAIN_MAX: Duration = Duration::from_secs(2);
 
@@ -109,7 +106,7 @@ impl Shard {
             EngineHandle::Native(Shard { inner }) if inner.defers_until_nanos.get().is_some() => {
                 // Leave the target's sleep flag set, so that a third shard can still wake the target without waiting
                 // for this task poll to end.
-                if other.is_sleeping() {
+                if other.signal.is_sleeping() {
                     drop(inner.operations.begin(Op::WakeShard(Arc::clone(other))));
                 }
                 true
@@ -226,7 +223,7 @@ impl Shard {
     }
 
     fn has_ready_tasks(&self) -> bool {
-        !self.inner.queue.is_empty() || self.inner.queue.has_remote_wakes()
+        !self.inner.queue.is_empty() || self.inner.queue.signal.has_work()
     }
 
     /// Busy-polls or sleeps until there is work. Called when no task is ready.
@@ -289,22 +286,19 @@ impl Shard {
     /// Sleeps in the kernel until an event arrives or a timer is due.
     fn sleep(&self) {
         let inner = &self.inner;
-        let until = inner.timers.next_nanos();
-        // A deadline may be further away than the kernel's timeout can represent.
-        let timeout = until.map(|at| Duration::from_nanos(at.saturating_sub(host::now_nanos())));
-        let timeout = timeout.map(|left| left.min(SLEEP_MAX));
+        let timeout = inner.timers.time_to_next();
         if timeout == Some(Duration::ZERO) {
             return self.poll_io();
         }
         let kernel = inner.operations.kernel();
         // Once the sleep flag is set, other threads that publish work wake the shard. Recheck for work that arrived
         // before that.
-        if !inner.queue.prepare_sleep() || kernel.has_completions() {
-            inner.queue.cancel_sleep();
+        if !inner.queue.signal.prepare_sleep() || kernel.has_completions() {
+            inner.queue.signal.cancel_sleep();
             return self.poll_io();
         }
         kernel.enter_and_wait(timeout);
-        inner.queue.cancel_sleep();
+        inner.queue.signal.cancel_sleep();
         self.process_completions();
         if inner.poll == PollMode::Park && kernel.ring_for_sockets().is_some() {
             inner
@@ -362,11 +356,11 @@ impl Shard {
                 return false;
             }
             // Ignore tasks woken by other threads: during shutdown they must not keep the shard from sleeping.
-            let _is_inbox_empty = inner.queue.prepare_sleep();
+            let _is_inbox_empty = inner.queue.signal.prepare_sleep();
             if !kernel.has_completions() {
                 kernel.enter_and_wait(Some(left));
             }
-            inner.queue.cancel_sleep();
+            inner.queue.signal.cancel_sleep();
         }
     }
 }

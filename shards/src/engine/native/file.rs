@@ -11,10 +11,10 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::Shard;
-use super::blocking::Blocking;
 use super::op::Op;
 use super::operations::{OpTable, to_io_result};
 use crate::buf::{DmaBuf, SharedBuf};
+use crate::engine::blocking::Blocking;
 use crate::engine::files::{Descriptor, check_full_write, read_all};
 use crate::engine::{fs_ops, host};
 

@@ -1,12 +1,7 @@
 //! A shard's run queue. Internal tasks run in FIFO order, and client tasks are scheduled by [`FairScheduler`].
 //!
 //! On the shard's own thread, a woken task goes into the local queue without locking. From another thread it goes into
-//! the inbox, and the shard is then woken. That costs one fence and one load if the shard is awake, plus one eventfd
-//! write if it is asleep.
-//!
-//! No wakeup is lost: the waking thread publishes its work, issues a `SeqCst` fence and checks the sleep flag. The
-//! shard sets the sleep flag, issues a `SeqCst` fence and checks for work. Whichever fence comes first, one side sees
-//! the other's write.
+//! the inbox, and the shard is then woken through its [`WakeSignal`].
 //!
 //! Invariants: only the owning thread accesses the local queue, runs a task or drops its future. A task woken after
 //! shutdown is leaked.
@@ -14,14 +9,12 @@
 use std::cell::UnsafeCell;
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
-use rustix::event::{EventfdFlags, eventfd};
 
 use crate::engine::scheduler::FairScheduler;
 use crate::engine::thread_id::ShardThreadId;
+use crate::engine::wake_signal::WakeSignal;
 
 /// The metadata stored with each task.
 pub(super) struct TaskMeta {
@@ -42,12 +35,7 @@ pub(super) struct RunQueue {
     local: UnsafeCell<Local>,
     /// Tasks woken by other threads, each at most once. `None` after shutdown.
     inbox: Mutex<Option<Vec<Runnable>>>,
-    /// Whether the inbox may be non-empty. Can be checked without the lock.
-    has_remote_wakes: AtomicBool,
-    /// Whether the shard is asleep or about to sleep, and no thread has woken it yet.
-    is_asleep: AtomicBool,
-    /// The eventfd that wakes the shard. It is never read, because the kernel reports every write as an event.
-    wake_fd: OwnedFd,
+    pub(super) signal: WakeSignal,
 }
 
 #[derive(Default)]
@@ -86,15 +74,8 @@ impl RunQueue {
             owner_thread: ShardThreadId::current(),
             local: UnsafeCell::default(),
             inbox: Mutex::new(Some(Vec::new())),
-            has_remote_wakes: AtomicBool::new(false),
-            is_asleep: AtomicBool::new(false),
-            wake_fd: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
+            signal: WakeSignal::new()?,
         }))
-    }
-
-    /// Returns the eventfd that the I/O backend must watch while the shard sleeps.
-    pub(super) fn wake_fd(&self) -> BorrowedFd<'_> {
-        self.wake_fd.as_fd()
     }
 
     /// Runs `f` on the thread-local state. `f` must not run, wake or drop a task.
@@ -136,28 +117,12 @@ impl RunQueue {
             None => return std::mem::forget(runnable),
             Some(inbox) => {
                 inbox.push(runnable);
-                self.has_remote_wakes.store(true, Ordering::Release);
+                self.signal.publish_work();
             }
         }
         if !super::Shard::try_defer_wake(&self) {
-            self.wake();
+            self.signal.wake();
         }
-    }
-
-    /// Wakes the shard if it is asleep. May be called on any thread, after publishing the work.
-    pub(super) fn wake(&self) {
-        // Load before swapping, so that the cache line stays shared while the shard is awake.
-        if self.is_sleeping() && self.is_asleep.swap(false, Ordering::Relaxed) {
-            // The eventfd counter cannot overflow within the life of a process.
-            let written = rustix::io::write(&self.wake_fd, &1u64.to_ne_bytes());
-            assert_eq!(written, Ok(8), "failed to write the shard's wakeup eventfd");
-        }
-    }
-
-    /// Returns whether the shard is asleep and has not been woken. Call this after publishing the work.
-    pub(super) fn is_sleeping(&self) -> bool {
-        fence(Ordering::SeqCst);
-        self.is_asleep.load(Ordering::Relaxed)
     }
 
     /// Pops the next ready internal task.
@@ -175,34 +140,16 @@ impl RunQueue {
         self.with_local(|local| local.ready.is_empty() && local.scheduler.is_empty())
     }
 
-    pub(super) fn has_remote_wakes(&self) -> bool {
-        self.has_remote_wakes.load(Ordering::Acquire)
-    }
-
     /// Moves the tasks woken by other threads into the local queue.
     pub(super) fn drain_inbox(&self) {
-        if !self.has_remote_wakes() {
+        if !self.signal.take_work() {
             return;
         }
         let mut inbox = self.lock();
-        self.has_remote_wakes.store(false, Ordering::Release);
         // Keep the inbox's capacity, so that the next sender does not allocate under the lock.
         for runnable in inbox.iter_mut().flat_map(|inbox| inbox.drain(..)) {
             self.with_local(|local| local.push(runnable));
         }
-    }
-
-    /// Sets the sleep flag, so that any thread that publishes work from now on wakes the shard. Returns true if the
-    /// inbox is still empty.
-    pub(super) fn prepare_sleep(&self) -> bool {
-        self.is_asleep.store(true, Ordering::Relaxed);
-        fence(Ordering::SeqCst);
-        !self.has_remote_wakes()
-    }
-
-    /// Clears the sleep flag. A concurrent waker may cause one spurious wakeup.
-    pub(super) fn cancel_sleep(&self) {
-        self.is_asleep.store(false, Ordering::Relaxed);
     }
 
     /// Closes the queue and returns the ready tasks for the caller to drop.

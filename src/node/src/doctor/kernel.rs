@@ -19,7 +19,7 @@ const CAP_SYS_RESOURCE: u32 = 24;
 
 /// The explanation that `doctor` prints when the host does not meet a requirement of the preferred I/O engine.
 const FALLBACK_ENGINE_REASON: &str =
-    "the broker will fall back to a slower engine with fewer requirements";
+    "the broker will fall back from glommio to an engine with fewer requirements";
 
 /// `doctor` warns if the open file limit allows fewer connections than this.
 const FEW_CONNECTIONS: usize = 10_000;
@@ -44,7 +44,7 @@ fn kernel(system: &System, inputs: Option<Engine>) -> Finding {
     let Some(version) = numbers.next().zip(numbers.next()) else {
         return Finding::not_readable(KERNEL, format!("cannot parse kernel release `{release}`"));
     };
-    let (least, better) = inputs.unwrap_or(Engine::Uring).kernels();
+    let (least, better) = inputs.unwrap_or(Engine::DEFAULT).kernels();
     let newer = |(major, minor)| format!("boot Linux {major}.{minor} or newer");
     if version < least {
         let reason = "the engine needs features that older kernels lack";
@@ -112,7 +112,7 @@ fn locked(system: &System, inputs: &CheckInputs) -> Finding {
         return Finding::not_readable(LOCKED, "/proc/self/limits");
     };
     let shards = inputs.cpus.len();
-    let needed = shards::locked_bytes_needed(shards);
+    let needed = shards::locked_bytes_needed(inputs.engine.unwrap_or(Engine::DEFAULT), shards);
     let observed = format!(
         "{} (hard limit {}), {} needed for {}",
         size(soft),
@@ -133,9 +133,6 @@ fn locked(system: &System, inputs: &CheckInputs) -> Finding {
     );
     let reason = "io_uring rings and registered buffers count as locked memory";
     match inputs.engine {
-        Some(Engine::Epoll) => {
-            Finding::ok(LOCKED, format!("{observed}, but not with --engine epoll"))
-        }
         Some(_) => Finding::problem(LOCKED, observed, change, reason),
         None => Finding::advice(LOCKED, observed, change, FALLBACK_ENGINE_REASON),
     }

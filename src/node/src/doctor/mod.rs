@@ -184,7 +184,7 @@ impl Probes {
     fn run(inputs: &CheckInputs) -> Self {
         Self {
             io_uring: shards::probe_engine(
-                inputs.engine.unwrap_or(Engine::Uring),
+                inputs.engine.unwrap_or(Engine::DEFAULT),
                 inputs.cpus.len(),
             )
             .map_err(|error| EngineUnavailable {

@@ -307,9 +307,9 @@ impl RunningServer {
         self.running.engine()
     }
 
-    /// Returns the error of a preferred engine, if automatic selection fell back to another.
-    pub fn fallback_reason(&self) -> Option<&BootError> {
-        self.running.fallback_reason()
+    /// Returns the engines that automatic selection passed over, in order of preference.
+    pub fn skipped_engines(&self) -> &[tailwater_shards::SkippedEngine] {
+        self.running.skipped_engines()
     }
 
     /// Returns a shutdown trigger that any thread can use. Once triggered, the server stops accepting, finishes

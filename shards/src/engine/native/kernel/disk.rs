@@ -217,7 +217,7 @@ impl Shared {
                 has_more: false,
             });
             self.has_completed.store(true, Ordering::Release);
-            self.queue.wake();
+            self.queue.signal.wake();
         }
     }
 

@@ -9,22 +9,19 @@
 
 use std::cell::{Cell, RefCell};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
-use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
 use rustix::thread::CpuSet;
 
 use super::Completion;
 use super::disk::Disk;
-use crate::counters::{Counter, count};
 use crate::engine::native::op::Op;
 use crate::engine::native::queue::RunQueue;
-use crate::engine::{host, napi};
+use crate::engine::{epoll_wait, napi};
 
 /// The maximum number of events returned by one `epoll_wait`.
 const EVENTS: usize = 512;
@@ -62,7 +59,7 @@ impl Epoll {
         let flags = EventFlags::IN | EventFlags::ET;
         epoll::add(
             &epoll,
-            queue.wake_fd(),
+            queue.signal.eventfd(),
             EventData::new_u64(WAKE_TOKEN),
             flags,
         )?;
@@ -156,40 +153,12 @@ impl Epoll {
     }
 
     pub(super) fn enter_without_waiting(&self) {
-        self.wait(Some(Duration::ZERO));
+        self.enter_and_wait(Some(Duration::ZERO));
     }
 
-    /// Waits for events. The epoll timeout has millisecond resolution, so a longer wait ends up to 1 ms early, and a
-    /// sub-millisecond remainder uses a call with nanosecond resolution.
     pub(super) fn enter_and_wait(&self, timeout: Option<Duration>) {
-        let millis = timeout.map(|timeout| timeout.as_millis());
-        match (timeout, millis) {
-            (Some(timeout), Some(0)) => {
-                let mut requested = [PollFd::from_borrowed_fd(self.epoll.as_fd(), PollFlags::IN)];
-                count(Counter::ReactorSyscalls);
-                let timeout = Timespec::try_from(timeout).expect("less than a millisecond");
-                // Treat a signal or a temporary memory shortage as a spurious wakeup.
-                let _waited = rustix::event::poll(&mut requested, Some(&timeout));
-                self.wait(Some(Duration::ZERO));
-            }
-            (_, Some(millis)) => {
-                let millis = u64::try_from(millis).unwrap_or(u64::MAX);
-                self.wait(Some(Duration::from_millis(millis)));
-            }
-            (_, None) => self.wait(None),
-        }
-    }
-
-    fn wait(&self, timeout: Option<Duration>) {
-        let timeout = timeout.map(|timeout| {
-            Timespec::try_from(timeout).expect("the loop sleeps for an hour at most")
-        });
         let mut events = self.events.take();
-        count(Counter::ReactorSyscalls);
-        match epoll::wait(&self.epoll, spare_capacity(&mut events), timeout.as_ref()) {
-            Ok(_) | Err(Errno::INTR) => {}
-            Err(errno) => host::fatal(&format!("epoll_wait failed: {errno}")),
-        }
+        epoll_wait::wait(&self.epoll, &mut events, timeout);
         for event in events.drain(..) {
             let (flags, data) = (event.flags, event.data);
             if data.u64() != WAKE_TOKEN {

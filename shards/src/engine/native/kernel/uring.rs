@@ -80,7 +80,7 @@ impl Ring {
     }
 
     fn arm_wake_poll(&self) {
-        let eventfd = Fd(self.queue.wake_fd().as_raw_fd());
+        let eventfd = Fd(self.queue.signal.eventfd().as_raw_fd());
         let poll = opcode::PollAdd::new(eventfd, libc::POLLIN as u32).multi(true);
         self.push(poll.build().user_data(WAKE_TOKEN));
     }
@@ -279,7 +279,7 @@ fn entry_of(op: &mut Op) -> squeue::Entry {
             poll.multi(true).build()
         }
         Op::WakeShard(queue) => {
-            opcode::Write::new(Fd(queue.wake_fd().as_raw_fd()), ONE.as_ptr(), 8).build()
+            opcode::Write::new(Fd(queue.signal.eventfd().as_raw_fd()), ONE.as_ptr(), 8).build()
         }
         Op::Read {
             file,

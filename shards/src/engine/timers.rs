@@ -3,24 +3,45 @@
 //! Most timers are timeouts that are cancelled before they fire, so cancelling only frees the slab entry. The stale
 //! heap entry is removed when it reaches the top, or when stale entries outnumber live timers.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
-use std::task::Waker;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use slab::Slab;
 
+use super::host;
+
+/// The longest single sleep. A deadline may be further away than the kernel's timeout can represent.
+const SLEEP_MAX: Duration = Duration::from_secs(3_600);
+
+/// A time longer than any iteration of an event loop is expected to take.
+const FAR_NANOS: u64 = 100_000_000;
+
 /// A handle to a pending timer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Timer {
+struct Timer {
     index: usize,
     number: u64,
 }
 
 /// The timers of a shard, one per waiting future.
-#[derive(Default)]
 pub(super) struct Timers {
     state: RefCell<Deadlines>,
+    /// The time at which the event loop last fired the timers.
+    fired_nanos: Cell<u64>,
+}
+
+impl Default for Timers {
+    fn default() -> Timers {
+        Timers {
+            state: RefCell::default(),
+            fired_nanos: Cell::new(host::now_nanos()),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -69,7 +90,16 @@ impl Deadlines {
 }
 
 impl Timers {
-    pub(super) fn set(&self, at_nanos: u64, waker: &Waker) -> Timer {
+    /// Returns a future that completes at `at_nanos`.
+    pub(super) fn sleep_until(self: &Rc<Self>, at_nanos: u64) -> Sleep {
+        Sleep {
+            timers: Rc::clone(self),
+            at_nanos,
+            timer: None,
+        }
+    }
+
+    fn set(&self, at_nanos: u64, waker: &Waker) -> Timer {
         let mut state = self.state.borrow_mut();
         let number = state.next_number;
         state.next_number += 1;
@@ -80,7 +110,7 @@ impl Timers {
     }
 
     /// Updates the timer's waker. Returns false if the timer has already fired.
-    pub(super) fn renew(&self, timer: Timer, waker: &Waker) -> bool {
+    fn renew(&self, timer: Timer, waker: &Waker) -> bool {
         let mut state = self.state.borrow_mut();
         if !state.is_set(timer) {
             return false;
@@ -94,7 +124,7 @@ impl Timers {
         true
     }
 
-    pub(super) fn forget(&self, timer: Timer) {
+    fn forget(&self, timer: Timer) {
         let mut state = self.state.borrow_mut();
         if state.is_set(timer) {
             let entry = state.set.remove(timer.index);
@@ -105,12 +135,19 @@ impl Timers {
     }
 
     /// Returns the earliest deadline.
-    pub(super) fn next_nanos(&self) -> Option<u64> {
+    fn next_nanos(&self) -> Option<u64> {
         self.state.borrow_mut().first().map(|(at, _)| at)
+    }
+
+    /// Returns how long the shard may sleep, or `None` if no timer is set.
+    pub(super) fn time_to_next(&self) -> Option<Duration> {
+        let left_nanos = self.next_nanos()?.saturating_sub(host::now_nanos());
+        Some(Duration::from_nanos(left_nanos).min(SLEEP_MAX))
     }
 
     /// Fires all timers that are due.
     pub(super) fn fire(&self, now_nanos: u64) {
+        self.fired_nanos.set(now_nanos);
         loop {
             let mut state = self.state.borrow_mut();
             let Some((_, timer)) = state.first().filter(|(at, _)| *at <= now_nanos) else {
@@ -120,6 +157,44 @@ impl Timers {
             let entry = state.set.remove(timer.index);
             drop(state);
             entry.waker.wake();
+        }
+    }
+}
+
+/// The future returned by [`Timers::sleep_until`].
+pub(crate) struct Sleep {
+    timers: Rc<Timers>,
+    at_nanos: u64,
+    /// `None` until the first poll that returns `Pending`.
+    timer: Option<Timer>,
+}
+
+impl Future for Sleep {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        let this = self.get_mut();
+        let timers = &this.timers;
+        if let Some(timer) = this.timer {
+            if timers.renew(timer, cx.waker()) {
+                return Poll::Pending;
+            }
+            this.timer = None;
+        }
+        // Skip reading the clock if the deadline is far in the future.
+        let ahead = this.at_nanos.saturating_sub(timers.fired_nanos.get());
+        if ahead < FAR_NANOS && host::now_nanos() >= this.at_nanos {
+            return Poll::Ready(());
+        }
+        this.timer = Some(timers.set(this.at_nanos, cx.waker()));
+        Poll::Pending
+    }
+}
+
+impl Drop for Sleep {
+    fn drop(&mut self) {
+        if let Some(timer) = self.timer.take() {
+            self.timers.forget(timer);
         }
     }
 }
