@@ -146,26 +146,19 @@ pub(crate) async fn start_producer(
     topic: &str,
     job: Uuid,
 ) -> Result<TransactionalProducer, JobError> {
-    let init = async |id: String| {
-        let client = connect(&Config {
-            timeout: TRANSACTION_TIMEOUT,
-            ..kafka.clone()
-        })
-        .await?;
-        let mut config = TransactionConfig::new(id);
-        // A record may have fit its topic only because it was compressed.
-        config.producer.compression = Compression::of(Codec::Zstd);
-        Ok::<_, JobError>(Box::pin(TransactionalProducer::init(client, config)).await)
-    };
-    // Earlier versions used this ID. If the job's user may not, no such instance can write either.
-    if let Err(error) = init(format!("tailwater-dlq-{topic}-{job}")).await?
-        && !error.is_unauthorized()
-    {
-        return Err(unusable(topic, error));
-    }
+    let client = connect(&Config {
+        timeout: TRANSACTION_TIMEOUT,
+        ..kafka.clone()
+    })
+    .await?;
+
     // No topic's name has a slash, so an ACL on this prefix covers no other topic.
     let prefix = format!("tailwater-dlq-{topic}-/");
-    let started = init(format!("{prefix}{job}")).await?;
+    let mut config = TransactionConfig::new(format!("{prefix}{job}"));
+    // A record may have fit its topic only because it was compressed.
+    config.producer.compression = Compression::of(Codec::Zstd);
+
+    let started = Box::pin(TransactionalProducer::init(client, config)).await;
     started.map_err(|error| match error.is_unauthorized() {
         true => JobError::Forbidden(format!(
             "the job's user needs Write on the transactional IDs with the prefix {prefix}"

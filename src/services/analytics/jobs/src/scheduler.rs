@@ -120,8 +120,6 @@ impl Scheduler {
             records.push(
                 Heartbeat {
                     url: url.clone(),
-                    runs_processors: true,
-                    runs_pipelines: true,
                     seen: Instant::now(),
                 }
                 .record(instance),

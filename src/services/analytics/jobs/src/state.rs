@@ -9,7 +9,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::{
-    ConnectorConfig, Job, JobKind, JobOutput, JobSpec, JobState, JobStatus, TargetState,
+    ConnectorConfig, Job, JobKind, JobSpec, JobState, JobStatus, TargetState,
 };
 use tailwater_client::Record;
 use tailwater_source::{Fingerprints, Offsets};
@@ -146,7 +146,7 @@ pub(crate) struct Claim {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) revision: i64,
-    /// The [`StoredJob::claim_offset`] under which it was written. Earlier versions omit it.
+    /// The [`StoredJob::claim_offset`] under which it was written.
     pub(crate) claim_offset: Option<i64>,
     pub(crate) status: JobStatus,
     #[serde(default)]
@@ -157,12 +157,6 @@ pub(crate) struct Report {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Heartbeat {
     pub(crate) url: String,
-    /// Whether it can run transforms and views. Earlier versions cannot, and do not even see them.
-    #[serde(default)]
-    pub(crate) runs_processors: bool,
-    /// Likewise for pipelines, connectors and captures of MySQL.
-    #[serde(default)]
-    pub(crate) runs_pipelines: bool,
     /// When this process read the record. No clocks are compared between hosts.
     #[serde(skip, default = "Instant::now")]
     pub(crate) seen: Instant,
@@ -420,30 +414,10 @@ impl ClusterState {
 
     /// Returns the jobs that `instance` should claim, so that the instances' job counts differ by at most one.
     pub(crate) fn claimable(&self, instance: Uuid) -> Vec<Uuid> {
-        [0, 1, 2]
-            .map(|it| self.claimable_among(instance, it))
-            .concat()
-    }
-
-    /// Balances the jobs that one `generation` of the service has introduced. All versions that see them must reach the same result.
-    fn claimable_among(&self, instance: Uuid, generation: u8) -> Vec<Uuid> {
         let mut jobs = self.jobs();
-        jobs.retain(|job| {
-            generation
-                == match &job.settings.spec.output {
-                    _ if job.settings.spec.connector.is_some() => 2,
-                    JobOutput::Pipeline(_) => 2,
-                    JobOutput::Cdc(cdc) if cdc.mysql.is_some() => 2,
-                    // The versions without processors cannot parse such a sink either.
-                    JobOutput::Sink(sink) => u8::from(sink.removes_files()),
-                    _ => u8::from(job.settings.spec.kind().is_processor()),
-                }
-        });
-        let able = self.instances.iter().filter(|(_, (_, it))| {
-            u8::from(it.runs_processors) + u8::from(it.runs_pipelines) >= generation
-        });
         let count = |id: Uuid| jobs.iter().filter(|job| job.instance == Some(id)).count();
-        let mut loads: BTreeMap<Uuid, usize> = able.map(|(id, _)| (*id, count(*id))).collect();
+        let instances = self.instances.keys();
+        let mut loads: BTreeMap<Uuid, usize> = instances.map(|id| (*id, count(*id))).collect();
         // Unassigned jobs first, and then sinks, because an index that moves has to be rebuilt.
         jobs.sort_by_key(|job| (job.instance.is_some(), job.settings.spec.kind()));
         let mut claimed = Vec::new();
@@ -532,8 +506,6 @@ mod tests {
     fn jobs_spread_evenly_and_move_only_when_they_must() {
         let mut state = ClusterState::default();
         let heartbeat = Heartbeat {
-            runs_processors: true,
-            runs_pipelines: true,
             url: String::new(),
             seen: Instant::now(),
         };

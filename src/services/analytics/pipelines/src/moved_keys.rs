@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tailwater_client::Record;
 use tailwater_jobs::{InputPartition, Outputs, Partitioners};
 use tailwater_source::RegistryClient;
@@ -13,8 +13,6 @@ use crate::{Result, sources};
 
 /// The start of the key of a topic's state record.
 const STATE_KEY_PREFIX: &str = "partitioners-v2/";
-/// The same for earlier versions, whose value has only the candidates.
-const OLD_STATE_KEY_PREFIX: &str = "partitioners/";
 
 /// The check that no key of the source moves between partitions.
 pub(crate) struct MovedKeys {
@@ -43,15 +41,9 @@ impl MovedKeys {
     /// Applies a state record, if it is one that [`Self::admit`] has written.
     pub(crate) fn restore(&mut self, record: &Record) -> Result<()> {
         let key = String::from_utf8_lossy(record.key.as_deref().unwrap_or_default());
-        let topic = key
-            .strip_prefix(STATE_KEY_PREFIX)
-            .or(key.strip_prefix(OLD_STATE_KEY_PREFIX));
+        let topic = key.strip_prefix(STATE_KEY_PREFIX);
         if let (Some(topic), Some(value)) = (topic, &record.value) {
-            let state = match serde_json::from_slice(value).map_err(sources::damaged)? {
-                Value::Array(candidates) => json!({"candidates": candidates}),
-                state => state,
-            };
-            let state = serde_json::from_value(state).map_err(sources::damaged)?;
+            let state = serde_json::from_slice(value).map_err(sources::damaged)?;
             self.partitioners.insert(topic.into(), state);
         }
         Ok(())

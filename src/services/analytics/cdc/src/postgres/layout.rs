@@ -25,8 +25,8 @@ pub(super) struct Layout {
     xmin: u32,
     /// By their numbers, which are never reused.
     columns: BTreeMap<i16, ColumnVersion>,
-    /// The highest number so far. `None` in the state of an earlier version.
-    last_column: Option<i16>,
+    /// The highest number so far.
+    last_column: i16,
     /// The numbers of the generated columns, which are not in `columns`.
     #[serde(default)]
     generated: BTreeSet<i16>,
@@ -46,8 +46,8 @@ struct ColumnVersion {
     is_filled: bool,
     /// The hashes of the enum labels anywhere in its type.
     labels: BTreeSet<i32>,
-    /// The sum of the hashes of the composite types' attributes there. `None` in the state of an earlier version.
-    attributes: Option<i64>,
+    /// The sum of the hashes of the composite types' attributes there.
+    attributes: i64,
 }
 
 impl ColumnVersion {
@@ -173,7 +173,7 @@ impl Layout {
             Some(old) if !old.labels.is_subset(&column.labels) => {
                 ("has a renamed enum label", false)
             }
-            Some(old) if old.attributes.is_some() && old.attributes != column.attributes => {
+            Some(old) if old.attributes != column.attributes => {
                 ("has an altered composite type", false)
             }
             None if self.generated.contains(&number) => ("is no longer generated", true),
@@ -206,9 +206,7 @@ impl Layout {
         let mut found = self.compare_partitions(new);
         // Its name is unknown, and a later column may have it.
         let is_dropped = |it| !new.columns.contains_key(&it) && !new.generated.contains(&it);
-        if let Some((old, last)) = self.last_column.zip(new.last_column)
-            && (old..=last).skip(1).any(is_dropped)
-        {
+        if (self.last_column..=new.last_column).skip(1).any(is_dropped) {
             found.push((Divergence::routine("a column was added and dropped"), None));
         }
         if !new.generated.is_subset(&self.generated) && self.columns.keys().copied().any(is_dropped)

@@ -1,4 +1,4 @@
-//! What sinks keep in `txn` actions besides offsets. Earlier versions take these for those of other applications.
+//! What sinks keep in `txn` actions besides offsets.
 //!
 //! | `appId`, after `tailwater-state.` | `version` |
 //! |---|---|

@@ -62,7 +62,7 @@ pub(super) fn admit(merger: &mut Merger, partition: i32, record: &Record) -> Res
     Ok(())
 }
 
-/// Continues with the state that is `stored` in a table. If an earlier version or a merge by timestamp has written the table,
+/// Continues with the state that is `stored` in a table. If a merge by timestamp has written the table,
 /// it has no partitioners, and the retained records before `committed` are read again.
 pub(crate) async fn restore_key_state(
     merger: &Arc<Mutex<Merger>>,

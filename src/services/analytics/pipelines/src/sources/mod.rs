@@ -45,7 +45,7 @@ pub trait Source {
     /// Returns the position, of at most 1 MiB.
     fn position(&mut self) -> Value;
 
-    /// Returns what helps to notice a loss after a restart. It is stored with the position, but earlier versions discard it.
+    /// Returns what helps to notice a loss after a restart. It is stored with the position.
     fn observation(&self) -> Value {
         Value::Null
     }

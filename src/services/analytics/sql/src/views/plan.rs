@@ -29,8 +29,7 @@ pub(crate) struct StoredTable {
     pub(crate) is_append_only: bool,
     pub(super) has_key_schema: bool,
     pub(super) has_value_schema: bool,
-    /// Views of earlier versions have the decimals of change events in Base64.
-    #[serde(default)]
+    /// Whether the decimals of change events are decoded, instead of being left in Base64.
     decodes_decimals: bool,
 }
 

@@ -15,7 +15,7 @@ use crate::message::Message;
 use crate::session::{Location, Offsets, Session};
 
 const VERSION: u8 = 2;
-/// The header of a claim by which an administrator deletes a session. Earlier versions ignore it.
+/// The header of a claim by which an administrator deletes a session.
 pub(super) const DELETION_HEADER: &str = "deletion";
 
 /// The random ID of an instance.
