@@ -96,8 +96,8 @@ fn rejects_root_file_with_newer_format() {
     disk::patch_header(&root, header::INCOMPATIBLE, 0b1000_0000);
     used.assert_startup_fails(&used.options(), &["root", "feature bit 7"]);
     fs::write(&root, &good).expect("written");
-    disk::patch_header(&root, header::VERSION, 9);
-    used.assert_startup_fails(&used.options(), &["root", "format 9"]);
+    disk::patch_header(&root, header::VERSION, 99);
+    used.assert_startup_fails(&used.options(), &["root", "format 99"]);
     fs::write(&root, &good).expect("written");
     used.still_serves();
 }

@@ -23,7 +23,11 @@ use crate::lag_client::{EncodedLag, LagRequest};
 use crate::peer::call_control_plane;
 use crate::{PeerConnection, PeerError, StorageSettings};
 
-const FORMAT_VERSION: u8 = 1;
+/// The version of every payload. Each node identifies its peers before it relies on them, so this
+/// also keeps out the requests that are not control plane messages.
+const FORMAT_VERSION: u8 = 2;
+/// The version that the development builds before 0.1.0 sent.
+const PRERELEASE_VERSION: u8 = 1;
 /// The size limit of a CBOR header.
 const HEADER_BYTES_MAX: usize = 16 << 20;
 /// The most data items in a header. An item of one byte can take some tens of bytes when decoded.
@@ -55,9 +59,9 @@ pub(crate) enum RequestBody {
     Load,
     /// Reads `_schemas`, which the node leads.
     SchemaLog(SchemaLogRead),
-    /// Asks for a report about a link, which exists only if all nodes know this request.
+    /// Asks for a report about a link.
     Link(LinkQuery),
-    /// Calls of share partitions, in the attachment. Sent only with `share.version` 1.
+    /// Calls of share partitions, in the attachment.
     Share,
 }
 
@@ -90,11 +94,8 @@ pub(crate) struct PeerIdentity {
     pub(crate) has_leader: bool,
     /// The node IDs in its `--voters`, in ascending order.
     pub(crate) configured_voters: Vec<i32>,
-    /// `None` from releases that do not send them.
-    #[serde(default)]
-    pub(crate) storage: Option<StorageSettings>,
+    pub(crate) storage: StorageSettings,
     /// The values that `cluster_id` had before the quorum was recovered.
-    #[serde(default)]
     pub(crate) former_ids: Vec<Uuid>,
 }
 
@@ -140,8 +141,17 @@ pub(crate) async fn decode<T: DeserializeOwned + Send + 'static>(
 ) -> Result<(T, Bytes), String> {
     let truncated = |_| "truncated message".to_owned();
     let version = payload.try_get_u8().map_err(truncated)?;
+    if version == PRERELEASE_VERSION {
+        return Err(format!(
+            "the peer runs a development build from before Tailwater 0.1.0 (message format \
+             {version}), which cannot be in a cluster with this version; form a new cluster, and \
+             copy the topics with `tailwater links`"
+        ));
+    }
     if version != FORMAT_VERSION {
-        return Err(format!("unsupported message format {version}"));
+        return Err(format!(
+            "unsupported message format {version}; use a newer version of Tailwater"
+        ));
     }
     let header_bytes = payload.try_get_u32_le().map_err(truncated)? as usize;
     if header_bytes > payload.len().min(HEADER_BYTES_MAX) {
@@ -288,6 +298,8 @@ mod tests {
             "is_empty" => true,
             "has_leader" => false,
             "configured_voters" => [1],
+            "storage" => {"bucket" => null, "is_encrypted" => false},
+            "former_ids" => [],
             "added_later" => 7,
         }});
         let decoded = decode::<PeerResponse>(encode(&identity.unwrap(), &[])).now_or_never();
@@ -301,7 +313,22 @@ mod tests {
             parse(&payload[..end]).unwrap_err();
         }
         let newer = [&[FORMAT_VERSION + 1], &payload[1..]].concat();
-        assert_eq!(parse(&newer).unwrap_err(), "unsupported message format 2");
+        assert_eq!(
+            parse(&newer).unwrap_err(),
+            "unsupported message format 3; use a newer version of Tailwater"
+        );
+    }
+
+    #[test]
+    fn request_and_response_of_a_prerelease_build_are_rejected() {
+        let request = b"\x01\x1b\0\0\0\xa2\x6acluster_id\xf6\x64body\x68Identify";
+        let error = parse(request).unwrap_err();
+        assert!(error.contains("before Tailwater 0.1.0"), "{error}");
+
+        // This is how such a build responds to every request of this one.
+        let response = b"\x01\x28\0\0\0\xa1\x68Rejected\x78\x1cunsupported message format 2";
+        let decoded = decode::<PeerResponse>(Bytes::from_static(response)).now_or_never();
+        assert_eq!(decoded.unwrap().unwrap_err(), error);
     }
 
     #[test]

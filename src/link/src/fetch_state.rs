@@ -84,8 +84,6 @@ struct FetchStateInner {
     /// Whether the source cluster has returned the same offset gap twice. The gap is then accepted as real: the topic
     /// was once compacted, or the source does not report that it is compacted.
     has_gaps: bool,
-    /// The warnings from while the metadata format could not record them.
-    unrecorded: Option<MirrorMarks>,
     /// Whether the comparison is repeated once the source's high watermark reaches the log end.
     is_comparison_deferred: bool,
     /// The leader that was confirmed, on the current connection, to continue the local log.
@@ -227,10 +225,7 @@ impl MirrorFetchState {
         if marks.or(stored) == stored {
             return Ok(());
         }
-        if !self.replica.add_marks(marks).await? {
-            let unrecorded = &mut self.state.borrow_mut().unrecorded;
-            *unrecorded = Some(marks.or(unrecorded.unwrap_or_default()));
-        }
+        self.replica.add_marks(marks).await?;
         tracing::warn!(topic = %self.topic, warning = %self.describe(marks), "link: the mirror may lack changes of the source");
         Ok(())
     }
@@ -242,11 +237,7 @@ impl MirrorFetchState {
     /// Returns the marks that the metadata lacks, and whether it is time to record them.
     pub(crate) fn pending_marks(&self) -> Option<(MirrorMarks, bool)> {
         let is_compacted = self.may_have_gaps();
-        let (mut state, stored) = (self.state.borrow_mut(), self.replica.marks());
-        state.unrecorded.take_if(|it| it.or(stored) == stored);
-        if let Some(warnings) = state.unrecorded {
-            return Some((warnings, true));
-        }
+        let state = self.state.borrow();
         let (reached, is_due) = state.tombstone_clock.progress(&self.replica)?;
         let marks = MirrorMarks {
             reached: Some(reached),
@@ -309,11 +300,6 @@ impl MirrorFetchState {
             (None, _) => report.add_problem(&self.topic, index, LinkError::NoLeader),
             (_, Some(backoff)) => report.add_problem(&self.topic, index, &backoff.problem),
             _ => {}
-        }
-        if let Some(marks) = state.unrecorded {
-            report
-                .topic_notes
-                .insert(self.topic.to_string(), self.describe(marks));
         }
         let Some((source, requested_at)) = state.last_response else {
             return;

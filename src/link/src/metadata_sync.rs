@@ -11,13 +11,9 @@ use tailwater_broker::link::LinkReport;
 use tailwater_client::kafka_protocol::messages::ApiKey;
 use tailwater_client::{Client, Cluster, ConfigEntry, Error, OffsetQuery, Topic};
 use tailwater_client_shards::OnShard;
-use tailwater_metadata::link::{
-    HISTORY_CONFIG, LINK_MARKS_LEVEL, SOURCE_CONFIG, has_failed_over, is_local_config,
-};
+use tailwater_metadata::link::{HISTORY_CONFIG, SOURCE_CONFIG, has_failed_over, is_local_config};
 use tailwater_metadata::request::MirrorRequest;
-use tailwater_metadata::{
-    Handover, METADATA_FORMAT_FEATURE, Origin, Phase, SourceTopic, error_code,
-};
+use tailwater_metadata::{Handover, Origin, Phase, SourceTopic, error_code};
 use tailwater_shards::{Instant, now, yield_now};
 
 use crate::error::LinkError;
@@ -151,9 +147,6 @@ impl MetadataSync<'_> {
         if !self.link.broker.manages_links() {
             self.publish_routes(&cluster, Some(requested_at));
             return Ok(());
-        }
-        if !self.link.broker.stores_mirror_marks() {
-            self.report.notes.push(format!("the topics' warnings are lost in a restart until {METADATA_FORMAT_FEATURE} is {LINK_MARKS_LEVEL}"));
         }
         // Publish the leaders first, because the following steps may block on an unreachable broker.
         self.publish_routes(&cluster, self.link.routes().and_then(|it| it.complete_at));

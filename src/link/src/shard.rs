@@ -100,7 +100,7 @@ async fn record_marks(link: Rc<ShardLink>) {
                 }
                 work.spend(1).await;
             }
-            if is_any_due && link.broker.stores_mirror_marks() {
+            if is_any_due {
                 let request = MirrorRequest::Mark(states[0].replica.tp().topic, all);
                 // After a failure, they are still due.
                 _ = Box::pin(link.broker.change_mirrors(request)).await;

@@ -9,7 +9,7 @@ use tailwater_codec::DecodeError;
 use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
-use crate::config::{CORDON_CONFIG, MAINTENANCE_CONFIG, Overrides};
+use crate::config::{BrokerSettings, CORDON_CONFIG, MAINTENANCE_CONFIG, Overrides};
 
 /// The feature whose level is the version of the metadata format. A new kind of record may be written only once the
 /// level that introduces it is finalized, which requires that every registered broker supports it.
@@ -19,34 +19,23 @@ pub const METADATA_FORMAT_FEATURE: &str = "tailwater.metadata.version";
 /// it, and treat a level that is newer than they are as unknown. It is only reported, and never stored.
 pub const KAFKA_METADATA_VERSION: (&str, i16) = ("metadata.version", 25);
 
-/// The level of [`METADATA_FORMAT_FEATURE`] that introduces tiered topics and remote deletions.
-pub(crate) const TIERED_STORAGE_LEVEL: i16 = 2;
+/// The only level of [`METADATA_FORMAT_FEATURE`] that a release supports.
+pub(crate) const FIRST_LEVEL: i16 = 1;
 
-/// The level that introduces [log resets](crate::LogReset), bucket conflicts and recovered quorums.
-pub(crate) const RECOVERY_LEVEL: i16 = 3;
+/// The level that stands in for a future one in the tests of rolling upgrades. A node supports it
+/// only with [`TEST_LEVEL_CONFIG`], so one binary can act as both the old and the new release.
+pub(crate) const TEST_LEVEL: i16 = FIRST_LEVEL + 1;
 
-/// The level from which followers may pipeline their fetches.
-const PIPELINED_FETCH_LEVEL: i16 = 4;
+/// The static broker key that makes a node support [`TEST_LEVEL`].
+pub(crate) const TEST_LEVEL_CONFIG: &str = "unsafe.test.metadata.level.enable";
 
-/// The level that introduces the configurations of groups and of client metrics.
-pub(crate) const RESOURCE_CONFIGS_LEVEL: i16 = 5;
+/// The topic whose creation requires [`TEST_LEVEL`], as a new kind of record would.
+pub(crate) const TEST_LEVEL_TOPIC: &str = "__test_metadata_level";
 
-/// The level that introduces links, diskless topics and balancing.
-pub(crate) const REGIONS_LEVEL: i16 = 6;
-
-/// The level that introduces [mirror marks](crate::link::MirrorMarks) and fenced switchovers.
-pub const LINK_MARKS_LEVEL: i16 = 7;
-
-/// The level that introduces [journal marks](crate::JournalMark).
-pub(crate) const JOURNAL_MARKS_LEVEL: i16 = 7;
-
-/// The level that introduces `max.partition.bytes`.
-pub(crate) const PARTITION_LIMIT_LEVEL: i16 = 7;
-
-/// The feature that enables share groups. An older node does not know their records, so it cannot be disabled again.
+/// The feature that enables share groups.
 pub const SHARE_FEATURE: &str = "share.version";
 
-/// The same for streams groups.
+/// The feature that enables streams groups.
 pub const STREAMS_FEATURE: &str = "streams.version";
 
 /// The distance by which a recovery raises leader epochs above any that another copy of the cluster may have used.
@@ -55,12 +44,16 @@ pub const LEADER_EPOCH_GAP: i32 = 10_000;
 /// The same for producer IDs.
 pub const PRODUCER_ID_GAP: i64 = 10 * crate::PRODUCER_IDS_PER_GENERATION;
 
-/// Returns the lowest and highest level of each feature that this build supports, by name (KIP-584). The consumer group
-/// protocol (KIP-848) and implicit partition registration in transactions (KIP-890) cannot be disabled.
-pub fn supported_features() -> BTreeMap<String, (i16, i16)> {
+/// Returns the lowest and highest level of each feature that a node with these settings supports,
+/// by name (KIP-584). The consumer group protocol (KIP-848) and implicit partition registration in
+/// transactions (KIP-890) cannot be disabled.
+pub fn supported_features(settings: &BrokerSettings) -> BTreeMap<String, (i16, i16)> {
     let features = [
         ("group.version", (1, 1)),
-        (METADATA_FORMAT_FEATURE, (1, JOURNAL_MARKS_LEVEL)),
+        (
+            METADATA_FORMAT_FEATURE,
+            (FIRST_LEVEL, settings.metadata_level_max()),
+        ),
         (SHARE_FEATURE, (1, 1)),
         (STREAMS_FEATURE, (1, 1)),
         ("transaction.version", (2, 2)),
@@ -181,16 +174,6 @@ impl ClusterImage {
         all.take(self.recovered_quorums.len()).collect()
     }
 
-    /// Returns whether the metadata format can record [log resets](crate::LogReset) and bucket conflicts.
-    pub fn has_recovery_format(&self) -> bool {
-        self.features.get(METADATA_FORMAT_FEATURE) >= Some(&RECOVERY_LEVEL)
-    }
-
-    /// Returns whether all leaders serve pipelined fetches.
-    pub fn has_pipelined_fetches(&self) -> bool {
-        self.features.get(METADATA_FORMAT_FEATURE) >= Some(&PIPELINED_FETCH_LEVEL)
-    }
-
     /// Returns a broker's registration.
     pub fn broker(&self, id: i32) -> Option<&BrokerRegistration> {
         self.brokers.get(&id)
@@ -239,6 +222,10 @@ impl ClusterImage {
             out.str(name);
             out.i16(*level);
         }
+        out.count(self.recovered_quorums.len());
+        for id in &self.recovered_quorums {
+            out.uuid(*id);
+        }
     }
 
     pub(crate) fn decode(from: &mut Reader<'_>) -> Result<Self, DecodeError> {
@@ -253,6 +240,9 @@ impl ClusterImage {
         }
         for _ in 0..from.count(6)? {
             cluster.features.insert(from.str()?.to_owned(), from.i16()?);
+        }
+        for _ in 0..from.count(16)? {
+            cluster.recovered_quorums.push(from.uuid()?);
         }
         Ok(cluster)
     }

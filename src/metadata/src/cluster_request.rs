@@ -16,7 +16,6 @@ pub struct RegisterBrokerRequest {
     /// place among the eligible leader replicas (KIP-966).
     pub may_have_lost_records: bool,
     /// The topics to which the same applies because an earlier incarnation served them with `write.caching`.
-    #[serde(default)]
     pub cached_topics: BTreeSet<Uuid>,
 }
 
@@ -35,7 +34,7 @@ pub struct BrokerHeartbeatRequest {
     pub wants_shutdown: bool,
     /// Whether the broker's disk is full or stalled. It then leaves every ISR that keeps its minimum size without it.
     pub is_degraded: bool,
-    /// The result of the broker's current probes of the bucket, if it has one. Older releases omit and ignore it.
+    /// The result of the broker's current probes of the bucket, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<BucketAccess>,
 }
@@ -108,7 +107,7 @@ pub struct ReportLostReplicasRequest {
 
 /// A leader's report that a partition's manifest is not from this cluster's history. The response says whether the
 /// controller has recorded the conflict. It does not if the leader has been replaced, because the manifest may then be
-/// its successor's. Requires the [recovery format](crate::ClusterImage::has_recovery_format).
+/// its successor's.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReportBucketConflictRequest {
     /// The topic's ID.

@@ -6,8 +6,7 @@ use tailwater_codec::DecodeError;
 use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
-use crate::cluster::JOURNAL_MARKS_LEVEL;
-use crate::{METADATA_FORMAT_FEATURE, MetadataImage};
+use crate::MetadataImage;
 
 /// The encoded size of a partition index and its mark.
 const ENTRY_BYTES: usize = 20;
@@ -52,11 +51,6 @@ pub struct JournalMarkUpdate {
 }
 
 impl MetadataImage {
-    /// Returns whether the metadata format can record [`JournalMark`]s.
-    pub fn supports_journal_marks(&self) -> bool {
-        self.has_feature(METADATA_FORMAT_FEATURE, JOURNAL_MARKS_LEVEL)
-    }
-
     /// Returns a partition's mark, or the default if it has none.
     pub fn journal_mark(&self, topic: Uuid, partition: i32) -> JournalMark {
         let marks = self.journal_marks.get(&topic);

@@ -10,15 +10,10 @@ use uuid::Uuid;
 use crate::MetadataError;
 use crate::link::MirrorMarks;
 
-/// The flag in the encoded phase which says that the fields of links follow. Older releases can read an origin without it.
-const HAS_LINK: u8 = 0x80;
-/// The flag which says that marks follow.
-const HAS_MARKS: u8 = 0x40;
-
 /// The source topic that a mirror topic mirrors.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
-    /// The link's name. Empty for a view of a bucket, once the link is deleted, and in data that predates links.
+    /// The link's name. Empty for a view of a bucket, and once the link is deleted.
     pub link: Arc<str>,
     /// Why mirroring has stopped until an operator decides, if it has.
     pub held: Option<Arc<str>>,
@@ -117,19 +112,17 @@ impl Origin {
         out.uuid(self.topic_id);
         out.count(self.epochs.len());
         self.epochs.iter().for_each(|epoch| out.i32(*epoch));
-        let flag = if self.link.is_empty() { 0 } else { HAS_LINK };
-        let flag = flag | if self.marks.is_empty() { 0 } else { HAS_MARKS };
         match &self.phase {
-            Phase::Following => out.u8(flag),
+            Phase::Following => out.u8(0),
             Phase::Promoting { generation } => {
-                out.u8(flag | 1);
+                out.u8(1);
                 out.u64(*generation);
             }
             Phase::Promoted {
                 generation,
                 handovers,
             } => {
-                out.u8(flag | 2);
+                out.u8(2);
                 out.u64(*generation);
                 out.count(handovers.len());
                 for handover in handovers {
@@ -138,17 +131,13 @@ impl Origin {
                 }
             }
         }
-        if flag & HAS_LINK != 0 {
-            out.str(&self.link);
-            out.str(self.held.as_deref().unwrap_or_default());
-            out.i32(self.epoch_floor);
-        }
-        if flag & HAS_MARKS != 0 {
-            out.count(self.marks.len());
-            for (index, marks) in &self.marks {
-                out.i32(*index);
-                marks.encode(out);
-            }
+        out.str(&self.link);
+        out.str(self.held.as_deref().unwrap_or_default());
+        out.i32(self.epoch_floor);
+        out.count(self.marks.len());
+        for (index, marks) in &self.marks {
+            out.i32(*index);
+            marks.encode(out);
         }
     }
 
@@ -157,8 +146,7 @@ impl Origin {
         let epochs = (0..from.count(4)?)
             .map(|_| from.i32())
             .collect::<Result<_, _>>()?;
-        let tag = from.u8()?;
-        let phase = match tag & !(HAS_LINK | HAS_MARKS) {
+        let phase = match from.u8()? {
             0 => Phase::Following,
             1 => Phase::Promoting {
                 generation: from.u64()?,
@@ -183,15 +171,12 @@ impl Origin {
                 )));
             }
         };
-        let (link, held, epoch_floor) = match tag & HAS_LINK {
-            0 => ("", "", 0),
-            _ => (from.str()?, from.str()?, from.i32()?),
-        };
+        let link = from.str()?;
+        let held = from.str()?;
+        let epoch_floor = from.i32()?;
         let mut marks = BTreeMap::new();
-        if tag & HAS_MARKS != 0 {
-            for _ in 0..from.count(10)? {
-                marks.insert(from.i32()?, MirrorMarks::decode(from)?);
-            }
+        for _ in 0..from.count(10)? {
+            marks.insert(from.i32()?, MirrorMarks::decode(from)?);
         }
         Ok(Arc::new(Self {
             link: link.into(),

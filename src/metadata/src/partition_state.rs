@@ -12,9 +12,9 @@ use crate::Topic;
 pub type BrokerIds = SmallVec<[i32; 4]>;
 
 /// The encoded size of a state whose lists are empty.
-pub(crate) const STATE_BYTES_MIN: usize = 10 * 4;
+pub(crate) const STATE_BYTES_MIN: usize = 10 * 4 + 1;
 
-/// The flags that follow a state in the extended encoding.
+/// The flags of an encoded state.
 const HAS_RESET: u8 = 1;
 const IS_BALANCING: u8 = 2;
 
@@ -50,10 +50,8 @@ pub struct PartitionState {
     /// The members of `replicas` that an ongoing reassignment removes.
     pub removing_replicas: BrokerIds,
     /// The last event after which the log may differ from the bucket. Only clusters with a bucket record it.
-    #[serde(default)]
     pub reset: Option<LogReset>,
     /// Whether the [balancer](crate::balancer) started the ongoing reassignment.
-    #[serde(default)]
     pub is_balancing: bool,
 }
 
@@ -116,17 +114,12 @@ impl PartitionState {
         self.is_balancing && self.adding_replicas.contains(&broker_id)
     }
 
-    /// Returns whether the state needs the extended encoding, which older releases cannot read.
-    pub(crate) fn has_flags(&self) -> bool {
-        self.flags() != 0
-    }
-
     fn flags(&self) -> u8 {
         let flag = |is_set, flag| if is_set { flag } else { 0 };
         flag(self.reset.is_some(), HAS_RESET) | flag(self.is_balancing, IS_BALANCING)
     }
 
-    pub(crate) fn encode(&self, out: &mut Writer, with_flags: bool) {
+    pub(crate) fn encode(&self, out: &mut Writer) {
         out.i32(self.leader);
         out.i32(self.leader_epoch);
         out.i32(self.partition_epoch);
@@ -137,16 +130,14 @@ impl PartitionState {
         encode_ids(&self.lost_replicas, out);
         encode_ids(&self.adding_replicas, out);
         encode_ids(&self.removing_replicas, out);
-        if with_flags {
-            out.u8(self.flags());
-            if let Some(reset) = self.reset {
-                out.i32(reset.leader_epoch);
-                out.u8(reset.adopts_bucket.into());
-            }
+        out.u8(self.flags());
+        if let Some(reset) = self.reset {
+            out.i32(reset.leader_epoch);
+            out.u8(reset.adopts_bucket.into());
         }
     }
 
-    pub(crate) fn decode(from: &mut Reader<'_>, with_flags: bool) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(from: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let mut state = Self {
             leader: from.i32()?,
             leader_epoch: from.i32()?,
@@ -161,7 +152,7 @@ impl PartitionState {
             reset: None,
             is_balancing: false,
         };
-        let flags = if with_flags { from.u8()? } else { 0 };
+        let flags = from.u8()?;
         state.is_balancing = flags & IS_BALANCING != 0;
         if flags & HAS_RESET != 0 {
             state.reset = Some(LogReset {

@@ -214,21 +214,20 @@ impl MetadataRecord {
                 out.string_map(values);
             }
             Self::SetPartitionStates { id, states } => {
-                let with_flags = states.iter().any(|(_, state)| state.has_flags());
-                out.u8(if with_flags { 17 } else { 13 });
+                out.u8(13);
                 out.uuid(*id);
                 out.count(states.len());
                 for (index, state) in states {
                     out.i32(*index);
-                    state.encode(&mut out, with_flags);
+                    state.encode(&mut out);
                 }
             }
             Self::SetResourceConfigs { resource, values } => {
-                out.u8(18);
+                out.u8(17);
                 encode_resource(resource, values, &mut out);
             }
             Self::SetJournalMarks { id, marks } => {
-                out.u8(19);
+                out.u8(18);
                 encode_marks(*id, marks, &mut out);
             }
             Self::SetFeatureLevel { name, level } => {
@@ -295,19 +294,19 @@ impl MetadataRecord {
                 id: from.i32()?,
                 values: from.string_map()?,
             },
-            kind @ (13 | 17) => Self::SetPartitionStates {
+            13 => Self::SetPartitionStates {
                 id: from.uuid()?,
                 states: (0..from.count(4 + STATE_BYTES_MIN)?)
-                    .map(|_| Ok((from.i32()?, PartitionState::decode(&mut from, kind == 17)?)))
+                    .map(|_| Ok((from.i32()?, PartitionState::decode(&mut from)?)))
                     .collect::<Result<_, MetadataError>>()?,
             },
             14 => Self::SetFeatureLevel {
                 name: from.str()?.to_owned(),
                 level: from.i16()?,
             },
-            18 => decode_resource(&mut from)
+            17 => decode_resource(&mut from)
                 .map(|(resource, values)| Self::SetResourceConfigs { resource, values })?,
-            19 => decode_marks(&mut from).map(|(id, marks)| Self::SetJournalMarks { id, marks })?,
+            18 => decode_marks(&mut from).map(|(id, marks)| Self::SetJournalMarks { id, marks })?,
             kind @ (15 | 16) => Self::SetRemoteDeletion {
                 id: from.uuid()?,
                 is_pending: kind == 15,

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use tailwater_metadata::cluster_request::UpdateFeaturesRequest;
 use tailwater_metadata::config::{
     Alteration, BrokerSettings, ConfigChange, ConfigResource, ResourceKind, SET,
 };
@@ -11,8 +10,8 @@ use tailwater_metadata::request::{
     AlterConfigsRequest, CreateTopicsRequest, DeleteTopicsRequest, FinishRemoteDeletionsRequest,
 };
 use tailwater_metadata::{
-    Controller, ControllerCall, CreateTopic, METADATA_FORMAT_FEATURE, MetadataError,
-    MetadataRecord, MetadataState, Nodes, OFFSETS_TOPIC, REMOTE_DELETIONS_MAX, TopicKey,
+    Controller, ControllerCall, CreateTopic, MetadataError, MetadataRecord, MetadataState, Nodes,
+    OFFSETS_TOPIC, REMOTE_DELETIONS_MAX, TopicKey,
 };
 use uuid::Uuid;
 
@@ -92,14 +91,6 @@ impl Fixture {
 
     fn set_default(&mut self, configs: &str) -> Outcome {
         self.alter(ResourceKind::Broker, "", operations(configs))
-    }
-
-    fn set_format_level(&mut self, level: i16) -> Outcome {
-        let updates = [(METADATA_FORMAT_FEATURE.to_owned(), (level, true))].into();
-        self.call(UpdateFeaturesRequest {
-            updates,
-            validate_only: false,
-        })
     }
 
     fn delete(&mut self) -> Outcome {
@@ -310,17 +301,4 @@ fn remote_deletions_are_bounded() {
         topic_ids: vec![Uuid::nil()],
     });
     fixture.delete().unwrap();
-}
-
-#[test]
-fn cluster_keeps_the_old_metadata_format_until_it_is_upgraded() {
-    let mut fixture = Fixture::with_topic(BUCKET, "").unwrap().converted();
-    fixture.set_format_level(1).unwrap();
-    assert_rejected(fixture.set(TIERED), "kafka-features upgrade");
-    let mut copy = Fixture(fixture.0.clone());
-    copy.delete().unwrap();
-    assert!(copy.pending().is_empty());
-    fixture.set_format_level(2).unwrap();
-    fixture.set(TIERED).unwrap();
-    assert_rejected(fixture.set_format_level(1), "uses tiered storage");
 }

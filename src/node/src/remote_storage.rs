@@ -1,13 +1,15 @@
 //! Opens the object store that a URL names, and checks that it can be read.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tailwater_broker::{BackupError, MetadataBackup, choose_cluster};
 use tailwater_encryption::MasterKeys;
 use tailwater_server::ServerConfig;
 use tailwater_shards::object_store::{DirectoryStore, ObjectStore};
+use tailwater_shards::timeout;
 use tailwater_terminal::to_message;
-use tailwater_tiered::{Bucket, RemoteConfig};
+use tailwater_tiered::{Bucket, RemoteConfig, RemoteError};
 
 use crate::offline::run_on_shard;
 
@@ -55,13 +57,40 @@ pub(crate) fn check_readable(
     run_on_shard(check)?.map_err(to_message)
 }
 
-/// Checks the bucket of a read-only broker before its first startup. Otherwise a wrong or missing master key would be
+/// Checks the bucket before a broker's first startup.
+///
+/// A read-only broker must be able to read it. Otherwise a wrong or missing master key would be
 /// recorded in the new data directory, which would then reject the right one.
 pub(crate) fn check_before_first_startup(config: &ServerConfig) -> Result<(), String> {
-    match &config.remote {
-        Some(remote) if remote.is_read_only && !config.data_dir.join("root").exists() => {
-            check_readable(remote, config.encryption.as_ref())
-                .map_err(|reason| format!("cannot serve --read-only: {reason}"))
+    let Some(remote) = &config.remote else {
+        return Ok(());
+    };
+    if config.data_dir.join("root").exists() {
+        return Ok(());
+    }
+    if remote.is_read_only {
+        return check_readable(remote, config.encryption.as_ref())
+            .map_err(|reason| format!("cannot serve --read-only: {reason}"));
+    }
+    check_not_prerelease(remote)
+}
+
+/// Rejects a bucket that a development build before 0.1.0 has used.
+///
+/// A broker must start while its bucket is unavailable, so a check without a result passes. That
+/// is safe because the new cluster reads and writes only below its own ID.
+fn check_not_prerelease(remote: &RemoteConfig) -> Result<(), String> {
+    const WAIT_MAX: Duration = Duration::from_secs(2);
+
+    let config = remote.clone();
+    let check = async move || {
+        timeout(WAIT_MAX, Bucket::check_no_prerelease_cluster(&config))
+            .await
+            .ok()
+    };
+    match run_on_shard(check)? {
+        Some(Err(error @ RemoteError::PrereleaseFormat { .. })) => {
+            Err(format!("cannot use {}: {error}", remote.url))
         }
         _ => Ok(()),
     }

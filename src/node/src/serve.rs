@@ -13,10 +13,12 @@ use tailwater_server::{Counters, RunningServer, Server, ServerConfig, Shutdown};
 use tailwater_settings::logging::{self, COUNTERS_TARGET, LogConfig, LogFormat};
 use tailwater_settings::{CommandLine, Settings};
 use tailwater_shards::MemoryDir;
+use tailwater_storage::{StorageConfig, is_standalone_directory};
 use tailwater_terminal::{print_banner, to_message};
 
 use crate::diagnostics::{self, ProcessLoggers};
 use crate::monitoring::Monitoring;
+use crate::offline::run_on_shard;
 use crate::{admin_views, banner, boot, doctor, panic_hook, remote_storage, secure};
 
 /// A broker with a valid configuration, before it starts.
@@ -50,6 +52,21 @@ pub struct RunningNode {
     _memory_dir: Option<MemoryDir>,
 }
 
+/// Checks that this version can read the data directory's root file, if there is one. Recovery does
+/// the same, but only after `--secure` has written its files into the directory.
+fn check_root_file(settings: &Settings) -> Result<(), String> {
+    let data_dir = settings.parse("data-dir", |text| {
+        std::path::absolute(text).map_err(to_message)
+    });
+    let data_dir = data_dir.map_err(to_message)?.unwrap_or_default();
+    if !data_dir.join("root").exists() {
+        return Ok(());
+    }
+    let config = StorageConfig::new(data_dir);
+    let loaded = run_on_shard(async move || is_standalone_directory(&config).await)?;
+    loaded.map(drop).map_err(to_message)
+}
+
 impl Node {
     /// Loads and validates the settings. With `secure`, the first call generates certificates and an admin user.
     ///
@@ -58,6 +75,9 @@ impl Node {
     pub fn configure(line: &CommandLine, secure: bool) -> Result<Self, String> {
         let mut settings = boot::settings(line)?;
         let memory_dir = boot::in_memory::create_dir(&mut settings)?;
+        if secure {
+            check_root_file(&settings)?;
+        }
         let secure = secure.then(|| secure::prepare(&mut settings)).transpose()?;
         let mut config = boot::server_config(&settings)?;
         if let Some(secure) = &secure {

@@ -92,8 +92,11 @@ fn progress_bar() -> impl Fn(u64, u64) + Clone + Send + Sync {
 fn run(config: StorageConfig) -> Result<VerifyReport, String> {
     let show_progress = progress_bar();
     run_on_shard(async move || {
-        // A wrong key is not corruption. The report covers any other error.
-        if let Err(error @ StorageError::MasterKey { .. }) = check_keys(&config).await {
+        // A wrong key or an unsupported format is not corruption.
+        // The report covers any other error.
+        if let Err(error @ (StorageError::MasterKey { .. } | StorageError::Foreign { .. })) =
+            check_keys(&config).await
+        {
             return Err(error.to_string());
         }
         // The set of topics does not depend on any setting, so the defaults suffice.

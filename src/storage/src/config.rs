@@ -83,6 +83,9 @@ pub struct StorageConfig {
     /// The master keys of an encrypted data directory. Whether a directory is encrypted is fixed when it is created. With a
     /// previous key, startup rewraps the directory's keys with the current one.
     pub encryption: Option<MasterKeys>,
+    /// The highest level of `tailwater.metadata.version` that the broker supports. Startup rejects
+    /// a directory that has used a higher one.
+    pub feature_level_max: u16,
 }
 
 impl StorageConfig {
@@ -115,6 +118,7 @@ impl StorageConfig {
             lock_wait_ms: 5_000,
             restore: None,
             encryption: None,
+            feature_level_max: 1,
         }
     }
 

@@ -9,11 +9,12 @@ use std::path::{Path, PathBuf};
 use tailwater_codec::DecodeError;
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{BLOCK_BYTES, DmaBuf, File, IoClass, OpenOptions, dir};
+use tailwater_shards::{DmaBuf, File, IoClass, OpenOptions, dir};
 use uuid::Uuid;
 
+use crate::config::StorageConfig;
 use crate::error::StorageError;
-use crate::file_header::{FileHeader, FileKind, format_version, read_first_block};
+use crate::file_header::{FileHeader, FileKind, read_first_block, root_feature_level};
 use crate::ids::Generation;
 use crate::wal::staging::StagingLocation;
 
@@ -38,6 +39,8 @@ pub const CLUSTER_DIR_NAME: &str = "cluster";
 const HAS_WAL: u16 = 1;
 const LOSS_MARK: u16 = 2;
 const RESTORED: u16 = 4;
+const CLUSTER_NODE: u16 = 8;
+const ENCRYPTED: u16 = 16;
 
 /// The kind of broker that a data directory belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +65,7 @@ impl Mode {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DataDirMeta {
     pub(crate) mode: Mode,
-    /// The feature level that a build needs to open the directory. It is stored as the file's format version.
+    /// The feature level that a build needs to open the directory. It determines the file's format version.
     pub(crate) feature_level: u16,
     pub(crate) cluster_id: Uuid,
     pub(crate) generation: Generation,
@@ -84,6 +87,17 @@ pub(crate) struct DataDirMeta {
 
 pub(crate) fn path(data_dir: &Path) -> PathBuf {
     data_dir.join(NAME)
+}
+
+/// Checks that the broker supports `level` of `tailwater.metadata.version`.
+pub(crate) fn check_feature_level(config: &StorageConfig, level: u16) -> Result<(), StorageError> {
+    if level <= config.feature_level_max {
+        return Ok(());
+    }
+    Err(StorageError::Foreign {
+        path: config.data_dir.clone(),
+        what: format!("unsupported feature level {level}; use a newer version of Tailwater"),
+    })
 }
 
 impl DataDirMeta {
@@ -108,29 +122,27 @@ impl DataDirMeta {
         let header = FileHeader::require(FileKind::DataDirMeta, &path, &block)?;
         let mut r = Reader::new(&header.body);
         let fields = (|| Ok::<_, DecodeError>((r.i32()?, r.u16()?, r.uuid()?, r.u16()?)))();
-        let is_encrypted = matches!(header.kind, FileKind::EncryptedDirMeta { .. });
-        let wrapped_key = is_encrypted.then(|| r.bytes().unwrap_or_default().to_vec());
-        let staging = StagingLocation::decode(data_dir, &mut r);
         let Ok((node_id, shards, wal_dir_id, flags)) = fields else {
             return Err(StorageError::corrupt(path, 0, "the root file is too short"));
         };
+        let is_encrypted = flags & ENCRYPTED != 0;
+        let wrapped_key = is_encrypted.then(|| r.bytes().unwrap_or_default().to_vec());
+        let staging = StagingLocation::decode(data_dir, &mut r);
         let FileHeader {
             cluster_id,
             generation,
             ..
         } = header;
-        let mode = match header.kind {
-            FileKind::ClusterDirMeta
-            | FileKind::EncryptedDirMeta {
-                is_cluster_node: true,
-            } => Mode::ClusterNode {
+        let mode = if flags & CLUSTER_NODE != 0 {
+            Mode::ClusterNode {
                 has_loss_mark: flags & LOSS_MARK != 0,
-            },
-            _ => Mode::Standalone,
+            }
+        } else {
+            Mode::Standalone
         };
         Ok(Some(Self {
             mode,
-            feature_level: format_version(&block),
+            feature_level: root_feature_level(&block),
             cluster_id,
             generation,
             node_id,
@@ -151,7 +163,9 @@ impl DataDirMeta {
         body.u16(
             u16::from(self.has_wal) * HAS_WAL
                 + u16::from(self.mode.has_loss_mark()) * LOSS_MARK
-                + u16::from(self.is_restored) * RESTORED,
+                + u16::from(self.is_restored) * RESTORED
+                + u16::from(self.mode.is_cluster_node()) * CLUSTER_NODE
+                + u16::from(self.wrapped_key.is_some()) * ENCRYPTED,
         );
         if let Some(wrapped_key) = &self.wrapped_key {
             body.bytes(wrapped_key);
@@ -160,13 +174,7 @@ impl DataDirMeta {
             staging.encode(data_dir, &mut body);
         }
         FileHeader {
-            kind: match self.mode {
-                mode if self.wrapped_key.is_some() => FileKind::EncryptedDirMeta {
-                    is_cluster_node: mode.is_cluster_node(),
-                },
-                Mode::Standalone => FileKind::DataDirMeta,
-                Mode::ClusterNode { .. } => FileKind::ClusterDirMeta,
-            },
+            kind: FileKind::DataDirMeta,
             cluster_id: self.cluster_id,
             generation: self.generation,
             body: body.into_vec(),
@@ -176,9 +184,7 @@ impl DataDirMeta {
     /// Replaces the root file atomically and durably.
     pub(crate) async fn store(&self, data_dir: &Path) -> Result<(), StorageError> {
         let new = data_dir.join(NEW_NAME);
-        let mut block = DmaBuf::zeroed(BLOCK_BYTES);
-        let header = self.to_header(data_dir);
-        header.encode_version_into(self.feature_level, &mut block);
+        let block = self.to_header(data_dir).encode_root(self.feature_level);
         write_new(&new, block).await?;
         let path = path(data_dir);
         dir::rename(&new, &path)
@@ -317,8 +323,18 @@ mod tests {
             }),
         };
         let header = meta.to_header(Path::new("/data"));
-        assert_golden("root-with-external-entries", &header.encode());
-        let earlier = FileHeader::decode(header.kind, Path::new("root"), &golden("root"));
-        assert_eq!(earlier.unwrap(), header);
+        assert_golden("root", &header.encode_root(meta.feature_level));
+    }
+
+    #[test]
+    fn root_file_of_a_prerelease_build_is_unsupported_and_not_corrupt() {
+        let block = golden("prerelease-root");
+        let error =
+            FileHeader::require(FileKind::DataDirMeta, Path::new("root"), &block).unwrap_err();
+        assert!(matches!(error, StorageError::Foreign { .. }), "{error}");
+        assert!(
+            error.to_string().contains("before Tailwater 0.1.0"),
+            "{error}"
+        );
     }
 }

@@ -2,7 +2,11 @@
 //!
 //! The block is 4 KiB: magic, format version, compatible and incompatible feature bits, cluster ID, generation, a
 //! kind-specific body, and a checksum in the last four bytes. Unknown compatible bits are ignored. An unknown
-//! incompatible bit is rejected with an error that gives the bit number.
+//! incompatible bit is rejected with an error that gives the bit number. No bit is defined yet.
+//!
+//! The root file is read before any other, so its version decides whether a build may open the
+//! directory at all. That version encodes the highest level of `tailwater.metadata.version` that
+//! the directory may have used. See docs/stability.md.
 
 use std::path::Path;
 
@@ -17,45 +21,22 @@ use crate::ids::Generation;
 use crate::read_retry::ReadRetry;
 
 const VERSION: u16 = 1;
-/// The newest format version of the root file. That version is the highest level of `tailwater.metadata.version` that
-/// the directory may have used, so that a build without the level rejects it. See docs/stability.md.
-pub(crate) const FEATURE_LEVEL_MAX: u16 = 7;
-/// The lowest level that a root file records. The oldest supported build has level 2, but accepts only version 1.
-pub(crate) const FEATURE_LEVEL_MIN: u16 = 3;
-/// Checkpoint feature bit: the checkpoint may reference compacted segments.
-const CLEANED_SEGMENTS: u32 = 1;
-/// Checkpoint feature bit: logs may have remote records. Set only once a log is tiered.
-const TIERED_LOGS: u32 = 2;
-/// Root file feature bit: the file may reference staging buffers, which hold WAL batches not yet written to disk. A
-/// broker version that ignored them would lose those batches.
-const STAGING_RINGS: u32 = 1;
-/// Root file feature bit: the directory belongs to a cluster node. A broker version that ignored this would find no
-/// metadata and delete every log.
-const CLUSTER_NODE: u32 = 2;
-/// Root file feature bit: the WALs may have external entries. A broker version that ignored this would take the first
-/// one for a torn write, and lose it and everything after it.
-const EXTERNAL_ENTRIES: u32 = 4;
-/// Root file feature bit: the other files are encrypted. A broker version that ignored this would take them for torn
-/// writes.
-const ENCRYPTED: u32 = 8;
+/// The highest version of the root file that development builds before 0.1.0 wrote or accepted.
+/// Feature level 1 is stored as the next version, so each side rejects the other's directories.
+const PRERELEASE_ROOT_VERSION_MAX: u16 = 7;
+/// The highest feature level whose files this build can decode, which is the level for tests.
+/// Startup also checks [`StorageConfig::feature_level_max`](crate::StorageConfig::feature_level_max).
+const FEATURE_LEVEL_MAX: u16 = 2;
 const CRC_AT: usize = BLOCK_BYTES - 4;
 
 /// File kinds, identified by their magic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileKind {
     DataDirMeta,
-    /// The root file of a cluster node. Decoding a [`Self::DataDirMeta`] accepts it too.
-    ClusterDirMeta,
-    /// The root file of an encrypted directory. Decoding a [`Self::DataDirMeta`] accepts it too.
-    EncryptedDirMeta {
-        is_cluster_node: bool,
-    },
     WalDir,
     Wal,
     EndMarkerFile,
     Checkpoint,
-    /// A checkpoint file that may list tiered logs. Decoding a [`Self::Checkpoint`] accepts it too.
-    TieredCheckpoint,
     Index,
     Snapshot,
     Aborted,
@@ -64,46 +45,37 @@ pub(crate) enum FileKind {
 impl FileKind {
     fn magic(self) -> &'static [u8; 8] {
         match self {
-            FileKind::DataDirMeta
-            | FileKind::ClusterDirMeta
-            | FileKind::EncryptedDirMeta { .. } => b"TWroot\r\n",
+            FileKind::DataDirMeta => b"TWroot\r\n",
             FileKind::WalDir => b"TWwald\r\n",
             FileKind::Wal => b"TWwal.\r\n",
             FileKind::EndMarkerFile => b"TWends\r\n",
-            FileKind::Checkpoint | FileKind::TieredCheckpoint => b"TWckpt\r\n",
+            FileKind::Checkpoint => b"TWckpt\r\n",
             FileKind::Index => b"TWindx\r\n",
             FileKind::Snapshot => b"TWsnap\r\n",
             FileKind::Aborted => b"TWabor\r\n",
         }
     }
 
-    fn version_max(self) -> u16 {
-        match self {
-            FileKind::DataDirMeta
-            | FileKind::ClusterDirMeta
-            | FileKind::EncryptedDirMeta { .. } => FEATURE_LEVEL_MAX,
-            _ => VERSION,
+    /// Checks that this build can read a file of this kind with format `version`.
+    fn check_version(self, version: u16) -> Result<(), String> {
+        let mut version_max = VERSION;
+        if self == FileKind::DataDirMeta {
+            if version <= PRERELEASE_ROOT_VERSION_MAX {
+                return Err(format!(
+                    "the data directory was written by a development build from before Tailwater \
+                     0.1.0 (file format {version}), which this version cannot read; use an empty \
+                     directory, and to keep the topics, serve them with that build and copy them \
+                     with `tailwater links`"
+                ));
+            }
+            version_max = PRERELEASE_ROOT_VERSION_MAX + FEATURE_LEVEL_MAX;
         }
-    }
-
-    /// Returns the incompatible feature bits supported for this kind of file. New files set all of them.
-    fn incompatible(self) -> u32 {
-        match self {
-            FileKind::Checkpoint => CLEANED_SEGMENTS,
-            FileKind::TieredCheckpoint => CLEANED_SEGMENTS | TIERED_LOGS,
-            FileKind::DataDirMeta => STAGING_RINGS | EXTERNAL_ENTRIES,
-            FileKind::ClusterDirMeta => STAGING_RINGS | EXTERNAL_ENTRIES | CLUSTER_NODE,
-            FileKind::EncryptedDirMeta { is_cluster_node } => match is_cluster_node {
-                true => FileKind::ClusterDirMeta.incompatible() | ENCRYPTED,
-                false => FileKind::DataDirMeta.incompatible() | ENCRYPTED,
-            },
-            FileKind::WalDir
-            | FileKind::Wal
-            | FileKind::EndMarkerFile
-            | FileKind::Index
-            | FileKind::Snapshot
-            | FileKind::Aborted => 0,
+        if version > version_max {
+            return Err(format!(
+                "unsupported file format {version}; use a newer version of Tailwater"
+            ));
         }
+        Ok(())
     }
 }
 
@@ -132,14 +104,20 @@ impl FileHeader {
         self.encode_version_into(VERSION, into);
     }
 
-    /// Encodes like [`Self::encode_into`], with another format version.
-    pub(crate) fn encode_version_into(&self, version: u16, into: &mut [u8]) {
+    /// Encodes the header of a root file that requires `feature_level`.
+    pub(crate) fn encode_root(&self, feature_level: u16) -> DmaBuf {
+        let mut buf = DmaBuf::zeroed(BLOCK_BYTES);
+        self.encode_version_into(PRERELEASE_ROOT_VERSION_MAX + feature_level, &mut buf);
+        buf
+    }
+
+    fn encode_version_into(&self, version: u16, into: &mut [u8]) {
         let mut w = Writer::with_capacity(256);
         w.raw(self.kind.magic());
         w.u16(version);
         w.u16(0);
         w.u32(0); // compatible features
-        w.u32(self.kind.incompatible());
+        w.u32(0); // incompatible features
         w.uuid(self.cluster_id);
         w.u64(self.generation.0);
         w.bytes(&self.body);
@@ -176,25 +154,12 @@ impl FileHeader {
         let _reserved = r.u16().map_err(short)?;
         let _compatible = r.u32().map_err(short)?;
         let incompatible = r.u32().map_err(short)?;
-        let kind = match kind {
-            FileKind::DataDirMeta if incompatible & ENCRYPTED != 0 => FileKind::EncryptedDirMeta {
-                is_cluster_node: incompatible & CLUSTER_NODE != 0,
-            },
-            FileKind::DataDirMeta if incompatible & CLUSTER_NODE != 0 => FileKind::ClusterDirMeta,
-            FileKind::Checkpoint if incompatible & TIERED_LOGS != 0 => FileKind::TieredCheckpoint,
-            kind => kind,
-        };
-        if version > kind.version_max() {
-            return Err(Unsupported(StorageError::Foreign {
-                path: path.into(),
-                what: format!(
-                    "unsupported file format {version}; use a newer version of Tailwater"
-                ),
-            }));
+        if let Err(what) = kind.check_version(version) {
+            let path = path.into();
+            return Err(Unsupported(StorageError::Foreign { path, what }));
         }
-        let unknown = incompatible & !kind.incompatible();
-        if unknown != 0 {
-            let bit = unknown.trailing_zeros();
+        if incompatible != 0 {
+            let bit = incompatible.trailing_zeros();
             return Err(Unsupported(StorageError::UnknownFeature {
                 path: path.into(),
                 bit,
@@ -221,11 +186,11 @@ impl FileHeader {
     }
 }
 
-/// Returns the format version in a header block that has been decoded.
-pub(crate) fn format_version(block: &[u8]) -> u16 {
+/// Returns the feature level in the header block of a root file that has been decoded.
+pub(crate) fn root_feature_level(block: &[u8]) -> u16 {
     let mut r = Reader::new(block);
     let version = r.take(8).and_then(|_magic| r.u16());
-    version.expect("the header is valid")
+    version.expect("the header is valid") - PRERELEASE_ROOT_VERSION_MAX
 }
 
 /// Reads a file's first block. Returns empty bytes if the block is still unreadable after retries.

@@ -9,9 +9,8 @@ use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{File, Shutdown, spawn};
 
 use crate::checkpoint::checkpointer::checkpoint_with_retry;
-use crate::dir_meta::{DataDirMeta, Mode};
+use crate::dir_meta::{DataDirMeta, Mode, check_feature_level};
 use crate::encryption::{Keyring, StoredKeys};
-use crate::file_header::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN};
 use crate::recovery::lock_directory;
 use crate::{Storage, StorageConfig, StorageError, TopicPartition};
 
@@ -96,20 +95,13 @@ impl Storage {
     }
 
     /// Durably makes builds without `level` of `tailwater.metadata.version` reject the data directory, which cannot be
-    /// undone. Levels below 3 are not recorded. Must be called on shard 0, before the broker uses the level.
+    /// undone. Must be called on shard 0, before the broker uses the level.
     ///
     /// # Errors
     /// Fails on an I/O error, or if this build lacks the level.
     pub async fn require_feature_level(&self, level: u16) -> Result<(), StorageError> {
-        if level > FEATURE_LEVEL_MAX {
-            return Err(StorageError::Foreign {
-                path: self.shared().config.data_dir.clone(),
-                what: format!(
-                    "unsupported feature level {level}; use a newer version of Tailwater"
-                ),
-            });
-        }
-        if level < FEATURE_LEVEL_MIN || level <= self.root().contents.borrow().feature_level {
+        check_feature_level(&self.shared().config, level)?;
+        if level <= self.root().contents.borrow().feature_level {
             return Ok(());
         }
         self.update_root(move |root| root.feature_level = level.max(root.feature_level))

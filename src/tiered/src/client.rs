@@ -245,6 +245,18 @@ impl Client {
         self.get(&name, 0..1).await.map(drop)
     }
 
+    /// Fails if a build before 0.1.0 wrote the probe, which precedes all of a cluster's objects.
+    pub(crate) async fn check_not_prerelease(&self) -> Result<(), RemoteError> {
+        let name = self.names.cluster_object(PROBE_OBJECT);
+        let Some(header) = self.get(&name, 0..envelope::HEADER_BYTES as u64).await? else {
+            return Ok(());
+        };
+        match envelope::check_header(&name, &header, false) {
+            Err(error @ RemoteError::PrereleaseFormat { .. }) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     /// Writes an object, and succeeds only if it then has these bytes. A rejection does not tell: it may be caused by an
     /// earlier attempt whose response was lost, or by a concurrent put that later fails.
     pub(crate) async fn write(

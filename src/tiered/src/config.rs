@@ -17,6 +17,9 @@ pub struct RemoteConfig {
     pub keys: Option<MasterKeys>,
     /// Whether puts and deletes are rejected.
     pub is_read_only: bool,
+    /// Whether diskless partitions record their marks in the metadata. Only tests turn this off,
+    /// because marks also stop a former leader, and would hide a defect in the fences.
+    pub records_journal_marks: bool,
     /// The cluster that a read-only broker serves. `None` selects the only one in the bucket.
     pub source_cluster_id: Option<uuid::Uuid>,
     /// Memory per shard: half for uploads, and half for reads.
@@ -49,6 +52,7 @@ impl RemoteConfig {
             url: url.into(),
             keys: None,
             is_read_only: false,
+            records_journal_marks: true,
             source_cluster_id: None,
             memory_bytes: 128 << 20,
             task_interval_ms: 30_000,

@@ -20,8 +20,10 @@ use crate::RemoteError;
 pub const CHUNK_BYTES: usize = 256 << 10;
 
 const MAGIC: [u8; 4] = *b"TWOB";
-const VERSION: u8 = 1;
-const HEADER_BYTES: usize = 8;
+const VERSION: u8 = 2;
+/// The version that the development builds before 0.1.0 wrote.
+const PRERELEASE_VERSION: u8 = 1;
+pub(crate) const HEADER_BYTES: usize = 8;
 const SALT_BYTES: usize = 32;
 const CRC_BYTES: usize = 4;
 
@@ -130,6 +132,11 @@ pub(crate) fn check_header<'a>(
     let (&[version, cipher, not_version, not_cipher], rest) = fields.ok_or_else(invalid)?;
     if version != !not_version || cipher != !not_cipher {
         return Err(invalid());
+    }
+    if version == PRERELEASE_VERSION {
+        return Err(RemoteError::PrereleaseFormat {
+            object: name.to_owned(),
+        });
     }
     if version != VERSION {
         return Err(RemoteError::UnsupportedVersion {

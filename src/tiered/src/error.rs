@@ -69,6 +69,14 @@ pub enum RemoteError {
         /// The object's version.
         version: u8,
     },
+    /// An object was written by a development build before 0.1.0.
+    #[error(
+        "object {object} was written by a development build from before Tailwater 0.1.0 (format version 1), which this version cannot read; use an empty bucket or prefix, and to keep the topics, serve them with that build and copy them with `tailwater links`"
+    )]
+    PrereleaseFormat {
+        /// The object's name.
+        object: String,
+    },
     /// The store overwrites an object on a create-only put, so writers cannot be fenced.
     #[error(
         "the object store ignores create-only puts (If-None-Match); use one that supports them"
@@ -132,7 +140,9 @@ impl RemoteError {
                 Counter::RemoteErrorsWrongKey,
                 "wrong encryption key for remote storage",
             ),
-            Self::UnsupportedVersion { .. } | Self::NoConditionalPut => (
+            Self::UnsupportedVersion { .. }
+            | Self::PrereleaseFormat { .. }
+            | Self::NoConditionalPut => (
                 Counter::RemoteErrorsUnsupported,
                 "remote storage is incompatible",
             ),

@@ -1,11 +1,9 @@
 """The balancer, leader racks, and hot partitions and keys, through the commands."""
 import json
-import os
 from collections import Counter
 
 import pytest
 
-from cli import BINARY
 from system.harness.cluster import StableCluster, Standalone
 
 # The test machine's disk may be nearly full.
@@ -86,28 +84,3 @@ def test_describe_names_the_hot_partition_and_key(deploy):
         assert [(row["hot"], row["suggested_partitions"]) for row in rows(broker, *describe, "--load")] == [(False, 3), (True, 3), (False, 3)]
         assert rows(broker, *describe, "--hot-keys") == [{"partition": 1, "key": "busy", "records": 50, "sampled": 50, "percent": 100}]
         assert rows(broker, *describe, "--load")[1]["out_bytes_per_s"] > 0
-
-
-@pytest.mark.slow
-@pytest.mark.skipif("OLD_BROKER_BIN" not in os.environ, reason="OLD_BROKER_BIN does not name a release below level 6")
-def test_balancer_waits_for_a_rolling_upgrade(cluster):
-    for node in cluster.add_voters():
-        node.binary = os.environ["OLD_BROKER_BIN"]
-        node.start()
-    cluster.wait_until_replicated()
-    if cluster.controller().features()[0]["tailwater.metadata.version"] >= 6:
-        pytest.skip("the earlier release already has the balancer")
-    cluster.command("topics", "create", "events", "-p", 3, "-r", 2)
-    for node in cluster.running():
-        node.stop()
-        node.binary = BINARY
-        node.start("--set", "balancer.mode=repair", *(f"--set={key}={value}" for key, value in FAST.items()))
-        cluster.wait_until_replicated()
-        cluster.command("produce", "events", stdin=f"{node.id}\n")
-        cluster.command("cluster", "rebalance", "--yes")
-        cluster.cli.run("topics", "alter", "events", "-c", "leader.rack=a", "-b", node.address, status=1)
-    cluster.wait("the balancer names the level", lambda: "feature_level" in cluster.command("cluster", "balancer"))
-    cluster.tool("FeatureCommand", "upgrade", "--feature", "tailwater.metadata.version=6")
-    cluster.command("topics", "alter", "events", "-c", "leader.rack=a")
-    wait_for_leaders(cluster, cluster.nodes[1])
-    assert sorted(cluster.command("consume", "events").split()) == ["1", "2", "3"]

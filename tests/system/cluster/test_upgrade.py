@@ -1,20 +1,24 @@
-"""A rolling upgrade from the release in OLD_BROKER_BIN, which tests the promises of docs/stability.md under load."""
+"""A rolling upgrade, which tests the promises of docs/stability.md under load.
+
+There is no earlier release yet, so both releases are the current build. The new one is a node with
+`NEW_RELEASE`, which supports one more level of the metadata format.
+"""
 import hashlib
-import os
-import subprocess
 
 import pytest
 
-from cli import BINARY
 from system.cluster import faults, replicas
 from system.cluster.workload import EVENTS, PARTITIONS, Workload
 from system.harness.cluster import NamespaceCluster
 from system.links import commands
 
-OLD_BINARY = os.environ.get("OLD_BROKER_BIN")
+NEW_RELEASE = "--set=unsafe.test.metadata.level.enable=true"
+# Only a cluster at the new level may create this topic.
+GATED_TOPIC = "__test_metadata_level"
 FORMAT = "tailwater.metadata.version"
+INVALID_CONFIG = 40
 INVALID_UPDATE_VERSION = 95
-# With the default timeouts, the unoptimized old build keeps dropping out of ISRs on a busy machine.
+# With the default timeouts, an unoptimized build keeps dropping out of ISRs on a busy machine.
 SETTINGS = {
     "replica.stall.time.max.ms": 0,
     "broker.session.timeout.ms": 15_000,
@@ -23,7 +27,7 @@ SETTINGS = {
     "transaction.state.log.num.partitions": 6,
 }
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), pytest.mark.skipif(not OLD_BINARY, reason="OLD_BROKER_BIN does not name an earlier release")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 
 def digests(node):
@@ -49,31 +53,42 @@ class Mirror:
         self.cluster.wait("the link reports no lag", lambda: commands.status(self.cluster).get("lag") == 0)
 
 
+def install(node, is_new):
+    """Chooses the release that the node runs from its next startup."""
+    node.flags = [flag for flag in node.flags if flag != NEW_RELEASE]
+    if is_new:
+        node.flags.append(NEW_RELEASE)
+
+
 class Upgrade:
-    """A cluster of the old release and its clients. If that release has them, it uses a diskless topic and a link."""
+    """A cluster of the old release, with a diskless topic, a link and clients."""
 
     def __init__(self, cluster, source):
-        self.cluster, self.mirror = cluster.configure(SETTINGS), None
-        has_level_6 = b"--remote-journal-interval" in subprocess.check_output([OLD_BINARY, "serve", "--help"])
-        self.diskless = [EVENTS] * has_level_6
-        (bucket := cluster.work / "bucket").mkdir()
-        for node in cluster.add_voters(*["--remote-storage", bucket.as_uri()] * has_level_6):
-            node.binary = OLD_BINARY
-            node.start()
-        cluster.wait_until_replicated()
-        if has_level_6:
-            cluster.command("topics", "create", EVENTS, "-p", PARTITIONS, "--storage-mode", "diskless")
-            self.mirror = Mirror(cluster, source)
+        self.cluster = cluster.configure(SETTINGS)
+        bucket = cluster.work / "bucket"
+        bucket.mkdir()
+        cluster.start("--remote-storage", bucket.as_uri())
+        cluster.command("topics", "create", EVENTS, "-p", PARTITIONS, "--storage-mode", "diskless")
+        self.mirror = Mirror(cluster, source)
         self.workload = Workload(cluster)
 
     def inject(self, fault, role, node):
         faults.inject(self.cluster, self.workload, fault, role, node)
-        if self.mirror:
-            self.mirror.check()
+        self.mirror.check()
 
-    def switch(self, node, binary, fault=faults.stopped):
-        node.binary = binary
-        self.inject(fault, f"for its {'upgrade' if binary == BINARY else 'rollback'}, a node", node)
+    def upgrade(self, node):
+        install(node, is_new=True)
+        self.inject(faults.stopped, "for its upgrade, a node", node)
+
+    def roll_back(self, node):
+        install(node, is_new=False)
+        self.inject(faults.killed, "for its rollback, a node", node)
+
+
+def check_new_level_is_not_usable(cluster, node):
+    topic = {"name": GATED_TOPIC, "num_partitions": 1, "replication_factor": -1}
+    request = {"topics": [topic], "timeout_ms": 10_000}
+    cluster.wait("the gated topic is rejected", lambda: node.call(19, 5, request)["topics"][0]["error_code"] == INVALID_CONFIG)
 
 
 def check_level_cannot_rise(cluster, upgraded):
@@ -84,20 +99,14 @@ def check_level_cannot_rise(cluster, upgraded):
     assert upgraded.features()[1] == before
 
 
-def raise_levels(cluster):
-    supported, _ = cluster.controller().features()
-    levels = {name: supported[name] for name in (FORMAT, "share.version", "streams.version")}
-    cluster.tool("FeatureCommand", "upgrade", *(f"--feature={name}={level}" for name, level in levels.items()))
-    cluster.wait("all nodes use the new levels", lambda: all(levels.items() <= node.features()[1].items() for node in cluster.running()))
-    cluster.say(f"the levels are {levels}")
-
-
 def check_downgrade_is_refused(cluster, node):
     # After a kill, a startup that gets as far as recovery has the most to rewrite.
     with faults.killed(cluster, node):
-        before, node.binary = digests(node), OLD_BINARY
+        before = digests(node)
+        install(node, is_new=False)
         node.start()
-        status, node.binary = node.wait_for_exit(), BINARY
+        status = node.wait_for_exit()
+        install(node, is_new=True)
         assert digests(node) == before
         assert status > 0 and "use a newer version" in node.log.read_text().splitlines()[-1]
     cluster.say(f"the old release refused the directory of {node}, and changed nothing")
@@ -108,31 +117,32 @@ def test_upgrade(cluster, deploy, cleanup):
     last = cluster.controller()
     first, second = cluster.others(last)
     old_level = last.features()[0][FORMAT]
-    upgrade.switch(first, BINARY)
-    assert first.features()[0][FORMAT] > old_level, "OLD_BROKER_BIN must name a release with a lower feature level"
-    upgrade.switch(second, BINARY)
+    upgrade.upgrade(first)
+    new_level = first.features()[0][FORMAT]
+    assert new_level > old_level
+    upgrade.upgrade(second)
+
     # An upgraded node becomes the controller of an old one.
     upgrade.inject(faults.killed, "the last old node", last)
     check_level_cannot_rise(cluster, first)
+
     # The old release must recover the WAL and the metadata log that the new one has written.
     rolled_back = second if cluster.controller() is second else first
-    upgrade.switch(rolled_back, OLD_BINARY, faults.killed)
-    upgrade.switch(last, BINARY)
-    upgrade.switch(rolled_back, BINARY)
+    upgrade.roll_back(rolled_back)
+    upgrade.upgrade(last)
+    upgrade.upgrade(rolled_back)
     assert first.features()[1][FORMAT] == old_level
+    check_new_level_is_not_usable(cluster, first)
 
-    # The smallest step must be enough.
-    cluster.tool("FeatureCommand", "upgrade", f"--feature={FORMAT}={old_level + 1}")
-    cluster.wait(f"{second} uses the next level", lambda: second.features()[1][FORMAT] > old_level)
+    cluster.tool("FeatureCommand", "upgrade", f"--feature={FORMAT}={new_level}")
+    cluster.wait("all nodes use the new level", lambda: all(node.features()[1][FORMAT] == new_level for node in cluster.running()))
     check_downgrade_is_refused(cluster, second)
     faults.recover(cluster, upgrade.workload)
 
-    raise_levels(cluster)
-    upgrade.workload.wait_for_progress()
-    for topic in [EVENTS, "orders"] if upgrade.mirror else [EVENTS]:
+    cluster.create_topic(GATED_TOPIC, 1)
+    for topic in (EVENTS, "orders"):
         upgrade.inject(faults.killed, f"a leader of {topic}", cluster.leader(topic, 0))
     check_downgrade_is_refused(cluster, first)
     faults.recover(cluster, upgrade.workload)
-    replicas.finish(cluster, upgrade.workload, upgrade.diskless)
-    if upgrade.mirror:
-        upgrade.mirror.check()
+    replicas.finish(cluster, upgrade.workload, [EVENTS])
+    upgrade.mirror.check()

@@ -1,12 +1,10 @@
 """Changes on the source that a link did not see happen."""
-import os
 import shutil
 import time
 
 import pytest
 
-from cli import BINARY
-from system.links.commands import LINK, assert_read_only, links, mirror, status, wait_for_records, write
+from system.links.commands import LINK, links, mirror, status, wait_for_records, write
 
 pytestmark = pytest.mark.slow
 
@@ -141,28 +139,3 @@ def test_acls_and_quotas_that_were_removed_during_a_restart_are_removed(new):
     links(west, "delete")
     west.restart()
     assert has_users("local", "kept")
-
-
-@pytest.mark.skipif("OLD_BROKER_BIN" not in os.environ, reason="OLD_BROKER_BIN does not name a release below level 6")
-@pytest.mark.parametrize("promotion", ["switchover", "failover"])
-def test_link_adopts_the_directory_of_a_shadow(east, new, promotion):
-    west = new("west")
-    west.node.binary = os.environ["OLD_BROKER_BIN"]
-    west.node.start_and_wait("--from", east.bootstrap, "--topics", "orders", command="shadow")
-    west.wait("the topic exists", lambda: "orders" in west.cli.text("topics", "list"))
-    wait_for_records(west, "first")
-    west.node.kill()
-    write(east, "second")
-    west.node.binary = BINARY
-    assert_read_only(west.start())
-    if promotion == "failover":
-        east.node.kill()
-        mirror(west, east, "--timeout", "100ms", status=3, says="keeps retrying")
-    else:
-        mirror(west, east)
-    links(west, promotion)
-    write(west, "west")
-    if promotion == "failover":
-        wait_for_records(west, "first", "west")
-    else:
-        wait_for_records(east, "first", "second", "west")

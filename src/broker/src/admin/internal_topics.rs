@@ -3,10 +3,8 @@
 use std::time::Duration;
 
 use tailwater_group::GroupCoordinatorShard;
-use tailwater_metadata::config::{
-    Alteration, BrokerSettings, ConfigChange, ConfigResource, DELETE, ResourceKind, SET,
-};
-use tailwater_metadata::{CreateTopic, MetadataError, Topic};
+use tailwater_metadata::config::BrokerSettings;
+use tailwater_metadata::{CreateTopic, MetadataError};
 use tailwater_transaction::TransactionCoordinatorShard;
 
 use crate::BrokerError;
@@ -26,8 +24,6 @@ pub(super) const INTERNAL_TOPICS: &[&InternalTopic] = &[
 ];
 
 const POLICY: (&str, &str) = ("cleanup.policy", "compact");
-/// The override that earlier versions used instead of compaction.
-const INFINITE_RETENTION: (&str, &str) = ("retention.ms", "-1");
 
 impl Broker {
     /// Creates `__consumer_offsets` if it does not exist, which starts the group coordinators.
@@ -61,8 +57,8 @@ pub(super) fn internal_topic(topic: &InternalTopic, settings: &BrokerSettings) -
 /// Creates the topic if it does not exist. On return, every shard of a standalone broker knows the topic. A cluster
 /// node's metadata may still lack it.
 async fn ensure(broker: &Broker, definition: &'static InternalTopic) -> Result<(), BrokerError> {
-    if let Some(topic) = broker.image().topic(definition.name).cloned() {
-        return ensure_policy(broker, &topic).await;
+    if broker.image().topic(definition.name).is_some() {
+        return Ok(());
     }
     let topic = internal_topic(definition, &broker.inner.settings());
     let wait_max = match broker.is_cluster_node() {
@@ -76,29 +72,5 @@ async fn ensure(broker: &Broker, definition: &'static InternalTopic) -> Result<(
         }
         Some((_, Err(error))) => Err(error),
         None => unreachable!("each topic has an outcome"),
-    }
-}
-
-/// Switches an internal topic that an earlier version created with infinite retention to compaction. A topic with an
-/// explicit `cleanup.policy` is left unchanged.
-async fn ensure_policy(broker: &Broker, topic: &Topic) -> Result<(), BrokerError> {
-    let has = |(name, value): (&str, &str)| topic.overrides.get(name).is_some_and(|v| v == value);
-    if topic.overrides.contains_key(POLICY.0) || !has(INFINITE_RETENTION) {
-        return Ok(());
-    }
-    let change = ConfigChange {
-        resource: ConfigResource {
-            kind: ResourceKind::Topic,
-            name: topic.name.to_string(),
-        },
-        alteration: Alteration::Operations(vec![
-            (POLICY.0.to_owned(), SET, Some(POLICY.1.to_owned())),
-            (INFINITE_RETENTION.0.to_owned(), DELETE, None),
-        ]),
-    };
-    let mut outcomes = broker.alter_configs(vec![change], false).await;
-    match outcomes.pop() {
-        Some((_, outcome)) => outcome,
-        None => unreachable!("each resource has an outcome"),
     }
 }

@@ -7,9 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tailwater_metadata::config::{Alteration, ConfigChange, ResourceKind, SET};
-use tailwater_metadata::link::{
-    ACTION_CONFIG, LINK_MARKS_LEVEL, LinkAction, PromotedTopic, TopicState,
-};
+use tailwater_metadata::link::{ACTION_CONFIG, LinkAction, PromotedTopic, TopicState};
 use tailwater_metadata::request::MirrorRequest;
 use tailwater_metadata::{MetadataError, Topic};
 use tailwater_shards::{now, sleep};
@@ -64,11 +62,6 @@ impl Broker {
                 action,
             })
         };
-        if action.uses_revisions() {
-            // An older controller could not decode the request.
-            self.image()
-                .require_level(LINK_MARKS_LEVEL, "This link action")?;
-        }
         if matches!(action, LinkAction::Sync | LinkAction::Reverse { .. }) {
             // This changes nothing, and brings this node's metadata up to date.
             act(LinkAction::Sync).await?;

@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_metadata::link::{LINK_MARKS_LEVEL, MirrorMarks};
+use tailwater_metadata::SourceEpoch;
+use tailwater_metadata::link::MirrorMarks;
 use tailwater_metadata::request::MirrorRequest;
-use tailwater_metadata::{METADATA_FORMAT_FEATURE, SourceEpoch};
 use tailwater_partition::{Partition, Truncation};
 use tailwater_record::BatchHeader;
 use tailwater_shards::mutant::{self, Mutant};
@@ -46,12 +46,6 @@ impl Deref for MirrorPartition {
 }
 
 impl Broker {
-    /// Returns whether the metadata format can record [`MirrorMarks`].
-    pub fn stores_mirror_marks(&self) -> bool {
-        self.image()
-            .has_feature(METADATA_FORMAT_FEATURE, LINK_MARKS_LEVEL)
-    }
-
     /// Returns the partition if this shard leads it and its topic is mirroring a source.
     pub fn mirror_partition(&self, tp: TopicPartition) -> Option<MirrorPartition> {
         let partition = self.replica(tp).filter(|it| it.is_mirroring())?;
@@ -100,17 +94,13 @@ impl MirrorPartition {
             .unwrap_or_default()
     }
 
-    /// Durably adds marks. Returns `false` if the metadata format cannot record them yet.
+    /// Durably adds marks.
     ///
     /// # Errors
     /// The controller does not respond.
-    pub async fn add_marks(&self, marks: MirrorMarks) -> Result<bool, BrokerError> {
-        if !self.broker.stores_mirror_marks() {
-            return Ok(false);
-        }
+    pub async fn add_marks(&self, marks: MirrorMarks) -> Result<(), BrokerError> {
         let request = MirrorRequest::Mark(self.tp().topic, vec![(self.tp().partition, marks)]);
-        Box::pin(self.broker.change_mirrors(request)).await?;
-        Ok(true)
+        Box::pin(self.broker.change_mirrors(request)).await
     }
 
     /// Returns the entry of [`MirrorRequest::RaiseEpochs`] that records the source's `leader_epoch`.

@@ -57,16 +57,6 @@ impl BrokerShard {
         partition.set_diskless_queues(takeovers, &remote.diskless.marks);
     }
 
-    /// Records the marks of all diskless partitions, once the metadata format has begun to support them.
-    pub(crate) fn request_journal_marks(&self) {
-        if let Some(remote) = &self.remote {
-            let all = self.partitions.borrow().all();
-            for partition in all.iter().filter(|it| it.is_diskless()) {
-                remote.diskless.marks.partitions.push(partition.tp());
-            }
-        }
-    }
-
     /// Returns whether the cluster has a diskless topic. The topics are scanned once per metadata version.
     pub(crate) fn has_diskless_topics(&self) -> bool {
         let Some(remote) = &self.remote else {

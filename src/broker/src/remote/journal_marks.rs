@@ -28,7 +28,11 @@ impl MarkStore for BrokerShard {
         updates: Vec<JournalMarkUpdate>,
     ) -> LocalBoxFuture<'_, Option<Vec<bool>>> {
         Box::pin(async move {
-            if updates.is_empty() || !self.image().supports_journal_marks() {
+            let records_marks = self
+                .remote
+                .as_ref()
+                .is_none_or(|remote| remote.config.records_journal_marks);
+            if updates.is_empty() || !records_marks {
                 return Some(vec![true; updates.len()]);
             }
             // Marks must not wait behind admin requests. Only `run` and a few groups of takeovers call this.

@@ -29,9 +29,9 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use tailwater_metadata::PRODUCER_IDS_PER_GENERATION;
 use tailwater_metadata::cluster_request::ReportBucketConflictRequest;
 use tailwater_metadata::config::BucketConflict;
-use tailwater_metadata::{ClusterImage, PRODUCER_IDS_PER_GENERATION};
 use tailwater_partition::{Partition, TieringError};
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{Counter, ShardId, count, sleep, spawn};
@@ -191,11 +191,7 @@ impl BrokerShard {
         let TieringError::BucketConflict { leader_epoch, .. } = *error else {
             return;
         };
-        if !self
-            .image()
-            .cluster()
-            .is_some_and(ClusterImage::has_recovery_format)
-        {
+        if self.image().cluster().is_none() {
             return partition.set_remote_conflicted(true);
         }
         if self

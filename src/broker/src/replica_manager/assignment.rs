@@ -101,9 +101,6 @@ impl BrokerShard {
         }
         let before = self.image.replace(Arc::clone(image));
         self.replica_manager.context.set_image(Arc::clone(image));
-        if image.supports_journal_marks() && !before.supports_journal_marks() {
-            self.request_journal_marks();
-        }
         let reconfigured: Vec<_> = match &update.reconfigured_topics {
             Some(ids) => {
                 let topics = ids.iter().filter_map(|id| image.topic_by_id(*id));

@@ -130,10 +130,7 @@ fn election_reason(
     image: &MetadataImage,
 ) -> &'static str {
     // The new leader may have joined the ISR between the two states, but an unclean election leaves a reset.
-    let has_no_reset = new.reset == old.reset
-        && image
-            .cluster()
-            .is_some_and(|cluster| cluster.has_recovery_format());
+    let has_no_reset = new.reset == old.reset && image.cluster().is_some();
     let is_clean =
         new.leader == NO_LEADER || old.isr.contains(&new.leader) || old.elr.contains(&new.leader);
     let maintenance = || {

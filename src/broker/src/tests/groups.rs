@@ -368,7 +368,7 @@ fn offsets_topic_configs(broker: &Broker) -> Vec<(String, String)> {
 }
 
 #[test]
-fn offsets_topic_is_compacted_and_legacy_topic_is_migrated() {
+fn offsets_topic_is_compacted() {
     let pair = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
     let kafkas = [
         ("cleanup.policy", "compact"),
@@ -378,25 +378,6 @@ fn offsets_topic_is_compacted_and_legacy_topic_is_migrated() {
     let mut machine = with_coordinators(13, 2, &[]);
     let configs = machine.on(1, |broker| async move { offsets_topic_configs(&broker) });
     assert_eq!(configs, kafkas.map(pair));
-
-    let before = [
-        ("compression.type", "producer"),
-        ("retention.ms", "-1"),
-        ("segment.bytes", "104857600"),
-    ];
-    let set = [("cleanup.policy", "delete"), ("retention.ms", "-1")];
-    for (found, becomes) in [(&before[..], &kafkas[..]), (&set[..], &set[..])] {
-        let mut machine = SimMachine::with(14, 2, SETTINGS);
-        machine.create(OFFSETS_TOPIC, 8, found);
-        machine.on(1, |broker| async move {
-            assert_eq!(broker.ensure_group_coordinators().await, Ok(()));
-            assert_eq!(broker.ensure_group_coordinators().await, Ok(()));
-        });
-        machine.restart_after_power_cut(2);
-        let configs = machine.on(0, |broker| async move { offsets_topic_configs(&broker) });
-        let becomes: Vec<_> = becomes.iter().copied().map(pair).collect();
-        assert_eq!(configs, becomes);
-    }
 }
 
 #[test]

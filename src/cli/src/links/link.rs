@@ -5,9 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use tailwater_client::{ConfigChange, Error, LinkConfigs, block_on, split_config_value};
-use tailwater_metadata::link::{
-    ACTION_CONFIG, LINK_MARKS_LEVEL, LinkAction, LinkStatus, TopicState, TopicStatus,
-};
+use tailwater_metadata::link::{ACTION_CONFIG, LinkAction, LinkStatus, TopicState, TopicStatus};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::Progress;
 
@@ -130,12 +128,9 @@ impl<'a> Link<'a> {
         )
     }
 
-    /// Checks that the cluster supports the actions with revisions. The next status shows every earlier action.
-    pub(super) fn require_revisions(&mut self) -> anyhow::Result<()> {
+    /// Waits until the next status shows every earlier action.
+    pub(super) fn wait_for_earlier_actions(&mut self) -> anyhow::Result<()> {
         self.perform(&LinkAction::Fence(Vec::new()))
-            .with_context(|| {
-                format!("cannot confirm that both clusters have feature level {LINK_MARKS_LEVEL}")
-            })
     }
 
     /// Waits until the link has copied the source's current topics, configurations and group offsets.

@@ -152,7 +152,7 @@ impl<'a> Reversal<'a> {
     /// Makes the frozen ones of `topics` writable on the source. Returns whether there were any.
     fn unfreeze(&mut self, topics: &[String]) -> anyhow::Result<bool> {
         if self.source.exists()? {
-            self.source.require_revisions()?;
+            self.source.wait_for_earlier_actions()?;
         }
         let mut frozen = self.source_topics()?;
         frozen.retain(|it| it.state == TopicState::Frozen && topics.contains(&it.topic));
@@ -190,7 +190,7 @@ impl<'a> Reversal<'a> {
 
     /// Does all that is possible while the source is writable.
     fn prepare(&mut self, cluster: &Cluster, mirrors: &[String]) -> anyhow::Result<()> {
-        self.destination.require_revisions()?;
+        self.destination.wait_for_earlier_actions()?;
         let is_new = !self.source.exists()?;
         if is_new {
             self.create_reverse_link(cluster)
@@ -206,7 +206,7 @@ impl<'a> Reversal<'a> {
                 self.source.name
             )));
         }
-        self.source.require_revisions()?;
+        self.source.wait_for_earlier_actions()?;
         let deadline = Instant::now() + self.timeout;
         self.destination
             .wait_for_topics("catching up", mirrors, FOLLOWING, deadline, |topic| match (

@@ -57,10 +57,7 @@ pub(crate) async fn check_voters(
     let probes = join_all(voters.map(|voter| probe(quorum, peers, voter))).await;
     check_cluster_id(quorum, &probes)?;
     let (local, is_new) = (&quorum.storage, quorum.cluster_id.get().is_none());
-    let settings = probes
-        .iter()
-        .flatten()
-        .filter_map(|peer| peer.storage.clone());
+    let settings = probes.iter().flatten().map(|peer| peer.storage.clone());
     let mut conflicting = settings.filter(|remote| local.conflicts_with(remote, is_new));
     if let Some(remote) = conflicting.nth(probes.len() / 2) {
         return Err(ClusterError::StorageMismatch {
@@ -192,7 +189,7 @@ mod tests {
         };
         let voters = [voter(1), voter(2)];
         let empty = |node_id| PeerIdentity {
-            storage: None,
+            storage: crate::StorageSettings::new(None, false),
             former_ids: Vec::new(),
             member: MemberId {
                 node_id,

@@ -200,7 +200,7 @@ impl Quorum {
         PeerIdentity {
             member: self.raft.id(),
             former_ids: self.former_ids(),
-            storage: Some(self.storage.clone()),
+            storage: self.storage.clone(),
             cluster_id: self.cluster_id.get(),
             // A new cluster would delete existing logs as unassigned.
             is_empty: self.raft.is_empty() && self.cluster_id.get().is_none() && !self.had_logs,
@@ -231,12 +231,8 @@ impl Quorum {
         if peer.member.node_id != node_id || ids.is_some_and(|(theirs, ours)| theirs != ours) {
             return Err(rpc::unexpected_response());
         }
-        if let Some(theirs) = peer
-            .storage
-            .as_ref()
-            .filter(|theirs| **theirs != self.storage)
-            && now() >= self.next_mismatch_warning.get()
-        {
+        let theirs = &peer.storage;
+        if *theirs != self.storage && now() >= self.next_mismatch_warning.get() {
             self.next_mismatch_warning
                 .set(now() + MISMATCH_WARNING_INTERVAL);
             count(Counter::PeerStorageMismatches);

@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::future::{Either, FutureExt, select};
 use tailwater_broker::fetch::{ReplicaId, ThrottleSide};
 use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
-use tailwater_metadata::ClusterImage;
 use tailwater_partition::Truncation;
 use tailwater_record::batches;
 use tailwater_shards::sync::Permit;
@@ -333,10 +332,6 @@ impl Fetcher {
                 <= pipeline::RESPONSE_BYTES_MAX.min(share / pipeline::DEPTH_MAX as u64)
             && now() < self.repeat_at
             && !broker.is_disk_full()
-            && broker
-                .image()
-                .cluster()
-                .is_some_and(ClusterImage::has_pipelined_fetches)
     }
 
     /// Lists the positions of a response that is now stored in the next request. Fails if a replica needs a new round.

@@ -16,10 +16,9 @@ use uuid::Uuid;
 use self::history::History;
 use self::round::Round;
 pub use self::status::{BalancerState, BalancerStatus, BrokerLoad, MoveStatus, Obstacle};
-use crate::cluster::REGIONS_LEVEL;
 use crate::config::BalancerMode;
 use crate::planner::PartitionName;
-use crate::{BrokerIds, METADATA_FORMAT_FEATURE, MetadataImage};
+use crate::{BrokerIds, MetadataImage};
 
 /// A topic ID and a partition index.
 type PartitionId = (Uuid, i32);
@@ -94,7 +93,6 @@ pub enum Action {
 /// Returns whether the balancer may ask for reports and start moves.
 pub fn is_enabled(image: &MetadataImage) -> bool {
     image.settings().balancer.mode != BalancerMode::Off
-        && image.has_feature(METADATA_FORMAT_FEATURE, REGIONS_LEVEL)
 }
 
 /// Returns whether a reassignment that the balancer started is in progress. Visits every partition.

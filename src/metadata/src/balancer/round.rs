@@ -10,13 +10,12 @@ use super::{
     Action, BalancerState, BalancerStatus, BrokerLoad, Change, LoadReport, MoveStatus, Observation,
     PartitionId,
 };
-use crate::cluster::REGIONS_LEVEL;
 use crate::config::{BalancerConfig, BalancerMode};
 use crate::planner::{
     self, Assignment, Goal, LoadGoal, PartitionLoad, PartitionName, Plan, PlannedBroker,
     PlannedDisk, PlannedPartition, Unplaced,
 };
-use crate::{BrokerIds, ClusterImage, METADATA_FORMAT_FEATURE, NO_LEADER, PartitionState, Topic};
+use crate::{BrokerIds, ClusterImage, NO_LEADER, PartitionState, Topic};
 
 /// The time without progress after which a move is reported as stalled.
 const STALL_TIME: Duration = Duration::from_secs(300);
@@ -99,7 +98,7 @@ impl<'a> Round<'a> {
         let mut brokers = Vec::new();
         if self.config.mode == BalancerMode::Off {
             self.review_moves();
-        } else if super::is_enabled(&self.seen.image) {
+        } else {
             self.find_dead_brokers();
             self.review_moves();
             self.repair();
@@ -108,11 +107,6 @@ impl<'a> Round<'a> {
             }
             self.report_full_disks();
             brokers = self.broker_loads();
-        } else {
-            let message = format!(
-                "upgrade all nodes, then raise {METADATA_FORMAT_FEATURE} to {REGIONS_LEVEL}"
-            );
-            self.obstacles.block("feature_level", message);
         }
         let (moves, obstacles) = (self.moves, self.obstacles.0);
         let state = if obstacles.iter().any(|it| it.is_blocking) {

@@ -8,6 +8,7 @@ use super::topic_keys::topic_key;
 use super::{BUCKET_CONFLICT_CONFIG, BucketConflict, plugins};
 use super::{ConfigSource, MIN_ISR_CONFIG, PER_BROKER_CONFIGS, REPLICATED_MARKER};
 use crate::MetadataError;
+use crate::cluster::{FIRST_LEVEL, TEST_LEVEL, TEST_LEVEL_CONFIG};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -174,11 +175,13 @@ impl BrokerSettings {
         broker_keys().map(|key| key.key.name)
     }
 
-    /// Returns the name, default (`None` for null) and description of every key that has an effect.
+    /// Returns the name, default (`None` for null) and description of every key that has an effect,
+    /// except the one for tests.
     pub fn documented() -> impl Iterator<Item = (&'static str, Option<&'static str>, &'static str)>
     {
         let works = broker_keys().filter(|key| key.key.effect == Effect::Works);
-        works.map(|key| (key.key.name, key.key.default, key.key.doc))
+        let for_operators = works.filter(|key| key.key.name != TEST_LEVEL_CONFIG);
+        for_operators.map(|key| (key.key.name, key.key.default, key.key.doc))
     }
 
     /// Returns the statically configured keys that have no effect, sorted by name.
@@ -203,6 +206,15 @@ impl BrokerSettings {
                 "Invalid value {value} for configuration default.replication.factor: this broker supports only 1. \
                  A standalone broker has one replica of each partition; use --voters to run a cluster."
             ))),
+        }
+    }
+
+    /// Returns the highest level of `tailwater.metadata.version` that this node supports.
+    pub fn metadata_level_max(&self) -> i16 {
+        if self.static_value(TEST_LEVEL_CONFIG) == Some("true") {
+            TEST_LEVEL
+        } else {
+            FIRST_LEVEL
         }
     }
 

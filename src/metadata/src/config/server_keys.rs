@@ -300,6 +300,16 @@ pub(super) const SERVER_KEYS: &[BrokerKey] = &[
         at_least(0),
         "Tailwater only. The leader removes a follower from the ISR when it alone has held back the high watermark for this many milliseconds, provided that min.insync.replicas and a majority of the replicas remain. After a batch of 2 MiB or more, followers get 20 ms more per MiB. A follower with occasional brief stalls gets up to 1 s. 0 disables this.",
     )),
+    BrokerKey {
+        listed: false,
+        ..of(Key::works(
+            crate::cluster::TEST_LEVEL_CONFIG,
+            BOOLEAN,
+            "false",
+            ANY,
+            "Tailwater only. For Tailwater's own tests of rolling upgrades. The node supports a level of tailwater.metadata.version that no release has. A data directory that has used that level cannot be opened without this key, and must never be opened by another version.",
+        ))
+    },
     of(Key::no_effect(
         "security.inter.broker.protocol",
         STRING,

@@ -3,7 +3,6 @@
 use super::cluster::check_per_broker_keys;
 use super::{Controller, Decision, reject_duplicates, split_duplicates};
 use crate::MetadataError;
-use crate::cluster::RESOURCE_CONFIGS_LEVEL;
 use crate::config::{
     Alteration, BUCKET_CONFLICT_CONFIG, BrokerScope, ConfigChange, ConfigResource, MIN_ISR_CONFIG,
     REPLICATED_MARKER, ResourceKind, tiering,
@@ -77,7 +76,6 @@ impl Controller {
                 tiering::check_mode_change(&topic.overrides, &overrides)?;
                 self.check_tiering(&topic.name, &topic.overrides, &overrides)?;
                 self.check_leader_rack(&topic.overrides, &overrides)?;
-                self.check_partition_limit(&overrides)?;
                 self.check_topic_config_size(&topic.overrides, &overrides)?;
                 let changed = overrides != topic.overrides;
                 Ok(changed.then_some(MetadataRecord::SetTopicOverrides {
@@ -141,7 +139,6 @@ impl Controller {
         change: &ConfigChange,
     ) -> Result<Option<MetadataRecord>, MetadataError> {
         let (resource, image) = (change.resource.clone(), self.state.image());
-        self.require_level(RESOURCE_CONFIGS_LEVEL, "This configuration")?;
         let (current, values) = (
             image.resource_overrides(&resource),
             change.alteration.of_resource(&resource, image)?,

@@ -6,6 +6,7 @@ use super::{
     too_many_partitions,
 };
 use crate::MetadataError;
+use crate::cluster::{TEST_LEVEL, TEST_LEVEL_TOPIC};
 use crate::config::{Overrides, tiering, topic_overrides};
 use crate::record::MetadataRecord;
 use crate::request::ItemResults;
@@ -60,7 +61,6 @@ impl Controller {
         let mut overrides = topic_overrides(&topic.configs, self.state.image().settings())?;
         self.check_tiering(&topic.name, &Overrides::new(), &overrides)?;
         self.check_leader_rack(&Overrides::new(), &overrides)?;
-        self.check_partition_limit(&overrides)?;
         let diskless = tiering::is_diskless(&overrides)
             .then(|| with_one_replica(topic))
             .transpose()?;
@@ -119,6 +119,9 @@ impl Controller {
             return Err(MetadataError::InvalidRequest(
                 "Creation of internal topic __cluster_metadata is prohibited.".to_owned(),
             ));
+        }
+        if name == TEST_LEVEL_TOPIC {
+            self.state.image().require_level(TEST_LEVEL, "This topic")?;
         }
         match existing.get(&collision_key(name)) {
             Some(other) if can_collide(name) => Err(MetadataError::InvalidTopic(format!(

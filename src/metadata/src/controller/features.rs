@@ -3,12 +3,7 @@
 use uuid::Uuid;
 
 use super::Controller;
-use crate::cluster::{
-    JOURNAL_MARKS_LEVEL, PARTITION_LIMIT_LEVEL, RECOVERY_LEVEL, REGIONS_LEVEL,
-    RESOURCE_CONFIGS_LEVEL, TIERED_STORAGE_LEVEL,
-};
 use crate::cluster_request::{QuorumDescription, QuorumMember, UpdateFeaturesRequest};
-use crate::config::{Overrides, PARTITION_LIMIT_CONFIG};
 use crate::{
     KAFKA_METADATA_VERSION, METADATA_FORMAT_FEATURE, MetadataError, MetadataRecord,
     supported_features,
@@ -16,25 +11,6 @@ use crate::{
 use tailwater_shards_api::ShardId;
 
 impl Controller {
-    pub(super) fn require_level(&self, level: i16, subject: &str) -> Result<(), MetadataError> {
-        self.state.image().require_level(level, subject)
-    }
-
-    /// Checks that every node enforces `max.partition.bytes`, if a topic's `overrides` have it.
-    pub(super) fn check_partition_limit(&self, overrides: &Overrides) -> Result<(), MetadataError> {
-        match overrides.contains_key(PARTITION_LIMIT_CONFIG) {
-            true => self.require_level(PARTITION_LIMIT_LEVEL, PARTITION_LIMIT_CONFIG),
-            false => Ok(()),
-        }
-    }
-
-    fn uses_partition_limits(&self) -> bool {
-        let image = self.state.image();
-        image
-            .topics()
-            .any(|it| it.overrides.contains_key(PARTITION_LIMIT_CONFIG))
-    }
-
     /// Changes finalized feature levels, either all or none. A standalone broker always uses its highest levels.
     pub(super) fn update_features(
         &mut self,
@@ -62,6 +38,8 @@ impl Controller {
     }
 
     /// Returns a feature's current level, or the reason why it cannot be changed to `level`.
+    /// A level that introduces a record must also be kept from being lowered here while the
+    /// metadata has such a record.
     fn check_feature_level(
         &self,
         name: &str,
@@ -77,7 +55,8 @@ impl Controller {
                 )),
             };
         }
-        let Some((min, max)) = supported_features().remove(name) else {
+        let mut supported = supported_features(self.state.image().settings());
+        let Some((min, max)) = supported.remove(name) else {
             return Err("The controller does not support this feature.".to_owned());
         };
         let (min, current) = match self.state.image().cluster() {
@@ -101,36 +80,7 @@ impl Controller {
         if level < current && !may_downgrade {
             return Err("A downgrade must be requested explicitly.".to_owned());
         }
-        if name == METADATA_FORMAT_FEATURE
-            && let Some(reason) = self.format_obstacle(level, current)
-        {
-            return Err(reason.to_owned());
-        }
         Ok(current)
-    }
-
-    /// Returns the reason why the metadata cannot be written in the format `level`, if there is one.
-    fn format_obstacle(&self, level: i16, current: i16) -> Option<&'static str> {
-        let image = self.state.image();
-        if level < TIERED_STORAGE_LEVEL && self.uses_tiering_format() {
-            Some("The cluster uses tiered storage.")
-        } else if level < RECOVERY_LEVEL && self.state.has_recoveries() {
-            Some("The cluster has recorded an unclean election or a recovery.")
-        } else if level < RESOURCE_CONFIGS_LEVEL && image.configured_resources().len() > 0 {
-            Some("The cluster has configurations of groups or client metrics.")
-        } else if level < current.min(REGIONS_LEVEL) && self.uses_balancing() {
-            Some("The cluster uses the balancer or leader.rack.")
-        } else if level < self.level_of_links() {
-            Some("The cluster has links or mirror topics.")
-        } else if level < REGIONS_LEVEL && self.uses_storage_modes() {
-            Some("A topic sets storage.mode.")
-        } else if level < JOURNAL_MARKS_LEVEL && !image.journal_marks.is_empty() {
-            Some("The cluster has recorded the offsets of diskless topics.")
-        } else if level < PARTITION_LIMIT_LEVEL && self.uses_partition_limits() {
-            Some("A topic sets max.partition.bytes.")
-        } else {
-            None
-        }
     }
 }
 

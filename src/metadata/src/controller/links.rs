@@ -6,7 +6,6 @@ use std::sync::Arc;
 use tailwater_mutant::{self as mutant, Mutant};
 
 use super::Controller;
-use crate::cluster::{LINK_MARKS_LEVEL, REGIONS_LEVEL};
 use crate::config::{ConfigChange, Overrides, ResourceKind};
 use crate::limits::{RESOURCE_CONFIGS, check_name};
 use crate::link::{
@@ -21,20 +20,7 @@ use crate::{
 const LINKS_MAX: usize = 32;
 
 impl Controller {
-    /// Returns the level of the metadata format that links need, or 0.
-    pub(super) fn level_of_links(&self) -> i16 {
-        let image = self.state.image();
-        let of_topics = image.topics().map(|topic| match &topic.origin {
-            Some(origin) if !origin.marks.is_empty() => LINK_MARKS_LEVEL,
-            _ if topic.is_read_only() || topic.link().is_some() => REGIONS_LEVEL,
-            _ => 0,
-        });
-        let of_links = image.links().map(|_| REGIONS_LEVEL);
-        of_topics.chain(of_links).max().unwrap_or(0)
-    }
-
     pub(super) fn check_link_alteration(&self, change: &ConfigChange) -> Result<(), MetadataError> {
-        self.require_level(REGIONS_LEVEL, "A link")?;
         let (image, name) = (self.state.image(), &change.resource.name);
         let reject = |message| Err(MetadataError::InvalidConfig(message));
         if check_topic_name(name).is_err() {
@@ -65,8 +51,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Updates the topics that are affected if `record` changes a link. A link adopts the mirrors of its source that have
-    /// none, releases its held topics when it begins to follow losses, and is forgotten by its topics when it is deleted.
+    /// Updates the topics that are affected if `record` changes a link. A link releases its held topics
+    /// when it begins to follow losses, and is forgotten by its topics when it is deleted.
     pub(super) fn prepare_link_change(
         &mut self,
         record: &MetadataRecord,
@@ -91,11 +77,7 @@ impl Controller {
         }
         let was_holding = image.link(name).is_ok_and(|old| !old.follows_loss);
         for topic in image.topics().filter(|topic| !topic.is_bucket_view()) {
-            let is_orphan = topic.mirror().is_some() && topic.link().is_none();
             self.edit_origin(topic.id, records, |origin| match &config {
-                Some(new) if is_orphan && *origin.source == new.bootstrap => {
-                    origin.link = name.into()
-                }
                 Some(new) if *origin.link == *name && was_holding && new.follows_loss => {
                     origin.held = None
                 }
@@ -144,9 +126,6 @@ impl Controller {
         records: &mut Vec<MetadataRecord>,
     ) -> Result<(), MetadataError> {
         self.state.image().link(link)?;
-        if action.uses_revisions() {
-            self.require_level(LINK_MARKS_LEVEL, "This link action")?;
-        }
         match action {
             LinkAction::Sync => {}
             LinkAction::Freeze(names) | LinkAction::Unfreeze(names) => {

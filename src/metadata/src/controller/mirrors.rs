@@ -11,7 +11,6 @@ use tailwater_mutant::{self as mutant, Mutant};
 use uuid::Uuid;
 
 use super::{Controller, REQUEST_PARTITIONS_MAX, too_many_partitions};
-use crate::cluster::{LINK_MARKS_LEVEL, REGIONS_LEVEL};
 use crate::config::{Overrides, REMOTE_STORAGE_CONFIG, TopicConfig, check_stored_topic};
 use crate::limits::check_name;
 use crate::link::{
@@ -58,7 +57,6 @@ impl Controller {
         request: MirrorRequest,
         records: &mut Vec<MetadataRecord>,
     ) -> Result<(), MetadataError> {
-        self.require_level(REGIONS_LEVEL, "A link")?;
         match request {
             MirrorRequest::Sync {
                 source,
@@ -113,7 +111,6 @@ impl Controller {
         mut marks: Vec<(i32, MirrorMarks)>,
         records: &mut Vec<MetadataRecord>,
     ) -> Result<(), MetadataError> {
-        self.require_level(LINK_MARKS_LEVEL, "A mirror mark")?;
         let Some(topic) = self.followed(id) else {
             return Ok(());
         };

@@ -6,11 +6,10 @@ use std::collections::BTreeMap;
 use uuid::Uuid;
 
 use super::Controller;
-use crate::cluster::{REGIONS_LEVEL, TIERED_STORAGE_LEVEL};
-use crate::config::{BrokerScope, Overrides, STORAGE_MODE_CONFIG, TopicConfig, tiering};
+use crate::config::{BrokerScope, Overrides, TopicConfig, tiering};
 use crate::{
-    JournalMark, JournalMarkUpdate, METADATA_FORMAT_FEATURE, MetadataError, MetadataRecord,
-    OFFSETS_TOPIC, TRANSACTIONS_TOPIC, Topic,
+    JournalMark, JournalMarkUpdate, MetadataError, MetadataRecord, OFFSETS_TOPIC,
+    TRANSACTIONS_TOPIC, Topic,
 };
 
 /// The maximum number of pending remote deletions. At the limit, a topic whose configuration shows that it has
@@ -26,9 +25,6 @@ impl Controller {
         new: &Overrides,
     ) -> Result<(), MetadataError> {
         tiering::check_topic(old, new, self.state.image().settings())?;
-        if new.contains_key(STORAGE_MODE_CONFIG) {
-            self.require_level(REGIONS_LEVEL, STORAGE_MODE_CONFIG)?;
-        }
         if !tiering::is_tiered(new) {
             return Ok(());
         }
@@ -37,7 +33,7 @@ impl Controller {
                 "Remote log storage does not support the internal topic {name}."
             )));
         }
-        self.require_level(TIERED_STORAGE_LEVEL, "Remote log storage")
+        Ok(())
     }
 
     /// Checks that new dynamic broker `values` are valid defaults for tiered topics.
@@ -71,24 +67,6 @@ impl Controller {
         Ok(())
     }
 
-    fn has_tiering_format(&self) -> bool {
-        self.state.image().cluster().is_none_or(|cluster| {
-            cluster.features().get(METADATA_FORMAT_FEATURE) >= Some(&TIERED_STORAGE_LEVEL)
-        })
-    }
-
-    /// Returns whether the metadata needs [`TIERED_STORAGE_LEVEL`].
-    pub(super) fn uses_tiering_format(&self) -> bool {
-        let image = self.state.image();
-        image.remote_deletions().len() > 0 || image.tiered_topics().next().is_some()
-    }
-
-    /// Returns whether a topic sets `storage.mode`, which needs [`REGIONS_LEVEL`].
-    pub(super) fn uses_storage_modes(&self) -> bool {
-        let mut topics = self.state.image().topics();
-        topics.any(|topic| topic.overrides.contains_key(STORAGE_MODE_CONFIG))
-    }
-
     /// Records that the objects of `topic`, which is about to be deleted, must be removed from the bucket. Any topic may
     /// have some, because it may have been tiered or compacted earlier.
     pub(super) fn begin_remote_deletion(
@@ -98,7 +76,7 @@ impl Controller {
     ) -> Result<(), MetadataError> {
         let (image, config) = (self.state.image(), &topic.config);
         let has_bucket = config.remote_storage_enable || image.settings().has_remote_storage();
-        if !has_bucket || !self.has_tiering_format() {
+        if !has_bucket {
             return Ok(());
         }
         if image.remote_deletions().len() < REMOTE_DELETIONS_MAX {
@@ -148,8 +126,7 @@ impl Controller {
                 && state.is_none_or(|state| state.leader_epoch == update.leader_epoch)
         });
         let current = image.journal_mark(update.topic_id, update.partition);
-        image.supports_journal_marks()
-            && is_from_leader
+        is_from_leader
             && update.mark.is_valid()
             && (update.mark.covers(current) || update.lost == Some(current))
     }

@@ -40,16 +40,6 @@ pub enum LinkAction {
     ClearWarningsIf(Vec<TopicRevision>),
 }
 
-impl LinkAction {
-    /// Returns whether the action needs [`LINK_MARKS_LEVEL`](super::LINK_MARKS_LEVEL).
-    pub fn uses_revisions(&self) -> bool {
-        matches!(
-            self,
-            Self::Fence(_) | Self::PromoteIf(_) | Self::UnfreezeIf(_) | Self::ClearWarningsIf(_)
-        )
-    }
-}
-
 /// The precondition of an action, from [`TopicStatus::precondition`](super::TopicStatus::precondition).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicRevision {

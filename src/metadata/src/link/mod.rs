@@ -10,7 +10,6 @@ mod marks;
 mod pattern;
 mod status;
 
-pub use crate::cluster::LINK_MARKS_LEVEL;
 pub(crate) use action::REVISION_CONFIG;
 pub use action::{LinkAction, PromotedTopic, TopicRevision, revision_of};
 pub use config::{LinkConfig, is_local_config};

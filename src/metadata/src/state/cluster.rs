@@ -68,7 +68,7 @@ impl MetadataState {
         if !own.is_empty() {
             cluster.broker_configs.insert_mut(node_id, own);
         }
-        let features = supported_features().into_iter();
+        let features = supported_features(self.image.settings()).into_iter();
         cluster.features = features.map(|(name, (_, max))| (name, max)).collect();
         self.image.set_cluster(cluster);
         self.apply_own_configs();
@@ -156,55 +156,25 @@ impl MetadataState {
         Ok(())
     }
 
-    /// Returns whether the state has a log reset or a recovered quorum, which older releases cannot read.
-    pub(crate) fn has_recoveries(&self) -> bool {
-        let mut states = self.image.topics().flat_map(|topic| &topic.states);
-        self.image.cluster().is_some_and(|cluster| {
-            !cluster.recovered_quorums.is_empty() || states.any(|state| state.reset.is_some())
-        })
-    }
-
     /// Encodes the version, the cluster image, and the partition states of every topic in name order.
-    pub(super) fn encode_cluster(
-        &self,
-        cluster: &ClusterImage,
-        out: &mut Writer,
-        with_recoveries: bool,
-    ) {
+    pub(super) fn encode_cluster(&self, cluster: &ClusterImage, out: &mut Writer) {
         out.u64(self.version());
         cluster.encode(out);
-        if with_recoveries {
-            out.count(cluster.recovered_quorums.len());
-            cluster
-                .recovered_quorums
-                .iter()
-                .for_each(|id| out.uuid(*id));
-        }
         for topic in self.image.topics() {
-            topic
-                .states
-                .iter()
-                .for_each(|state| state.encode(out, with_recoveries));
+            for state in &topic.states {
+                state.encode(out);
+            }
         }
     }
 
-    pub(super) fn decode_cluster(
-        &mut self,
-        from: &mut Reader<'_>,
-        with_recoveries: bool,
-    ) -> Result<(), MetadataError> {
+    pub(super) fn decode_cluster(&mut self, from: &mut Reader<'_>) -> Result<(), MetadataError> {
         let version = from.u64()?;
         // Broker epochs are versions, and must fit in an `i64`.
         if version > u64::MAX / 4 {
             let message = format!("metadata version {version} is out of range");
             return Err(MetadataError::StoredMetadata(message));
         }
-        let mut cluster = ClusterImage::decode(from)?;
-        if with_recoveries {
-            for _ in 0..from.count(16)? {
-                cluster.recovered_quorums.push(from.uuid()?);
-            }
-        }
+        let cluster = ClusterImage::decode(from)?;
         cluster
             .broker_configs
             .values()
@@ -213,8 +183,7 @@ impl MetadataState {
         self.apply_own_configs();
         let topics: Vec<_> = self.image.topics().cloned().collect();
         for topic in topics {
-            let states =
-                (0..topic.partitions).map(|_| PartitionState::decode(from, with_recoveries));
+            let states = (0..topic.partitions).map(|_| PartitionState::decode(from));
             self.image.insert(Topic {
                 states: states.collect::<Result<_, _>>()?,
                 ..Topic::clone(&topic)

@@ -17,23 +17,8 @@ use std::sync::Arc;
 use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
-/// The flag in a snapshot's version that says that it ends with remote deletions. It is set only if there are any, so
-/// a broker without a bucket writes snapshots that older releases can read.
-const HAS_REMOTE_DELETIONS: u8 = 0x80;
-/// The flag that says that the cluster's part includes partition flags and recovered quorums. It too is set only if needed.
-const HAS_RECOVERIES: u8 = 0x40;
-/// Set if the configurations of groups and subscriptions follow.
-const HAS_RESOURCES: u8 = 0x20;
-/// Set if journal marks come last.
-const HAS_JOURNAL_MARKS: u8 = 0x10;
-/// The snapshot format version of a cluster: a standalone snapshot, followed by the cluster's part.
-const WITH_CLUSTER: u8 = 4;
-/// The snapshot format version of a standalone broker.
-const SNAPSHOT_VERSION: u8 = 3;
-/// The last snapshot version without mirror topics.
-const WITHOUT_ORIGINS: u8 = 2;
-/// The last snapshot version without security metadata.
-const WITHOUT_SECURITY: u8 = 1;
+/// The snapshot format version.
+const SNAPSHOT_VERSION: u8 = 1;
 
 /// The encoded size of a topic with an empty name and no overrides.
 const TOPIC_BYTES_MIN: usize = 16 + 4 + 4 + 8 + 4;
@@ -229,15 +214,8 @@ impl MetadataState {
     pub fn snapshot(&self) -> Bytes {
         let mut out = Writer::default();
         let cluster = self.image.cluster();
-        let deletions = self.image.remote_deletions();
-        let with_recoveries = self.has_recoveries() || crate::balancer::has_moves(&self.image);
-        let flag = |is_set, flag| if is_set { flag } else { 0 };
-        let resources = self.image.configured_resources();
-        let flags = flag(resources.len() > 0, HAS_RESOURCES)
-            | flag(deletions.len() > 0, HAS_REMOTE_DELETIONS)
-            | flag(!self.image.journal_marks.is_empty(), HAS_JOURNAL_MARKS)
-            | flag(with_recoveries, HAS_RECOVERIES);
-        out.u8(cluster.map_or(SNAPSHOT_VERSION, |_| WITH_CLUSTER) | flags);
+        out.u8(SNAPSHOT_VERSION);
+        out.u8(cluster.is_some().into());
         out.i64(self.image.next_producer_id());
         out.string_map(self.image.settings().dynamic(BrokerScope::AllBrokers));
         match cluster {
@@ -266,38 +244,38 @@ impl MetadataState {
             origin.encode(&mut out);
         }
         if let Some(cluster) = cluster {
-            self.encode_cluster(cluster, &mut out, with_recoveries);
+            self.encode_cluster(cluster, &mut out);
         }
-        if deletions.len() > 0 {
-            out.count(deletions.len());
-            deletions.for_each(|id| out.uuid(id));
+
+        let deletions = self.image.remote_deletions();
+        out.count(deletions.len());
+        for id in deletions {
+            out.uuid(id);
         }
-        if resources.len() > 0 {
-            out.count(resources.len());
-            resources.for_each(|(resource, values)| {
-                crate::record::encode_resource(resource, values, &mut out)
-            });
+
+        let resources = self.image.configured_resources();
+        out.count(resources.len());
+        for (resource, values) in resources {
+            crate::record::encode_resource(resource, values, &mut out);
         }
-        if flags & HAS_JOURNAL_MARKS != 0 {
-            self.image.encode_journal_marks(&mut out);
-        }
+
+        self.image.encode_journal_marks(&mut out);
         out.into_vec().into()
     }
 
     fn decode(settings: Arc<BrokerSettings>, bytes: &[u8]) -> Result<Self, MetadataError> {
         let mut from = Reader::new(bytes);
-        let format = from.u8()?;
-        let version =
-            format & !(HAS_REMOTE_DELETIONS | HAS_RECOVERIES | HAS_RESOURCES | HAS_JOURNAL_MARKS);
-        if !(WITHOUT_SECURITY..=WITH_CLUSTER).contains(&version) {
+        let version = from.u8()?;
+        if version != SNAPSHOT_VERSION {
             return Err(MetadataError::StoredMetadata(format!(
                 "unknown metadata snapshot version {version}"
             )));
         }
+        let is_cluster = from.u8()? != 0;
         let next_producer_id = from.i64()?;
         let all = from.string_map()?;
         let this = from.string_map()?;
-        if version == WITH_CLUSTER {
+        if is_cluster {
             [&all, &this]
                 .into_iter()
                 .try_for_each(check_stored_broker)?;
@@ -305,7 +283,7 @@ impl MetadataState {
         let mut settings = settings
             .with_dynamic(BrokerScope::AllBrokers, all)
             .with_dynamic(BrokerScope::ThisBroker, this);
-        if version == WITH_CLUSTER {
+        if is_cluster {
             settings = settings.for_cluster();
         }
         let mut state = Self::new(Arc::new(settings));
@@ -314,38 +292,28 @@ impl MetadataState {
             let (id, name) = (from.uuid()?, Arc::from(from.str()?));
             let (partitions, created_generation) = (from.i32()?, from.u64()?);
             let overrides = from.string_map()?;
-            if version == WITH_CLUSTER {
+            if is_cluster {
                 check_stored_topic(&overrides)?;
             }
             state.create(id, &name, partitions, created_generation, &overrides)?;
         }
-        if version > WITHOUT_SECURITY {
-            for _ in 0..from.count(1)? {
-                state.image.secure(&SecurityRecord::decode(&mut from)?);
-            }
+        for _ in 0..from.count(1)? {
+            state.image.secure(&SecurityRecord::decode(&mut from)?);
         }
-        if version > WITHOUT_ORIGINS {
-            for _ in 0..from.count(16)? {
-                state.set_origin(from.uuid()?, Origin::decode(&mut from)?);
-            }
+        for _ in 0..from.count(16)? {
+            state.set_origin(from.uuid()?, Origin::decode(&mut from)?);
         }
-        if version == WITH_CLUSTER {
-            state.decode_cluster(&mut from, format & HAS_RECOVERIES != 0)?;
+        if is_cluster {
+            state.decode_cluster(&mut from)?;
         }
-        if format & HAS_REMOTE_DELETIONS != 0 {
-            for _ in 0..from.count(16)? {
-                state.image.set_remote_deletion(from.uuid()?, true);
-            }
+        for _ in 0..from.count(16)? {
+            state.image.set_remote_deletion(from.uuid()?, true);
         }
-        if format & HAS_RESOURCES != 0 {
-            for _ in 0..from.count(1)? {
-                let (resource, values) = crate::record::decode_resource(&mut from)?;
-                state.image.set_resource(resource, values)?;
-            }
+        for _ in 0..from.count(1)? {
+            let (resource, values) = crate::record::decode_resource(&mut from)?;
+            state.image.set_resource(resource, values)?;
         }
-        if format & HAS_JOURNAL_MARKS != 0 {
-            state.image.decode_journal_marks(&mut from)?;
-        }
+        state.image.decode_journal_marks(&mut from)?;
         from.finish()?;
         Ok(state)
     }

@@ -7,12 +7,9 @@ use smallvec::smallvec;
 use uuid::Uuid;
 
 use super::MetadataState;
-use crate::cluster::{PRODUCER_ID_GAP, RECOVERY_LEVEL};
+use crate::cluster::PRODUCER_ID_GAP;
 use crate::config::{BrokerScope, REPLICATED_MARKER, REPLICATING_VOTERS_MIN};
-use crate::{
-    BrokerIds, LEADER_EPOCH_GAP, LogReset, METADATA_FORMAT_FEATURE, MetadataError, PartitionState,
-    Topic,
-};
+use crate::{BrokerIds, LEADER_EPOCH_GAP, LogReset, MetadataError, PartitionState, Topic};
 
 /// The distance by which the metadata version, and so every new broker epoch, rises above the lost quorum's.
 const VERSION_GAP: u64 = 1 << 32;
@@ -40,11 +37,6 @@ impl MetadataState {
             own.is_fenced = true;
         }
         cluster.recovered_quorums.push(quorum_id);
-        let level = cluster
-            .features
-            .entry(METADATA_FORMAT_FEATURE.to_owned())
-            .or_default();
-        *level = RECOVERY_LEVEL.max(*level);
 
         let topics: Vec<_> = self.image.topics().cloned().collect();
         for topic in topics {

@@ -48,12 +48,10 @@ const BATCHES_MAX: usize = 5;
 const REJECTED_MAX: usize = 64;
 /// The most producers with a transient error that one partition tracks. Beyond that the oldest is dropped.
 const INTERRUPTED_MAX: usize = 1024;
-/// The current snapshot format version.
+/// The snapshot format version.
 const VERSION: u8 = 2;
-/// The snapshot format version without transactions.
-const VERSION_PLAIN: u8 = 1;
 /// The minimum encoded size of a producer in a snapshot.
-const ENTRY_BYTES_MIN: usize = 8 + 2 + 8 + 1;
+const ENTRY_BYTES_MIN: usize = 8 + 2 + 8 + 8 + 8 + 4 + 1;
 
 /// The sequences and offsets of an appended batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -355,7 +353,7 @@ impl ProducerStates {
     fn decode(bytes: &[u8]) -> Result<Self, PartitionError> {
         let mut from = Reader::new(bytes);
         let version = from.u8()?;
-        if version != VERSION && version != VERSION_PLAIN {
+        if version != VERSION {
             return Err(PartitionError::CorruptProducerState(format!(
                 "unknown producer snapshot version {version}"
             )));
@@ -363,13 +361,10 @@ impl ProducerStates {
         let mut states = Self::default();
         for _ in 0..from.count(ENTRY_BYTES_MIN)? {
             let (id, epoch, last_used_ms) = (from.i64()?, from.i16()?, from.i64()?);
-            let mut open_from = None;
+            let open_from = Some(from.i64()?).filter(|first| *first >= 0);
             let mut last_marker = LastMarker::default();
-            if version == VERSION {
-                open_from = Some(from.i64()?).filter(|first| *first >= 0);
-                last_marker.offset = from.i64()?;
-                last_marker.coordinator_epoch = from.i32()?;
-            }
+            last_marker.offset = from.i64()?;
+            last_marker.coordinator_epoch = from.i32()?;
             states.known(id, epoch, last_used_ms).last_marker = last_marker;
             for _ in 0..from.u8()? {
                 let appended = Appended {

@@ -6,8 +6,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use tailwater_metadata::LEADER_EPOCH_GAP;
 use tailwater_metadata::config::BucketConflict;
-use tailwater_metadata::{ClusterImage, LEADER_EPOCH_GAP};
 use tailwater_record::batches;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, count, timeout, wall_clock_ms};
@@ -185,9 +185,7 @@ impl Partition {
         };
         let (image, reset) = (replica.context.image().clone(), replica.state.reset);
         drop(replica);
-        let is_recordable = image
-            .cluster()
-            .is_some_and(ClusterImage::has_recovery_format);
+        let is_recordable = image.cluster().is_some();
         let is_tiered = manifest.kind == ManifestKind::Tiered && !self.topic().config.compact;
         let is_empty = self.log_start() == self.log_end();
         // This replica has not led in the current epoch yet.

@@ -120,7 +120,7 @@ fn features(version: i16, image: &MetadataImage) -> ApiVersionsResponse {
             .with_max_version(kafka_level),
     );
     if image.cluster().is_some() {
-        let (min, max) = supported_features()[METADATA_FORMAT_FEATURE];
+        let (min, max) = supported_features(image.settings())[METADATA_FORMAT_FEATURE];
         let name = StrBytes::from_static_str(METADATA_FORMAT_FEATURE);
         let format = SupportedFeatureKey::default().with_name(name);
         supported.push(format.with_min_version(min).with_max_version(max));

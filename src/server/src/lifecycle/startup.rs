@@ -160,6 +160,7 @@ pub(crate) fn storage_config(config: &ServerConfig, settings: &BrokerSettings) -
         memory_bytes: usize::try_from(memory).unwrap_or(usize::MAX),
         retention_interval_ms: settings.retention_check_interval_ms,
         scrub_bytes_per_s: settings.number("log.scrub.bytes.per.second"),
+        feature_level_max: settings.metadata_level_max().cast_unsigned(),
         ..defaults
     }
 }

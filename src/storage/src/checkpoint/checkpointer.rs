@@ -36,8 +36,6 @@ pub(crate) struct Checkpointer {
     completed: Cell<u64>,
     pub(crate) metadata: RefCell<Metadata>,
     pub(crate) seals: RefCell<Vec<Seal>>,
-    /// Whether any log has had remote state in this run.
-    pub(crate) has_tiered_logs: Cell<bool>,
     retired_below: Cell<Generation>,
     writer: RefCell<Option<CheckpointWriter>>,
     /// Serializes checkpoints.
@@ -69,7 +67,6 @@ impl Checkpointer {
             completed: Cell::new(0),
             metadata: RefCell::default(),
             seals: RefCell::new(seals),
-            has_tiered_logs: Cell::new(false),
             retired_below: Cell::new(Generation(0)),
             writer: RefCell::new(Some(writer)),
             lock: Semaphore::new(1),
@@ -153,9 +150,6 @@ async fn write_checkpoint(
 ) -> Result<bool, StorageError> {
     if replay_lsn.is_none() && !shared.wal.durable_unless_starved().await? {
         return Ok(false);
-    }
-    if shared.checkpoints.has_tiered_logs.get() {
-        writer.allow_tiered_logs();
     }
     let full = writer.needs_full();
     // Everything that the checkpoint and its snapshots refer to must be durable before the checkpoint is written.

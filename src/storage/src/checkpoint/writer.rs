@@ -44,9 +44,6 @@ pub(crate) struct CheckpointWriter {
     file: Option<File>,
     end: u64,
     full_bytes: u64,
-    /// The kind of the current file, and of the next one.
-    kind: FileKind,
-    next_kind: FileKind,
 }
 
 impl CheckpointWriter {
@@ -66,21 +63,12 @@ impl CheckpointWriter {
             file: None,
             end: 0,
             full_bytes: 0,
-            kind: FileKind::Checkpoint,
-            next_kind: FileKind::Checkpoint,
         }
-    }
-
-    /// Makes further checkpoints go to files with the feature bit for tiered logs.
-    pub(crate) fn allow_tiered_logs(&mut self) {
-        self.next_kind = FileKind::TieredCheckpoint;
     }
 
     /// Returns whether the next checkpoint must be a full one that lists every partition.
     pub(crate) fn needs_full(&self) -> bool {
-        self.counter == 0
-            || self.kind != self.next_kind
-            || self.end > (2 * self.full_bytes).max(REWRITE_BYTES_MIN)
+        self.counter == 0 || self.end > (2 * self.full_bytes).max(REWRITE_BYTES_MIN)
     }
 
     /// Returns the number of the latest checkpoint, made of the file counter and the file's record count.
@@ -119,7 +107,7 @@ impl CheckpointWriter {
         body.u16(self.shard);
         body.u64(counter);
         FileHeader {
-            kind: self.next_kind,
+            kind: FileKind::Checkpoint,
             cluster_id: self.cluster_id,
             generation: self.generation,
             body: body.into_vec(),
@@ -152,7 +140,6 @@ impl CheckpointWriter {
             before.close().await;
         }
         self.counter = counter;
-        self.kind = self.next_kind;
         self.seq = 0;
         self.end = buf.len() as u64;
         self.full_bytes = self.end;

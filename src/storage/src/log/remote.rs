@@ -355,9 +355,6 @@ impl Log {
 
     /// Replaces the state, limited to the log end offset.
     pub(super) fn store_remote(&self, remote: RemoteCheckpoint) -> &RemoteState {
-        if let Ok(shared) = self.shared() {
-            shared.checkpoints.has_tiered_logs.set(true);
-        }
         let state = self.inner.remote.get_or_init(Box::default);
         state
             .current

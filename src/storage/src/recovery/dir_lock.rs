@@ -17,7 +17,6 @@ use crate::config::{BLOCK, StorageConfig};
 use crate::dir_meta::{self, DataDirMeta, LOCK_NAME, Mode};
 use crate::encryption::{Keyring, StoredKeys, new_directory_key};
 use crate::error::StorageError;
-use crate::file_header::FEATURE_LEVEL_MAX;
 use crate::ids::Generation;
 use crate::restore::{begin_restore, check_not_restoring, check_restore_target};
 
@@ -65,7 +64,7 @@ pub(super) async fn lock_and_load(
     Box::pin(install_keys(config, &mut dir_meta)).await?;
     if mode == Mode::Standalone {
         // A standalone broker always uses the highest level.
-        dir_meta.feature_level = FEATURE_LEVEL_MAX;
+        dir_meta.feature_level = config.feature_level_max;
     }
     Ok((dir_meta, held))
 }
@@ -105,6 +104,7 @@ async fn check_dir_meta(
     let Some(dir_meta) = dir_meta else {
         return dir_meta::require_empty(&config.data_dir).await;
     };
+    dir_meta::check_feature_level(config, dir_meta.feature_level)?;
     if dir_meta.is_restored {
         check_not_restoring(&config.data_dir).await?;
     }
@@ -168,7 +168,7 @@ async fn new_dir_meta(
     }
     Ok(DataDirMeta {
         mode,
-        feature_level: FEATURE_LEVEL_MAX,
+        feature_level: config.feature_level_max,
         cluster_id,
         generation,
         node_id,

@@ -202,9 +202,8 @@ impl MemIndex {
         let interval = r.u62().ok()?.max(1);
         let count = usize::try_from(r.u32().ok()?).ok()?;
         let sum = r.u32().ok()?;
-        // Index files that predate chunk checksums end here.
-        let chunks = usize::try_from(r.u32().unwrap_or(0)).ok()?;
-        let sum_of_sums = r.u32().unwrap_or(0);
+        let chunks = usize::try_from(r.u32().ok()?).ok()?;
+        let sum_of_sums = r.u32().ok()?;
         let (entries, rest) = bytes
             .get(BLOCK_BYTES..)?
             .split_at_checked(count.checked_mul(ENTRY_BYTES)?)?;

@@ -175,7 +175,7 @@ pub(crate) struct EntryHeader {
     pub(crate) segment: i64,
     pub(crate) position: u64,
     pub(crate) max_timestamp: i64,
-    /// Append time of the last record batch, in Unix milliseconds. 0 if unknown; early versions left this field zero.
+    /// Append time of the last record batch, in Unix milliseconds. 0 if unknown.
     pub(crate) appended_ms: i64,
     /// Position of the body within the WAL batch.
     pub(crate) body_offset: u32,

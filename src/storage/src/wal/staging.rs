@@ -60,7 +60,7 @@ impl StagingLocation {
         into.bytes(dir.as_os_str().as_bytes());
     }
 
-    /// Decodes the location. Returns `None` if the root file was written by an earlier version or without staging.
+    /// Decodes the location. Returns `None` if the root file was written without staging.
     pub(crate) fn decode(data_dir: &Path, from: &mut Reader<'_>) -> Option<Self> {
         let id = from.uuid().ok()?;
         let owner = from.uuid().ok()?.as_u128();

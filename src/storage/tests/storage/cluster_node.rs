@@ -147,8 +147,6 @@ fn directory_of_other_mode_is_rejected_with_remedy() {
     assert!(!is_standalone(&mut sim));
     let error = sim.run(async { recover(&small(), 1, 1, |_| Ok(both())).await.err().unwrap() });
     assert!(error.to_string().contains("pass --voters"), "{error}");
-    let root = sim.read_file(Path::new("/data/root")).unwrap();
-    assert_eq!(root[16], 0b111, "older versions must reject the directory");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -148,16 +148,6 @@ fn wrong_missing_or_unexpected_key_changes_nothing() {
         );
         assert!(files(&mut sim) == before);
     }
-}
-
-#[test]
-fn only_encrypted_root_sets_bit_that_older_versions_reject() {
-    let bits = |config| {
-        filled(1, &config)
-            .read_file(Path::new("/data/root"))
-            .unwrap()[16]
-    };
-    assert_eq!((bits(small()) & 8, bits(config(1, None)) & 8), (0, 8));
 }
 
 #[test]

@@ -252,7 +252,7 @@ fn simulation_is_deterministic() {
 }
 
 /// Changes the root file, and corrects its checksum.
-fn edit_root(sim: &mut Simulation, edit: fn(&mut [u8])) {
+fn edit_root(sim: &mut Simulation, edit: impl FnOnce(&mut [u8]) + Send + 'static) {
     sim.run(async move {
         let path = Path::new("/data/root");
         let file = File::open(path, OpenOptions::WRITE).await.unwrap();
@@ -275,34 +275,67 @@ fn root_version(sim: &mut Simulation) -> u8 {
     sim.read_file(Path::new("/data/root")).unwrap()[VERSION_AT]
 }
 
+/// The versions of the root file at feature levels 1 and 2.
+const LEVEL_1_VERSION: u8 = 8;
+const LEVEL_2_VERSION: u8 = 9;
+
+fn with_level_2() -> StorageConfig {
+    StorageConfig {
+        feature_level_max: 2,
+        ..small()
+    }
+}
+
+#[test]
+fn startup_rejects_directory_of_a_prerelease_build() {
+    // Those builds wrote versions 1 to 7. Their feature bits were those of the first build, a
+    // standalone broker, a cluster node and an encrypted cluster node.
+    for version in 1..=7 {
+        for feature_bits in [0, 0b101, 0b111, 0b1111] {
+            let mut sim = prepared(9, &small());
+            edit_root(&mut sim, move |block| {
+                block[VERSION_AT] = version;
+                block[16] = feature_bits;
+            });
+            let message = startup_error_without_changes(&mut sim, &small(), 1);
+            let expected = format!("before Tailwater 0.1.0 (file format {version})");
+            assert!(message.contains(&expected), "{message}");
+        }
+    }
+}
+
 #[test]
 fn startup_rejects_directory_of_higher_feature_level() {
-    let mut sim = prepared(9, &small());
-    edit_root(&mut sim, |block| block[VERSION_AT] += 1);
-    let message = startup_error_without_changes(&mut sim, &small(), 1);
-    assert!(message.contains("use a newer version"), "{message}");
+    for version in [LEVEL_2_VERSION, LEVEL_2_VERSION + 1] {
+        let mut sim = prepared(9, &small());
+        edit_root(&mut sim, move |block| block[VERSION_AT] = version);
+        let message = startup_error_without_changes(&mut sim, &small(), 1);
+        assert!(message.contains("use a newer version"), "{message}");
+    }
 }
 
 #[test]
 fn standalone_startup_requires_highest_feature_level() {
     let mut sim = prepared(9, &small());
-    edit_root(&mut sim, |block| block[VERSION_AT] = 1);
-    solo(&mut sim, &small(), |_| async {});
-    assert_eq!(root_version(&mut sim), 7);
+    assert_eq!(root_version(&mut sim), LEVEL_1_VERSION);
+    solo(&mut sim, &with_level_2(), |_| async {});
+    assert_eq!(root_version(&mut sim), LEVEL_2_VERSION);
 }
 
 #[test]
 fn cluster_node_keeps_highest_required_feature_level() {
     let mut sim = Simulation::new(9);
     assert!(node(&mut sim, &small(), |_| async {}));
-    assert_eq!(root_version(&mut sim), 7);
-    edit_root(&mut sim, |block| block[VERSION_AT] = 1);
-    for (level, version) in [(2, 1), (3, 3), (7, 7), (6, 7)] {
-        assert!(node(&mut sim, &small(), move |started| async move {
+    for (level, version) in [
+        (1, LEVEL_1_VERSION),
+        (2, LEVEL_2_VERSION),
+        (1, LEVEL_2_VERSION),
+    ] {
+        assert!(node(&mut sim, &with_level_2(), move |started| async move {
             let storage = &started.storage;
             storage.set_loss_mark(true).await.unwrap();
             storage.require_feature_level(level).await.unwrap();
-            storage.require_feature_level(u16::MAX).await.unwrap_err();
+            storage.require_feature_level(3).await.unwrap_err();
             assert!(storage.has_loss_mark());
         }));
         assert_eq!(root_version(&mut sim), version);
@@ -316,6 +349,6 @@ fn startup_rejects_unknown_feature_bit() {
     let message = startup_error_without_changes(&mut sim, &small(), 1);
     assert_eq!(
         message,
-        "/data/root requires unsupported feature bit 5 (file format 7); use a newer version of Tailwater"
+        "/data/root requires unsupported feature bit 5 (file format 8); use a newer version of Tailwater"
     );
 }

@@ -2,7 +2,7 @@
 
 use tailwater_shards::Counter;
 use tailwater_storage::AbortedTransaction;
-use tailwater_tiered::{CHUNK_BYTES, ManifestKind, RemoteConfig, RemoteError};
+use tailwater_tiered::{Bucket, CHUNK_BYTES, ManifestKind, RemoteConfig, RemoteError};
 
 use crate::golden::{self, UNENCRYPTED};
 use crate::harness::*;
@@ -15,7 +15,7 @@ const ABORTED: AbortedTransaction = AbortedTransaction {
 };
 
 #[test]
-fn reads_buckets_of_format_version_1() {
+fn reads_buckets_of_format_version_2() {
     for (text, keys) in [(UNENCRYPTED, None), (ENCRYPTED, master_keys(1, &[]))] {
         run(async move |_| {
             let bucket = open(RemoteConfig {
@@ -49,6 +49,42 @@ fn reads_buckets_of_format_version_1() {
                 [ABORTED]
             );
             assert_eq!(bucket.producers(TP, last).await.unwrap(), "producers");
+        });
+    }
+}
+
+/// Returns a stored bucket with the frame headers of the builds before 0.1.0.
+fn with_prerelease_headers(text: &str) -> String {
+    text.replace("54574f420200fdff", "54574f420100feff")
+        .replace("54574f420201fdfe", "54574f420101fefe")
+}
+
+#[test]
+fn bucket_of_a_prerelease_build_is_rejected_and_not_taken_for_corrupt_or_empty() {
+    for (text, keys) in [(UNENCRYPTED, None), (ENCRYPTED, master_keys(1, &[]))] {
+        run(async move |_| {
+            let current = config(&golden::load(text));
+            Bucket::check_no_prerelease_cluster(&current).await.unwrap();
+
+            let store = golden::load(&with_prerelease_headers(text));
+            let bucket = open(RemoteConfig {
+                keys,
+                ..config(&store)
+            });
+            for result in [
+                Bucket::check_no_prerelease_cluster(bucket.config()).await,
+                bucket.get_cluster_object("metadata/1").await.map(drop),
+                bucket.load_manifest(TP).await.map(drop),
+                bucket.verify().await.map(drop),
+            ] {
+                assert!(
+                    matches!(result, Err(RemoteError::PrereleaseFormat { .. })),
+                    "{result:?}"
+                );
+            }
+            assert_eq!(counter(Counter::RemoteErrorsCorrupt), 0);
+            assert_eq!(counter(Counter::RemotePutRequests), 0);
+            assert_eq!(counter(Counter::RemoteDeleteRequests), 0);
         });
     }
 }
@@ -145,11 +181,11 @@ fn newer_format_is_not_reported_as_corruption() {
         filled(&bucket, 0).await;
         store.insert(
             &name_with(&store, "/manifests/"),
-            &b"TWOB\x02\x00\xfd\xff"[..],
+            &b"TWOB\x03\x00\xfc\xff"[..],
         );
         assert!(matches!(
             bucket.load_manifest(TP).await,
-            Err(RemoteError::UnsupportedVersion { version: 2, .. })
+            Err(RemoteError::UnsupportedVersion { version: 3, .. })
         ));
     });
 }

@@ -1,4 +1,4 @@
-//! A stored bucket of format version 1, and its mutation. The `bucket` fuzz target includes this file.
+//! A stored bucket of format version 2, and its mutation. The `bucket` fuzz target includes this file.
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ pub(crate) fn contents(store: &SimObjectStore, name: &str) -> Vec<u8> {
 /// Builds an unencrypted object of one frame, as docs/decisions/bucket-format.md specifies it.
 pub(crate) fn frame(name: &str, contents: &[u8]) -> Vec<u8> {
     let crc = crc32c(&[name.as_bytes(), &0_u64.to_le_bytes(), &[1], contents].concat());
-    [b"TWOB\x01\x00\xfe\xff", contents, &crc.to_le_bytes()].concat()
+    [b"TWOB\x02\x00\xfd\xff", contents, &crc.to_le_bytes()].concat()
 }
 
 /// Replaces one object in a copy of the store, and runs every decoder. Operations may fail, but must not panic.

@@ -2,9 +2,6 @@
 
 use std::time::Duration;
 
-use tailwater_client::kafka_protocol::messages::UpdateFeaturesRequest;
-use tailwater_client::kafka_protocol::messages::update_features_request::FeatureUpdateKey;
-use tailwater_metadata::METADATA_FORMAT_FEATURE;
 use tailwater_record::{BatchBuilder, NewRecord};
 use tailwater_shards::sim::VolumeLimits;
 use tailwater_shards::{now, random_u64, sleep};
@@ -32,18 +29,6 @@ fn start() -> SimCluster {
     cluster
 }
 
-/// Lowers the feature level to the last one without pipelined fetches.
-fn disable_pipelining(cluster: &mut SimCluster) {
-    const SAFE_DOWNGRADE: i8 = 2;
-    let update = FeatureUpdateKey::default()
-        .with_feature(METADATA_FORMAT_FEATURE.into())
-        .with_max_version_level(3)
-        .with_upgrade_type(SAFE_DOWNGRADE);
-    let request = UpdateFeaturesRequest::default().with_feature_updates(vec![update]);
-    let response = cluster.run(async move |client| client.call(1, 2, &request).await);
-    assert_eq!(response.unwrap().error_code, 0);
-}
-
 /// Returns the median latency of acks=all for producers that each pause for up to 8 ms between requests.
 fn median_latency(cluster: &mut SimCluster, producers: usize) -> Duration {
     let spawn = |_| {
@@ -69,19 +54,16 @@ fn median_latency(cluster: &mut SimCluster, producers: usize) -> Duration {
 }
 
 #[test]
-fn pipelining_lowers_the_latency_under_load_and_not_at_the_cost_of_one_producer() {
-    let [serial, pipelined] = [false, true].map(|is_pipelined| {
-        let mut cluster = start();
-        cluster.sim.network().disable_delay_tail();
-        if !is_pipelined {
-            disable_pipelining(&mut cluster);
-        }
-        [1, 8, 16].map(|producers| median_latency(&mut cluster, producers))
-    });
-    println!(
-        "p50 with 1, 8 and 16 producers: {serial:?} without pipelining, {pipelined:?} with it"
-    );
-    assert!(pipelined[0] < serial[0].mul_f64(1.05) && pipelined[2] < serial[2]);
+fn pipelining_limits_the_rise_of_the_latency_under_load() {
+    let mut cluster = start();
+    cluster.sim.network().disable_delay_tail();
+    let alone = median_latency(&mut cluster, 1);
+    let loaded = median_latency(&mut cluster, 16);
+    println!("p50 with 1 and 16 producers: {alone:?} and {loaded:?}");
+
+    // In simulated time, seeds 1 to 4 give ratios of 1.49 to 1.63. Followers that never pipeline
+    // their fetches give 1.76 to 1.82.
+    assert!(loaded < alone.mul_f64(1.7));
 }
 
 #[test]

@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tailwater_client::ConfigChange;
-use tailwater_metadata::METADATA_FORMAT_FEATURE;
 use tailwater_metadata::config::ResourceKind;
-use tailwater_metadata::link::{ACTION_CONFIG, LINK_MARKS_LEVEL, LinkAction, TopicState};
+use tailwater_metadata::link::{ACTION_CONFIG, LinkAction, TopicState};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_sim::SimBucket;
-use tailwater_sim::cluster::{RequestError, ResponseError, WAIT_MAX, build_batch, messages, text};
+use tailwater_sim::cluster::{RequestError, ResponseError, WAIT_MAX, build_batch};
 
 use crate::sites::*;
 
@@ -423,19 +422,8 @@ fn reports_a_group_that_the_source_has_deleted() {
 }
 
 #[test]
-fn warning_is_recorded_once_the_feature_level_allows() {
-    let set_level = |sites: &mut Sites, level| {
-        let update = messages::update_features_request::FeatureUpdateKey::default()
-            .with_feature(text(METADATA_FORMAT_FEATURE))
-            .with_max_version_level(level)
-            .with_upgrade_type(2);
-        let request = messages::UpdateFeaturesRequest::default().with_feature_updates(vec![update]);
-        sites.on(MIRROR, async move |client, node| {
-            Ok(client.call(node, 2, &request).await?.error_code == 0)
-        })
-    };
+fn warning_about_deleted_records_survives_a_restart() {
     let mut sites = linked();
-    assert!(set_level(&mut sites, LINK_MARKS_LEVEL - 1));
     sites.set(MIRROR, "paused", "true");
     sites.cluster.run_for(Duration::from_secs(1));
     sites.produce(SOURCE, 1);
@@ -445,12 +433,6 @@ fn warning_is_recorded_once_the_feature_level_allows() {
     });
     sites.set(MIRROR, "paused", "false");
     let note = sites.wait_for(MIRROR, TopicState::Following, |it| it.note);
-    assert!(
-        try_act(&mut sites, MIRROR, &LinkAction::Fence(topics()))
-            .unwrap_err()
-            .contains("newer metadata format")
-    );
-    assert!(set_level(&mut sites, LINK_MARKS_LEVEL));
     sites.wait_for(MIRROR, TopicState::Following, |it| {
         (it.revision > 0).then_some(())
     });
@@ -459,7 +441,6 @@ fn warning_is_recorded_once_the_feature_level_allows() {
         sites.wait_for(MIRROR, TopicState::Following, |it| it.note),
         note
     );
-    assert!(!set_level(&mut sites, LINK_MARKS_LEVEL - 1));
 }
 
 #[test]

@@ -1,9 +1,7 @@
 //! The controller's rules for links.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use tailwater_metadata::cluster_request::UpdateFeaturesRequest;
 use tailwater_metadata::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
 use tailwater_metadata::request::AlterConfigsRequest;
 use tailwater_metadata::*;
@@ -66,8 +64,9 @@ fn rejects_invalid_and_too_many_links() {
 }
 
 #[test]
-fn link_adopts_mirrors_that_predate_links_and_then_cannot_be_deleted() {
+fn link_with_a_mirror_cannot_be_deleted() {
     let origin = Origin {
+        link: "link".into(),
         source: VALID[0].1.into(),
         epochs: vec![3],
         ..Origin::default()
@@ -92,37 +91,5 @@ fn link_adopts_mirrors_that_predate_links_and_then_cannot_be_deleted() {
         replace(&mut controller, "link", &[])
             .unwrap_err()
             .contains("read-only topic t")
-    );
-}
-
-#[test]
-fn links_need_their_feature_level() {
-    let state = MetadataState::new(Arc::default())
-        .into_cluster(Uuid::from_u128(1), 1, 1)
-        .unwrap();
-    let mut controller = Controller::activate(
-        state,
-        ControllerConfig {
-            session_timeout: Duration::from_secs(9),
-        },
-        Duration::ZERO,
-    );
-    let downgrade = UpdateFeaturesRequest {
-        updates: [(METADATA_FORMAT_FEATURE.to_owned(), (5, true))].into(),
-        validate_only: false,
-    };
-    replace(&mut controller, "link", &VALID).unwrap();
-    assert!(
-        call(&mut controller, downgrade.clone())
-            .unwrap_err()
-            .to_string()
-            .contains("links")
-    );
-    replace(&mut controller, "link", &[]).unwrap();
-    call(&mut controller, downgrade).unwrap();
-    assert!(
-        replace(&mut controller, "link", &VALID)
-            .unwrap_err()
-            .contains("newer metadata format")
     );
 }

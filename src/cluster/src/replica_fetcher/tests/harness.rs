@@ -139,25 +139,12 @@ impl Node {
         for record in [registration(LEADER), registration(FOLLOWER), topic, states] {
             metadata.apply(&record).unwrap();
         }
-        let mut node = Self {
+        Self {
             broker,
             faults,
             metadata,
             listener: Listener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, PORT))).unwrap(),
-        };
-        node.set_pipelining(false);
-        node
-    }
-
-    /// Sets the feature level, from the next election on.
-    pub(super) fn set_pipelining(&mut self, is_enabled: bool) {
-        let (name, level) = (
-            tailwater_metadata::METADATA_FORMAT_FEATURE.to_owned(),
-            if is_enabled { 4 } else { 3 },
-        );
-        self.metadata
-            .apply(&MetadataRecord::SetFeatureLevel { name, level })
-            .unwrap();
+        }
     }
 
     /// Starts a leader epoch of a partition, which the first member of `isr` leads.

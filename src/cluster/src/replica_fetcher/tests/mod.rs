@@ -53,10 +53,9 @@ fn acknowledges_records_only_when_they_are_durable() {
         node.faults
             .slow(Matching::default().on("wal"), u64::MAX, DISK_DELAY);
         let sent = now();
-        leader
-            .respond(fetch, vec![data(0, 2, &[(0, 5), (2, 5)])])
-            .await;
-        assert_eq!(leader.fetch().await.listed(), [(0, 4, 5)]);
+        // A response with several batches would start pipelining, which has its own tests.
+        leader.respond(fetch, vec![data(0, 2, &[(0, 5)])]).await;
+        assert_eq!(leader.fetch().await.listed(), [(0, 2, 5)]);
         assert!(now() - sent >= DISK_DELAY);
         assert_eq!(node.partition(0).high_watermark().0, 2);
     });
@@ -82,7 +81,11 @@ fn first_fetch_after_leading_waits_for_the_disk() {
 #[test]
 fn truncates_repeatedly_until_the_logs_agree() {
     simulate(async |node| {
-        let leader = replicate(node, &[(0, 1), (2, 1), (4, 3)]).await;
+        let leader = replicate(node, &[(0, 1)]).await;
+        for batch in [(2, 1), (4, 3)] {
+            let fetch = leader.fetch().await;
+            leader.respond(fetch, vec![data(0, 0, &[batch])]).await;
+        }
         for (position, (epoch, end_offset)) in [((0, 6, 3), (2, 6)), ((0, 4, 1), (1, 2))] {
             let fetch = leader.fetch().await;
             assert_eq!(fetch.listed(), [position]);
@@ -257,7 +260,6 @@ fn replicates_huge_batches_while_a_catch_up_response_stalls() {
 
 /// Replicates offsets 0 to 4 to a slow disk, with pipelining.
 async fn start_pipeline(node: &mut Node) -> Leader {
-    node.set_pipelining(true);
     let leader = replicate(node, &[]).await;
     let fetch = leader.fetch().await;
     node.faults

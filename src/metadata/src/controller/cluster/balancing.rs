@@ -6,8 +6,7 @@ use super::brokers::{ActiveBrokers, Health};
 use super::partition_change::{Election, PartitionChange, without};
 use super::{PendingStates, reassignment};
 use crate::balancer::{self, Action, Change, LoadReport, Observation};
-use crate::cluster::REGIONS_LEVEL;
-use crate::config::{BalancerMode, BrokerScope, LEADER_RACK_CONFIG, Overrides};
+use crate::config::{BrokerScope, LEADER_RACK_CONFIG, Overrides};
 use crate::{Controller, MetadataError, MetadataRecord, NO_LEADER, PartitionState, Topic};
 
 impl Controller {
@@ -102,12 +101,12 @@ impl Controller {
                     "balancer.mode={mode} needs a cluster, but this broker is standalone."
                 )))
             }
-            Some(_) => self.require_level(REGIONS_LEVEL, "The balancer"),
+            Some(_) => Ok(()),
         }
     }
 
-    /// Checks `leader.rack` in a topic's `new` overrides: every possible controller must know the key, and a changed value
-    /// must be the rack of a registered broker.
+    /// Checks `leader.rack` in a topic's `new` overrides. A changed value must be the rack of a
+    /// registered broker.
     pub(in crate::controller) fn check_leader_rack(
         &self,
         old: &Overrides,
@@ -116,7 +115,6 @@ impl Controller {
         let Some(rack) = new.get(LEADER_RACK_CONFIG) else {
             return Ok(());
         };
-        self.require_level(REGIONS_LEVEL, LEADER_RACK_CONFIG)?;
         let racks = BTreeSet::from_iter(self.brokers().filter_map(|it| it.identity.rack.as_ref()));
         if rack.is_empty() || old.get(LEADER_RACK_CONFIG) == Some(rack) || racks.contains(rack) {
             return Ok(());
@@ -131,16 +129,6 @@ impl Controller {
         Err(MetadataError::InvalidConfig(format!(
             "{LEADER_RACK_CONFIG}={rack} would have no effect, because {reason}."
         )))
-    }
-
-    /// Returns whether the balancer or a leader rack needs [`REGIONS_LEVEL`].
-    pub(in crate::controller) fn uses_balancing(&self) -> bool {
-        let image = self.state.image();
-        image.settings().balancer.mode != BalancerMode::Off
-            || balancer::has_moves(image)
-            || image
-                .topics()
-                .any(|it| it.overrides.contains_key(LEADER_RACK_CONFIG))
     }
 }
 

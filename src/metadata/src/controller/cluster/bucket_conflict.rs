@@ -4,12 +4,12 @@ use smallvec::smallvec;
 
 use super::Records;
 use super::partition_change::without;
-use crate::cluster::{PRODUCER_ID_GAP, RECOVERY_LEVEL};
+use crate::cluster::PRODUCER_ID_GAP;
 use crate::cluster_request::ReportBucketConflictRequest;
 use crate::config::{BUCKET_CONFLICT_CONFIG, BrokerScope, BucketConflict, Overrides};
 use crate::{
-    ClusterImage, Controller, LEADER_EPOCH_GAP, LogReset, MetadataError, MetadataImage,
-    MetadataRecord, NO_LEADER, PartitionState, Topic,
+    Controller, LEADER_EPOCH_GAP, LogReset, MetadataError, MetadataImage, MetadataRecord,
+    NO_LEADER, PartitionState, Topic,
 };
 
 /// The operator's choice.
@@ -73,13 +73,6 @@ impl Resolution {
 }
 
 impl Controller {
-    pub(super) fn has_recovery_format(&self) -> bool {
-        self.state
-            .image()
-            .cluster()
-            .is_some_and(ClusterImage::has_recovery_format)
-    }
-
     pub(in crate::controller) fn report_bucket_conflict(
         &mut self,
         request: &ReportBucketConflictRequest,
@@ -90,11 +83,10 @@ impl Controller {
             .topic_by_id(request.topic_id)
             .and_then(|topic| topic.state(request.partition));
         let is_current = !self.is_clustered()
-            || self.has_recovery_format()
-                && state.map_or(
-                    request.topic_id.is_nil() && image.topics().next().is_none(),
-                    |state| state.leader_epoch == request.leader_epoch,
-                );
+            || state.map_or(
+                request.topic_id.is_nil() && image.topics().next().is_none(),
+                |state| state.leader_epoch == request.leader_epoch,
+            );
         let recorded = image
             .settings()
             .dynamic(BrokerScope::AllBrokers)
@@ -119,7 +111,6 @@ impl Controller {
         if !self.is_clustered() {
             return BucketConflict::of(Some(value)).map(drop);
         }
-        self.require_level(RECOVERY_LEVEL, BUCKET_CONFLICT_CONFIG)?;
         let adopts = Resolution::requested(image, values) == Some(Resolution::Adopt);
         let problem = if scope != BrokerScope::AllBrokers {
             format!("{BUCKET_CONFLICT_CONFIG} can be set only for all brokers.")

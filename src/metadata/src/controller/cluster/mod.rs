@@ -260,10 +260,10 @@ impl Controller {
         if states.is_empty() {
             return;
         }
-        // A reset prevents a downgrade, so it is recorded only where a leader may need it.
+        // A reset is recorded only where a leader may need it to compare its log with the bucket.
         let has_bucket = topic.config.remote_storage_enable
             || self.state.image().settings().has_remote_storage();
-        if !has_bucket || !self.has_recovery_format() {
+        if !has_bucket {
             for (index, state) in &mut states {
                 state.reset = topic.state(*index).and_then(|old| old.reset);
             }

@@ -149,21 +149,6 @@ pub(crate) fn leader_without_a_controller_serves_only_reads() {
 }
 
 #[test]
-fn upgrade_marks_idle_partitions_once() {
-    let (mut tiered, _) = start_without_marks(cluster_spec(), A);
-    let is_marked = |it: &Tiered| it.image(1).unwrap().has_journal_marks(it.tp().topic);
-    assert!(!is_marked(&tiered));
-    set_level(&mut tiered, 7);
-    tiered.wait_for("the mark", is_marked);
-    let version = tiered.image(1).unwrap().version();
-    tiered.run_for(ms(1_000));
-    assert_eq!(tiered.image(1).unwrap().version(), version);
-    remove(&tiered, "/data/", 1);
-    tiered.reassign(TOPIC, 0, &[B]);
-    check_takeover_fails(&mut tiered, B);
-}
-
-#[test]
 fn no_node_starts_over_in_an_empty_bucket() {
     // Without marks, only a node's own disk shows that the bucket was used.
     for has_marks in [true, false] {

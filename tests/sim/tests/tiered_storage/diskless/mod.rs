@@ -8,9 +8,6 @@ pub(crate) mod takeovers;
 
 use std::collections::BTreeMap;
 
-use tailwater_client::kafka_protocol::messages::UpdateFeaturesRequest;
-use tailwater_client::kafka_protocol::messages::update_features_request::FeatureUpdateKey;
-use tailwater_metadata::METADATA_FORMAT_FEATURE;
 use tailwater_record::BatchBuilder;
 use tailwater_shards::sim::ClientTask;
 use tailwater_sim::cluster::{
@@ -24,41 +21,30 @@ const DISKLESS: (&str, &str) = ("storage.mode", "diskless");
 
 /// Starts encrypted nodes that neither roll segments nor sweep, and writes one record to a diskless [`TOPIC`] on `leader`.
 fn start(spec: ClusterSpec, leader: i32) -> (Tiered, BTreeMap<i32, PausingStore>) {
-    start_with(spec, leader, |_| {})
+    start_with(spec, leader, true)
 }
 
-/// Like [`start`], at the last level without journal marks, at which only the fence stops an old leader.
+/// Like [`start`], without journal marks, so that only the fence stops an old leader.
 fn start_without_marks(spec: ClusterSpec, leader: i32) -> (Tiered, BTreeMap<i32, PausingStore>) {
-    start_with(spec, leader, |tiered| set_level(tiered, 6))
+    start_with(spec, leader, false)
 }
 
 fn start_with(
     spec: ClusterSpec,
     leader: i32,
-    prepare: fn(&mut Tiered),
+    records_marks: bool,
 ) -> (Tiered, BTreeMap<i32, PausingStore>) {
     let (mut tiered, mut stores) = (Tiered::new(spec, true), BTreeMap::new());
     for node in tiered.node_ids() {
         stores.insert(node, PausingStore::install(&mut tiered, node));
         let remote = tiered.config_mut(node).remote.as_mut().unwrap();
         (remote.roll_ms, remote.sweep_interval_ms) = (1 << 32, 1 << 32);
+        remote.records_journal_marks = records_marks;
     }
     let mut tiered = tiered.started();
-    prepare(&mut tiered);
     tiered.create_topic(TOPIC, &[&[leader]], &[DISKLESS]);
     tiered.write();
     (tiered, stores)
-}
-
-fn set_level(tiered: &mut Tiered, level: i16) {
-    const SAFE_DOWNGRADE: i8 = 2;
-    let update = FeatureUpdateKey::default()
-        .with_feature(METADATA_FORMAT_FEATURE.into())
-        .with_max_version_level(level)
-        .with_upgrade_type(SAFE_DOWNGRADE);
-    let request = UpdateFeaturesRequest::default().with_feature_updates(vec![update]);
-    let response = tiered.run(async move |client| client.call(1, 2, &request).await);
-    assert_eq!(response.unwrap().error_code, 0);
 }
 
 fn cluster() -> (Tiered, BTreeMap<i32, PausingStore>) {

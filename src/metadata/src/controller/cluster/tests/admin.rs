@@ -1,6 +1,7 @@
 //! Placement, configuration, features, conversion, and the same requests on a standalone broker.
 
 use super::*;
+use crate::cluster::{TEST_LEVEL, TEST_LEVEL_CONFIG, TEST_LEVEL_TOPIC};
 use crate::request::{AllocateProducerIdsRequest, CreatePartitionsRequest};
 
 fn standalone() -> Controller {
@@ -225,7 +226,7 @@ fn feature_update_is_checked_against_supported_levels() {
         call(&mut controller, update("transaction.version", 2)).unwrap();
         for request in [
             update("transaction.version", 1),
-            update(METADATA_FORMAT_FEATURE, 99),
+            update(METADATA_FORMAT_FEATURE, TEST_LEVEL),
             update("unknown", 1),
         ] {
             assert_eq!(
@@ -234,6 +235,44 @@ fn feature_update_is_checked_against_supported_levels() {
             );
         }
     }
+}
+
+#[test]
+fn new_level_is_usable_only_after_every_broker_supports_it_and_it_is_finalized() {
+    let new_release = [(TEST_LEVEL_CONFIG, "true")];
+    let upgraded = |id| BrokerIdentity {
+        incarnation: Uuid::from_u128(2),
+        generation: 2,
+        features: supported_features(&settings(&new_release)),
+        ..identity(id)
+    };
+    let raise = UpdateFeaturesRequest {
+        updates: [(METADATA_FORMAT_FEATURE.to_owned(), (TEST_LEVEL, false))].into(),
+        validate_only: false,
+    };
+
+    // The controller and broker 2 run the new release, and broker 1 still runs the old one.
+    let mut cluster = Cluster::new(1);
+    let state = restore(cluster.controller.state(), &new_release);
+    cluster.controller = Controller::activate(state, CONFIG, cluster.now);
+    cluster.join(upgraded(2));
+    let error = cluster.call(raise.clone()).unwrap_err().to_string();
+    assert!(error.contains("Broker 1 does not support"), "{error}");
+
+    // Upgrading the last broker does not raise the level.
+    cluster.fence(1);
+    cluster.join(upgraded(1));
+    let error = cluster.create(topic(TEST_LEVEL_TOPIC, 1, 1)).unwrap_err();
+    assert!(
+        error.to_string().contains("tailwater.metadata.version=2"),
+        "{error}"
+    );
+
+    // Once the level is finalized, it can be used, and the old release cannot register.
+    cluster.call(raise).unwrap();
+    cluster.create(topic(TEST_LEVEL_TOPIC, 1, 1)).unwrap();
+    let error = cluster.register(identity(3), true).unwrap_err().to_string();
+    assert!(error.contains("does not support level 2"), "{error}");
 }
 
 #[test]

@@ -338,35 +338,6 @@ fn extreme_reports_do_not_overflow() {
 }
 
 #[test]
-fn balancer_and_new_topic_keys_need_their_feature_level() {
-    for (resource, key, value, level) in [
-        ("", "balancer.mode", "repair", 6),
-        ("t", "leader.rack", "a", 6),
-        ("t", "max.partition.bytes", "1", 7),
-    ] {
-        let mut cluster = Cluster::with_topic();
-        cluster.join(BrokerIdentity {
-            rack: Some("a".to_owned()),
-            ..identity(5)
-        });
-        let downgrade = UpdateFeaturesRequest {
-            updates: [(METADATA_FORMAT_FEATURE.to_owned(), (5, true))].into(),
-            validate_only: false,
-        };
-        cluster.configure(resource, key, Some(value)).unwrap();
-        cluster.call(downgrade.clone()).unwrap_err();
-        cluster.configure(resource, key, None).unwrap();
-        cluster.call(downgrade).unwrap();
-        let error = cluster.configure(resource, key, Some(value)).unwrap_err();
-        assert!(
-            error
-                .to_string()
-                .contains(&format!("tailwater.metadata.version={level}"))
-        );
-    }
-}
-
-#[test]
 fn leader_rack_applies_to_creation_failover_and_changes_without_the_balancer() {
     let mut cluster = Cluster::new(0);
     for (id, rack) in (1..).zip(["a", "b", "b"]) {

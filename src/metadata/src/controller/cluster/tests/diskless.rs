@@ -1,4 +1,4 @@
-//! The placement of diskless partitions, and their feature level.
+//! The placement of diskless partitions, and their journal marks.
 
 use super::*;
 use crate::config::{MAINTENANCE_CONFIG, REMOTE_STORAGE_SYSTEM_CONFIG, STORAGE_MODE_CONFIG};
@@ -58,19 +58,6 @@ fn partition_moves_to_the_most_suitable_broker_in_a_new_epoch() {
     assert_eq!((state.leader_epoch, state.reset), (epoch + 4, None));
 }
 
-#[test]
-fn storage_mode_needs_its_feature_level() {
-    let downgrade = UpdateFeaturesRequest {
-        updates: [(METADATA_FORMAT_FEATURE.to_owned(), (5, true))].into(),
-        validate_only: false,
-    };
-    let (mut new, mut old) = (cluster_with_bucket(), cluster_with_bucket());
-    new.create(diskless("t", 1)).unwrap();
-    new.call(downgrade.clone()).unwrap_err();
-    old.call(downgrade).unwrap();
-    old.create(diskless("t", 1)).unwrap_err();
-}
-
 /// Sends a mark for the topic `t`, as its leader but for `edit`, and returns whether it was accepted.
 fn send_mark(
     cluster: &mut Cluster,
@@ -115,19 +102,4 @@ fn only_the_leader_changes_a_mark_and_lowers_it_only_explicitly() {
     assert_eq!(restored.image().journal_mark(id, 0).end_offset, 3);
     restored.apply(&MetadataRecord::DeleteTopic { id }).unwrap();
     assert!(!restored.image().has_journal_marks(id));
-}
-
-#[test]
-fn marks_need_their_feature_level() {
-    let set_level = |level| UpdateFeaturesRequest {
-        updates: [(METADATA_FORMAT_FEATURE.to_owned(), (level, true))].into(),
-        validate_only: false,
-    };
-    let mut cluster = cluster_with_bucket();
-    cluster.create(diskless("t", 1)).unwrap();
-    cluster.call(set_level(6)).unwrap();
-    assert!(!send_mark(&mut cluster, 1, |_| {}));
-    cluster.call(set_level(7)).unwrap();
-    assert!(send_mark(&mut cluster, 1, |_| {}));
-    cluster.call(set_level(6)).unwrap_err();
 }

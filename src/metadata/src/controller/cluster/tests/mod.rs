@@ -47,7 +47,7 @@ fn identity(id: i32) -> BrokerIdentity {
         listeners: Vec::new(),
         rack: None,
         shards: 6,
-        features: supported_features(),
+        features: supported_features(&BrokerSettings::default()),
     }
 }
 
