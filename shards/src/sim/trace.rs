@@ -17,15 +17,8 @@ impl Trace {
 
     pub(crate) fn bytes(&mut self, bytes: &[u8]) {
         self.word(bytes.len() as u64);
-        let (words, rest) = bytes.as_chunks::<8>();
-        for word in words {
-            self.word(u64::from_le_bytes(*word));
-        }
-        let mut last = [0; 8];
-        for (to, from) in last.iter_mut().zip(rest) {
-            *to = *from;
-        }
-        self.word(u64::from_le_bytes(last));
+        // This sees every byte of every I/O. The checksum is fast even if this crate is unoptimized.
+        self.word(u64::from(crc32fast::hash(bytes)));
     }
 
     /// Records the start of a step: its kind, its time and the id of its subject.

@@ -34,7 +34,7 @@ pub(crate) enum Block {
 impl Block {
     pub(crate) fn new(bytes: &[u8]) -> Block {
         assert_eq!(bytes.len(), BLOCK_BYTES, "a block is written whole");
-        if bytes.iter().all(|byte| *byte == 0) {
+        if bytes == [0; BLOCK_BYTES] {
             Block::Zero
         } else {
             Block::Data(Arc::from(bytes))

@@ -411,12 +411,7 @@ pub fn batch(value_bytes: u64, producer: i64, sequence: i32, timestamp: i64) -> 
     let mut builder = BatchBuilder::new().producer(producer, 0, sequence);
     for record in 0..=below(3) {
         let word = random_u64().to_le_bytes();
-        let value: Vec<u8> = word
-            .iter()
-            .copied()
-            .cycle()
-            .take(value_bytes as usize)
-            .collect();
+        let value = repeat_to_length(word, value_bytes as usize);
         builder.push(NewRecord {
             timestamp: timestamp + record as i64,
             key: Some(&word),
@@ -543,4 +538,11 @@ fn append_metadata(model: &Rc<RefCell<Model>>, storage: &Storage) {
 
 fn encode(entries: &[Bytes]) -> Bytes {
     entries.concat().into()
+}
+
+/// Returns `bytes` bytes that repeat `word`.
+pub fn repeat_to_length(word: [u8; 8], bytes: usize) -> Vec<u8> {
+    let mut value = word.repeat(bytes.div_ceil(word.len()));
+    value.truncate(bytes);
+    value
 }

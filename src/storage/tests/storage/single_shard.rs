@@ -178,7 +178,7 @@ pub fn restore(sim: &mut Simulation, path: &Path, bytes: &[u8]) {
 /// Builds a batch with one record of `bytes` bytes and the given timestamp.
 pub fn one(bytes: usize, timestamp: i64) -> Bytes {
     let word = tailwater_shards::random_u64().to_le_bytes();
-    let value: Vec<u8> = word.iter().copied().cycle().take(bytes).collect();
+    let value = crate::harness::repeat_to_length(word, bytes);
     let mut builder = BatchBuilder::new();
     builder.push(NewRecord {
         timestamp,
