@@ -28,8 +28,12 @@ fn limited(data_dir: &std::path::Path, shards: u16) -> Options {
     let mut options = Options::plain(data_dir)
         .flag("--shards", &shards.to_string())
         .flag("--memory", &format!("{}MiB", 32 * shards))
-        .flag("--wal-size", "16MiB")
+        .flag("--wal-size", "32MiB")
         .flag("--disk-reserve", "64MiB");
+    // With many shards on few CPUs, the log would be full of stall warnings.
+    options
+        .environment
+        .push(("TAILWATER_LOG".to_owned(), "error".to_owned()));
     options.runner = USUAL_LIMITS;
     options
 }

@@ -8,6 +8,15 @@ use std::time::{Duration, Instant};
 use tailwater::Engine;
 use tailwater_kit::DEADLINE;
 
+/// Returns whether `descriptor` is an eventfd without O_NONBLOCK, as glommio's are and ours are not.
+fn is_blocking_eventfd(descriptor: i32) -> bool {
+    let info =
+        std::fs::read_to_string(format!("/proc/self/fdinfo/{descriptor}")).unwrap_or_default();
+    let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
+    let flags = flags.and_then(|octal| i32::from_str_radix(octal.trim(), 8).ok());
+    info.contains("eventfd-count") && flags.is_some_and(|flags| flags & libc::O_NONBLOCK == 0)
+}
+
 /// The threads and file descriptors of this process.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Resources {
@@ -20,9 +29,9 @@ impl Resources {
     /// Returns the current resources, for a comparison around brokers on `engine`.
     pub(crate) fn now(engine: Engine) -> Self {
         let mut descriptors = descriptors();
-        // The glommio engine leaks one eventfd per shard.
+        // The glommio crate leaks one eventfd per shard.
         if engine == Engine::Glommio {
-            descriptors.retain(|_, target| !target.to_string_lossy().contains("eventfd"));
+            descriptors.retain(|descriptor, _| !is_blocking_eventfd(*descriptor));
         }
         let threads = thread_status("Name").into_iter().map(|(name, _)| name);
         Self {

@@ -15,12 +15,13 @@ use crate::counters::{Counter, count};
 ///
 /// May return early without an event: after a signal, and up to 1 ms before a longer timeout ends,
 /// because epoll counts in milliseconds.
+#[inline]
 pub(super) fn wait(epoll: &OwnedFd, events: &mut Vec<Event>, timeout: Option<Duration>) {
     // A wait of less than a millisecond needs a call with a finer resolution. The call after it
     // then only collects the events.
     if let Some(timeout) = timeout
         && !timeout.is_zero()
-        && timeout.as_millis() == 0
+        && timeout < Duration::from_millis(1)
     {
         let mut requested = [PollFd::from_borrowed_fd(epoll.as_fd(), PollFlags::IN)];
         let timeout = Timespec::try_from(timeout).expect("less than a millisecond");
@@ -29,9 +30,9 @@ pub(super) fn wait(epoll: &OwnedFd, events: &mut Vec<Event>, timeout: Option<Dur
         let _waited = rustix::event::poll(&mut requested, Some(&timeout));
     }
 
-    let whole_millis = timeout.map(|timeout| {
-        let millis = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        Timespec::try_from(Duration::from_millis(millis)).expect("a shard sleeps an hour at most")
+    let whole_millis = timeout.map(|timeout| Timespec {
+        tv_sec: timeout.as_secs().cast_signed(),
+        tv_nsec: (timeout.subsec_millis() * 1_000_000).into(),
     });
     count(Counter::ReactorSyscalls);
     match epoll::wait(epoll, spare_capacity(events), whole_millis.as_ref()) {

@@ -67,8 +67,8 @@ struct Wakes {
 }
 
 // SAFETY: `state` is accessed only through `with_state`, which asserts that it runs on the owning thread. If the last
-// reference is dropped on another thread, `state.inner` is `None`: `WithWaker` sets it, holds a reference, and clears
-// it when dropped on the owning thread.
+// reference is dropped on another thread, `state.inner` is `None`: `WithWaker` sets it, and its `Registration` holds a
+// reference and clears it when dropped on the owning thread.
 unsafe impl Send for TaskWaker {}
 // SAFETY: as for Send.
 unsafe impl Sync for TaskWaker {}
@@ -206,22 +206,27 @@ impl Tasks {
 /// A future that is polled with a thread-safe waker and monitored for stalls.
 pub(super) struct WithWaker<F> {
     name: &'static str,
+    /// Declared before the registration, so that it is dropped first.
     future: Option<F>,
-    task: Arc<TaskWaker>,
-    waker: Waker,
-    entry: TableEntry,
+    /// `None` once the future has been dropped. glommio may leak a cancelled task, which must then
+    /// keep nothing of the shard alive.
+    registration: Option<Registration>,
 }
 
-/// A task's entry in the table.
-struct TableEntry {
+/// A task's waker and its entry in the table, both of which are released on drop.
+struct Registration {
+    task: Arc<TaskWaker>,
+    waker: Waker,
     tasks: Tasks,
-    /// `None` if the task is not in the table, or no longer.
+    /// `None` if shutdown lets the task finish.
     index: Option<usize>,
 }
 
-impl TableEntry {
-    fn leave(&mut self) {
-        if let Some(index) = self.index.take() {
+impl Drop for Registration {
+    fn drop(&mut self) {
+        let inner = self.task.with_state(|state| state.inner.take());
+        drop(inner);
+        if let Some(index) = self.index {
             self.tasks.remove(index);
         }
     }
@@ -239,23 +244,17 @@ impl<F> WithWaker<F> {
             queued: AtomicBool::new(false),
             state: UnsafeCell::default(),
         });
+        let registration = Registration {
+            waker: Waker::from(Arc::clone(&task)),
+            tasks: tasks.clone(),
+            index: (on_shutdown == OnShutdown::Cancel).then(|| tasks.add(&task)),
+            task,
+        };
         WithWaker {
             name,
             future: Some(future),
-            waker: Waker::from(Arc::clone(&task)),
-            entry: TableEntry {
-                index: (on_shutdown == OnShutdown::Cancel).then(|| tasks.add(&task)),
-                tasks: tasks.clone(),
-            },
-            task,
+            registration: Some(registration),
         }
-    }
-
-    /// Drops the task's waker and table entry, because its future is being dropped.
-    fn release_task(task: &TaskWaker, entry: &mut TableEntry) {
-        let inner = task.with_state(|state| state.inner.take());
-        drop(inner);
-        entry.leave();
     }
 }
 
@@ -263,45 +262,47 @@ impl<F: Future> Future for WithWaker<F> {
     type Output = F::Output;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        // SAFETY: `future` is structurally pinned: it is dropped in place by `Pin::set`, never
-        // moved. The other fields are never pinned.
+        // SAFETY: `future` is structurally pinned: it is dropped in place, and never moved. The
+        // other fields are never pinned.
         let this = unsafe { self.get_unchecked_mut() };
         // SAFETY: `this.future` is a structurally pinned field of the pinned `self`.
         let mut slot = unsafe { Pin::new_unchecked(&mut this.future) };
         parker::note_task_polled();
-        let (cancelled, old) = this.task.with_state(|state| match &state.inner {
-            Some(inner) if inner.will_wake(cx.waker()) => (state.cancelled, None),
-            _ => (state.cancelled, state.inner.replace(cx.waker().clone())),
+        let Some(registration) = &this.registration else {
+            // Shutdown has cancelled the task.
+            return Poll::Pending;
+        };
+
+        // Store glommio's waker, which is the same in every poll after the first.
+        let task = &registration.task;
+        let replaced = task.with_state(|state| match &state.inner {
+            Some(inner) if inner.will_wake(cx.waker()) => None,
+            _ => state.inner.replace(cx.waker().clone()),
         });
-        drop(old);
-        if cancelled {
+        drop(replaced);
+        if task.with_state(|state| state.cancelled) {
             slot.set(None);
-            Self::release_task(&this.task, &mut this.entry);
+            this.registration = None;
             return Poll::Pending;
         }
-        let future = slot.as_mut().as_pin_mut().expect("polled after completion");
-        let cx = &mut Context::from_waker(&this.waker);
-        let event_loop = &this.entry.tasks.event_loop;
+
+        let event_loop = &registration.tasks.event_loop;
+        let cx = &mut Context::from_waker(&registration.waker);
         if event_loop.defer_if_due(cx) {
             return Poll::Pending;
         }
+        let future = slot
+            .as_mut()
+            .as_pin_mut()
+            .expect("a registered task has its future");
         let mut polled = Poll::Pending;
         event_loop
             .watch
             .watch(this.name, || polled = future.poll(cx));
         if polled.is_ready() {
             slot.set(None);
-            Self::release_task(&this.task, &mut this.entry);
+            this.registration = None;
         }
         polled
-    }
-}
-
-impl<F> Drop for WithWaker<F> {
-    fn drop(&mut self) {
-        // SAFETY: `self` is not used after `drop`, and `set` drops the pinned value in place.
-        let mut slot = unsafe { Pin::new_unchecked(&mut self.future) };
-        slot.set(None);
-        Self::release_task(&self.task, &mut self.entry);
     }
 }

@@ -7,8 +7,7 @@ use std::sync::Arc;
 use tailwater_cluster::Voter;
 use tailwater_link::Links;
 use tailwater_shards::{
-    BootError, Counters, Engine, Failure, PollMode, RunConfig, Running, ShardMetrics, Shutdown,
-    TmpfsQuota,
+    Counters, Engine, Failure, PollMode, RunConfig, Running, ShardMetrics, Shutdown, TmpfsQuota,
 };
 use tailwater_storage::StorageConfig;
 
