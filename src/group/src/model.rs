@@ -409,6 +409,7 @@ fn run(seed: u64) -> (i32, usize) {
 }
 
 #[test]
+#[ignore = "long without optimization; .ci/full runs it"]
 fn invariants_hold_under_member_churn_and_crashes() {
     let mut generations = 0;
     let mut committed = 0;

@@ -228,6 +228,7 @@ fn cut(seed: u64) -> u64 {
 }
 
 #[test]
+#[ignore = "long without optimization; .ci/full runs it"]
 fn acknowledged_commits_survive_crash_at_any_disk_operation() {
     let read: Vec<u64> = (0..HISTORIES).map(cut).collect();
     let with_snapshot = read.iter().filter(|read| **read > 0).count();
@@ -318,6 +319,7 @@ fn snapshot_includes_group_members() {
 }
 
 #[test]
+#[ignore = "long without optimization; .ci/full runs it"]
 fn snapshot_mutants_are_detected() {
     for bug in [Mutant::SnapshotSkipsRecords, Mutant::SnapshotAheadOfLog] {
         mutant::set(Some(bug));

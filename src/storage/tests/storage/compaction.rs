@@ -357,6 +357,7 @@ pub fn history(seed: u64) {
 }
 
 #[test]
+#[ignore = "long without optimization; .ci/full runs it"]
 fn latest_records_keep_their_offsets_across_crashes() {
     for seed in 0..30 {
         history(seed);

@@ -90,6 +90,7 @@ fn clean_shutdown_loses_no_data() {
 }
 
 #[test]
+#[ignore = "long without optimization; .ci/full runs it"]
 fn written_data_survives_kills() {
     for seed in 0..40 {
         crash_repeatedly(seed, &[CutKind::Kill], 6);
@@ -104,6 +105,7 @@ fn durable_data_survives_power_loss() {
 }
 
 #[test]
+#[ignore = "long without optimization; .ci/full runs it"]
 fn durable_data_survives_mixed_kills_and_power_loss() {
     for seed in 0..40 {
         crash_repeatedly(2000 + seed, &[CutKind::Kill, CutKind::PowerCut], 8);

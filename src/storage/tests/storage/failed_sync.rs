@@ -143,6 +143,7 @@ fn fail_fsyncs_repeatedly(seed: u64) {
 }
 
 #[test]
+#[ignore = "long without optimization; .ci/full runs it"]
 fn durable_and_served_data_survives_failed_fsyncs_and_power_loss() {
     for seed in 0..30 {
         fail_fsyncs_repeatedly(seed);

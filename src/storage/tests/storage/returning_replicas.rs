@@ -129,12 +129,14 @@ pub fn history(seed: u64) {
 
 /// Set `REPLICA_SEEDS=N` to run more seeds.
 #[test]
+#[ignore = "long without optimization; .ci/full runs it"]
 fn returning_replica_never_mixes_with_dropped_log() {
     let seeds = std::env::var("REPLICA_SEEDS").map_or(60, |seeds| seeds.parse().unwrap());
     (0..seeds).for_each(history);
 }
 
 #[test]
+#[ignore = "long without optimization; .ci/full runs it"]
 fn drop_and_return_survives_crash_at_every_io() {
     for (moment, kind) in CUTS {
         let is_cut = |nth: &u64| {

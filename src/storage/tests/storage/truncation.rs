@@ -74,12 +74,7 @@ fn below(bound: i64) -> i64 {
 }
 
 fn batch(offset: i64, epoch: i32, records: i64, bytes: usize) -> (BatchHeader, Bytes) {
-    let value: Vec<u8> = random_u64()
-        .to_le_bytes()
-        .into_iter()
-        .cycle()
-        .take(bytes)
-        .collect();
+    let value = crate::harness::repeat_to_length(random_u64().to_le_bytes(), bytes);
     let mut builder = BatchBuilder::new().base_offset(offset).leader_epoch(epoch);
     for _ in 0..records {
         builder.push(NewRecord {
@@ -296,6 +291,7 @@ pub fn history(seed: u64) {
 
 /// Set `TRUNCATION_SEEDS=N` to run more seeds.
 #[test]
+#[ignore = "long without optimization; .ci/full runs it"]
 fn truncation_is_atomic_across_crashes() {
     let seeds = std::env::var("TRUNCATION_SEEDS").map_or(100, |seeds| seeds.parse().unwrap());
     (0..seeds).for_each(history);
@@ -327,11 +323,13 @@ fn crash_at_every_io(mode: Mode, steps: u32) {
 }
 
 #[test]
+#[ignore = "long without optimization; .ci/full runs it"]
 fn truncation_survives_crash_at_every_io() {
     crash_at_every_io(Mode::Standalone, 20);
 }
 
 #[test]
+#[ignore = "long without optimization; .ci/full runs it"]
 fn truncation_of_replica_survives_crash_at_every_io() {
     crash_at_every_io(Mode::ClusterNode, 50);
 }

@@ -169,16 +169,19 @@ fn check_with_large_state(fill: Fill) {
 }
 
 #[test]
+#[ignore = "long without optimization; .ci/full runs it"]
 fn repeating_a_large_resource_stays_within_limits() {
     check_with_large_state(Fill::Repeated);
 }
 
 #[test]
+#[ignore = "long without optimization; .ci/full runs it"]
 fn naming_many_resources_stays_within_limits() {
     check_with_large_state(Fill::Distinct);
 }
 
 #[test]
+#[ignore = "long without optimization; .ci/full runs it"]
 fn long_names_stay_within_limits() {
     check_with_large_state(Fill::LongNames);
 }
@@ -192,6 +195,7 @@ fn denied_requests_stay_within_limits() {
 }
 
 #[test]
+#[ignore = "long without optimization; .ci/full runs it"]
 fn request_with_too_many_elements_is_rejected_before_decoding() {
     let mut cluster = start(true);
     for api in apis_with_arrays() {
