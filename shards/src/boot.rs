@@ -175,7 +175,7 @@ pub enum BootError {
         release: String,
     },
     /// NAPI busy polling is configured, which the `glommio` engine cannot do.
-    #[error("the glommio engine does not support NAPI busy polling")]
+    #[error("NAPI busy polling needs the uring or the epoll engine")]
     GlommioLacksNapi,
     /// glommio cannot read the limits of a directory's device from sysfs.
     #[error("the device of {} cannot be used: {source}", dir.display())]
@@ -187,9 +187,8 @@ pub enum BootError {
     },
     /// RLIMIT_MEMLOCK is too low and cannot be raised.
     #[error(
-        "the locked memory limit is {hard_bytes} bytes, but at least {needed_bytes} are \
-         required: raise RLIMIT_MEMLOCK (ulimit -l {}, LimitMEMLOCK=, --ulimit memlock=)",
-        needed_bytes / 1024
+        "the locked memory limit (RLIMIT_MEMLOCK) is {hard_bytes} bytes, but at least \
+         {needed_bytes} are required"
     )]
     LockedMemory {
         /// The hard RLIMIT_MEMLOCK in bytes, or the soft one for embedded shards.
@@ -198,10 +197,7 @@ pub enum BootError {
         needed_bytes: u64,
     },
     /// RLIMIT_MEMLOCK is high enough, but this user's processes have exhausted it (ENOMEM).
-    #[error(
-        "this user's processes have exhausted their locked memory limit: raise \
-         RLIMIT_MEMLOCK (ulimit -l, LimitMEMLOCK=, --ulimit memlock=)"
-    )]
+    #[error("this user's processes have exhausted their locked memory limit (RLIMIT_MEMLOCK)")]
     LockedMemoryUsedUp,
     /// A probe directory is missing, or a file cannot be created in it.
     #[error("the directory {} cannot be used: {source}", dir.display())]
@@ -236,27 +232,35 @@ pub enum BootError {
 
 impl BootError {
     /// Returns advice on how to make the engine available, including the command if there is one.
-    pub fn remedy(&self) -> &'static str {
-        match self {
+    pub fn remedy(&self) -> String {
+        let fixed = match self {
+            BootError::LockedMemory { needed_bytes, .. } => {
+                let needed_kib = needed_bytes / 1024;
+                return format!(
+                    "ulimit -l {needed_kib} (systemd: LimitMEMLOCK={needed_bytes}, container: \
+                     --ulimit memlock={needed_bytes})"
+                );
+            }
+            BootError::LockedMemoryUsedUp => {
+                "ulimit -l unlimited (systemd: LimitMEMLOCK=infinity, container: --ulimit memlock=-1)"
+            }
             BootError::IoUringForbidden => {
                 "--security-opt seccomp=packaging/seccomp.json (Docker, podman; localhostProfile in \
                  Kubernetes)"
             }
             BootError::IoUringDisabled { .. } => "sysctl -w kernel.io_uring_disabled=0",
-            BootError::LockedMemory { .. } | BootError::LockedMemoryUsedUp => {
-                "ulimit -l unlimited (LimitMEMLOCK= of systemd, --ulimit memlock=-1 of a container)"
-            }
             BootError::NoIoUring
             | BootError::KernelTooOld { .. }
             | BootError::UringLacks { .. } => "Linux 6.1 or newer, built with io_uring",
             BootError::GlommioLacksNapi => "remove --napi-busy-poll-us",
             BootError::GlommioDevice { .. } => "use a directory on another device",
             _ => "see io_uring_setup(2) for what this error means",
-        }
+        };
+        fixed.to_owned()
     }
 
     /// Returns whether the error is specific to one engine, so that another engine may still start.
-    fn is_engine_specific(&self) -> bool {
+    pub fn is_engine_specific(&self) -> bool {
         match self {
             BootError::NoIoUring
             | BootError::IoUringForbidden
@@ -362,7 +366,7 @@ where
     let mut skipped = Vec::new();
     for &engine in candidates {
         let is_last = Some(&engine) == candidates.last();
-        match start(engine, &cfg, &main) {
+        match start_after(&skipped, engine, &cfg, &main) {
             Ok(inner) => {
                 return Ok(Running {
                     inner,
@@ -377,6 +381,31 @@ where
         }
     }
     unreachable!("the last engine either starts or returns an error")
+}
+
+/// Starts `engine` after the `skipped` ones have failed.
+///
+/// The kernel releases the locked memory of closed rings in the background. If the previous engine
+/// has used it up, this one gets a moment to obtain it.
+fn start_after(
+    skipped: &[SkippedEngine],
+    engine: Engine,
+    cfg: &RunConfig,
+    main: &Main,
+) -> Result<threads::Running, BootError> {
+    const RETRIES_MAX: u32 = 10;
+    const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+    let previous_reason = skipped.last().map(|previous| &previous.reason);
+    if matches!(previous_reason, Some(BootError::LockedMemoryUsedUp)) {
+        for _ in 0..RETRIES_MAX {
+            match start(engine, cfg, main) {
+                Err(BootError::LockedMemoryUsedUp) => std::thread::sleep(RETRY_INTERVAL),
+                other => return other,
+            }
+        }
+    }
+    start(engine, cfg, main)
 }
 
 fn start(engine: Engine, cfg: &RunConfig, main: &Main) -> Result<threads::Running, BootError> {

@@ -3,9 +3,9 @@
 use std::io;
 use std::path::Path;
 
-use crate::boot::{BootError, Engine};
+use crate::boot::{BootError, Engine, RunConfig};
 use crate::engine::native::boot::probe_ring;
-use crate::engine::{mapped, memlock, probe};
+use crate::engine::{glommio, mapped, memlock, probe};
 
 /// The size and free space of a file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -16,11 +16,13 @@ pub struct Space {
     pub free_bytes: u64,
 }
 
-/// Checks that `engine` would start on this host with `shards` shards.
-pub fn probe_engine(engine: Engine, shards: usize) -> Result<(), BootError> {
+/// Checks that `engine` would start on this host with `cfg`.
+pub fn probe_engine(engine: Engine, cfg: &RunConfig) -> Result<(), BootError> {
     match engine {
-        Engine::Glommio => probe::rings(engine, shards, false),
-        Engine::Uring => probe::rings(engine, shards, false).and_then(|()| probe_ring()),
+        Engine::Glommio => glommio::boot::check_host(cfg),
+        Engine::Uring => {
+            probe::rings(engine, cfg.cpus.len(), cfg.is_embedded).and_then(|()| probe_ring())
+        }
         Engine::Epoll => Ok(()),
         Engine::Sim => Err(BootError::SimEngine),
     }
@@ -83,7 +85,7 @@ mod tests {
         assert!(space.free_bytes <= space.total_bytes && space.total_bytes > 0);
         assert!(space_of(&dir.path().join("missing")).is_err());
         assert!(matches!(
-            probe_engine(Engine::Sim, 1),
+            probe_engine(Engine::Sim, &RunConfig::new(vec![0])),
             Err(BootError::SimEngine)
         ));
     }

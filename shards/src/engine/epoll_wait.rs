@@ -13,8 +13,8 @@ use crate::counters::{Counter, count};
 
 /// Waits up to `timeout` for events, and appends as many as fit the capacity of `events`.
 ///
-/// May return early without an event: after a signal, and up to 1 ms before a longer timeout ends,
-/// because epoll counts in milliseconds.
+/// May return early without an event: after a signal, and because a timeout of 1 ms or more is
+/// rounded down to whole milliseconds.
 #[inline]
 pub(super) fn wait(epoll: &OwnedFd, events: &mut Vec<Event>, timeout: Option<Duration>) {
     // A wait of less than a millisecond needs a call with a finer resolution. The call after it

@@ -17,6 +17,7 @@
 
 use std::cell::Cell;
 use std::future::Future;
+use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -24,7 +25,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use glommio::TaskQueueHandle;
+use glommio::{GlommioError, TaskQueueHandle};
 
 use super::blocking::Blocking;
 use super::timers::Sleep;
@@ -144,7 +145,7 @@ impl Shard {
     }
 
     pub(crate) fn poll_began_nanos(&self) -> u64 {
-        self.inner.event_loop.watch.last_poll_end_nanos()
+        self.inner.event_loop.stall_detector.last_poll_end_nanos()
     }
 
     /// Wakes the task after the executor next polls for I/O.
@@ -173,7 +174,7 @@ impl Shard {
 
     /// Marks the current task poll as idle, so that it does not count as busy time.
     pub(crate) fn mark_idle_poll(&self) {
-        self.inner.event_loop.watch.mark_idle_poll();
+        self.inner.event_loop.stall_detector.mark_idle_poll();
     }
 
     pub(crate) fn free_list(&self) -> &Arc<RemoteFreeList> {
@@ -299,6 +300,15 @@ impl Drop for InFlight {
             let abandoned = &self.shard.inner.abandoned;
             abandoned.set(abandoned.get() + 1);
         }
+    }
+}
+
+/// Converts an error of glommio. Its own conversion loses the error number, by which callers tell a
+/// lack of descriptors from a damaged disk.
+fn to_io_error(error: GlommioError<()>) -> io::Error {
+    match error {
+        GlommioError::EnhancedIoError { source, .. } => source,
+        other => other.into(),
     }
 }
 

@@ -148,6 +148,21 @@ fn no_direct_io(dir: &Path) -> BootError {
     }
 }
 
+/// Creates an unnamed file for direct I/O on the file system of `dir`.
+pub(crate) fn unnamed_file(dir: &Path) -> io::Result<OwnedFd> {
+    let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::DIRECT;
+    let mode = Mode::RUSR | Mode::WUSR;
+    match rustix::fs::open(dir, flags | OFlags::TMPFILE, mode) {
+        Err(Errno::OPNOTSUPP | Errno::ISDIR) => {
+            let path = dir.join(format!("{PROBE_NAME}-{}", std::process::id()));
+            let file = rustix::fs::open(&path, flags | OFlags::CREATE | OFlags::EXCL, mode)?;
+            fs::remove_file(&path)?;
+            Ok(file)
+        }
+        opened => Ok(opened?),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -38,7 +38,8 @@ impl WakeSignal {
         self.eventfd.as_fd()
     }
 
-    /// Records that a task has been added to the shard's inbox. The caller must then wake the shard.
+    /// Records that a task has been added to the shard's inbox. The caller must then wake the
+    /// shard.
     pub(super) fn publish_work(&self) {
         // A plain store would hide the release of an earlier publisher from `take_work`.
         self.has_work.swap(true, Ordering::Release);

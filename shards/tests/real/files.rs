@@ -285,3 +285,18 @@ fn file_that_is_deleted_while_it_is_opened_is_opened_or_missing() {
         opened.unwrap();
     });
 }
+
+/// Storage tells a lack of descriptors from a damaged disk by the error number.
+#[test]
+fn errors_keep_their_number() {
+    with_dir(|path| async move {
+        let missing = File::open(&path.join("missing"), READ).await.unwrap_err();
+        assert_eq!(missing.raw_os_error(), Some(libc::ENOENT));
+
+        create(&path, "log").await.close().await;
+        let read_only = File::open(&path.join("log"), READ).await.unwrap();
+        let block = filled(4096, 1).freeze();
+        let rejected = read_only.write(IoClass::Wal, 0, &block).await.unwrap_err();
+        assert_eq!(rejected.raw_os_error(), Some(libc::EBADF));
+    });
+}

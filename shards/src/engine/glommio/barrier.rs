@@ -1,8 +1,9 @@
-//! Early registration for `membarrier`, which glommio's threads use to wake each other.
+//! Early registration for `membarrier`, which glommio calls before it parks.
 //!
-//! glommio registers when an executor first tries to park, which is rare with our parker. With several threads, the kernel
-//! then waits for an RCU grace period, which would stall the shard for 5 to 15 ms. Registering while single-threaded needs no wait, and the second
-//! registration is then free.
+//! Our parker does the sleeping, but glommio still takes its first steps towards parking when a
+//! burst of completions preempts it before any task has run. It would register then, and with
+//! several threads that waits for an RCU grace period, which stalls the shard for 5 to 15 ms.
+//! Registering while single-threaded needs no wait, and makes the second registration free.
 
 use std::ffi::c_long;
 

@@ -2,7 +2,8 @@
 //!
 //! When an executor opens its first file on a device, glommio does two things that need care:
 //!
-//! - It reads the device's limits from sysfs, and panics if they are missing.
+//! - It reads the device's limits from sysfs, and panics if they are missing or no descriptor is
+//!   free. So the devices of the data directories are prepared at startup.
 //! - It tries a polled read (`IORING_SETUP_IOPOLL`). If that succeeds, it busy-polls during every
 //!   later read and write, whatever the poll mode. Some kernels accept polled I/O for any device.
 
@@ -14,7 +15,8 @@ use std::path::Path;
 use glommio::io::OpenOptions;
 use rustix::fs::Dev;
 
-use super::parker::Parker;
+use super::parker::{Parker, StayAwake};
+use super::to_io_error;
 
 /// How glommio learns that a read or a write has completed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -23,6 +25,13 @@ pub(super) enum Completions {
     Reported,
     /// glommio may have to poll the device, so the shard must stay awake.
     MaybePolled,
+}
+
+impl Completions {
+    /// Returns the guard to hold during an operation, if one is needed.
+    pub(super) fn stay_awake_if_polled(self, parker: &Parker) -> Option<StayAwake<'_>> {
+        (self == Completions::MaybePolled).then(|| parker.stay_awake())
+    }
 }
 
 /// The devices on which a shard has opened files.
@@ -47,12 +56,25 @@ impl Devices {
         // Open the first file for writing only. glommio's polled read then fails, and it uses
         // interrupts for this device from now on. On a read-only file system, glommio decides.
         let _awake = parker.stay_awake();
-        let completions = match OpenOptions::new().write(true).dma_open(file).await {
-            Ok(_) => Completions::Reported,
-            Err(_) => Completions::MaybePolled,
+        let opened = OpenOptions::new().write(true).dma_open(file).await;
+        let completions = match opened.map_err(to_io_error) {
+            Ok(probed) => {
+                probed.close().await.map_err(to_io_error)?;
+                Completions::Reported
+            }
+            Err(error) if is_read_only(&error) => Completions::MaybePolled,
+            Err(error) => return Err(error),
         };
         Ok(*self.known.borrow_mut().entry(device).or_insert(completions))
     }
+}
+
+/// Returns whether `error` means that a file may not be written.
+fn is_read_only(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied
+    )
 }
 
 /// Checks that glommio can read the limits of `device` from the sysfs at `sysfs`.

@@ -38,7 +38,7 @@ const TASK_POLLS_MAX: u32 = 1024;
 pub(super) struct EventLoop {
     pub(super) parker: Parker,
     pub(super) timers: Rc<Timers>,
-    pub(super) watch: StallDetector,
+    pub(super) stall_detector: StallDetector,
     /// The tasks to wake after the next poll for I/O.
     after_io_poll: RefCell<Vec<Waker>>,
     /// The task polls since the last poll for I/O.
@@ -48,11 +48,11 @@ pub(super) struct EventLoop {
 }
 
 impl EventLoop {
-    pub(super) fn new(parker: Parker, watch: StallDetector) -> EventLoop {
+    pub(super) fn new(parker: Parker, stall_detector: StallDetector) -> EventLoop {
         EventLoop {
             parker,
             timers: Rc::default(),
-            watch,
+            stall_detector,
             after_io_poll: RefCell::default(),
             task_polls: Cell::new(0),
             driver: Cell::new(None),
@@ -67,7 +67,7 @@ impl EventLoop {
     /// Counts a task poll. Returns true if the task must not run now, and then wakes it after the
     /// next poll for I/O. That keeps tasks which wake each other from starving I/O and timers.
     #[inline]
-    pub(super) fn defer_if_due(&self, cx: &mut Context<'_>) -> bool {
+    pub(super) fn defer_if_poll_budget_spent(&self, cx: &mut Context<'_>) -> bool {
         if self.task_polls.get() == TASK_POLLS_MAX {
             self.wake_after_io(cx);
             return true;
@@ -84,13 +84,14 @@ impl EventLoop {
 
         poll_fn(|cx| {
             self.task_polls.set(0);
-            self.timers.fire(self.watch.begin_polling());
+            self.timers.fire(self.stall_detector.begin_polling());
             on_iteration();
             // Waking a task only queues it, so nothing else borrows the list meanwhile.
             for waker in self.after_io_poll.borrow_mut().drain(..) {
                 waker.wake();
             }
 
+            // Install the hook. glommio wakes a connecting channel once, in its next iteration.
             self.driver.set(Some(cx.waker().clone()));
             let polled = connecting.as_mut().poll(&mut Context::from_waker(&hook));
             assert!(polled.is_pending(), "the other end never connects");
@@ -110,12 +111,14 @@ impl EventLoop {
         let Some(driver) = self.driver.take() else {
             return;
         };
-        if self.after_io_poll.borrow().is_empty() {
-            self.parker
-                .park(&self.timers, || shard.yield_to_io_workers());
-        }
-        // Tasks that glommio has already queued run before the driver. Do not charge the sleep to them.
-        self.watch.begin_polling();
+        let has_yielded_tasks = !self.after_io_poll.borrow().is_empty();
+        self.parker.park(&self.timers, has_yielded_tasks, || {
+            shard.yield_to_io_workers()
+        });
+
+        // Tasks that glommio has already queued run before the driver. Do not charge the sleep
+        // to them.
+        self.stall_detector.begin_polling();
         driver.wake();
     }
 }

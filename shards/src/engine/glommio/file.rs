@@ -11,7 +11,7 @@ use bytes::Bytes;
 use glommio::io::{DmaFile, OpenOptions, ReadResult};
 
 use super::devices::Completions;
-use super::{Shard, parker};
+use super::{Shard, parker, to_io_error};
 use crate::buf::SharedBuf;
 use crate::buf::remote_free::{BufferOwner, Payload};
 use crate::engine::files::{Descriptor, check_full_write, read_all};
@@ -42,7 +42,12 @@ impl File {
     ) -> io::Result<File> {
         let mut options = OpenOptions::new();
         options.read(true).write(write).create_new(create_new);
-        let held = options.mode(FILE_MODE).buffered_open(path).await?;
+        let held = options
+            .mode(FILE_MODE)
+            .buffered_open(path)
+            .await
+            .map_err(to_io_error)?;
+        // This path is valid for as long as `held` is open, which is until the function returns.
         let stable_path = PathBuf::from(format!("/proc/self/fd/{}", held.as_raw_fd()));
 
         let device = rustix::fs::stat(&stable_path)?.st_dev;
@@ -54,8 +59,12 @@ impl File {
             .await?;
 
         let file = {
-            let _awake = (completions == Completions::MaybePolled).then(|| parker.stay_awake());
-            options.create_new(false).dma_open(&stable_path).await?
+            let _awake = completions.stay_awake_if_polled(parker);
+            options
+                .create_new(false)
+                .dma_open(&stable_path)
+                .await
+                .map_err(to_io_error)?
         };
         Ok(File {
             file: Rc::new(file),
@@ -67,7 +76,7 @@ impl File {
     /// Runs a read or a write.
     async fn transfer<T: 'static>(&self, operation: impl Future<Output = T> + 'static) -> T {
         let parker = &self.shard.inner.event_loop.parker;
-        let _awake = (self.completions == Completions::MaybePolled).then(|| parker.stay_awake());
+        let _awake = self.completions.stay_awake_if_polled(parker);
         self.shard.file_operation(operation).await
     }
 
@@ -80,13 +89,13 @@ impl File {
         let (file, source) = (Rc::clone(&self.file), buf.write_source());
         let write = async move { file.write_rc_at(source, pos).await };
         let written = self.transfer(write).await;
-        check_full_write(written?, pos, buf)
+        check_full_write(written.map_err(to_io_error)?, pos, buf)
     }
 
     pub(crate) async fn sync(&self) -> io::Result<()> {
         let file = Rc::clone(&self.file);
         let sync = async move { file.fdatasync().await };
-        Ok(self.shard.file_operation(sync).await?)
+        self.shard.file_operation(sync).await.map_err(to_io_error)
     }
 
     /// Writes and then syncs. glommio supports neither linked operations nor per-write flags.
@@ -108,7 +117,10 @@ impl File {
     async fn read_once(&self, pos: u64, len: usize) -> io::Result<Bytes> {
         let file = Rc::clone(&self.file);
         let read = async move { file.read_at_aligned(pos, len).await };
-        Ok(ReadBytes::share(self.transfer(read).await?))
+        self.transfer(read)
+            .await
+            .map(ReadBytes::share)
+            .map_err(to_io_error)
     }
 
     pub(crate) async fn close(self) {

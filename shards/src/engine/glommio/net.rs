@@ -20,7 +20,7 @@ use glommio::net::{TcpListener, TcpStream};
 use rustix::io::Errno;
 use rustix::net::{Shutdown, SocketFlags, sockopt};
 
-use super::{Shard, TaskHandle, parker};
+use super::{Shard, TaskHandle, parker, to_io_error};
 use crate::engine::sockets::{self, Descriptor};
 use crate::sync::Notify;
 use crate::task::{CatchPanic, TaskPanicked};
@@ -119,7 +119,7 @@ async fn accept_all(listener: Rc<TcpListener>, accepted: Rc<AcceptedQueue>) {
 }
 
 async fn accept_one(listener: Rc<TcpListener>) -> io::Result<Accepted> {
-    let accepted = listener.shared_accept().await?;
+    let accepted = listener.shared_accept().await.map_err(to_io_error)?;
     // glommio's accepted socket neither closes on drop nor exposes its descriptor until it is bound to an executor.
     let bound = accepted.bind_to_executor();
     // SAFETY: `bound` holds the descriptor open until the end of this function.
@@ -157,6 +157,7 @@ pub(crate) struct Stream {
 
 impl Stream {
     fn new(stream: TcpStream) -> Stream {
+        // glommio may start to wait for data at once.
         parker::note_request();
         Stream {
             stream: RefCell::new(stream),
@@ -165,7 +166,11 @@ impl Stream {
     }
 
     pub(crate) async fn connect(addr: SocketAddr) -> io::Result<Stream> {
-        let stream = Stream::new(parker::noting_requests(TcpStream::connect(addr)).await?);
+        let stream = Stream::new(
+            parker::noting_requests(TcpStream::connect(addr))
+                .await
+                .map_err(to_io_error)?,
+        );
         sockopt::set_tcp_nodelay(stream.descriptor().0, true)?;
         Ok(stream)
     }
@@ -193,9 +198,11 @@ impl Stream {
         bufs: &[impl Deref<Target = [u8]>],
     ) -> Poll<io::Result<usize>> {
         let sent = self.descriptor().send(bufs);
-        let first_piece = bufs.iter().find(|buf| !buf.is_empty());
-        let Some(piece) = first_piece.filter(|_| sent == Err(Errno::AGAIN)) else {
+        if sent != Err(Errno::AGAIN) {
             return Poll::Ready(Ok(sent?));
+        }
+        let Some(piece) = bufs.iter().find(|buf| !buf.is_empty()) else {
+            return Poll::Ready(Ok(0));
         };
 
         // glommio takes a peer's FIN for writability. Waiting for that would keep the shard busy.
@@ -225,6 +232,7 @@ impl Drop for Stream {
         // A pending io_uring poll keeps the socket alive after the descriptor is closed. Shut it down so that the peer
         // does not have to wait. This fails if the peer closed first.
         drop(self.shutdown());
+        // glommio cancels the waits that are pending.
         parker::note_request();
     }
 }

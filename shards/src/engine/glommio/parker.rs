@@ -34,8 +34,10 @@ use crate::engine::timers::Timers;
 use crate::engine::wake_signal::WakeSignal;
 use crate::engine::{epoll_wait, host};
 
-/// The calls of [`note_request`] whose entries glommio is certain to submit in one iteration. Each
-/// call stands for at most two entries.
+/// The requests that one iteration is certain to submit.
+///
+/// glommio submits at most one ring of entries per iteration and keeps the rest queued, so after a
+/// burst the shard must iterate again instead of sleeping. A noted request has at most two entries.
 const REQUESTS_PER_ITERATION: usize = RING_DEPTH / 2;
 
 /// The lateness that the kernel may add to a timeout. Its default of 50 µs is as long as our
@@ -132,11 +134,13 @@ impl Parker {
     }
 
     /// Returns when there may be work. Busy-polls first if the poll mode says so, and calls
-    /// `between_polls` meanwhile.
-    pub(super) fn park(&self, timers: &Timers, between_polls: impl Fn()) {
+    /// `between_polls` meanwhile. Returns at once if `has_yielded_tasks`.
+    pub(super) fn park(&self, timers: &Timers, has_yielded_tasks: bool, between_polls: impl Fn()) {
+        // glommio has just submitted one iteration's worth of its queue.
         let unsubmitted = QUEUED_REQUESTS.get().saturating_sub(REQUESTS_PER_ITERATION);
         QUEUED_REQUESTS.set(unsubmitted);
-        if IS_TASK_WOKEN.take() || unsubmitted > 0 || self.stay_awake.get() > 0 {
+        let has_ready_tasks = IS_TASK_WOKEN.take() || has_yielded_tasks;
+        if has_ready_tasks || unsubmitted > 0 || self.stay_awake.get() > 0 {
             return;
         }
 

@@ -63,6 +63,7 @@ impl ExecutorWithRings {
         ))
     }
 
+    /// Returns the descriptors of the executor's rings.
     pub(super) fn rings(&self) -> Vec<BorrowedFd<'_>> {
         let borrow = |descriptor: &RawFd| {
             // SAFETY: the executor keeps its rings open, and the result borrows it.

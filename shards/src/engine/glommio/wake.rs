@@ -288,7 +288,7 @@ impl<F: Future> Future for WithWaker<F> {
 
         let event_loop = &registration.tasks.event_loop;
         let cx = &mut Context::from_waker(&registration.waker);
-        if event_loop.defer_if_due(cx) {
+        if event_loop.defer_if_poll_budget_spent(cx) {
             return Poll::Pending;
         }
         let future = slot
@@ -297,7 +297,7 @@ impl<F: Future> Future for WithWaker<F> {
             .expect("a registered task has its future");
         let mut polled = Poll::Pending;
         event_loop
-            .watch
+            .stall_detector
             .watch(this.name, || polled = future.poll(cx));
         if polled.is_ready() {
             slot.set(None);
