@@ -72,6 +72,15 @@ pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError
     }
     let running =
         Server::start_embedded(config).map_err(|error| EmbeddedError::Start(error.to_string()))?;
+    // An embedded broker has no banner that would say this.
+    for skipped in running.skipped_engines() {
+        tracing::warn!(
+            engine = skipped.engine.name(),
+            reason = %skipped.reason,
+            remedy = skipped.reason.remedy(),
+            "preferred I/O engine not used"
+        );
+    }
     if let Some(admin) = &admin {
         admin.status().set_views(admin_views::views(&running));
         admin.status().set_serving(running.metrics());

@@ -29,7 +29,7 @@ pub(crate) fn run_checks(system: &System, inputs: &CheckInputs, probes: &Probes)
         kernel(system, inputs.engine),
         io_uring(inputs.engine, probes),
         clock(system),
-        locked(system, inputs),
+        locked(system, inputs, probes),
         files(system, inputs),
     ]
 }
@@ -67,12 +67,12 @@ fn io_uring(inputs: Option<Engine>, probes: &Probes) -> Finding {
         (Err(rejection), None) => Finding::advice(
             IO_URING,
             &*rejection.reason,
-            rejection.remedy,
+            &*rejection.remedy,
             FALLBACK_ENGINE_REASON,
         ),
         (Err(rejection), Some(_)) => {
             let reason = "the selected engine cannot start; without --engine the broker falls back to another one";
-            Finding::problem(IO_URING, &*rejection.reason, rejection.remedy, reason)
+            Finding::problem(IO_URING, &*rejection.reason, &*rejection.remedy, reason)
         }
     }
 }
@@ -107,7 +107,7 @@ fn clock(system: &System) -> Finding {
     Finding::advice(CLOCK, source, change, reason)
 }
 
-fn locked(system: &System, inputs: &CheckInputs) -> Finding {
+fn locked(system: &System, inputs: &CheckInputs, probes: &Probes) -> Finding {
     let Some((soft, hard)) = system.limit("Max locked memory") else {
         return Finding::not_readable(LOCKED, "/proc/self/limits");
     };
@@ -124,11 +124,16 @@ fn locked(system: &System, inputs: &CheckInputs) -> Finding {
     if soft.max(hard) >= needed {
         return Finding::ok(LOCKED, observed);
     }
-    if raises == Some(true) {
+    // In a user namespace the capability has no effect, which only the probe shows.
+    let failed_to_raise = probes
+        .io_uring
+        .as_ref()
+        .is_err_and(|error| error.lacks_locked_memory);
+    if raises == Some(true) && !failed_to_raise {
         return Finding::ok(LOCKED, format!("{observed}; this process may raise it"));
     }
     let change = format!(
-        "ulimit -l {} (systemd: LimitMEMLOCK=, container: --ulimit memlock=)",
+        "ulimit -l {} (systemd: LimitMEMLOCK={needed}, container: --ulimit memlock={needed})",
         needed >> 10
     );
     let reason = "io_uring rings and registered buffers count as locked memory";

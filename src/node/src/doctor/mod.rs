@@ -49,6 +49,7 @@ pub(crate) struct CheckInputs {
     poll: PollMode,
     /// The I/O engine, if one was selected explicitly.
     engine: Option<Engine>,
+    napi_busy_poll_us: Option<u32>,
     memory_bytes: u64,
     /// `max.connections`, if it was set explicitly.
     connections_max: Option<usize>,
@@ -62,7 +63,9 @@ pub(crate) struct CheckInputs {
 #[derive(Debug, Clone)]
 struct EngineUnavailable {
     reason: String,
-    remedy: &'static str,
+    remedy: String,
+    /// Whether the cause is the limit on locked memory.
+    lacks_locked_memory: bool,
 }
 
 /// Results of the checks that must attempt an operation instead of reading a file.
@@ -148,6 +151,7 @@ impl CheckInputs {
             is_pinned: config.is_pinned,
             poll: config.poll,
             engine: config.engine,
+            napi_busy_poll_us: config.napi_busy_poll_us,
             memory_bytes: config.memory_bytes,
             connections_max: connections_max.and_then(|(value, _)| value.trim().parse().ok()),
             listeners: access::listener_access(config),
@@ -182,15 +186,18 @@ pub(crate) fn nearest_existing_dir(dir: &Path) -> PathBuf {
 
 impl Probes {
     fn run(inputs: &CheckInputs) -> Self {
+        let mut run_config = shards::RunConfig::new(inputs.cpus.clone());
+        run_config.napi_busy_poll_us = inputs.napi_busy_poll_us;
+        run_config.probe_dirs.push(inputs.data_dir.clone());
+        run_config.probe_dirs.extend(inputs.wal_dir.clone());
+
         Self {
-            io_uring: shards::probe_engine(
-                inputs.engine.unwrap_or(Engine::DEFAULT),
-                inputs.cpus.len(),
-            )
-            .map_err(|error| EngineUnavailable {
-                reason: error.to_string(),
-                remedy: error.remedy(),
-            }),
+            io_uring: shards::probe_engine(inputs.engine.unwrap_or(Engine::DEFAULT), &run_config)
+                .map_err(|error| EngineUnavailable {
+                    reason: error.to_string(),
+                    remedy: error.remedy(),
+                    lacks_locked_memory: matches!(error, shards::BootError::LockedMemory { .. }),
+                }),
             direct_io: shards::probe_direct_io(&inputs.data_dir).ok(),
             wal_direct_io: inputs
                 .wal_dir

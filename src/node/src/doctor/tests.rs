@@ -122,6 +122,7 @@ impl FakeHost {
                 is_pinned: true,
                 poll: PollMode::Park,
                 engine: None,
+                napi_busy_poll_us: None,
                 memory_bytes: 4 << 30,
                 connections_max: None,
                 listeners: Vec::new(),
@@ -356,7 +357,8 @@ fn each_misconfiguration_fails_only_its_own_check() {
 fn unavailable() -> Result<(), EngineUnavailable> {
     Err(EngineUnavailable {
         reason: "io_uring is disabled".to_owned(),
-        remedy: "enable io_uring",
+        remedy: "enable io_uring".to_owned(),
+        lacks_locked_memory: false,
     })
 }
 

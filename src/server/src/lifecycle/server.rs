@@ -75,8 +75,13 @@ impl Server {
         let links = context.links.clone();
         let node_status = context.node_status();
         let main = move |me| Arc::clone(&context).run(me);
-        let running = tailwater_shards::run(run, main)
-            .map_err(|error| StartError::Engine(error.to_string()))?;
+        let running = tailwater_shards::run(run, main).map_err(|error| {
+            let mut message = error.to_string();
+            if error.is_engine_specific() {
+                message += &format!("; to enable the engine: {}", error.remedy());
+            }
+            StartError::Engine(message)
+        })?;
         match started.recv() {
             Ok(Ok(info)) => {
                 directories.keep();
