@@ -1,6 +1,6 @@
 //! Warnings that a measurement comes from an unoptimized build. They go to standard error, in every output format.
 //!
-//! Apache Kafka and older versions of Tailwater do not report their build, and get no warning.
+//! Apache Kafka does not report its build, and gets no warning.
 
 use std::time::Duration;
 

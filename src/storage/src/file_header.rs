@@ -63,9 +63,9 @@ impl FileKind {
             if version <= PRERELEASE_ROOT_VERSION_MAX {
                 return Err(format!(
                     "the data directory was written by a development build from before Tailwater \
-                     0.1.0 (file format {version}), which this version cannot read; use an empty \
-                     directory, and to keep the topics, serve them with that build and copy them \
-                     with `tailwater links`"
+                     0.1.0 (file format {version}), which this version cannot read. Use an empty \
+                     directory. To keep the topics, serve them with that build and copy them with \
+                     `tailwater links`"
                 ));
             }
             version_max = PRERELEASE_ROOT_VERSION_MAX + FEATURE_LEVEL_MAX;

@@ -247,7 +247,7 @@ def test_default_partitioners_merge_until_partitions_are_added(broker, service, 
         for table in sinks.tables:
             cli.run("sinks", "alter", table.name, flag)
 
-    # These tables have no proof at first, like those of earlier versions.
+    # These tables have no proof at first.
     sinks = Sinks(lake, partitions=3, **BY_TIMESTAMP)
     for n in range(3):
         produce(n)

@@ -87,7 +87,7 @@ impl AnalyticsArgs {
             return Ok(());
         }
         let actual = match client.cluster_id() {
-            // Earlier versions do not tell.
+            // Another kind of service answers at this URL.
             Err(AnalyticsError::Rejected { status: 404, .. }) => None,
             id => id?,
         };

@@ -119,11 +119,7 @@ pub(super) fn job_sections(
             jobs::export(service, JobKind::Transform)?,
             jobs::export(service, JobKind::View)?,
             jobs::export(service, JobKind::Cdc)?,
-            match jobs::export(service, JobKind::Pipeline) {
-                // The service has an earlier version.
-                Err(AnalyticsError::Rejected { status: 404, .. }) => None,
-                other => other?,
-            },
+            jobs::export(service, JobKind::Pipeline)?,
         ])
     });
     match sections {

@@ -40,8 +40,8 @@ pub(crate) struct NodeIdentity {
 /// The response of `/v1/latency`.
 #[derive(Deserialize)]
 pub(crate) struct Latencies {
-    /// Whether the broker is an optimized build. Older versions do not say.
-    pub(crate) optimized: Option<bool>,
+    /// Whether the broker is an optimized build.
+    pub(crate) optimized: bool,
     pub(crate) apis: Vec<ApiLatency>,
 }
 

@@ -89,7 +89,7 @@ async fn poll(api: &AdminApi) -> Result<Sample> {
     let latencies: Latencies = api.json(&path).await?;
     let percentiles = latencies.apis.iter().flat_map(|api| &api.percentiles);
     sample.latency_ns = percentiles.map(|at| at.upper_bound_ns).collect();
-    sample.is_unoptimized = latencies.optimized == Some(false);
+    sample.is_unoptimized = !latencies.optimized;
     Ok(sample)
 }
 

@@ -150,7 +150,7 @@ async fn broker_page(cx: &Context) -> Result<Page> {
             .map(|ratio| ("Error budget left", format::percent(ratio))),
     );
     let body = html! {
-        @if latencies.optimized == Some(false) { p.banner.warning { "This broker is an " (prose(UNOPTIMIZED)) "." } }
+        @if !latencies.optimized { p.banner.warning { "This broker is an " (prose(UNOPTIMIZED)) "." } }
         (stats(&summary))
         section.card {
             header { h2 { "Where " (api) " requests spend their time" } (segmented(location, "percentile", &PERCENTILES, PERCENTILES[percentile].0)) }

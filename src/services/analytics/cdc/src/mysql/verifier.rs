@@ -165,7 +165,7 @@ impl Verifier {
             match self.failures.get(name) {
                 _ if !tables.is_comparable(name) => {}
                 None if compared_ms(name).is_none() => status.warnings.push(format!(
-                    "an earlier version has captured {name} without a checksum, so writes with sql_log_bin=0 are not noticed until you run {}",
+                    "the job has no checksum of {name}, so writes with sql_log_bin=0 are not noticed until you run {}",
                     snapshot()
                 )),
                 None => {}

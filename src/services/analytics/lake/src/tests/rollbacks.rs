@@ -49,7 +49,7 @@ async fn fingerprints_are_stored_and_removed_apart_from_the_offsets() {
             advance(&mut writer, end).await.unwrap();
             let writer = table.open("orders").await.unwrap();
             assert_eq!(writer.fingerprints(), fingerprints, "{format:?}");
-            // Earlier versions take every entry for a partition.
+            // The fingerprints are not mistaken for offsets.
             let stored = table.committer("orders").await.unwrap().offsets();
             assert_eq!(stored, [(0, end)].into(), "{format:?}");
         }
