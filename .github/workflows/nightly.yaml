@@ -19,3 +19,5 @@ jobs:
     with:
       name: ${{ matrix.group }}
       command: .ci/nightly ${{ matrix.group }}
+      # These builds would push those of pull requests out of the repository's cache.
+      cached: false

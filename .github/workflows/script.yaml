@@ -6,6 +6,7 @@ on:
     inputs:
       name: {type: string, required: true, description: The name of the job's cache and logs.}
       command: {type: string, required: true}
+      cached: {type: boolean, default: true}
 
 permissions:
   contents: read
@@ -30,11 +31,13 @@ jobs:
       - id: toolchain
         run: echo "version=$(rustc --version | cut -d' ' -f2)" >>"$GITHUB_OUTPUT"
       # The cache is saved once for each lock file, because the third-party crates are what it can reuse.
-      - uses: actions/cache@v4
+      - if: inputs.cached
+        uses: actions/cache@v4
         with:
           path: |
             /usr/local/cargo/registry
             ~/.cache/tailwater/workspace
+            ~/.cache/tailwater/cargo-*
             ~/.cache/tailwater-clients
           key: ${{ inputs.name }}-${{ steps.toolchain.outputs.version }}-${{ hashFiles('Cargo.lock') }}
           restore-keys: ${{ inputs.name }}-${{ steps.toolchain.outputs.version }}-

@@ -176,7 +176,10 @@ fn pid_1_handles_sigterm_during_startup() {
     // Hold the directory lock, so that the broker stays in startup waiting for it.
     let lock = fs::File::open(dir.path().join("data/lock")).expect("a lock file");
     lock.lock().expect("locked");
-    let mut command = options.wrapped(&["unshare", "--pid", "--fork"], "127.0.0.1:0");
+    let mut command = options.wrapped(
+        &["unshare", "--map-root-user", "--pid", "--fork"],
+        "127.0.0.1:0",
+    );
     let mut runner = command
         .stdout(Stdio::null())
         .spawn()

@@ -266,7 +266,15 @@ fn rejects_file_system_without_direct_io() {
     let script =
         r#"mount -t ramfs ramfs "$0" && "$@"; status=$?; find "$0" -mindepth 1 >&2; exit $status"#;
     let ram_name = ram.to_str().expect("text");
-    let in_namespace = ["unshare", "-m", "sh", "-c", script, ram_name];
+    let in_namespace = [
+        "unshare",
+        "--map-root-user",
+        "-m",
+        "sh",
+        "-c",
+        script,
+        ram_name,
+    ];
     let on_ram = Options::new(&ram).wrapped(&in_namespace, "127.0.0.1:0");
     assert_startup_fails(dir.path(), on_ram, &[ram_name, "O_DIRECT"]);
     let wal_on_ram = Options::new(&data).flag("--wal-dir", ram_name);

@@ -207,7 +207,7 @@ def check_no_plaintext(deployment, node):
     assert not leaks, f"the marker is readable in {leaks}"
 
 
-@on_all_stores_and_engines(("file", "uring"))
+@on_all_stores_and_engines(("file", "glommio"))
 def test_encryption(deployment, engine):
     """No file or object has the marker of the records, a group or a user, after kills and compaction."""
     key_flags = deployment.key_flags = ["--encryption-key", deployment.generate_key("master.key")]
