@@ -71,7 +71,7 @@ fn completes_more_file_operations_than_fit_the_ring() {
 
 #[test]
 fn sleeps_without_interrupting_other_shards() {
-    // glommio panics if its own way to sleep cannot use `membarrier`, once it has registered for it.
+    // If glommio slept by itself, the failure of its `membarrier` would abort the process.
     on_shards(1, |_| async {
         let listener = Listener::bind(ANY_PORT).unwrap();
         let address = listener.local_addr().unwrap();
