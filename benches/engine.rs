@@ -161,9 +161,10 @@ fn cached_wal_batches(cpu: usize, len: usize, packed: bool) -> Vec<Duration> {
                     let mut buf = DmaBuf::zeroed(block);
                     buf[..len].fill(7);
                     let bytes = buf.freeze().bytes();
-                    kept.push_back(match packed {
-                        true => pack.put(&bytes[..len]).bytes,
-                        false => bytes,
+                    kept.push_back(if packed {
+                        pack.put(&bytes[..len]).bytes
+                    } else {
+                        bytes
                     });
                     if kept.len() > count {
                         kept.pop_front();
@@ -188,7 +189,8 @@ fn durable_writes(dir: &Path, cpu: usize, len: usize) -> Vec<Duration> {
     config.probe_dirs = vec![dir.to_owned()];
     let file_path = path.clone();
     let main = move |_| {
-        let (path, sender) = (file_path.clone(), sender.clone());
+        let path = file_path.clone();
+        let sender = sender.clone();
         async move {
             let create = OpenOptions {
                 create_new: true,
@@ -225,7 +227,8 @@ fn echo(cpu: usize, poll: PollMode) -> Vec<Duration> {
     config.poll = poll;
     let stops = stop.clone();
     let main = move |_| {
-        let (stop, sender) = (stops.clone(), sender.clone());
+        let stop = stops.clone();
+        let sender = sender.clone();
         async move {
             let listener = Listener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
             sender.send(listener.local_addr().unwrap()).unwrap();

@@ -67,7 +67,8 @@ fn measure(name: &str, cpus: &[usize], poll: PollMode, later: bool) {
     let mut config = RunConfig::new(cpus.to_vec());
     config.poll = poll;
     let main = move |id: ShardId| {
-        let (ends, sender) = (Arc::clone(&ends), sender.clone());
+        let ends = Arc::clone(&ends);
+        let sender = sender.clone();
         async move {
             let end = ends[usize::from(id.0)].lock().unwrap().take();
             let mesh = end.unwrap().attach();
@@ -150,7 +151,8 @@ async fn serve(mesh: Mesh<Request, u64>, later: bool) {
 }
 
 fn report(name: &str, mut measured: Measured) {
-    let (times, late) = (&mut measured.times, &mut measured.late);
+    let times = &mut measured.times;
+    let late = &mut measured.late;
     println!(
         "{name:<36} {:>7} {:>7} {:>9} {:>10} {:>10.3} {:>9} {:>9}",
         at(times, 0.5),

@@ -128,9 +128,10 @@ impl Server {
 
     fn listen_to(&mut self, index: usize) {
         let fd = Fd(self.streams[index].as_raw_fd());
-        let entry = match self.variant.receives_by_ring {
-            true => RecvMulti::new(fd, GROUP).build(),
-            false => PollAdd::new(fd, libc::POLLIN as u32).multi(true).build(),
+        let entry = if self.variant.receives_by_ring {
+            RecvMulti::new(fd, GROUP).build()
+        } else {
+            PollAdd::new(fd, libc::POLLIN as u32).multi(true).build()
         };
         self.push(&entry.user_data(index as u64));
     }
@@ -281,9 +282,10 @@ fn accept_all(listener: &TcpListener, by_ring: bool) -> Vec<std::os::fd::OwnedFd
     use std::os::fd::{FromRawFd, OwnedFd};
     let mut ring = ring();
     let fd = Fd(listener.as_raw_fd());
-    let entry = match by_ring {
-        true => AcceptMulti::new(fd).flags(libc::SOCK_CLOEXEC).build(),
-        false => PollAdd::new(fd, libc::POLLIN as u32).build(),
+    let entry = if by_ring {
+        AcceptMulti::new(fd).flags(libc::SOCK_CLOEXEC).build()
+    } else {
+        PollAdd::new(fd, libc::POLLIN as u32).build()
     };
     let mut accepted = Vec::new();
     let mut is_on = false;

@@ -46,9 +46,12 @@ pub(crate) fn compare() {
             ("  the same by MSG_RING", (true, true)),
         ];
         compare_variants(&variants, |(by_ring, counts_call)| {
-            let mut wake = || match by_ring {
-                true => message(&mut own, sleeper),
-                false => assert_eq!(rustix::io::write(&wake_fd, &1u64.to_ne_bytes()), Ok(8)),
+            let mut wake = || {
+                if by_ring {
+                    message(&mut own, sleeper)
+                } else {
+                    assert_eq!(rustix::io::write(&wake_fd, &1u64.to_ne_bytes()), Ok(8))
+                }
             };
             let times = (0..WAKES).map(|_| wake_once(&state, &mut wake, counts_call));
             let mut times: Vec<Duration> = times.collect();

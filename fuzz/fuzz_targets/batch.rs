@@ -18,7 +18,8 @@ const NOW_MS: i64 = 1_700_000_000_000;
 fn read(batch: &[u8], header: &BatchHeader) -> Result<(u32, u64), RecordError> {
     let mut workspace = Workspace::new();
     let mut stream = RecordStream::new(batch, header, &LIMITS, &mut workspace)?;
-    let (mut count, mut sum) = (0, 0_u64);
+    let mut count = 0;
+    let mut sum = 0_u64;
     let mut mix = |byte: u8| sum = (sum ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     while let Some(record) = stream.next()? {
         count += 1;

@@ -18,7 +18,8 @@ const FIXED_BYTES: usize = 16 << 10;
 const ROUND_TRIP_BYTES_MAX: usize = 4 << 10;
 
 fn samples() -> Vec<Vec<u8>> {
-    let (formed, mut seeds) = (Cluster::formed(), Vec::new());
+    let formed = Cluster::formed();
+    let mut seeds = Vec::new();
     for history in controller_samples::histories() {
         let mut leader = formed.leader.clone();
         for step in history {

@@ -326,7 +326,8 @@ fn mirrors() -> Vec<Step> {
 }
 
 fn quorum() -> Vec<Step> {
-    let (node_id, directory) = (4, Uuid::from_u128(1));
+    let node_id = 4;
+    let directory = Uuid::from_u128(1);
     vec![
         request(AllocateProducerIdsRequest),
         request(UpdateFeaturesRequest {

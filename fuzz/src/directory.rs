@@ -200,7 +200,8 @@ impl Start {
 
 /// Reads a log from start to end, stopping at the first error, and exercises its timestamp and epoch lookups.
 async fn read_all(log: &Log) {
-    let (mut at, end) = (log.log_start(), log.written_offset().0);
+    let mut at = log.log_start();
+    let end = log.written_offset().0;
     while at < end {
         let Ok(read) = log.read(at, end, 64 << 10, usize::MAX).await else {
             break;
@@ -373,7 +374,8 @@ impl Template {
     fn name(&self, kind: Kind, image: &Image) -> PathBuf {
         let names = self.names(kind);
         let pick = image.name;
-        let (generation, shard) = (1 + (pick & 1), pick >> 1 & 1);
+        let generation = 1 + (pick & 1);
+        let shard = pick >> 1 & 1;
         match kind {
             _ if pick == 0xff => "root".into(),
             Kind::Wal if pick >= 0x80 => {
@@ -441,7 +443,8 @@ fn start_twice(files: Files, known: &BTreeSet<Uuid>) {
         !*second.refused.borrow(),
         "second startup failed after the first passed"
     );
-    let (first, second) = (first.found.borrow(), second.found.borrow());
+    let first = first.found.borrow();
+    let second = second.found.borrow();
     for (tp, before) in first.iter() {
         let after = second.get(tp).expect("each log is opened");
         assert!(

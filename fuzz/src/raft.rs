@@ -238,7 +238,8 @@ pub fn record() -> Seeds {
         let read = |name| simulation.read_file(&Path::new(DATA).join(name));
         let log = read("log").expect("a member has a log");
         let snapshot = read("snapshot").unwrap_or_default();
-        let (log, mut snapshot) = (payloads(&log), payloads(&snapshot));
+        let log = payloads(&log);
+        let mut snapshot = payloads(&snapshot);
         snapshot.resize(2, &[]);
         let header = &log[0][..log[0].len() - HEADER_TRAILER_BYTES];
         let parts = [&[header], &snapshot[..], &log[HEADER_BLOCKS..]].concat();

@@ -13,7 +13,8 @@ pub fn rows() -> impl Iterator<Item = (ApiKey, i16)> {
 
 /// Returns the API and version given by the bytes, mapping unsupported values to supported ones.
 pub fn row(key: [u8; 2], version: [u8; 2]) -> (ApiKey, i16) {
-    let (key, version) = (i16::from_be_bytes(key), i16::from_be_bytes(version));
+    let key = i16::from_be_bytes(key);
+    let version = i16::from_be_bytes(version);
     let api = ApiKey::from_key(key).unwrap_or_else(|| {
         let index = usize::from(key.unsigned_abs()) % ApiKey::ALL.len();
         ApiKey::ALL[index]

@@ -246,7 +246,9 @@ pub(crate) fn run() -> Result<()> {
 fn run_group(mut args: RunArgs) -> Result<()> {
     let group = args.group.context("expected a group of scenarios")?;
     if args.quick {
-        (args.rounds, args.size_percent, args.warm_up_seconds) = (Some(1), 10, 0);
+        args.rounds = Some(1);
+        args.size_percent = 10;
+        args.warm_up_seconds = 0;
     }
     let usable = machine::usable_cpus()?;
     let client_cpus = client_cpus(&args.client_cpus, &usable);

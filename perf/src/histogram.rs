@@ -152,7 +152,8 @@ mod tests {
 
     #[test]
     fn percentiles_of_merged_histograms_are_those_of_the_union() {
-        let (few_slow, many_fast) = (some(1, 200), some(2, 20_000));
+        let few_slow = some(1, 200);
+        let many_fast = some(2, 20_000);
         let mut merged = times(&few_slow);
         merged.merge(&times(&many_fast));
         let mut union = [few_slow, many_fast].concat();
@@ -160,7 +161,8 @@ mod tests {
         union.sort_unstable();
         for (name, part) in QUANTILES {
             let at = ((union.len() as f64 * part).ceil() as usize).max(1) - 1;
-            let (exact, reported) = (union[at] as f64, merged.ns(part) as f64);
+            let exact = union[at] as f64;
+            let reported = merged.ns(part) as f64;
             assert!(
                 (reported / exact - 1.0).abs() < 0.002,
                 "{name}: got {reported}, expected {exact}"

@@ -97,7 +97,8 @@ struct Runner {
 impl Runner {
     /// Takes one measurement and saves its result or its error. Fails only if the run cannot continue.
     fn record(&mut self, scenario: &Scenario, system: System, round: usize) -> Result<()> {
-        let (id, seconds) = (scenario.id.clone(), self.began.elapsed().as_secs());
+        let id = scenario.id.clone();
+        let seconds = self.began.elapsed().as_secs();
         eprintln!(
             "[{seconds} s, round {}/{}] {id}: {}",
             round + 1,

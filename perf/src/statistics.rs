@@ -131,12 +131,12 @@ mod tests {
                 .map(|_| centre * (0.9 + (noise.next() % 2000) as f64 / 10_000.0))
                 .collect()
         };
-        let (few_a, few_b) = (some(150.0, 6), some(100.0, 6));
-        let (many_a, many_b) = (some(150.0, 60), some(100.0, 60));
-        let (few, many) = (
-            ratio(&few_a, &few_b).unwrap(),
-            ratio(&many_a, &many_b).unwrap(),
-        );
+        let few_a = some(150.0, 6);
+        let few_b = some(100.0, 6);
+        let many_a = some(150.0, 60);
+        let many_b = some(100.0, 60);
+        let few = ratio(&few_a, &few_b).unwrap();
+        let many = ratio(&many_a, &many_b).unwrap();
         assert!(many.low <= 1.5 && 1.5 <= many.high, "{many:?}");
         assert!(
             many.high - many.low < few.high - few.low,

@@ -61,7 +61,8 @@ pub(crate) struct MetricKey {
 
 impl MetricKey {
     pub(crate) fn new(id: &str, system: System, metric: &str) -> Self {
-        let (id, metric) = (id.to_owned(), metric.to_owned());
+        let id = id.to_owned();
+        let metric = metric.to_owned();
         Self { id, system, metric }
     }
 }
@@ -115,7 +116,9 @@ impl ResultStore {
     pub(crate) fn put(&mut self, result: Measurement) -> Result<()> {
         let draft = self.dir.join("draft.json");
         fs::write(&draft, serde_json::to_string_pretty(&result)?)?;
-        let (id, system, round) = (result.id, result.system, result.round);
+        let id = result.id;
+        let system = result.system;
+        let round = result.round;
         let name = format!("rows/{}.{system:?}.{round}.json", id.replace('/', "."));
         self.outcomes.insert((id, system, round), result.outcome);
         Ok(fs::rename(draft, self.dir.join(name))?)

@@ -87,7 +87,8 @@ impl DmaBuf {
         len: usize,
         pieces: impl IntoIterator<Item = &'a [u8]>,
     ) -> DmaBuf {
-        let (mut builder, mut copied) = (DmaBufBuilder::new(len), 0);
+        let mut builder = DmaBufBuilder::new(len);
+        let mut copied = 0;
         for piece in pieces {
             for step in piece.chunks(COPY_STEP_BYTES) {
                 if copied >= COPY_STEP_BYTES {

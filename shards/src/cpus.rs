@@ -11,9 +11,10 @@ pub use tailwater_shards_api::usable_cpus;
 
 /// Pins the calling thread to `cpu`.
 pub(crate) fn pin(cpu: usize) -> io::Result<()> {
-    match core_affinity::set_for_current(core_affinity::CoreId { id: cpu }) {
-        true => Ok(()),
-        false => Err(io::Error::last_os_error()),
+    if core_affinity::set_for_current(core_affinity::CoreId { id: cpu }) {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
     }
 }
 

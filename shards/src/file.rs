@@ -159,9 +159,10 @@ impl File {
     /// durable until synced.
     pub async fn write(&self, class: IoClass, pos: u64, buf: &SharedBuf) -> io::Result<()> {
         assert_aligned(pos, buf.len());
-        match self.context.io.must_split(self.volume, class, buf.len()) {
-            true => Box::pin(self.write_in_pieces(class, pos, buf)).await,
-            false => self.write_at_once(class, pos, buf).await,
+        if self.context.io.must_split(self.volume, class, buf.len()) {
+            Box::pin(self.write_in_pieces(class, pos, buf)).await
+        } else {
+            self.write_at_once(class, pos, buf).await
         }
     }
 

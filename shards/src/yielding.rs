@@ -72,7 +72,8 @@ pub trait YieldingIterator: Iterator + Sized {
         self,
         children: impl Fn(&Self::Item) -> usize,
     ) -> C {
-        let (mut all, mut budget) = (C::default(), YieldBudget::default());
+        let mut all = C::default();
+        let mut budget = YieldBudget::default();
         for item in self {
             let units = 1 + children(&item);
             all.extend([item]);
@@ -86,12 +87,14 @@ pub trait YieldingIterator: Iterator + Sized {
         self,
         mut predicate: impl FnMut(&Self::Item) -> bool,
     ) -> (Vec<Self::Item>, Vec<Self::Item>) {
-        let (mut matching, mut others) = (Vec::new(), Vec::new());
+        let mut matching = Vec::new();
+        let mut others = Vec::new();
         let mut budget = YieldBudget::default();
         for item in self {
-            match predicate(&item) {
-                true => matching.push(item),
-                false => others.push(item),
+            if predicate(&item) {
+                matching.push(item)
+            } else {
+                others.push(item)
             }
             budget.spend(1).await;
         }

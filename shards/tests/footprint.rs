@@ -51,7 +51,8 @@ fn packed(len: usize) -> (usize, usize) {
     let before = resident();
     let mut pack = Arena::new(64 << 10);
     let mut chunks: VecDeque<Vec<(Bytes, Vec<u8>)>> = VecDeque::new();
-    let (mut parts, mut kept) = (0, 0);
+    let mut parts = 0;
+    let mut kept = 0;
     while parts * len < 3 * TOTAL {
         let written = DmaBuf::zeroed(len.next_multiple_of(4096)).freeze();
         let part = pack.put(&written[..len]);
@@ -63,7 +64,8 @@ fn packed(len: usize) -> (usize, usize) {
         }
         let open = chunks.back_mut().unwrap();
         open.push((part.bytes, vec![1; INTERLEAVED_BYTES]));
-        (parts, kept) = (parts + 1, kept + 1);
+        parts = parts + 1;
+        kept = kept + 1;
     }
     let used = resident() - before;
     // Add each entry's `Bytes` owner and its slot in the vector, which may be half empty.
@@ -91,7 +93,8 @@ fn one_case() {
         return;
     };
     let (how, len) = case.split_once(' ').unwrap();
-    let (how, len): (String, usize) = (how.to_owned(), len.parse().unwrap());
+    let how: String = how.to_owned();
+    let len: usize = len.parse().unwrap();
     let cpus = usable_cpus().unwrap();
     let running = run(RunConfig::new(cpus[..1].to_vec()), move |_| {
         let how = how.clone();

@@ -74,17 +74,16 @@ pub(super) fn groups(root: &Command) -> impl Iterator<Item = (&'static str, Vec<
 
 /// Replaces the list of commands in the help of `root`.
 pub(super) fn with_groups(root: Command) -> Command {
-    let (header, literal) = (
-        root.get_styles().get_header(),
-        root.get_styles().get_literal(),
-    );
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
     let names = root.get_subcommands().map(Command::get_name);
     let width = names.map(str::len).max().unwrap_or(0);
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (heading, commands) in groups(&root) {
         template += &format!("\n{header}{heading}:{header:#}\n");
         for command in commands {
-            let (name, about) = (command.get_name(), command.get_about().unwrap_or_default());
+            let name = command.get_name();
+            let about = command.get_about().unwrap_or_default();
             template += &format!("  {literal}{name:width$}{literal:#}  {about}\n");
         }
     }

@@ -67,9 +67,10 @@ fn command() -> Command {
         .about("A Kafka-compatible broker with predictable tail latency")
         .version(version())
         .arg(no_color)
-        .color(match is_color_allowed() {
-            true => ColorChoice::Auto,
-            false => ColorChoice::Never,
+        .color(if is_color_allowed() {
+            ColorChoice::Auto
+        } else {
+            ColorChoice::Never
         })
         .subcommand_required(true)
         .arg_required_else_help(true);

@@ -43,9 +43,10 @@ impl Playground {
     /// Chooses an unused directory name, preferably on disk in `/var/tmp`. Broker startup creates the directory.
     pub(crate) fn new() -> Self {
         let on_disk = Path::new("/var/tmp");
-        let parent = match on_disk.is_dir() {
-            true => on_disk.to_owned(),
-            false => std::env::temp_dir(),
+        let parent = if on_disk.is_dir() {
+            on_disk.to_owned()
+        } else {
+            std::env::temp_dir()
         };
         remove_stale_directories(&parent);
         Self(parent.join(format!("{PREFIX}{}", std::process::id())))

@@ -122,24 +122,24 @@ fn configure(
         let text = at.map_or_else(|| default.to_owned(), |at| line.flags.remove(at).1);
         let address = parse_listen_address(&text)
             .map_err(|reason| format!("--{name} is `{text}`: {reason}"))?;
-        match address.ip().is_loopback() && (1..=u16::MAX - 2 * count).contains(&address.port()) {
-            true => Ok(address),
-            false => Err(format!(
+        if address.ip().is_loopback() && (1..=u16::MAX - 2 * count).contains(&address.port()) {
+            Ok(address)
+        } else {
+            Err(format!(
                 "--{name} is `{text}`: --nodes needs a loopback address with a fixed port"
-            )),
+            ))
         }
     };
-    let (listen, admin) = (
-        take_address("listen", "127.0.0.1:9092")?,
-        take_address("admin", ADMIN_DEFAULT)?,
-    );
+    let listen = take_address("listen", "127.0.0.1:9092")?;
+    let admin = take_address("admin", ADMIN_DEFAULT)?;
     let after = |base: SocketAddr, ports: u16| SocketAddr::new(base.ip(), base.port() + ports);
     let voters = (1..=count).map(|id| format!("{id}@{}", after(listen, 2 * id - 1)));
     let voters = voters.collect::<Vec<_>>().join(",");
     let program = std::env::current_exe().map_err(to_message)?;
     let cpus = usable_cpus().into_iter().cycle();
     let node = |(id, cpu): (u16, usize)| {
-        let (clients, admin) = (after(listen, 2 * (id - 1)), after(admin, id - 1));
+        let clients = after(listen, 2 * (id - 1));
+        let admin = after(admin, id - 1);
         let dir = playground.dir().join(format!("node-{id}"));
         let defaults = [
             ("node-id", id.to_string()),
@@ -148,9 +148,10 @@ fn configure(
             ("listen", clients.to_string()),
             ("admin", admin.to_string()),
             ("data-dir", dir.display().to_string()),
-            match is_pinned {
-                true => ("cpus", cpu.to_string()),
-                false => ("shards", "1".to_owned()),
+            if is_pinned {
+                ("cpus", cpu.to_string())
+            } else {
+                ("shards", "1".to_owned())
             },
             ("memory", "256MiB".to_owned()),
             ("wal-size", "64MiB".to_owned()),
@@ -241,7 +242,8 @@ fn banner(nodes: &[Node], service_urls: &[(String, String)]) -> String {
             log,
             ..
         } = node;
-        let (pid, log) = (node.pid(), log.display());
+        let pid = node.pid();
+        let log = log.display();
         let _ = writeln!(
             text,
             "  node {id}    PID {pid}, clients {clients}, admin http://{admin}, log {log}"
@@ -250,7 +252,8 @@ fn banner(nodes: &[Node], service_urls: &[(String, String)]) -> String {
     text += &service_lines(service_urls);
     text += &build_line();
     let bootstrap: Vec<String> = nodes.iter().map(|node| node.clients.to_string()).collect();
-    let (bootstrap, own) = (bootstrap.join(","), std::process::id());
+    let bootstrap = bootstrap.join(",");
+    let own = std::process::id();
     let first = nodes.first().map_or(0, Node::pid);
     text + &format!(
         "

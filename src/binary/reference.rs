@@ -43,7 +43,8 @@ fn pages() -> [(&'static str, String); 2] {
     root.build();
     let flags_of = |name| arguments(root.find_subcommand(name).expect("the command exists"));
     // `info` has only the flags that all client commands share.
-    let (common, broker) = (flags_of("info"), flags_of("serve"));
+    let common = flags_of("info");
+    let broker = flags_of("serve");
     let mut commands = format!("# Commands\n\n{GENERATED}\n\n| Purpose | Commands |\n|---|---|\n");
     let mut sections = String::new();
     for (heading, group) in help::groups(&root) {
@@ -53,9 +54,10 @@ fn pages() -> [(&'static str, String); 2] {
         commands += &format!("| {heading} | {} |\n", Vec::from_iter(links).join(", "));
         sections += &format!("\n## {heading}\n");
         for command in group {
-            sections += &match WITH_BROKER_FLAGS.contains(&command.get_name()) {
-                true => section(command, &root, ("flags.md", &broker)),
-                false => section(command, &root, ("#common-flags", &common)),
+            sections += &if WITH_BROKER_FLAGS.contains(&command.get_name()) {
+                section(command, &root, ("flags.md", &broker))
+            } else {
+                section(command, &root, ("#common-flags", &common))
             };
         }
     }
@@ -200,13 +202,16 @@ fn sentence(help: &str) -> String {
 /// Escapes what Markdown would interpret outside code spans. That includes `--`, which would become a dash.
 fn escape(help: &str) -> String {
     let parts = help.split('`').zip([false, true].into_iter().cycle());
-    let parts = parts.map(|(part, is_code)| match is_code {
-        true => part.to_owned(),
-        false => ["\\", "*", "<", "[", "~", "$", "__", "--"]
-            .iter()
-            .fold(part.to_owned(), |text, special| {
-                text.replace(special, &format!("\\{special}"))
-            }),
+    let parts = parts.map(|(part, is_code)| {
+        if is_code {
+            part.to_owned()
+        } else {
+            ["\\", "*", "<", "[", "~", "$", "__", "--"]
+                .iter()
+                .fold(part.to_owned(), |text, special| {
+                    text.replace(special, &format!("\\{special}"))
+                })
+        }
     });
     Vec::from_iter(parts).join("`")
 }

@@ -90,10 +90,8 @@ pub(super) fn parse() -> ArgMatches {
 pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
     let (name, own) = matches.subcommand().expect("clap requires a subcommand");
     if let ("cluster", Some(("recover", own))) = (name, own.subcommand()) {
-        let (recover, confirmation) = (
-            Recover::from_arg_matches(own)?,
-            Confirmation::from_arg_matches(own)?,
-        );
+        let recover = Recover::from_arg_matches(own)?;
+        let confirmation = Confirmation::from_arg_matches(own)?;
         return Ok(cli::finish(recover.run(|steps| confirmation.confirm(steps))).into());
     }
     let line = || CommandLine::of(own, service_keys());

@@ -310,12 +310,15 @@ fn oversized_metadata_is_rejected() {
     );
     let broker = setup.start_with_sasl("pw");
     let mut stream = authenticate(&broker);
-    let (one, long) = (1_i32.to_be_bytes(), string(&"n".repeat(32_000)));
+    let one = 1_i32.to_be_bytes();
+    let long = string(&"n".repeat(32_000));
     let token = create_token(&mut stream, 100, 32_000);
-    let (principal, host) = (string("User:a"), string("*"));
+    let principal = string("User:a");
+    let host = string("*");
     let acl: [&[u8]; 7] = [&one, &[2], &long, &[3], &principal, &host, &[3, 3]];
     let acl = raw::i16_at(&call(&mut stream, 30, 1, &acl), 12);
-    let (user, key) = (string("user"), string("producer_byte_rate"));
+    let user = string("user");
+    let key = string("producer_byte_rate");
     let rate = 1_f64.to_be_bytes();
     let quota: [&[u8]; 8] = [&one, &one, &user, &long, &one, &key, &rate, &[0, 0]];
     let quota = raw::i16_at(&call(&mut stream, 49, 0, &quota), 12);

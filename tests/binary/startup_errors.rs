@@ -143,7 +143,8 @@ fn rejects_missing_wal() {
         "a value that was not checkpointed",
     );
     broker.kill();
-    let (wal, aside) = (used.data.join("wal"), used.dir.path().join("aside"));
+    let wal = used.data.join("wal");
+    let aside = used.dir.path().join("aside");
     fs::rename(&wal, &aside).expect("moved");
     used.assert_startup_fails(&used.options(), &["wal", "missing"]);
     fs::create_dir(&wal).expect("made");
@@ -260,7 +261,8 @@ fn rejects_address_in_use() {
 #[test]
 fn rejects_file_system_without_direct_io() {
     let dir = scratch();
-    let (data, ram) = (dir.path().join("data"), dir.path().join("ram"));
+    let data = dir.path().join("data");
+    let ram = dir.path().join("ram");
     fs::create_dir(&ram).expect("made");
     // The mount disappears with its namespace, so the script lists its contents before exiting.
     let script =

@@ -42,7 +42,8 @@ fn main() {
     let run = |name: &str, engine: Engine, case: &dyn Fn()| {
         if filters.is_empty() || filters.iter().any(|filter| name.contains(*filter)) {
             println!("test {name} ...");
-            let (before, began) = (process::Resources::now(engine), Instant::now());
+            let before = process::Resources::now(engine);
+            let began = Instant::now();
             case();
             before.wait_until_restored();
             println!("ok, {:.1?}", began.elapsed());

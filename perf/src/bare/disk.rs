@@ -20,7 +20,8 @@ pub(super) fn measure(
 ) -> anyhow::Result<LatencyHistogram> {
     let (sender, receiver) = channel();
     let main = move |_| {
-        let (path, sender) = (path.clone(), sender.clone());
+        let path = path.clone();
+        let sender = sender.clone();
         async move { write(&path, duration_ns, &sender).await }
     };
     shards::run(super::config(vec![cpu], poll), main)?.join()?;
@@ -45,7 +46,8 @@ async fn writes(path: &Path, duration_ns: u64) -> std::io::Result<LatencyHistogr
     let file = File::open(path, options).await?;
     let file_bytes = file.size().await?;
     let block = DmaBuf::zeroed(BLOCK_BYTES).freeze();
-    let (mut times, mut index) = (LatencyHistogram::default(), 0);
+    let mut times = LatencyHistogram::default();
+    let mut index = 0;
     let end_ns = clock::now_ns() + duration_ns;
     while index <= WARM_UP || clock::now_ns() < end_ns {
         let position = (index * BLOCK_BYTES) as u64 % file_bytes;

@@ -26,7 +26,8 @@ pub(super) fn measure(cpus: [usize; 2], duration_ns: u64) -> anyhow::Result<Late
     let (sender, receiver) = channel();
     let config = super::config(cpus.to_vec(), PollMode::Spin);
     let main = move |id: ShardId| {
-        let (ends, sender) = (Arc::clone(&ends), sender.clone());
+        let ends = Arc::clone(&ends);
+        let sender = sender.clone();
         async move {
             let end = &ends[usize::from(id.0)];
             let end = end.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -50,7 +51,9 @@ async fn send_request(
     sender: &Sender<LatencyHistogram>,
 ) {
     let to = ShardId(1);
-    let (mut times, mut calls, mut end_ns) = (LatencyHistogram::default(), 0_usize, u64::MAX);
+    let mut times = LatencyHistogram::default();
+    let mut calls = 0_usize;
+    let mut end_ns = u64::MAX;
     loop {
         let began_ns = clock::now_ns();
         if began_ns >= end_ns {

@@ -84,7 +84,8 @@ impl ControlClient {
         block_on(self.client.create_topic(&new, false))?;
         // The `discard` sink does not support ListOffsets, and accepts records immediately.
         let tells = self.supports_api(LIST_OFFSETS)?;
-        let (name, partitions) = (topic.name, topic.partitions);
+        let name = topic.name;
+        let partitions = topic.partitions;
         // Kafka advertises leaders before they are ready to serve.
         wait_until("the topic is available", || {
             Ok(self.leaders(name)? >= partitions

@@ -57,7 +57,8 @@ impl ProbeState {
 
     /// Keeps writing to all partitions, and measures the gaps between acknowledgements from now on.
     pub(super) fn begin_continuous(&mut self, now_ns: u64) {
-        (self.is_continuous, self.longest_gap_ns) = (true, 0);
+        self.is_continuous = true;
+        self.longest_gap_ns = 0;
         for partition in &mut self.partitions {
             partition.acknowledged_ns = now_ns;
         }

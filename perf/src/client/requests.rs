@@ -74,7 +74,8 @@ impl BrokerClient {
 
     /// Sends an encoded request, including its length prefix.
     pub(crate) fn send_frame(&mut self, mut frame: &[u8]) -> Result<()> {
-        let (mut connection, began) = (self.take_connection()?, Instant::now());
+        let mut connection = self.take_connection()?;
+        let began = Instant::now();
         while !frame.is_empty() {
             match connection.write(frame)? {
                 0 => self.wait(&connection, PollFlags::OUT, began)?,
@@ -87,7 +88,8 @@ impl BrokerClient {
 
     /// Waits for the next response and returns it, starting with the correlation ID.
     pub(crate) fn receive_frame(&mut self) -> Result<Bytes> {
-        let (mut connection, began) = (self.take_connection()?, Instant::now());
+        let mut connection = self.take_connection()?;
+        let began = Instant::now();
         loop {
             if let Some(frame) = connection.take().map(Bytes::copy_from_slice) {
                 self.connection = Some(connection);

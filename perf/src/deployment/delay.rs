@@ -58,10 +58,12 @@ pub(super) fn distant(target: SocketAddr) -> Result<SocketAddr> {
 }
 
 fn forward(mut from: &TcpStream, to: Arc<TcpStream>) {
-    let (queue, mut buffer) = (DelayQueue::start(), vec![0; 64 << 10]);
+    let queue = DelayQueue::start();
+    let mut buffer = vec![0; 64 << 10];
     _ = to.set_nodelay(true);
     while let Ok(count @ 1..) = from.read(&mut buffer) {
-        let (bytes, to) = (buffer[..count].to_vec(), Arc::clone(&to));
+        let bytes = buffer[..count].to_vec();
+        let to = Arc::clone(&to);
         queue.push(ONE_WAY, move || _ = (&*to).write_all(&bytes));
     }
     queue.push(ONE_WAY, move || _ = to.shutdown(Shutdown::Both));

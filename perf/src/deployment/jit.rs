@@ -16,7 +16,8 @@ pub(crate) struct JitCompilers {
 impl JitCompilers {
     /// Unpins the compiler threads of these processes.
     pub(crate) fn unpin(pids: impl Iterator<Item = u32>) -> Result<Self> {
-        let (all_cpus, mut threads) = (sched_getaffinity(None)?, Vec::new());
+        let all_cpus = sched_getaffinity(None)?;
+        let mut threads = Vec::new();
         for pid in pids {
             for task in fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
                 // A thread can exit at any time.

@@ -85,7 +85,8 @@ impl Deployment {
     /// Starts empty servers and waits until they respond.
     pub(crate) fn start(testbed: &Arc<Testbed>, system: System, setup: &Setup) -> Result<Self> {
         let settings = &testbed.settings;
-        let (broker, client) = (settings.broker_cpus.clone(), settings.client_cpus.clone());
+        let broker = settings.broker_cpus.clone();
+        let client = settings.client_cpus.clone();
         let all = machine::usable_cpus()?;
         let (cpus, client_cpus) = match setup.placement {
             Placement::Separate => (broker, client),
@@ -130,12 +131,13 @@ impl Deployment {
         }
         let members = (1..=setup.nodes).map(|id| Ok((id, Listeners::pick()?)));
         let members = members.collect::<Result<Vec<_>>>()?;
-        let voters = members
-            .iter()
-            .map(|(id, it)| match setup.is_in_cloud && setup.nodes > 1 {
-                true => Ok(format!("{id}@{}", delay::distant(it.quorum)?)),
-                false => Ok(format!("{id}@{}", it.quorum)),
-            });
+        let voters = members.iter().map(|(id, it)| {
+            if setup.is_in_cloud && setup.nodes > 1 {
+                Ok(format!("{id}@{}", delay::distant(it.quorum)?))
+            } else {
+                Ok(format!("{id}@{}", it.quorum))
+            }
+        });
         let voters = voters.collect::<Result<Vec<_>>>()?.join(",");
         for (id, listeners) in members {
             let plan = NodePlan {

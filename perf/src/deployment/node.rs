@@ -139,7 +139,8 @@ impl NodePlan<'_> {
     }
 
     fn kafka(&self) -> Result<Command> {
-        let (clients, quorum) = (self.client_listeners(), self.listeners.quorum);
+        let clients = self.client_listeners();
+        let quorum = self.listeners.quorum;
         let mut own = vec![
             format!("node.id={}", self.id),
             format!("controller.quorum.voters={}", self.voters),

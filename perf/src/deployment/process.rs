@@ -39,7 +39,8 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
     let output = command
         .output()
         .with_context(|| format!("cannot run {command:?}"))?;
-    let (status, errors) = (output.status, String::from_utf8_lossy(&output.stderr));
+    let status = output.status;
+    let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(
         status.success(),
         "{command:?} failed with {status}: {}",
@@ -108,7 +109,8 @@ impl Process {
         self.signal(signal)?;
         let child = self.child.as_mut().expect("it received the signal");
         wait_until("the process exits", || Ok(child.try_wait()?.is_some()))?;
-        let (status, log) = (child.wait()?, self.log.display());
+        let status = child.wait()?;
+        let log = self.log.display();
         self.child = None;
         // A JVM exits with 128 plus the signal's number.
         ensure!(

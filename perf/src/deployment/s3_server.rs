@@ -41,7 +41,9 @@ impl S3Server {
             {"name": "anonymous", "actions": actions},
         ]});
         fs::write(dir.path().join("s3.json"), config.to_string())?;
-        let (addr, filer, catalog) = (free_addr()?, free_addr()?, free_addr()?);
+        let addr = free_addr()?;
+        let filer = free_addr()?;
+        let catalog = free_addr()?;
         let mut weed = command(script("peers/seaweedfs"), &testbed.settings.client_cpus);
         weed.current_dir(&dir)
             .arg(format!("-s3.port.iceberg={}", catalog.port()));
@@ -132,7 +134,8 @@ pub(crate) fn start_proxy(server: SocketAddr, delay: Duration) -> Result<SocketA
     let addr = listener.local_addr()?;
     thread::spawn(move || -> io::Result<()> {
         loop {
-            let (client, upstream) = (listener.accept()?.0, TcpStream::connect(server)?);
+            let client = listener.accept()?.0;
+            let upstream = TcpStream::connect(server)?;
             // Without pipelining, the client's first bytes after a response begin a new request.
             let is_new_request = Arc::new(AtomicBool::new(true));
             let has_responded = Arc::clone(&is_new_request);
@@ -155,7 +158,8 @@ fn forward(
     to: &TcpStream,
     before_write: impl Fn() + Send + 'static,
 ) -> io::Result<()> {
-    let (mut from, mut to) = (from.try_clone()?, to.try_clone()?);
+    let mut from = from.try_clone()?;
+    let mut to = to.try_clone()?;
     to.set_nodelay(true)?;
     thread::spawn(move || {
         let mut buffer = vec![0; BUFFER_BYTES];

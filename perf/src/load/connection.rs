@@ -42,7 +42,8 @@ impl Connection {
             return Self::open(addr);
         }
         let config = security.config(addr);
-        let (thread, broker) = (Thread::default(), &config.bootstrap[0]);
+        let thread = Thread::default();
+        let broker = &config.bootstrap[0];
         let opening = tailwater_client::Connection::open(&thread, broker, &config);
         let (stream, tls) = block_on(opening)?.into_parts();
         stream.set_nonblocking(true)?;
@@ -132,7 +133,8 @@ impl Connection {
 
     fn reserve_buffer(&mut self) -> anyhow::Result<()> {
         if self.begin == self.end {
-            (self.begin, self.end) = (0, 0);
+            self.begin = 0;
+            self.end = 0;
         }
         let wanted = self.length().map_or(4096, |length| 4 + length);
         ensure!(
@@ -236,7 +238,8 @@ mod tests {
         let body: Vec<u8> = (0..16 << 20).map(|at: u32| (at % 251) as u8).collect();
         let mut frame = u32::try_from(body.len()).unwrap().to_be_bytes().to_vec();
         frame.extend_from_slice(&body);
-        let (mut written, mut was_full) = (0, false);
+        let mut written = 0;
+        let mut was_full = false;
         while written < frame.len() || !connection.flush().unwrap() {
             let count = connection.write(&frame[written..]).unwrap();
             was_full |= count == 0;

@@ -137,7 +137,8 @@ impl ProduceFrame {
 fn batch(shape: RequestShape, noise: &mut SplitMix64) -> Vec<u8> {
     let mut builder = BatchBuilder::new();
     for _ in 0..shape.records {
-        let (key, value) = (noise.bytes(shape.key_bytes), noise.bytes(shape.value_bytes));
+        let key = noise.bytes(shape.key_bytes);
+        let value = noise.bytes(shape.value_bytes);
         builder.push(NewRecord {
             timestamp: clock::unix_ms(),
             key: (shape.key_bytes > 0).then_some(&key),

@@ -114,7 +114,8 @@ fn overlap<'a>(spans: &'a [Range<u64>], own: &Range<u64>) -> Option<&'a Range<u6
 
 fn late_wakes(cpu: usize, window: Window) -> anyhow::Result<Vec<Range<u64>>> {
     machine::pin(cpu)?;
-    let (mut late, mut woke_ns) = (Vec::new(), now_ns());
+    let mut late = Vec::new();
+    let mut woke_ns = now_ns();
     while woke_ns < window.end_ns {
         let due_ns = woke_ns + TICK_NS;
         std::thread::sleep(Duration::from_nanos(TICK_NS));

@@ -172,7 +172,8 @@ impl Worker {
         for (number, reader) in readers.iter().enumerate() {
             poller.add(&reader.connection.stream, producers.len() + number)?;
         }
-        let (warm_up_ns, duration_ns) = (load.warm_up_ns, load.duration_ns);
+        let warm_up_ns = load.warm_up_ns;
+        let duration_ns = load.duration_ns;
         let is_tail = |plan: &ReaderPlan| plan.reads == ReadMode::Tail;
         Ok(Self {
             producers,
@@ -192,7 +193,8 @@ impl Worker {
     fn run(mut self, start_ns: u64) -> anyhow::Result<LoadResult> {
         let window = Window::of(start_ns, self.warm_up_ns, self.duration_ns);
         let shared = Arc::clone(&self.shared);
-        let (reads_tail, expects_responses) = (self.reads_tail, self.expects_responses);
+        let reads_tail = self.reads_tail;
+        let expects_responses = self.expects_responses;
         let mut recorder =
             LoadRecorder::new(window, start_ns, shared, reads_tail, expects_responses);
         if matches!(self.mode, LoadMode::Open { .. }) {
@@ -206,7 +208,8 @@ impl Worker {
         }
         let mut schedule = self.schedule(start_ns);
         self.begin_closed_loops(&mut recorder)?;
-        let (mut index, mut silent) = (0, false);
+        let mut index = 0;
+        let mut silent = false;
         loop {
             let now_ns = clock::now_ns();
             let mut next_ns = window.end_ns;
@@ -231,7 +234,8 @@ impl Worker {
     }
 
     fn schedule(&self, start_ns: u64) -> Option<Schedule> {
-        let (first, step) = (self.thread as u64, self.threads as u64);
+        let first = self.thread as u64;
+        let step = self.threads as u64;
         match self.mode {
             LoadMode::Open { rate } if !self.producers.is_empty() => Some(Schedule {
                 start_ns,

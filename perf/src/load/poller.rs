@@ -41,9 +41,10 @@ impl Poller {
     /// Creates an empty poller for an expected number of `sockets`.
     pub(crate) fn new(wait: WaitMode, sockets: usize) -> anyhow::Result<Self> {
         let by_reading = wait == WaitMode::Spin && sockets <= READ_ALL_MAX;
-        let epoll = match by_reading {
-            true => None,
-            false => Some(epoll::create(epoll::CreateFlags::CLOEXEC).map_err(epoll_failed)?),
+        let epoll = if by_reading {
+            None
+        } else {
+            Some(epoll::create(epoll::CreateFlags::CLOEXEC).map_err(epoll_failed)?)
         };
         Ok(Self {
             epoll,

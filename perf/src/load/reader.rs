@@ -109,8 +109,10 @@ impl Reader {
                 "fetch response has correlation id {number}, expected {}",
                 self.sent
             );
-            let (frame, reads) = (&mut self.frame, self.reads);
-            let (seen_end, records) = (&mut self.seen_end, &mut self.records);
+            let frame = &mut self.frame;
+            let reads = self.reads;
+            let seen_end = &mut self.seen_end;
+            let records = &mut self.records;
             responses::fetched(response, |part| {
                 let end = seen_end
                     .get_mut(part.partition)

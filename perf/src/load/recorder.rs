@@ -80,7 +80,8 @@ impl LoadResult {
     /// Adds a latency sample for every record that the `readers` tail consumers have not received by `now_ns`, using
     /// the record's age as a lower bound. Call this on the merged results of all threads.
     pub(crate) fn give_up_reading(&mut self, readers: u64, window: Window, now_ns: u64) {
-        let (sent, read) = (&self.sent.0, &self.read.0);
+        let sent = &self.sent.0;
+        let read = &self.read.0;
         for (at, sent) in sent.iter().enumerate() {
             let read = read.get(at).copied().unwrap_or(0);
             let missing = (sent * readers).saturating_sub(read);
@@ -277,7 +278,8 @@ mod tests {
 
     #[test]
     fn unconsumed_records_count_with_their_age() {
-        let (mut one, mut other) = (recorder(), recorder());
+        let mut one = recorder();
+        let mut other = recorder();
         for ms in 1000..2000 {
             one.sent(ms * MS, ms * MS, 1);
             // One consumer receives all records; the other stalls after half of them.

@@ -51,7 +51,8 @@ pub(crate) fn produced(frame: &[u8]) -> anyhow::Result<()> {
     for _ in 0..response.count()? {
         response.text()?;
         for _ in 0..response.count()? {
-            let (index, error) = (response.i32()?, response.i16()?);
+            let index = response.i32()?;
+            let error = response.i16()?;
             ensure!(
                 error == 0,
                 "produce to partition {index} failed with error code {error}"
@@ -82,7 +83,8 @@ pub(crate) fn fetched<'a>(
     for _ in 0..response.count()? {
         response.text()?;
         for _ in 0..response.count()? {
-            let (index, error) = (response.i32()?, response.i16()?);
+            let index = response.i32()?;
+            let error = response.i16()?;
             if error != 0 {
                 bail!("fetch from partition {index} failed with error code {error}");
             }

@@ -70,7 +70,9 @@ mod tests {
             first: 0,
             step: 1,
         };
-        let (mut open, mut exact, mut busy) = (LatencyHistogram::default(), Vec::new(), 0);
+        let mut open = LatencyHistogram::default();
+        let mut exact = Vec::new();
+        let mut busy = 0;
         for index in 0..2000 {
             let due = schedule.due_ns(index);
             busy = responded(due, busy);
@@ -79,7 +81,8 @@ mod tests {
         }
         exact.sort_unstable();
         for (part, at) in [(0.99, 1979), (0.995, 1989), (0.999, 1997)] {
-            let (reported, truth) = (open.ns(part) as f64, exact[at] as f64);
+            let reported = open.ns(part) as f64;
+            let truth = exact[at] as f64;
             assert!(
                 (reported / truth - 1.0).abs() < 0.002,
                 "{part}: got {reported}, expected {truth}"
@@ -87,7 +90,8 @@ mod tests {
         }
         assert!(open.us(0.99) > 29_000.0 && open.us(0.9) < 1000.0);
 
-        let (mut closed, mut now) = (LatencyHistogram::default(), 0);
+        let mut closed = LatencyHistogram::default();
+        let mut now = 0;
         while now < 2000 * MS {
             let done = responded(now, now);
             closed.record(done - now);

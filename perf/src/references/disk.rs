@@ -63,7 +63,8 @@ impl RawDisk {
         let file = direct(&self.path, true)?;
         let buffer = vec![7; 2 * BLOCK];
         let buffer = aligned(&buffer, BLOCK);
-        let (mut times, mut index) = (LatencyHistogram::default(), 0_usize);
+        let mut times = LatencyHistogram::default();
+        let mut index = 0_usize;
         let end_ns = clock::now_ns() + duration_ns;
         while index <= WARM_UP || clock::now_ns() < end_ns {
             let position = (index * BLOCK) as u64 % FILE_BYTES;
@@ -104,7 +105,9 @@ impl RawDisk {
             step: 1,
         };
         let end_ns = schedule.due_ns(WARM_UP as u64) + duration_ns;
-        let (mut times, mut next, mut position) = (LatencyHistogram::default(), 0_u64, 0_u64);
+        let mut times = LatencyHistogram::default();
+        let mut next = 0_u64;
+        let mut position = 0_u64;
         while schedule.due_ns(next) < end_ns {
             let mut due = 0;
             while due * RECORD < WRITE_MAX && schedule.due_ns(next + due as u64) <= clock::now_ns()
@@ -141,7 +144,8 @@ impl RawDisk {
             let file = direct(&self.path, true)?;
             let mut buffer = vec![0; STEP + BLOCK];
             let skip = buffer.as_ptr().align_offset(BLOCK);
-            let (mut total, began_ns) = (0_u64, clock::now_ns());
+            let mut total = 0_u64;
+            let began_ns = clock::now_ns();
             while total == 0 || clock::now_ns() < began_ns + duration_ns {
                 let into = &mut buffer[skip..skip + STEP];
                 file.read_exact_at(into, total % FILE_BYTES)?;

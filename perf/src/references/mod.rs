@@ -75,7 +75,8 @@ pub(crate) fn round_trips(
     let server = move || -> anyhow::Result<()> {
         machine::pin(server_cpu)?;
         let mut stream = prepared(listener.accept()?.0, trip.wait)?;
-        let (mut request, response) = (vec![0; trip.request_bytes], vec![7; trip.response_bytes]);
+        let mut request = vec![0; trip.request_bytes];
+        let response = vec![7; trip.response_bytes];
         while receive(&mut stream, &mut request)? {
             send(&mut stream, &response)?;
         }
@@ -84,8 +85,10 @@ pub(crate) fn round_trips(
     let server = std::thread::spawn(server);
     let times = machine::on_cpu(client_cpu, || {
         let mut stream = prepared(TcpStream::connect(addr)?, trip.wait)?;
-        let (request, mut response) = (vec![7; trip.request_bytes], vec![0; trip.response_bytes]);
-        let (mut times, mut index) = (LatencyHistogram::default(), 0_usize);
+        let request = vec![7; trip.request_bytes];
+        let mut response = vec![0; trip.response_bytes];
+        let mut times = LatencyHistogram::default();
+        let mut index = 0_usize;
         let end_ns = clock::now_ns() + duration_ns;
         while index <= WARM_UP || clock::now_ns() < end_ns {
             let began_ns = clock::now_ns();
@@ -139,7 +142,8 @@ pub(crate) fn stream(
                 "the peer closed the connection"
             );
         }
-        let (mut total, began_ns) = (0_u64, clock::now_ns());
+        let mut total = 0_u64;
+        let began_ns = clock::now_ns();
         while total == 0 || clock::now_ns() < began_ns + duration_ns {
             ensure!(
                 receive(&mut stream, &mut into)?,
@@ -200,8 +204,9 @@ pub(crate) fn redis_sets(
     request.extend(b"\r\n");
     machine::on_cpu(client_cpu, || {
         let mut stream = prepared(TcpStream::connect(addr)?, WaitMode::Spin)?;
-        let (mut times, mut index, mut response) =
-            (LatencyHistogram::default(), 0_usize, [0; OK.len()]);
+        let mut times = LatencyHistogram::default();
+        let mut index = 0_usize;
+        let mut response = [0; OK.len()];
         let end_ns = clock::now_ns() + duration_ns;
         while index <= WARM_UP || clock::now_ns() < end_ns {
             let began_ns = clock::now_ns();

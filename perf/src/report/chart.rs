@@ -145,12 +145,13 @@ impl Chart {
         let (low, high) = values.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), v| {
             (low.min(v), high.max(v))
         });
-        match low.is_finite() {
-            true => (
+        if low.is_finite() {
+            (
                 low.floor() as i32,
                 (high.ceil() as i32).max(low.floor() as i32 + 1),
-            ),
-            false => (0, 1),
+            )
+        } else {
+            (0, 1)
         }
     }
 

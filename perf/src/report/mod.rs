@@ -173,7 +173,8 @@ mod tests {
         store.configuration.warnings = vec!["<unoptimized>".to_owned()];
         let mut times = LatencyHistogram::default();
         (1..=1000).for_each(|us| times.record(us * 1000));
-        let (sample, error) = (Sample::of_latency(&times), "no redis-server".to_owned());
+        let sample = Sample::of_latency(&times);
+        let error = "no redis-server".to_owned();
         put_rounds(&mut store, "rate/1000", System::Tailwater, [Ok(sample)]);
         put_rounds(&mut store, "disk/redis", System::Redis, [Err(error)]);
         let markdown = write(&store).unwrap();

@@ -104,7 +104,8 @@ impl Section<'_> {
         let mut head = vec!["Scenario", "All rounds, us"];
         head.extend(QUANTILES.map(|(name, _)| name));
         head.extend(["max", "count", "Acknowledged writes survive"]);
-        let (mut lines, kind) = (Vec::new(), self.store.configuration.settings.kind);
+        let mut lines = Vec::new();
+        let kind = self.store.configuration.settings.kind;
         for (row, system) in self.measurements() {
             let mut title = self.title(row, system);
             let mut survives = match &row.workload {
@@ -151,7 +152,8 @@ impl Section<'_> {
     }
 
     fn curve(&self, metrics: &[&str]) -> Chart {
-        let (mut values, mut lines) = (Vec::new(), BTreeMap::<String, Vec<_>>::new());
+        let mut values = Vec::new();
+        let mut lines = BTreeMap::<String, Vec<_>>::new();
         for (row, system) in self.measurements() {
             let (load, value) = row.id.rsplit_once('/').unwrap_or_default();
             let x = values
@@ -260,7 +262,8 @@ mod tests {
 
     #[test]
     fn names_better_system_by_direction_of_metric_unless_rounds_overlap() {
-        let (high, low) = (&[20.0, 22.0], &[10.0, 11.0]);
+        let high = &[20.0, 22.0];
+        let low = &[10.0, 11.0];
         assert_eq!(compare(READ_RATE, high, low), "2.00, better");
         assert_eq!(compare(READ_RATE, low, high), "0.50, worse");
         assert_eq!(compare(P99, high, low), "2.00, worse");
@@ -272,7 +275,8 @@ mod tests {
 
     #[test]
     fn curve_has_one_point_per_measured_value() {
-        let (table, (_dir, mut store)) = (table_of(Group::Tune), store_of(Group::Tune));
+        let table = table_of(Group::Tune);
+        let (_dir, mut store) = store_of(Group::Tune);
         for (id, us) in [("poll/cached/park", 100.0), ("poll/cached/spin", 30.0)] {
             let rounds = [us - 1.0, us + 5.0, us].map(|us| Ok(Sample::of(P50, us)));
             put_rounds(&mut store, id, System::Tailwater, rounds);

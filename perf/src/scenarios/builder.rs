@@ -119,7 +119,8 @@ impl Scenario {
 
     /// Sets the number of nodes, each with as much memory as a Kafka node.
     pub(super) fn nodes(&mut self, nodes: usize) -> &mut Self {
-        (self.setup.nodes, self.setup.matches_kafka_heap) = (nodes, true);
+        self.setup.nodes = nodes;
+        self.setup.matches_kafka_heap = true;
         self.placement(if nodes > 1 {
             Placement::Shared
         } else {

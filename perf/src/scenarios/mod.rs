@@ -247,7 +247,8 @@ pub(crate) mod tests {
     #[test]
     fn scenarios_have_unique_ids_and_every_section_is_contiguous() {
         for table in all_tables() {
-            let (mut ids, mut sections) = (BTreeSet::new(), BTreeSet::new());
+            let mut ids = BTreeSet::new();
+            let mut sections = BTreeSet::new();
             for Scenario { id, .. } in &table {
                 let is_plain = |c: char| c.is_ascii_alphanumeric() || "-/".contains(c);
                 assert!(ids.insert(id) && id.chars().all(is_plain), "{id}");

@@ -71,10 +71,8 @@ impl Target {
         table: &[Scenario],
         store: &ResultStore,
     ) -> (Option<Ratio>, String) {
-        let (own, reference) = (
-            row.key(row.systems[0], self.metric),
-            self.reference(row, table),
-        );
+        let own = row.key(row.systems[0], self.metric);
+        let reference = self.reference(row, table);
         let (values, references) = store.paired(&own, reference.as_ref());
         let Some(ratio) = ratio(&values, &references) else {
             return (None, "not measured".to_owned());
@@ -115,7 +113,8 @@ mod tests {
     }
 
     fn verdict(target: &Target, ours: Vec<Outcome>, kafka: &[f64]) -> String {
-        let (table, (_dir, mut store)) = (table_of(Group::Cluster), store_of(Group::Cluster));
+        let table = table_of(Group::Cluster);
+        let (_dir, mut store) = store_of(Group::Cluster);
         put_rounds(&mut store, &table[0].id, Tailwater, ours);
         put_rounds(&mut store, &table[0].id, Kafka, rounds(kafka));
         target.evaluate(&table[0], &table, &store).1

@@ -49,7 +49,8 @@ fn order(id: usize, noise: &mut SplitMix64) -> String {
     let [item, count, euros, cents, status, door] =
         [128, 8, 512, 64, 4, 1024].map(|limit| noise.next() % limit);
     let status = ["new", "paid", "shipped", "failed"][status as usize];
-    let (customer, count) = (id % 10_000, count + 1);
+    let customer = id % 10_000;
+    let count = count + 1;
     format!(
         r#"{{"id":{id},"customer":"user{customer}","item":"item{item}","count":{count},"price":{euros}.{cents:02},"status":"{status}","note":"leave at door {door}"}}"#
     )
@@ -83,7 +84,8 @@ fn create_orders(deployment: &mut Deployment) -> Result<()> {
     const STEP: usize = 10_000;
     let configs = [("retention.ms", "-1"), ("segment.ms", "9000000000000")];
     deployment.create_named(TOPIC, PARTITIONS, &configs)?;
-    let (records, mut noise) = (deployment.scaled(RECORDS), SplitMix64::new(1));
+    let records = deployment.scaled(RECORDS);
+    let mut noise = SplitMix64::new(1);
     for first in (0..records).step_by(STEP) {
         for partition in 0..PARTITIONS {
             let ids = (first + partition..records.min(first + STEP)).step_by(PARTITIONS);
@@ -114,7 +116,9 @@ impl Service {
 
     /// Starts the process without the orders.
     pub(super) fn spawn(deployment: &Deployment) -> Result<Self> {
-        let (broker, addr, dir) = (deployment.addrs[0], free_addr()?, deployment.dir());
+        let broker = deployment.addrs[0];
+        let addr = free_addr()?;
+        let dir = deployment.dir();
         let mut command = deployment.tailwater(&format!(
             "services -b {broker} --services analytics --analytics {addr} --analytics-postgres none"
         ));
@@ -193,7 +197,8 @@ pub(crate) fn scan(deployment: &mut Deployment) -> Result<Sample> {
 /// Measures the same with `tailwater consume` to a file and DuckDB. Fails unless the results agree.
 pub(crate) fn duckdb_scan(deployment: &mut Deployment) -> Result<Sample> {
     let ours = Service::start(deployment)?.query(&aggregate(TOPIC))?;
-    let (dir, addr) = (deployment.testbed.temp_dir()?, deployment.addrs[0]);
+    let dir = deployment.testbed.temp_dir()?;
+    let addr = deployment.addrs[0];
     let mut consume = deployment.tailwater(&format!("consume {TOPIC} --decode never -b {addr}"));
     consume.stdout(File::create(dir.path().join("orders.jsonl"))?);
     let (consume_ms, _) = timed(|| output(&mut consume))?;
@@ -203,7 +208,8 @@ pub(crate) fn duckdb_scan(deployment: &mut Deployment) -> Result<Sample> {
         let averages = a[2].as_f64().zip(b[2].as_f64());
         a[0] == b[0] && a[1] == b[1] && averages.is_some_and(|(a, b)| (a / b - 1.0).abs() < 1e-9)
     };
-    let (ours, theirs) = (items(&ours["rows"]), items(&theirs));
+    let ours = items(&ours["rows"]);
+    let theirs = items(&theirs);
     ensure!(
         ours.len() == theirs.len() && ours.iter().zip(theirs).all(agree),
         "DuckDB has a different result"
@@ -213,7 +219,8 @@ pub(crate) fn duckdb_scan(deployment: &mut Deployment) -> Result<Sample> {
 
 /// Measures an aggregation of the last minute.
 pub(crate) fn recent(deployment: &mut Deployment) -> Result<Sample> {
-    let (service, since_ms) = (Service::start(deployment)?, END_MS - 60_000);
+    let service = Service::start(deployment)?;
+    let since_ms = END_MS - 60_000;
     let source = format!("{TOPIC} WHERE _timestamp > to_timestamp_millis({since_ms})");
     let (ms, result) = timed(|| service.query(&aggregate(&source)))?;
     let is_recent = |id: &usize| timestamp_ms(*id, service.records) > since_ms;
@@ -247,7 +254,8 @@ fn time_short_queries(service: &Service) -> Result<Sample> {
 
 /// Measures the same beside a user who keeps 16 endless queries open, of which half end and restart their workers.
 pub(crate) fn short_queries_beside_hostile(deployment: &mut Deployment) -> Result<Sample> {
-    let (service, is_done) = (Service::start(deployment)?, AtomicBool::new(false));
+    let service = Service::start(deployment)?;
+    let is_done = AtomicBool::new(false);
     let attack = |timeout_ms: u64| -> Result<()> {
         let body = json!({"sql": "SELECT sum(value % 7) FROM range(1000000000000000)", "timeout_ms": timeout_ms}).to_string();
         while !is_done.load(Ordering::Relaxed) {
@@ -280,7 +288,8 @@ pub(crate) fn short_queries_beside_hostile(deployment: &mut Deployment) -> Resul
 
 /// Measures the Iceberg sink, then a Python consumer that writes the same columns with pyiceberg.
 pub(crate) fn sink(deployment: &mut Deployment) -> Result<Sample> {
-    let (service, lake) = (Service::start(deployment)?, deployment.testbed.s3()?);
+    let service = Service::start(deployment)?;
+    let lake = deployment.testbed.s3()?;
     let environment = s3_server::environment(lake.addr);
     let secret = environment
         .each_ref()
@@ -293,7 +302,8 @@ pub(crate) fn sink(deployment: &mut Deployment) -> Result<Sample> {
     }});
     let rate = service.run_job("sinks", &name, spec)?;
     http::send("DELETE", &format!("{}/sinks/{name}", service.url), &[], &[])?;
-    let (rows, addr) = (service.records.min(PYTHON_SINK_ROWS), deployment.addrs[0]);
+    let rows = service.records.min(PYTHON_SINK_ROWS);
+    let addr = deployment.addrs[0];
     let words = format!("{addr} {TOPIC} {} {table} {rows}", lake.catalog_url);
     let (ms, written) = run_driver(driver("sink").args(words.split(' ')).envs(environment))?;
     ensure!(written == service.records, "the sink wrote {written} rows");
@@ -302,7 +312,8 @@ pub(crate) fn sink(deployment: &mut Deployment) -> Result<Sample> {
 
 /// Measures produce latency during back-to-back scans.
 pub(crate) fn produce_during_scans(deployment: &mut Deployment) -> Result<Sample> {
-    let (service, is_done) = (Service::start(deployment)?, AtomicBool::new(false));
+    let service = Service::start(deployment)?;
+    let is_done = AtomicBool::new(false);
     let produce = || {
         let sample = native_produce(deployment);
         is_done.store(true, Ordering::Relaxed);

@@ -65,10 +65,8 @@ fn evict_caches(deployment: &mut Deployment) -> Result<()> {
 
 /// Measures the rate at which a backlog is drained, and the latency of a steady 5 MB/s of new records meanwhile.
 pub(crate) fn backlog(deployment: &mut Deployment) -> Result<Sample> {
-    let (topics, duration) = (
-        deployment.create_topics(PARTITIONS, &[])?,
-        deployment.duration,
-    );
+    let topics = deployment.create_topics(PARTITIONS, &[])?;
+    let duration = deployment.duration;
     fill(
         &topics,
         (128.0 * duration.as_secs_f64()).min(1536.0) as usize,
@@ -95,7 +93,8 @@ pub(crate) fn long_run(deployment: &mut Deployment) -> Result<Sample> {
     let producers = Traffic::open(4, settings.long_rate / 10)
         .parked()
         .records(10);
-    let (began_ns, interval_ns) = (now_ns(), nanos(duration) / INTERVALS);
+    let began_ns = now_ns();
+    let interval_ns = nanos(duration) / INTERVALS;
     let memory_after = |count: u64| {
         let end_ns = began_ns + count * interval_ns;
         std::thread::sleep(Duration::from_nanos(end_ns.saturating_sub(now_ns())));
@@ -199,7 +198,8 @@ pub(crate) fn beside_bulk_producer(deployment: &mut Deployment, disk_rate: f64) 
 
 /// Measures small requests beside a cold reader at half of the disk's read rate, which is given in MB/s.
 pub(crate) fn beside_cold_reader(deployment: &mut Deployment, disk_rate: f64) -> Result<Sample> {
-    let (history, small) = (history(deployment)?, deployment.create_topics(1, &[])?);
+    let history = history(deployment)?;
+    let small = deployment.create_topics(1, &[])?;
     let consumer = Consumer {
         bytes_per_second_max: disk_rate * 1e6 / 2.0,
         ..Consumer::REREADING

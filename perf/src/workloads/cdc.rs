@@ -24,7 +24,8 @@ fn run<T: DeserializeOwned>(
     for topic in ["shop.public.orders", "shop.public.pings"] {
         deployment.create_named(topic, 1, &[])?;
     }
-    let (service, dir) = (Service::spawn(deployment)?, deployment.testbed.temp_dir()?);
+    let service = Service::spawn(deployment)?;
+    let dir = deployment.testbed.temp_dir()?;
     let (_, result) = run_driver(
         driver("cdc")
             .current_dir(&dir)

@@ -69,7 +69,8 @@ impl Client {
         };
         command.arg(topic.leader.to_string()).arg(&topic.name);
         command.args([warm_up, deployment.duration].map(|time| time.as_millis().to_string()));
-        let (mut process, mut spent_ns) = (ClientProcess::spawn(&mut command)?, Vec::new());
+        let mut process = ClientProcess::spawn(&mut command)?;
+        let mut spent_ns = Vec::new();
         let reached = process
             .listen(|| spent_ns.push(deployment.total(cpu_ns)))
             .with_context(|| format!("{self:?} failed{}", process.error_output()))?;
@@ -233,7 +234,8 @@ mod tests {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        let (mut process, mut times) = (ClientProcess(child), 0);
+        let mut process = ClientProcess(child);
+        let mut times = 0;
         let reached = process.listen(|| times += 1);
         let reached =
             reached.map_err(|error| anyhow::anyhow!("{error}{}", process.error_output()))?;

@@ -38,7 +38,8 @@ pub(crate) fn saturation(deployment: &mut Deployment) -> Result<Sample> {
         let topics = traffic.create_topics(deployment)?;
         loads.extend(topics.into_iter().map(|topic| (traffic, topic)));
     }
-    let (before, duration) = (role_changes(deployment, &loads)?, deployment.duration * 5);
+    let before = role_changes(deployment, &loads)?;
+    let duration = deployment.duration * 5;
     let outcomes = in_parallel(&loads, |(traffic, topic)| {
         Ok(follow_leader(deployment, traffic, topic, duration))
     })?;
@@ -69,7 +70,8 @@ fn follow_leader(
         let index = usize::try_from(id - 1).context("there is no leader")?;
         traffic.run(&[deployment.topic(&topic.name, 1, index)], left)
     };
-    let (began, mut restarts) = (Instant::now(), 0.0);
+    let began = Instant::now();
+    let mut restarts = 0.0;
     while let Some(left) = duration.checked_sub(began.elapsed()) {
         match attempt(left) {
             Ok(result) => return (traffic.produced_bytes(&result), restarts),
@@ -91,7 +93,8 @@ fn role_changes(deployment: &Deployment, loads: &[(Traffic, Topic)]) -> Result<S
         return Ok(totals);
     }
     let logs = deployment.nodes.iter().map(|node| node.process.log());
-    let (logs, metrics) = (logs.collect::<Result<String>>()?, deployment.metrics()?);
+    let logs = logs.collect::<Result<String>>()?;
+    let metrics = deployment.metrics()?;
     let count = |message: &str| logs.matches(message).count() as f64;
     let activations = count("this node is now the active controller");
     // A changed message or log level must not look like a count of zero.

@@ -52,7 +52,8 @@ impl Disturbance {
         } else {
             SMALL_REQUESTS
         };
-        let (topics, duration) = (steady.create_topics(deployment)?, deployment.duration);
+        let topics = steady.create_topics(deployment)?;
+        let duration = deployment.duration;
         let background = self.prepare(deployment)?;
         // The preparation, and the removal of the last measurement's topics, leave work behind.
         deployment.testbed.sync()?;
@@ -148,7 +149,8 @@ impl Disturbance {
 fn repeat(topic: Topic, batches: Vec<Bytes>, per_second: u32) -> Background {
     Box::new(move |duration| {
         on_cpu(topic.client_cpus[0], || {
-            let (mut client, began) = (BrokerClient::new(topic.leader), Instant::now());
+            let mut client = BrokerClient::new(topic.leader);
+            let began = Instant::now();
             for (sent, batch) in (1..)
                 .zip(batches.iter().cycle())
                 .take_while(|_| began.elapsed() < duration)

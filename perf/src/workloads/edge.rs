@@ -25,7 +25,9 @@ pub(crate) fn idle_memory(deployment: &mut Deployment) -> Result<Sample> {
             format!("serve --data-dir={name} --shards=1 --memory=64MiB --wal-size=32MiB {flags}");
         deployment.testbed.spawn(name, tailwater(&words))
     };
-    let (upstream, local, metrics) = (free_addr()?, free_addr()?, free_addr()?);
+    let upstream = free_addr()?;
+    let local = free_addr()?;
+    let metrics = free_addr()?;
     fs::write(dir.path().join("site.yaml"), FILE)?;
     let mut hub = serve("hub", format!("--secure --listen={upstream}"))?;
     hub.retry(|| {

@@ -63,9 +63,10 @@ fn drive(deployment: &mut Deployment, protocol: &str, flags: &str) -> Result<Dri
             .args(["build", "-buildvcs=false", "-o"])
             .arg(&program),
     )?;
-    let (addr, pid) = match deployment.system.is_tailwater() {
-        true => enable(deployment, protocol)?,
-        false => (deployment.addrs[0], deployment.process(1).pid()?),
+    let (addr, pid) = if deployment.system.is_tailwater() {
+        enable(deployment, protocol)?
+    } else {
+        (deployment.addrs[0], deployment.process(1).pid()?)
     };
     if deployment.system == System::RabbitMq {
         let server = deployment.process(1);
@@ -81,10 +82,8 @@ fn drive(deployment: &mut Deployment, protocol: &str, flags: &str) -> Result<Dri
     let result: DriverResult =
         serde_json::from_str(&output(command(&program, &[]).args(flags.split(' ')))?)?;
     if deployment.system.is_tailwater() {
-        let (stored, acknowledged) = (
-            deployment.control()?.log_ends(TOPIC, 1)?,
-            result.acknowledged,
-        );
+        let stored = deployment.control()?.log_ends(TOPIC, 1)?;
+        let acknowledged = result.acknowledged;
         ensure!(
             stored >= acknowledged,
             "{acknowledged} records were acknowledged, but only {stored} are stored"

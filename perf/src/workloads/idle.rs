@@ -50,7 +50,8 @@ pub(crate) fn fetches(deployment: &mut Deployment, count: usize) -> Result<Sampl
 
 fn cpu_use(deployment: &Deployment) -> Result<Sample> {
     sleep(SETTLE);
-    let (duration, before) = (deployment.duration * 5, deployment.total(switches));
+    let duration = deployment.duration * 5;
+    let before = deployment.total(switches);
     let (switched, usage) = deployment.usage_during(|| {
         sleep(duration);
         Ok(deployment.total(switches) - before)
@@ -76,10 +77,8 @@ fn switches(pid: u32) -> u64 {
 pub(crate) fn memory(deployment: &mut Deployment) -> Result<Sample> {
     sleep(SETTLE);
     let mut sample = startup::memory(deployment);
-    let (idle_mb, topics) = (
-        sample.values[RESIDENT],
-        startup::create_partitions(deployment)?,
-    );
+    let idle_mb = sample.values[RESIDENT];
+    let topics = startup::create_partitions(deployment)?;
     let partitions: usize = topics.iter().map(|topic| topic.partitions).sum();
     let kib_each = |deployment: &Deployment| {
         sleep(SETTLE);

@@ -53,7 +53,8 @@ fn megabytes(records: f64) -> f64 {
 
 /// Runs a class with its arguments on the clients' CPUs. Returns its output and the brokers' CPU time.
 fn run_tool(deployment: &Deployment, topic: &str, tool: &str) -> Result<(String, Sample)> {
-    let (addr, records) = (deployment.addrs[0], records(deployment));
+    let addr = deployment.addrs[0];
+    let records = records(deployment);
     let words = format!(
         "client org.apache.kafka.tools.{tool} --bootstrap-server {addr} --topic {topic} --num-records {records}"
     );

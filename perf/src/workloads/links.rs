@@ -37,7 +37,8 @@ fn records(source: &Deployment) -> usize {
 fn prepare(source: &mut Deployment) -> Result<Topic> {
     source.prepare_once(BULK, |source| {
         let addr = source.create_named(BULK, PARTITIONS, &[])?.leader;
-        let (value, count) = ("x".repeat(RECORD_BYTES), records(source));
+        let value = "x".repeat(RECORD_BYTES);
+        let count = records(source);
         output(&mut source.tailwater(&format!("produce {BULK} {value} -n {count} -b {addr}")))?;
         source.testbed.sync()
     })?;
@@ -55,7 +56,8 @@ pub(crate) fn disk(deployment: &mut Deployment) -> Result<Sample> {
 
 /// Measures a consumer of the source that discards what it fetches.
 pub(crate) fn consumer(source: &mut Deployment) -> Result<Sample> {
-    let (tail, count) = (prepare(source)?, records(source));
+    let tail = prepare(source)?;
+    let count = records(source);
     let mut kcat = command("kcat", &[]);
     kcat.args(format!("-C -b {} -t {BULK} -c {count}", tail.leader).split(' '));
     kcat.args(["-f", "", "-X", "queued.max.messages.kbytes=2000000"]);
@@ -70,12 +72,15 @@ pub(crate) fn consumer(source: &mut Deployment) -> Result<Sample> {
 }
 
 pub(crate) fn link(source: &mut Deployment) -> Result<Sample> {
-    let (tail, dir, addr) = (prepare(source)?, source.testbed.temp_dir()?, free_addr()?);
+    let tail = prepare(source)?;
+    let dir = source.testbed.temp_dir()?;
+    let addr = free_addr()?;
     let mut serve = source.tailwater(&format!("serve --listen {addr} --poll park"));
     serve.arg("--data-dir").arg(dir.path());
     let mut copier = source.testbed.spawn("mirror", serve)?;
     copier.retry(|| ControlClient::open(addr))?;
-    let (from, name) = (tail.leader, &tail.name);
+    let from = tail.leader;
+    let name = &tail.name;
     output(&mut source.tailwater(&format!(
         "links create perf --from {from} --topics {BULK},{name} -b {addr}"
     )))?;
@@ -93,7 +98,8 @@ pub(crate) fn switchover(source: &mut Deployment) -> Result<Sample> {
         ..Setup::default()
     };
     let target = Deployment::start(&source.testbed, source.system, &setup)?;
-    let (from, to) = (source.addrs[0], target.addrs[0]);
+    let from = source.addrs[0];
+    let to = target.addrs[0];
     let mut producers = topics
         .iter()
         .map(|it| SyncProducer::new(it, 100))
@@ -105,7 +111,8 @@ pub(crate) fn switchover(source: &mut Deployment) -> Result<Sample> {
     )))?;
     let mut command = source.tailwater(&format!("links switchover perf -b {to}"));
     let produce_until_rejected = || {
-        let (began, mut acknowledged) = (Instant::now(), Instant::now());
+        let began = Instant::now();
+        let mut acknowledged = Instant::now();
         while began.elapsed() < WAIT_MAX && produce().is_ok() {
             acknowledged = Instant::now();
             sleep(Duration::from_millis(50));
@@ -131,7 +138,10 @@ pub(crate) fn mirror_maker(source: &mut Deployment) -> Result<Sample> {
         ..Setup::default()
     };
     let mut target = Deployment::start(&source.testbed, System::Kafka, &setup)?;
-    let (from, to, rest, name) = (tail.leader, target.addrs[0], free_addr()?, &tail.name);
+    let from = tail.leader;
+    let to = target.addrs[0];
+    let rest = free_addr()?;
+    let name = &tail.name;
     let worker = format!(
         "bootstrap.servers={to} key.converter={CONVERTER} value.converter={CONVERTER} listeners=http://{rest} \
          offset.storage.file.filename=offsets plugin.discovery=service_load producer.batch.size=500000 \
@@ -204,7 +214,8 @@ fn mirror(
 /// Measures the mirroring latency for `duration`, after a warm-up of the same length.
 fn lag(tail: &Topic, target: SocketAddr, duration: Duration) -> Result<LatencyHistogram> {
     let count = 2 * duration.div_duration_f64(TAIL_INTERVAL) as usize;
-    let (mut producer, began) = (SyncProducer::new(tail, RECORD_BYTES)?, Instant::now());
+    let mut producer = SyncProducer::new(tail, RECORD_BYTES)?;
+    let began = Instant::now();
     let produce = |sent| {
         sleep((TAIL_INTERVAL * sent).saturating_sub(began.elapsed()));
         producer.produce().map(|()| now_ns())

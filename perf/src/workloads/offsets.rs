@@ -42,7 +42,8 @@ pub(crate) fn load_time(
     }
     // Querying one group per coordinator shows when that coordinator has loaded.
     let probes = BTreeMap::from_iter(groups.iter().map(|it| (coordinator(it, coordinators), it)));
-    let (listening_ms, mut client) = (deployment.restart(signal)?, deployment.client());
+    let listening_ms = deployment.restart(signal)?;
+    let mut client = deployment.client();
     let wait = |group: &&String| retry(|| committed(&mut client, group, topic, 0)).map(drop);
     let (loading_ms, ()) = timed(|| probes.values().try_for_each(wait))?;
     let cpu_ms = deployment.total(machine::cpu_ns) / 1e6;

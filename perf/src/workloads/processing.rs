@@ -35,7 +35,8 @@ struct Job<'a> {
 impl<'a> Job<'a> {
     /// Creates a job of the kind `views` or `transforms`, with further flags.
     fn run(deployment: &'a mut Deployment, kind: &'static str, flags: &[&str]) -> Result<Self> {
-        let (service, name) = (Service::start(deployment)?, format!("job{}", now_ns()));
+        let service = Service::start(deployment)?;
+        let name = format!("job{}", now_ns());
         let mut job = Self {
             deployment,
             service,
@@ -43,14 +44,12 @@ impl<'a> Job<'a> {
             name: name.clone(),
             records_per_second: 0.0,
         };
-        let (began, topics) = (
-            Instant::now(),
-            if kind == "views" {
-                &[][..]
-            } else {
-                &["--input", TOPIC, "--output", &name]
-            },
-        );
+        let began = Instant::now();
+        let topics = if kind == "views" {
+            &[][..]
+        } else {
+            &["--input", TOPIC, "--output", &name]
+        };
         job.command("create", &[flags, topics, &["--wait"]].concat())?;
         job.records_per_second = job.service.records as f64 / began.elapsed().as_secs_f64();
         Ok(job)
@@ -88,10 +87,8 @@ impl Drop for Job<'_> {
 pub(crate) fn view(deployment: &mut Deployment, sql: &str) -> Result<Sample> {
     let job = Job::run(deployment, "views", &["--sql", sql])?;
     let cpu_ns = machine::cpu_ns(job.worker_pid()?) + machine::cpu_ns(job.service.process.pid()?);
-    let (file, records) = (
-        job.deployment.dir().join("flink.sql"),
-        job.service.records as f64,
-    );
+    let file = job.deployment.dir().join("flink.sql");
+    let records = job.service.records as f64;
     // The input has no tombstones, so Flink is spared its second pass for them.
     let exported = job.command("export", &["--flink"])?;
     let lines = exported
@@ -194,11 +191,10 @@ pub(crate) fn python_copy(deployment: &mut Deployment) -> Result<Sample> {
 
 /// Measures the time from a produce request until a `read_committed` consumer has the result of a transform.
 pub(crate) fn latency(deployment: &mut Deployment) -> Result<Sample> {
-    let (service, name) = (Service::start(deployment)?, format!("pings{}", now_ns()));
-    let (url, copies) = (
-        format!("http://{}/v1/transforms", service.addr),
-        format!("{name}-copies"),
-    );
+    let service = Service::start(deployment)?;
+    let name = format!("pings{}", now_ns());
+    let url = format!("http://{}/v1/transforms", service.addr);
+    let copies = format!("{name}-copies");
     deployment.create_named(&name, 1, &[])?;
     http::post(
         &url,

@@ -99,7 +99,8 @@ impl Member {
     fn receive(&mut self) -> Result<i64> {
         let response = self.client.receive::<Flexible<m::ShareFetchRequest>>(2)?.0;
         check(response.error_code, "ShareFetch")?;
-        let (accepted, mut partitions) = (std::mem::take(&mut self.held), Vec::new());
+        let accepted = std::mem::take(&mut self.held);
+        let mut partitions = Vec::new();
         for found in response.responses.iter().flat_map(|it| &it.partitions) {
             check(found.error_code, "ShareFetch")?;
             check(found.acknowledge_error_code, "an acknowledgement")?;
@@ -140,10 +141,8 @@ pub(crate) fn throughput(deployment: &mut Deployment, members: i32) -> Result<Sa
 
 fn accept_backlog(deployment: &mut Deployment, members: i32) -> Result<Sample> {
     const PARTITIONS: i32 = 10;
-    let (topic, mut batch) = (
-        &deployment.create_topics(PARTITIONS as usize, &[])?[0].name,
-        BatchBuilder::new(),
-    );
+    let topic = &deployment.create_topics(PARTITIONS as usize, &[])?[0].name;
+    let mut batch = BatchBuilder::new();
     for _ in 0..BATCH_RECORDS {
         batch.push(NewRecord {
             timestamp: unix_ms(),
@@ -152,18 +151,17 @@ fn accept_backlog(deployment: &mut Deployment, members: i32) -> Result<Sample> {
             headers: &[],
         });
     }
-    let (batch, batches, mut client) =
-        (batch.build(), deployment.scaled(2000), deployment.client());
+    let batch = batch.build();
+    let batches = deployment.scaled(2000);
+    let mut client = deployment.client();
     for _ in 0..batches {
         let results = client.produce(topic, &Vec::from_iter(0..PARTITIONS), &batch)?;
         results
             .into_iter()
             .try_for_each(|(_, code)| check(code, "Produce"))?;
     }
-    let (id, count) = (
-        create_group(deployment, topic, topic, PARTITIONS)?,
-        (batches * BATCH_RECORDS) as i64 * i64::from(PARTITIONS) * 4 / 5,
-    );
+    let id = create_group(deployment, topic, topic, PARTITIONS)?;
+    let count = (batches * BATCH_RECORDS) as i64 * i64::from(PARTITIONS) * 4 / 5;
     let all = Vec::from_iter((0..members).map(|index| {
         Member::new(
             deployment,
@@ -172,7 +170,8 @@ fn accept_backlog(deployment: &mut Deployment, members: i32) -> Result<Sample> {
             (index % PARTITIONS..PARTITIONS).step_by(members as usize),
         )
     }));
-    let (left, began) = (AtomicI64::new(count), now_ns());
+    let left = AtomicI64::new(count);
+    let began = now_ns();
     let work = |mut member: Member| {
         while left.load(Relaxed) > 0 {
             member.send()?;
@@ -192,11 +191,10 @@ fn accept_backlog(deployment: &mut Deployment, members: i32) -> Result<Sample> {
 pub(crate) fn latency(deployment: &mut Deployment) -> Result<Sample> {
     let topic = &deployment.create_topics(1, &[])?[0];
     let id = create_group(deployment, &topic.name, &topic.name, 1)?;
-    let (mut producer, mut member) = (
-        SyncProducer::new(topic, VALUE.len())?,
-        Member::new(deployment, (&topic.name, 0), id, 0..1),
-    );
-    let (mut times, count) = (LatencyHistogram::default(), deployment.scaled(500));
+    let mut producer = SyncProducer::new(topic, VALUE.len())?;
+    let mut member = Member::new(deployment, (&topic.name, 0), id, 0..1);
+    let mut times = LatencyHistogram::default();
+    let count = deployment.scaled(500);
     member.next.0.max_wait_ms = 30_000;
     deployment.as_client(|| {
         (0..count).try_for_each(|_| {
@@ -213,10 +211,8 @@ pub(crate) fn latency(deployment: &mut Deployment) -> Result<Sample> {
 /// Measures the growth of resident memory with 25 groups on 100 partitions, each with one idle member.
 pub(crate) fn memory(deployment: &mut Deployment) -> Result<Sample> {
     const PARTITIONS: i32 = 100;
-    let (topic, groups) = (
-        &deployment.create_topics(PARTITIONS as usize, &[])?[0].name,
-        deployment.scaled(25),
-    );
+    let topic = &deployment.create_topics(PARTITIONS as usize, &[])?[0].name;
+    let groups = deployment.scaled(25);
     let join = |index| {
         let group = format!("{topic}-{index}");
         let mut member = Member::new(

@@ -19,7 +19,9 @@ use crate::{http, machine};
 
 /// Replaces the broker with one that supervises the services. Returns the addresses of the registry and the HTTP API.
 fn enable(deployment: &mut Deployment) -> Result<[SocketAddr; 2]> {
-    let (console, registry, api) = (free_addr()?, free_addr()?, free_addr()?);
+    let console = free_addr()?;
+    let registry = free_addr()?;
+    let api = free_addr()?;
     let flags = format!(
         "--services=console,registry,http --console={console} --registry={registry} --http={api}"
     );
@@ -66,7 +68,8 @@ pub(super) fn start_bare_axum(deployment: &Deployment) -> Result<(Process, Socke
     let broker = &deployment.testbed.settings.broker;
     let example = broker.with_file_name("examples/bare_axum");
     let program = std::env::var_os("BARE_AXUM_BIN").unwrap_or(example.into());
-    let (mut command, addr) = (command(program, &[]), free_addr()?);
+    let mut command = command(program, &[]);
+    let addr = free_addr()?;
     command.arg(addr.to_string());
     let mut server = deployment.testbed.spawn("bare-axum", command)?;
     server.retry(|| Ok(TcpStream::connect(addr)?))?;
@@ -76,7 +79,8 @@ pub(super) fn start_bare_axum(deployment: &Deployment) -> Result<(Process, Socke
 /// Measures the time from exec until a registry serves the last of 100,000 schemas.
 pub(crate) fn registry_startup(deployment: &mut Deployment) -> Result<Sample> {
     let topic = deployment.create_named("_schemas", 1, &[("cleanup.policy", "compact")])?;
-    let (count, mut client) = (deployment.scaled(100_000), deployment.client());
+    let count = deployment.scaled(100_000);
+    let mut client = deployment.client();
     let fields =
         Vec::from_iter((0..8).map(|it| json!({"name": format!("field{it}"), "type": "string"})));
     for ids in Vec::from_iter(1..=count).chunks(1000) {
@@ -99,7 +103,8 @@ pub(crate) fn registry_startup(deployment: &mut Deployment) -> Result<Sample> {
         }
     }
     let start = || {
-        let (broker, addr) = (topic.leader, free_addr()?);
+        let broker = topic.leader;
+        let addr = free_addr()?;
         let words = format!("services -b {broker} --services registry --registry {addr}");
         let mut registry = deployment
             .testbed
@@ -153,8 +158,10 @@ pub(crate) fn subscribers(deployment: &mut Deployment) -> Result<Sample> {
     let [_, api] = enable(deployment)?;
     let topic = &deployment.create_topics(1, &[])?[0].name;
     let services = child_of(deployment.process(1).pid()?)?;
-    let (count, before_mb) = (deployment.scaled(5000), resident_mb(services));
-    let (mut poller, mut streams) = (Poller::new(WaitMode::Park, count)?, Vec::new());
+    let count = deployment.scaled(5000);
+    let before_mb = resident_mb(services);
+    let mut poller = Poller::new(WaitMode::Park, count)?;
+    let mut streams = Vec::new();
     let request = format!("GET /v1/topics/{topic}/events HTTP/1.1\r\nHost: localhost\r\n\r\n");
     for index in 0..count {
         let mut stream = TcpStream::connect(api)?;
@@ -165,7 +172,8 @@ pub(crate) fn subscribers(deployment: &mut Deployment) -> Result<Sample> {
     receive_everywhere(&mut poller, &streams, "event: position")?;
     let mut times = LatencyHistogram::default();
     for number in 0..50 {
-        let (began_ns, marker) = (now_ns(), format!("record-{number}-"));
+        let began_ns = now_ns();
+        let marker = format!("record-{number}-");
         post_record(api, topic, format!("{marker:x<210}").as_bytes())?;
         for arrived_ns in receive_everywhere(&mut poller, &streams, &marker)? {
             times.record(arrived_ns - began_ns);
@@ -182,8 +190,10 @@ fn receive_everywhere(
     streams: &[TcpStream],
     marker: &str,
 ) -> Result<Vec<u64>> {
-    let (mut times, mut received) = (Vec::new(), vec![String::new(); streams.len()]);
-    let (deadline_ns, mut buffer) = (now_ns() + nanos(WAIT_MAX), [0; 4096]);
+    let mut times = Vec::new();
+    let mut received = vec![String::new(); streams.len()];
+    let deadline_ns = now_ns() + nanos(WAIT_MAX);
+    let mut buffer = [0; 4096];
     while times.len() < streams.len() {
         ensure!(
             now_ns() < deadline_ns,

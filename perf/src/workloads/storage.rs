@@ -38,7 +38,8 @@ pub(crate) fn flushes(deployment: &mut Deployment, partitions: usize) -> Result<
     };
     let idle = flushes();
     std::thread::sleep(QUIET);
-    let (before, requests) = (flushes(), deployment.scaled(1200));
+    let before = flushes();
+    let requests = deployment.scaled(1200);
     let mut producer = SyncProducer::new(topic, 1024)?.spinning();
     let mut times = LatencyHistogram::default();
     deployment.as_client(|| (0..requests).try_for_each(|_| times.time(|| producer.produce())))?;
@@ -71,10 +72,8 @@ pub(crate) fn compaction(deployment: &mut Deployment) -> Result<Sample> {
     deployment.create_named(COMPACTED, 1, &configs)?;
     let producer = SyncProducer::new(&deployment.create_topics(1, &[])?[0], 1024)?.spinning();
     let batches: Vec<Bytes> = (0..500).map(keyed_batch).collect();
-    let (mut client, count) = (
-        deployment.client(),
-        deployment.scaled(1 << 30) / batches[0].len(),
-    );
+    let mut client = deployment.client();
+    let count = deployment.scaled(1 << 30) / batches[0].len();
     for batch in batches.iter().cycle().take(count) {
         for (_, code) in client.produce(COMPACTED, &[0], batch)? {
             check(code, "Produce")?;
@@ -88,7 +87,8 @@ pub(crate) fn compaction(deployment: &mut Deployment) -> Result<Sample> {
 
 /// Builds a batch of 280 records of 200 bytes, with random keys out of 100,000.
 pub(super) fn keyed_batch(seed: u64) -> Bytes {
-    let (mut noise, mut builder) = (SplitMix64::new(seed), BatchBuilder::new());
+    let mut noise = SplitMix64::new(seed);
+    let mut builder = BatchBuilder::new();
     for _ in 0..280 {
         let key = format!("key-{:07}", noise.next() % 100_000);
         builder.push(NewRecord {
@@ -118,7 +118,8 @@ fn watch_compaction(
     mut producer: SyncProducer,
     megabytes: f64,
 ) -> Result<Sample> {
-    let (start, mut last) = (Instant::now(), progress(deployment));
+    let start = Instant::now();
+    let mut last = progress(deployment);
     deployment
         .control()?
         .alter(COMPACTED, &[("min.cleanable.dirty.ratio", "0.0")])?;
@@ -130,14 +131,17 @@ fn watch_compaction(
     while matches!(progress(deployment), (0, read) if read < last.1 + BEGUN_READ_BYTES) {
         produce(&mut before, POLL_INTERVAL)?;
     }
-    let (began, mut took, mut peak_mb) = (Instant::now(), POLL_INTERVAL, 0.0);
+    let began = Instant::now();
+    let mut took = POLL_INTERVAL;
+    let mut peak_mb = 0.0;
     let ((), usage) = deployment.usage_during(|| {
         while began.elapsed() < took + QUIET {
             produce(&mut during, POLL_INTERVAL)?;
             peak_mb = deployment.memory_mb("VmRSS").max(peak_mb);
             let now = progress(deployment);
             if now != last {
-                (took, last) = (began.elapsed(), now);
+                took = began.elapsed();
+                last = now;
             }
         }
         Ok(())

@@ -44,7 +44,8 @@ fn with_clients<T>(
     wait_until("records arrive", || Ok(take_latencies()?.len() > 0))?;
     sleep(deployment.testbed.settings.warm_up);
     take_latencies()?;
-    let (result, times) = (work(deployment)?, take_latencies()?);
+    let result = work(deployment)?;
+    let times = take_latencies()?;
     ensure!(times.len() > 0, "no record was consumed");
     Ok((result, times))
 }
@@ -66,10 +67,8 @@ pub(crate) fn cost(deployment: &mut Deployment) -> Result<Sample> {
 /// Counts system calls and allocations, which needs `perf` and permission to add probes. Inlined calls of Rust's
 /// allocator are not counted.
 pub(crate) fn counts(deployment: &mut Deployment) -> Result<Sample> {
-    let (pid, seconds) = (
-        deployment.process(1).pid()?,
-        deployment.duration.as_secs_f64(),
-    );
+    let pid = deployment.process(1).pid()?;
+    let seconds = deployment.duration.as_secs_f64();
     let group = format!("through_{pid}");
     let stat = |events: &str| {
         let words = format!("stat -x, --log-fd 1 -p {pid} -e {events} sleep {seconds}");

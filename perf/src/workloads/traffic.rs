@@ -107,7 +107,8 @@ impl Traffic {
 
     /// Adds keys, which scatter each request over this many partitions.
     pub(crate) const fn keyed(mut self, batches: usize) -> Self {
-        (self.shape.key_bytes, self.shape.batches) = (16, batches);
+        self.shape.key_bytes = 16;
+        self.shape.batches = batches;
         self
     }
 
@@ -204,7 +205,8 @@ impl Traffic {
     fn write(self, topics: &[Topic], mib: usize) -> Result<()> {
         let write_share = |topic: &[Topic]| {
             let share = ((mib << 20) / topics.len()) as f64;
-            let (mut written, mut step) = (0.0, Duration::from_millis(100));
+            let mut written = 0.0;
+            let mut step = Duration::from_millis(100);
             while written < share {
                 let bytes = self.produced_bytes(&self.run(topic, step)?);
                 written += bytes;
@@ -288,7 +290,9 @@ impl Traffic {
         duration: Duration,
     ) -> Result<Sample> {
         self.run(topics, RAMP_UP)?;
-        let (mut total, mut elapsed, mut stored_bytes) = (LoadResult::default(), Duration::ZERO, 0);
+        let mut total = LoadResult::default();
+        let mut elapsed = Duration::ZERO;
+        let mut stored_bytes = 0;
         let ((), usage) = deployment.usage_during(|| {
             let steps = duration.div_duration_f64(STEP).ceil() as u32;
             let step = duration / steps;
@@ -442,7 +446,8 @@ pub(crate) fn until_compiled<T>(
     }
     let compilers = JitCompilers::unpin(deployment.pids())?;
     for _ in 1..PASSES_MAX {
-        let (began, busy_before) = (Instant::now(), compilers.busy_time());
+        let began = Instant::now();
+        let busy_before = compilers.busy_time();
         let result = pass(deployment)?;
         let share = compilers
             .busy_time()

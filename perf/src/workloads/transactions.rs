@@ -48,7 +48,8 @@ pub(crate) fn rate(
 ) -> Result<Sample> {
     let topic = prepare(deployment)?;
     let producers = in_parallel(0..producers, |index| Producer::init(&topic, index))?;
-    let (began, mut commits) = (Instant::now(), LatencyHistogram::default());
+    let began = Instant::now();
+    let mut commits = LatencyHistogram::default();
     let end = began + deployment.duration;
     let each = deployment.as_client(|| in_parallel(producers, |it| it.run(records, end)))?;
     let seconds = began.elapsed().as_secs_f64();
@@ -160,7 +161,8 @@ impl<'a> Producer<'a> {
             .with_producer_epoch(self.epoch)
             .with_committed(true);
         let response = call(&mut self.client, 5, &request, |it| it.error_code)?;
-        (self.id, self.epoch) = (response.producer_id, response.producer_epoch);
+        self.id = response.producer_id;
+        self.epoch = response.producer_epoch;
         Ok(())
     }
 }

@@ -139,7 +139,8 @@ mod tests {
         assert_eq!(class_of(1, 1), class_of(32, 16));
         assert_eq!((class_of(2049, 1), class_of(8, 32)), (None, None));
         let class = class_of(1100, 8).unwrap();
-        let (first, second) = (alloc(class), alloc(class));
+        let first = alloc(class);
+        let second = alloc(class);
         free(first, class);
         free(second, class);
         assert_eq!(cache(), 2 * 1120);

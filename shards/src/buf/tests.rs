@@ -87,13 +87,15 @@ fn unowned_buffer_is_freed_anywhere_and_cannot_be_written() {
 #[test]
 fn allocation_of_finds_buffer_while_a_slice_lives() {
     on_a_shard(|| {
-        let (first, second) = (DmaBuf::zeroed(8192).freeze(), DmaBuf::zeroed(4096).freeze());
+        let first = DmaBuf::zeroed(8192).freeze();
+        let second = DmaBuf::zeroed(4096).freeze();
         let of = |buf: &SharedBuf| Some((buf.as_ptr().addr(), buf.len()));
         let slice = first.bytes().slice(8000..8100);
         assert_eq!(allocation_of(&slice), of(&first));
         assert_eq!(allocation_of(&second), of(&second));
         assert_eq!(allocation_of(&[1, 2, 3]), None);
-        let (address, kept) = (first.as_ptr(), slice);
+        let address = first.as_ptr();
+        let kept = slice;
         drop(first);
         assert!(allocation_of(&kept).is_some(), "a slice is left");
         thread::spawn(move || drop(kept)).join().unwrap();
@@ -175,8 +177,10 @@ fn pool_reuses_only_unreferenced_buffers_and_clears_them() {
 fn large_copy_yields_after_each_step() {
     crate::sim::Simulation::new(1).run(async {
         let large = vec![7; 3 * COPY_STEP_BYTES];
-        let (len, pieces) = (large.len() + BLOCK_BYTES, [&[1, 2][..], &large]);
-        let (mut copy, mut polls) = (std::pin::pin!(DmaBuf::gathered_in_steps(len, pieces)), 0);
+        let len = large.len() + BLOCK_BYTES;
+        let pieces = [&[1, 2][..], &large];
+        let mut copy = std::pin::pin!(DmaBuf::gathered_in_steps(len, pieces));
+        let mut polls = 0;
         let counted = std::future::poll_fn(|cx| {
             polls += 1;
             copy.as_mut().poll(cx)

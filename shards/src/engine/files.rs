@@ -34,7 +34,8 @@ impl Descriptor<'_> {
     }
 
     pub(crate) async fn preallocate(self, len: u64) -> io::Result<()> {
-        let (fd, flags) = (self.0.try_clone_to_owned()?, FallocateFlags::KEEP_SIZE);
+        let fd = self.0.try_clone_to_owned()?;
+        let flags = FallocateFlags::KEEP_SIZE;
         fs_ops::run_blocking(move || Ok(rustix::fs::fallocate(fd, flags, 0, len)?)).await
     }
 }

@@ -57,7 +57,8 @@ pub(crate) async fn list(path: &Path) -> io::Result<Vec<Entry>> {
 }
 
 pub(crate) async fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    let (from, to) = (from.to_owned(), to.to_owned());
+    let from = from.to_owned();
+    let to = to.to_owned();
     run_blocking(move || fs::rename(from, to)).await
 }
 

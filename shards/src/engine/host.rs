@@ -31,7 +31,8 @@ impl Clock {
         // SAFETY: `time` is a valid, writable `timespec`.
         let result = unsafe { libc::clock_gettime(self as libc::clockid_t, &mut time) };
         assert_eq!(result, 0, "clock_gettime failed");
-        let (seconds, nanos) = (time.tv_sec.cast_unsigned(), time.tv_nsec.cast_unsigned());
+        let seconds = time.tv_sec.cast_unsigned();
+        let nanos = time.tv_nsec.cast_unsigned();
         seconds.wrapping_mul(1_000_000_000).wrapping_add(nanos)
     }
 }

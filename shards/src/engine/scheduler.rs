@@ -102,17 +102,19 @@ impl<T> FairScheduler<T> {
 
     /// See [`crate::poll_max`].
     pub(super) fn poll_max(&self) -> Duration {
-        match self.is_empty() {
-            true => POLL_MAX,
-            false => CONTENDED_POLL_MAX,
+        if self.is_empty() {
+            POLL_MAX
+        } else {
+            CONTENDED_POLL_MAX
         }
     }
 
     /// Queues a ready task. `more` means that it yielded with work left, and selects the bulk queue.
     pub(super) fn push(&mut self, id: usize, task: T, more: bool) {
-        match more {
-            false => self.interactive.push(id, task),
-            true => self.bulk.push(id, task),
+        if more {
+            self.bulk.push(id, task)
+        } else {
+            self.interactive.push(id, task)
         }
     }
 
@@ -120,9 +122,10 @@ impl<T> FairScheduler<T> {
     pub(super) fn pop(&mut self) -> Option<T> {
         let is_interactive =
             !self.interactive.is_empty() && (self.interactive_credit > 0 || self.bulk.is_empty());
-        let queue = match is_interactive {
-            true => &mut self.interactive,
-            false => &mut self.bulk,
+        let queue = if is_interactive {
+            &mut self.interactive
+        } else {
+            &mut self.bulk
         };
         let (flow, task) = queue.pop()?;
         self.served = Some(Served {
@@ -221,7 +224,8 @@ mod tests {
     #[test]
     fn removes_flows_without_tasks() {
         let mut flows = FairScheduler::default();
-        let (one, other) = (flows.join(address(0)), flows.join(address(1)));
+        let one = flows.join(address(0));
+        let other = flows.join(address(1));
         for (id, more) in [(one, false), (other, true), (one, true)] {
             flows.push(id, id, more);
         }

@@ -79,7 +79,8 @@ impl Descriptor<'_> {
         // SAFETY: `tcp_info` consists of integers.
         let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
         let mut len = size_of_val(&info) as libc::socklen_t;
-        let (fd, value) = (self.0.as_raw_fd(), (&raw mut info).cast());
+        let fd = self.0.as_raw_fd();
+        let value = (&raw mut info).cast();
         // SAFETY: the call writes at most `len` bytes to `info`.
         match unsafe {
             libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, value, &raw mut len)

@@ -95,9 +95,10 @@ impl StallDetector {
         poll();
         let now = host::now_nanos();
         let elapsed = now.saturating_sub(self.last_poll_end_nanos.replace(now));
-        let ran = match elapsed < SAMPLE_INTERVAL_NANOS {
-            true => elapsed,
-            false => self.handle_long_poll(name, now, elapsed),
+        let ran = if elapsed < SAMPLE_INTERVAL_NANOS {
+            elapsed
+        } else {
+            self.handle_long_poll(name, now, elapsed)
         };
         if !self.mark_idle_poll.take() {
             self.add_busy_time(elapsed);

@@ -79,7 +79,8 @@ impl Running {
                 started: StartReporter::new(id, started_tx.clone()),
                 gate: Arc::clone(&gate),
             };
-            let (main, end) = (Arc::clone(main), end_tx.clone());
+            let main = Arc::clone(main);
+            let end = end_tx.clone();
             let prepared = Arc::clone(&prepared);
             let spawned = thread::Builder::new()
                 .name(format!("shard-{index}"))
@@ -207,7 +208,8 @@ impl StartReporter {
 
 impl Drop for StartReporter {
     fn drop(&mut self) {
-        let (shard, message) = (self.shard, "the thread exited during startup".to_owned());
+        let shard = self.shard;
+        let message = "the thread exited during startup".to_owned();
         self.report(Err(BootError::Executor { shard, message }));
     }
 }

@@ -81,7 +81,8 @@ impl Deadlines {
         if self.order.len() > 2 * self.set.len() + CANCELLED_SLACK {
             let mut order = std::mem::take(&mut self.order);
             order.retain(|Reverse((_, number, index))| {
-                let (number, index) = (*number, *index);
+                let number = *number;
+                let index = *index;
                 self.is_set(Timer { index, number })
             });
             self.order = order;

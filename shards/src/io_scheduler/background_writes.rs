@@ -69,12 +69,13 @@ impl WriteDemand {
     }
 
     fn at(bytes_per_ms: u64, headroom: u64) -> Self {
-        match headroom < HEADROOM_BYTES_MIN {
-            true => Self::URGENT,
-            false => Self {
+        if headroom < HEADROOM_BYTES_MIN {
+            Self::URGENT
+        } else {
+            Self {
                 bytes_per_ms: Some(bytes_per_ms),
                 step_bytes_min: STEP_BYTES_MIN,
-            },
+            }
         }
     }
 
@@ -123,7 +124,8 @@ impl WriteStep {
             .next_power_of_two();
         let suited = demand.step_bytes_min.max(device.step_bytes());
         let merged = (range_bytes.min(suited) / single).max(1);
-        let (bytes, pause_min) = (single * merged, PAUSE * merged as u32 / per_ms as u32);
+        let bytes = single * merged;
+        let pause_min = PAUSE * merged as u32 / per_ms as u32;
         let period = Duration::from_micros(1000 * bytes / rate.max(1));
         Self {
             bytes,
@@ -139,7 +141,8 @@ impl WriteStep {
             return;
         }
         // Two shards may take the same turn, which is harmless.
-        let (next_turn, ended) = (&self.device.next_turn.0, now());
+        let next_turn = &self.device.next_turn.0;
+        let ended = now();
         let turn = Instant::from_nanos(next_turn.load(Relaxed))
             .clamp(ended + self.pause_min, ended + self.pause_max);
         next_turn.fetch_max((turn + self.pause_min).as_nanos(), Relaxed);
@@ -159,7 +162,8 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn device_with_latency(latency_us: u64) -> Arc<IoDevice> {
-        let (device, write) = (IoDevice::new(1), Operation::Write(4096));
+        let device = IoDevice::new(1);
+        let write = Operation::Write(4096);
         let [began, ended] = [0, 1000 * latency_us].map(Instant::from_nanos);
         device.record_completion(ShardId(0), write, write.cost(true), began, ended);
         Arc::new(device)
@@ -168,7 +172,8 @@ mod tests {
     /// Returns the MiB that each writer of one fast device writes in a second.
     fn written_mib(demands: Vec<WriteDemand>) -> Vec<u64> {
         Simulation::new(1).run(async move {
-            let (device, end) = (device_with_latency(50), now() + Duration::from_secs(1));
+            let device = device_with_latency(50);
+            let end = now() + Duration::from_secs(1);
             let write = async |demand| {
                 let mut bytes = 0;
                 while now() < end {

@@ -135,10 +135,8 @@ impl ColdReadQueue {
         if !in_shard() {
             return;
         }
-        let (nanos, usual) = (
-            nanos_between(began, poll_began()),
-            self.usual_wal_nanos.get(),
-        );
+        let nanos = nanos_between(began, poll_began());
+        let usual = self.usual_wal_nanos.get();
         let overlapped_read = self.limit.has_read_since(began);
         // A fast write always counts, because a continuous reader leaves no others to correct a stale average.
         if !overlapped_read || nanos < usual || usual == 0 {

@@ -193,10 +193,8 @@ impl IoDevice {
             // Its latency depends on what preceded it.
             Operation::Sync => return,
         };
-        let (now, nanos) = (
-            ended.as_nanos(),
-            ended.as_nanos().saturating_sub(began.as_nanos()),
-        );
+        let now = ended.as_nanos();
+        let nanos = ended.as_nanos().saturating_sub(began.as_nanos());
         if nanos > baseline.record(nanos) * 3 / 2 + len as u64 + QUEUED_NANOS_MIN {
             completions.queued.fetch_add(1, Relaxed);
         }
@@ -225,7 +223,8 @@ impl IoDevice {
             return;
         }
         self.window_began_nanos.store(now, Relaxed);
-        let (samples, queued) = (self.take(|of| &of.samples), self.take(|of| &of.queued));
+        let samples = self.take(|of| &of.samples);
+        let queued = self.take(|of| &of.queued);
         let latency_nanos = self.take(|of| &of.latency_nanos);
         // By Little's law, the total latency over the window's length is the mean number of operations in flight.
         let is_busy = samples >= SAMPLES_MIN && 10 * latency_nanos >= 8 * length;

@@ -56,7 +56,8 @@ impl DeviceQueue {
 
     /// Returns the longer of the waits for both resources, which `nanos` computes from the current time.
     fn longest_wait(&self, nanos: impl Fn(IoResource, i64) -> i64) -> Duration {
-        let (now, mut longest) = (now().as_nanos().cast_signed(), 0);
+        let now = now().as_nanos().cast_signed();
+        let mut longest = 0;
         for resource in IoResource::ALL {
             let wait = nanos(resource, now);
             if wait > 0 {
@@ -105,7 +106,8 @@ impl DeviceQueue {
 
     async fn acquire_behind_wal(&self, class: IoClass, cost: Cost) {
         let _permit = self.reservations[class.index()].acquire(1).await;
-        let (budgets, at) = (&self.device.budgets, now().as_nanos().cast_signed());
+        let budgets = &self.device.budgets;
+        let at = now().as_nanos().cast_signed();
         let reservations = PerResource::from_fn(|of| budgets[of].reserve(cost[of], at));
         let mut pending = Pending {
             device: &self.device,

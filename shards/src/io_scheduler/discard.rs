@@ -52,7 +52,8 @@ impl DiscardPacer {
             return free(bytes).await.map(|()| bytes);
         }
         let _slot = self.limit.acquire(None).await;
-        let (bytes, began) = (bytes_max.min(self.step_bytes.get()), now());
+        let bytes = bytes_max.min(self.step_bytes.get());
+        let began = now();
         free(bytes).await?;
         let took = began.elapsed();
         self.step_bytes.update(|step| next_step_bytes(step, took));

@@ -156,7 +156,8 @@ impl Estimator {
             let is_reached = |allowed: u64| window.rates[of] >= PACED_FROM * allowed as f64;
             window.is_throttled[of] && self.rate(of).is_some_and(is_reached)
         };
-        let (scarcest, used) = (self.scarcest(window.rates), self.utilization(window.rates));
+        let scarcest = self.scarcest(window.rates);
+        let used = self.utilization(window.rates);
         let other = Some(scarcest.other()).filter(|other| used[*other] >= SUSPECT_FROM);
         [scarcest]
             .into_iter()
@@ -166,7 +167,8 @@ impl Estimator {
 
     /// Sets a limit if a saturated window agrees with the known limit, or with the `run` of windows before it.
     fn measure(&mut self, resource: IoResource, window: &Window, mut run: Vec<PerResource<f64>>) {
-        let (rate, known) = (window.rates[resource], self.estimates[resource]);
+        let rate = window.rates[resource];
+        let known = self.estimates[resource];
         run.truncate(RUN_WINDOWS_MAX - 1);
         run.insert(0, window.rates);
         let measured = match known.map(|known| (known.saturated_at[resource], known.hold_windows)) {

@@ -243,7 +243,8 @@ impl IoScheduler {
         class: IoClass,
         operation: Operation,
     ) -> Admitted<'_> {
-        let (queue, cost) = (self.queue(volume), operation.cost(class == IoClass::Wal));
+        let queue = self.queue(volume);
+        let cost = operation.cost(class == IoClass::Wal);
         let depth_max = match class {
             IoClass::ColdRead => queue.cold_reads.depth_max(),
             _ => None,

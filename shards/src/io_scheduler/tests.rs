@@ -101,10 +101,8 @@ impl Fixture {
 
     /// Runs a load for `seconds`, and measures the last five.
     async fn run(&self, seconds: u32, load: Load) -> Outcome {
-        let (from, end) = (
-            now() + (seconds - 5) * 1000 * MS,
-            now() + seconds * 1000 * MS,
-        );
+        let from = now() + (seconds - 5) * 1000 * MS;
+        let end = now() + seconds * 1000 * MS;
         let client = async |client| {
             let mut samples = Vec::new();
             while now() < end {
@@ -242,7 +240,8 @@ fn episodes_of_high_latency_do_not_lower_the_limit() {
             if is_configured {
                 fixture.configure(3_000, 125);
             }
-            let (quiet_time, quiet_writes) = (Cell::new(Duration::ZERO), Cell::new(0));
+            let quiet_time = Cell::new(Duration::ZERO);
+            let quiet_writes = Cell::new(0);
             let end = now() + 60_000 * MS;
             let client = async |client| {
                 while now() < end {
@@ -303,10 +302,8 @@ fn cancelled_operations_do_not_lengthen_the_queue() {
 #[test]
 fn cold_read_waits_for_wal_gap_up_to_previous_read_time() {
     Simulation::new(1).run(async {
-        let (scheduler, ms) = (
-            IoScheduler::new(&IoDevices::new(1), ShardId(0)),
-            Duration::from_millis,
-        );
+        let scheduler = IoScheduler::new(&IoDevices::new(1), ShardId(0));
+        let ms = Duration::from_millis;
         // Runs one operation and returns how long it waited for admission.
         let operation = async |class, takes| {
             let requested = now();

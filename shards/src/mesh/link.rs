@@ -96,7 +96,8 @@ pub(super) fn links<Q, A>(shards: u16, requests: usize) -> Vec<Links<Q, A>> {
         for low in 0..high {
             let (low_out, high_in) = ring(requests * 2);
             let (high_out, low_in) = ring(requests * 2);
-            let (at_low, at_high) = (usize::from(low), usize::from(high));
+            let at_low = usize::from(low);
+            let at_high = usize::from(high);
             let to_high = Link::new(low, high, low_out, low_in, &all[at_high].inbox);
             let to_low = Link::new(high, low, high_out, high_in, &all[at_low].inbox);
             all[at_low].links.push(to_high);

@@ -95,7 +95,8 @@ fn every_shard_calls_every_shard_including_itself() {
             }
             .boxed_local()
         });
-        let (mesh, me) = (&mesh, u32::from(me.0));
+        let mesh = &mesh;
+        let me = u32::from(me.0);
         let calls = (0..200).map(|q| async move {
             let to = ShardId((q % 4) as u16);
             assert_eq!(mesh.call(to, q).await, Ok(q * 100 + me * 10 + q % 4));
@@ -124,7 +125,8 @@ fn handles_requests_in_send_order() {
         // The simulator picks the task order, so number the requests as they are sent.
         let sent = Rc::new(Cell::new(0));
         let tasks = (0..100).map(|_| {
-            let (mesh, sent) = (mesh.clone(), Rc::clone(&sent));
+            let mesh = mesh.clone();
+            let sent = Rc::clone(&sent);
             spawn("sender", async move {
                 let q = sent.replace(sent.get() + 1);
                 assert_eq!(mesh.call(ONE, q).await, Ok(q));
@@ -368,7 +370,8 @@ fn calls_to_dropped_unattached_endpoint_fail() {
 fn close_fails_calls_and_drops_handler() {
     run(2, 4, |mesh| async move {
         let captured = Rc::new(());
-        let (held, in_handler) = (Rc::clone(&captured), mesh.clone());
+        let held = Rc::clone(&captured);
+        let in_handler = mesh.clone();
         mesh.serve(move |_, q| {
             let _keep = (&held, &in_handler);
             let never: LocalBoxFuture<'static, u32> = pending().boxed_local();

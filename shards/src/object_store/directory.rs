@@ -69,14 +69,16 @@ impl DirectoryStore {
     ) -> ObjectFuture<T> {
         let Self { state, lane } = self.clone();
         Box::pin(async move {
-            let (name, queue) = (name?, &state.queues[lane as usize]);
+            let name = name?;
+            let queue = &state.queues[lane as usize];
             if Arc::strong_count(&queue.requests) > REQUESTS_MAX {
                 let detail = format!("{REQUESTS_MAX} requests are waiting for the file system");
                 return Err(ObjectError::new(ObjectErrorKind::Unavailable, detail));
             }
             // The queue holds a weak reference, so that a put that times out frees its data at once.
             let operation = Arc::new(operation);
-            let (queued, files) = (Arc::downgrade(&operation), Arc::clone(&state.files));
+            let queued = Arc::downgrade(&operation);
+            let files = Arc::clone(&state.files);
             let counted = Arc::clone(&queue.requests);
             let work = move || {
                 let _counted = counted;

@@ -181,7 +181,8 @@ impl SimObjectStore {
     }
 
     fn write(&self, name: &str, put: Option<(Bytes, PutMode)>) -> ObjectFuture<()> {
-        let (store, name) = (self.clone(), name.to_owned());
+        let store = self.clone();
+        let name = name.to_owned();
         Box::pin(async move {
             check_name(&name)?;
             let conflict = Arc::default();

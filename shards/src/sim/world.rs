@@ -235,7 +235,8 @@ impl World {
     /// Applies a power loss to a machine's disk and staging memory. All its processes must have exited.
     pub(crate) fn disk_loses_power(&mut self, machine: MachineId) {
         self.io_power_cut(machine);
-        let (state, rng) = (&mut self.machines[machine.index()], &mut self.rng.disk);
+        let state = &mut self.machines[machine.index()];
+        let rng = &mut self.rng.disk;
         state.disk.cut(rng);
         state.staging.retain(|_, memory| memory.survives_cut(rng));
         self.trace.step(6, self.clock, state.disk.used_bytes());

@@ -26,7 +26,9 @@ fn io_buffers_can_be_dropped_on_another_shard() {
     let path = scratch.path().join("log");
     let (sender, receiver) = pipe::<Bytes>();
     on_shards_with_files(2, scratch.path(), move |id| {
-        let (path, sender, receiver) = (path.clone(), sender.clone(), Arc::clone(&receiver));
+        let path = path.clone();
+        let sender = sender.clone();
+        let receiver = Arc::clone(&receiver);
         async move {
             if id == ShardId(1) {
                 drop(sender);
@@ -62,7 +64,9 @@ fn dropped_write_keeps_its_buffer_alive() {
     let path = scratch.path().join("log");
     let (sender, receiver) = pipe::<Bytes>();
     on_shards_with_files(2, scratch.path(), move |id| {
-        let (path, sender, receiver) = (path.clone(), sender.clone(), Arc::clone(&receiver));
+        let path = path.clone();
+        let sender = sender.clone();
+        let receiver = Arc::clone(&receiver);
         async move {
             if id == ShardId(1) {
                 for _ in 0..100 {

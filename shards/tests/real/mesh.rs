@@ -32,7 +32,8 @@ fn all_to_all_calls(shards: u16, poll: PollMode) {
         let ends = Arc::clone(&ends);
         async move {
             let mesh = attach(&ends, id);
-            let (reported, finished) = (mesh.clone(), std::rc::Rc::new(std::cell::Cell::new(0)));
+            let reported = mesh.clone();
+            let finished = std::rc::Rc::new(std::cell::Cell::new(0));
             let heard = std::rc::Rc::clone(&finished);
             mesh.serve(move |from, q| {
                 if q == END {
@@ -50,7 +51,8 @@ fn all_to_all_calls(shards: u16, poll: PollMode) {
                 }
                 .boxed_local()
             });
-            let (mesh, me) = (&reported, u64::from(id.0));
+            let mesh = &reported;
+            let me = u64::from(id.0);
             for round in 0..ROUNDS {
                 join_all((0..CALLS).map(|call| async move {
                     let to = (me + 1 + call % u64::from(shards - 1)) % u64::from(shards);

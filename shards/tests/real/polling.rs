@@ -15,7 +15,8 @@ fn shards_wake_each_other(poll: PollMode) {
         let signals = Arc::clone(&signals);
         async move {
             for round in 0..ROUNDS {
-                let (ping, pong) = (&signals[2 * round], &signals[2 * round + 1]);
+                let ping = &signals[2 * round];
+                let pong = &signals[2 * round + 1];
                 if id == ShardId(0) {
                     ping.trigger();
                     pong.triggered().await;

@@ -63,7 +63,8 @@ fn append_fills_spare_capacity_up_to_its_limit() {
         let mut got = Vec::with_capacity(expected.len() + 1);
         let address = got.as_ptr();
         for limit in [1, 700, 3000, 100_000].into_iter().cycle() {
-            let (before, limit) = (got.len(), limit.min(got.capacity() - got.len()));
+            let before = got.len();
+            let limit = limit.min(got.capacity() - got.len());
             let count = poll_fn(|cx| server.poll_append(cx, &mut got, limit)).await;
             let count = count.unwrap();
             assert!(count <= limit && got.len() == before + count);
@@ -186,7 +187,9 @@ fn accepted_socket_can_move_to_another_shard() {
     let receiver = Arc::new(Mutex::new(receiver));
     let done = Shutdown::new();
     on_shards(2, move |id| {
-        let (sender, receiver, done) = (sender.clone(), Arc::clone(&receiver), done.clone());
+        let sender = sender.clone();
+        let receiver = Arc::clone(&receiver);
+        let done = done.clone();
         async move {
             if id == ShardId(1) {
                 let accepted = receiver.lock().unwrap().recv().unwrap();

@@ -36,13 +36,16 @@ fn staging_data_survives_unmapping() {
 #[test]
 fn rejects_foreign_files_and_cleans_up_failed_create() {
     let dir = tempdir_in("/dev/shm").unwrap();
-    let (link, large) = (dir.path().join("link"), dir.path().join("large"));
+    let link = dir.path().join("link");
+    let large = dir.path().join("large");
     symlink("/etc/hostname", &link).unwrap();
     std::fs::write(&large, vec![0; 2 << 20]).unwrap();
     let path = dir.path().join("ring");
     let made = path.clone();
     on_shards(1, move |_| {
-        let (link, large, path) = (link.clone(), large.clone(), path.clone());
+        let link = link.clone();
+        let large = large.clone();
+        let path = path.clone();
         async move {
             assert!(staging::read(&link, BYTES_MAX).await.is_err());
             let rejected = staging::read(&large, BYTES_MAX).await.unwrap_err();

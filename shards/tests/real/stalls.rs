@@ -36,9 +36,11 @@ where
 {
     let output = LogCapture::default();
     let counted = Arc::new(Mutex::new(0));
-    let (log, count) = (output.clone(), Arc::clone(&counted));
+    let log = output.clone();
+    let count = Arc::clone(&counted);
     on_shards(1, move |_| {
-        let (log, count) = (log.clone(), Arc::clone(&count));
+        let log = log.clone();
+        let count = Arc::clone(&count);
         async move {
             let subscriber = tracing_subscriber::fmt()
                 .with_writer(move || log.clone())

@@ -204,7 +204,8 @@ fn shutdown_reaches_all_shards_and_late_waiters() {
 #[test]
 fn uuids_are_version_four_and_differ() {
     on_shards(1, |_| async {
-        let (a, b) = (shards::random_uuid(), shards::random_uuid());
+        let a = shards::random_uuid();
+        let b = shards::random_uuid();
         assert_ne!(a, b);
         assert_eq!((a[6] >> 4, a[8] >> 6), (4, 0b10));
     })

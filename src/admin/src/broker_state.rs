@@ -254,9 +254,10 @@ impl ShardSampler {
 /// Returns a shard's new count of consecutive samples without progress, given its current heartbeat (`now`), its
 /// previous heartbeat (`then`) and the previous count (`before`).
 fn stalled_samples(now: u64, then: u64, before: u32) -> u32 {
-    match now == then {
-        true => before.saturating_add(1),
-        false => 0,
+    if now == then {
+        before.saturating_add(1)
+    } else {
+        0
     }
 }
 
@@ -299,7 +300,8 @@ mod tests {
 
     #[test]
     fn fenced_node_is_not_ready() {
-        let (state, is_fenced) = (state(), Arc::new(AtomicBool::new(true)));
+        let state = state();
+        let is_fenced = Arc::new(AtomicBool::new(true));
         let flag = Arc::clone(&is_fenced);
         state.set_views(BrokerViews {
             connections: Box::new(Vec::new),

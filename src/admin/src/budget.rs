@@ -34,7 +34,8 @@ impl ErrorBudget {
             self.samples.pop_front();
         }
         let then = self.samples.front().map_or(now, |(_, sums)| *sums);
-        let (all, late) = (now.all - then.all, now.late - then.late);
+        let all = now.all - then.all;
+        let late = now.late - then.late;
         match all {
             0 => 1.0,
             all => 1.0 - late as f64 * ONE_IN / all as f64,

@@ -52,7 +52,8 @@ impl Connections {
                 one.closed.notify_one();
             }
         }
-        let (number, closed) = (served.next, Arc::new(Notify::new()));
+        let number = served.next;
+        let closed = Arc::new(Notify::new());
         served.next += 1;
         let one = ConnectionEntry {
             last: now,

@@ -77,7 +77,8 @@ pub(crate) fn response(
 impl Evidence {
     /// Returns `None` if there were no requests.
     fn collect(serving: &ServingState, query: &LatencyQuery, shards: &[ShardId]) -> Option<Self> {
-        let (api, percentile) = (*query.apis.first()?, *query.percentiles.last()?);
+        let api = *query.apis.first()?;
+        let percentile = *query.percentiles.last()?;
         let (requests, _) = query.snapshot(serving, api, shards)?;
         let (mut shortages, period) = serving.history.shortages(serving, query.last);
         let duration_min = period

@@ -149,13 +149,15 @@ impl History {
     ) -> Option<(Snapshot, Duration)> {
         let kind = kind_of(api)?;
         let kept = self.kept();
-        let (now, last) = (Instant::now(), last.min(HISTORY_MAX));
+        let now = Instant::now();
+        let last = last.min(HISTORY_MAX);
         let wanted = kept
             .intervals
             .iter()
             .rev()
             .take_while(|interval| interval.began + last + HISTORY_INTERVAL > now);
-        let (mut all, mut covered) = (Snapshot::empty(), Duration::ZERO);
+        let mut all = Snapshot::empty();
+        let mut covered = Duration::ZERO;
         for interval in wanted {
             covered = now.duration_since(interval.began);
             for ((shard, of), packed) in &interval.added {
@@ -182,7 +184,8 @@ impl History {
         serving: &ServingState,
         last: Option<Duration>,
     ) -> (Shortages, Duration) {
-        let (kept, mut shortages) = (self.kept(), serving.pressure.totals(&serving.metrics));
+        let kept = self.kept();
+        let mut shortages = serving.pressure.totals(&serving.metrics);
         let first = last.and_then(|last| {
             let age_max = last.min(HISTORY_MAX) + HISTORY_INTERVAL;
             kept.intervals

@@ -137,11 +137,13 @@ async fn serve_http(
     let service = service_fn(move |request: hyper::Request<Incoming>| {
         activity.touch(Instant::now());
         let is_foreign = is_local && !has_local_host_header(request.headers());
-        let rejection = match is_local {
-            true => None,
-            false => auth.rejection(request.uri().path(), request.headers()),
+        let rejection = if is_local {
+            None
+        } else {
+            auth.rejection(request.uri().path(), request.headers())
         };
-        let (pending, activity) = (service.call(request), Arc::clone(&activity));
+        let pending = service.call(request);
+        let activity = Arc::clone(&activity);
         async move {
             if let Some(rejection) = rejection {
                 return Ok(rejection);

@@ -83,9 +83,10 @@ impl MetricFamily {
     }
 
     pub(crate) fn encode(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let kind = match self.is_counter {
-            true => MetricType::Counter,
-            false => MetricType::Gauge,
+        let kind = if self.is_counter {
+            MetricType::Counter
+        } else {
+            MetricType::Gauge
         };
         let mut family = out.encode_descriptor(self.name, self.help, None, kind)?;
         if let [(labels, value)] = &self.samples[..]

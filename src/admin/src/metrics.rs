@@ -429,7 +429,8 @@ fn stages(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Resul
 
 fn histogram(mut out: MetricEncoder<'_>, times: &Histogram, exponents: &[u32]) -> fmt::Result {
     // The encoder takes each bucket's own count, and accumulates them.
-    let (mut buckets, mut counted) = (Vec::new(), 0);
+    let mut buckets = Vec::new();
+    let mut counted = 0;
     for exponent in exponents {
         let limit_ns = 1_u64 << exponent;
         let below = times.count_below(limit_ns);

@@ -96,10 +96,8 @@ impl ShortageSampler {
             let total = thread.and_then(run_queue_time).unwrap_or_default();
             let waited =
                 total.saturating_sub(self.run_queue_times.insert(shard, total).unwrap_or(total));
-            let (busy, waited) = (
-                serving.utilization(shard),
-                waited.div_duration_f64(interval),
-            );
+            let busy = serving.utilization(shard);
+            let waited = waited.div_duration_f64(interval);
             if busy + waited >= OVERLOADED_FROM && busy > waited {
                 serving.pressure.add(Shortage::Overloaded(shard), interval);
             }
@@ -128,7 +126,8 @@ pub(crate) async fn watch_pauses(state: &BrokerState) {
         } else {
             SAMPLE_INTERVAL
         };
-        let (before, began) = (accounted(), Instant::now());
+        let before = accounted();
+        let began = Instant::now();
         tokio::time::sleep(interval).await;
         let late = began.elapsed().saturating_sub(interval);
         if late >= PAUSE_MIN

@@ -67,7 +67,8 @@ pub(crate) fn response(state: &BrokerState, of: RateSubject) -> Option<Value> {
 
 /// Returns the objects of [`response`].
 pub(crate) fn measure(state: &BrokerState, of: RateSubject) -> Option<Vec<Value>> {
-    let (views, serving) = (state.views()?, state.serving()?);
+    let views = state.views()?;
+    let serving = state.serving()?;
     let before = of.list(views);
     std::thread::sleep(MEASUREMENT_TIME);
     let now = of.list(views);

@@ -12,7 +12,8 @@ use crate::latency::name_of;
 
 /// Builds the JSON response.
 pub(crate) fn response(serving: &ServingState) -> Value {
-    let (mut slowest, mut explained) = (Vec::new(), Vec::new());
+    let mut slowest = Vec::new();
+    let mut explained = Vec::new();
     for shard in serving.shards() {
         let (slow, requested) = serving.metrics.slowest.of_shard(shard);
         slowest.extend(

@@ -51,8 +51,10 @@ fn two_shard_metrics() -> ShardMetrics {
 /// Returns the state of a one-shard broker, and a function that records a given number of produce requests on it.
 pub(crate) fn serving_with() -> (BrokerState, impl Fn(u64)) {
     let simulation = Rc::new(RefCell::new(Simulation::new(1)));
-    let (todo, done) = (Rc::new(Cell::new(0)), Rc::new(RefCell::new(None)));
-    let (requested, slot) = (Rc::clone(&todo), Rc::clone(&done));
+    let todo = Rc::new(Cell::new(0));
+    let done = Rc::new(RefCell::new(None));
+    let requested = Rc::clone(&todo);
+    let slot = Rc::clone(&done);
     simulation.borrow_mut().boot(1, move |_| {
         *slot.borrow_mut() = Some(shard_metrics());
         let requested = Rc::clone(&requested);

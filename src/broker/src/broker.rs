@@ -182,7 +182,8 @@ impl Broker {
         mesh: BrokerMesh,
         config: &BrokerConfig,
     ) -> Result<Self, BrokerError> {
-        let (shard, shards) = (mesh.shard(), mesh.shards());
+        let shard = mesh.shard();
+        let shards = mesh.shards();
         let image = Arc::new(seed.metadata.image().clone());
         let fetches = Fetches::new(image.settings().fetch_sessions_max, shard, shards);
         let context = ReplicaContext::new(config.nodes.id(shard), image.clone());
@@ -413,7 +414,8 @@ impl BrokerShard {
 
     /// Returns the partitions of `topic` that this shard owns.
     pub(crate) fn own_partitions(&self, topic: &Topic) -> impl Iterator<Item = TopicPartition> {
-        let (id, shards) = (topic.id, i32::from(self.shards));
+        let id = topic.id;
+        let shards = i32::from(self.shards);
         // Partitions are assigned round-robin, starting at the owner of partition 0.
         let start = self.owner(TopicPartition::new(id, 0));
         let first = (i32::from(self.shard.0) - i32::from(start.0)).rem_euclid(shards);

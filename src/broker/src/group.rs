@@ -135,7 +135,8 @@ impl Broker {
         request: Request,
         taken: impl FnOnce(),
     ) -> GroupResult {
-        let (broker, routing) = (&self.inner, self.routing);
+        let broker = &self.inner;
+        let routing = self.routing;
         let result =
             call_parked::<GroupCoordinatorShard>(broker, routing, group, request, taken).await;
         result.map_err(CoordinatorError::into)
@@ -143,7 +144,8 @@ impl Broker {
 
     /// Lists the groups of all coordinators, or only this shard's on a [`Broker::direct`] handle.
     pub async fn list_groups(&self, filters: ListGroups) -> Result<Vec<Listed>, GroupError> {
-        let (broker, routing) = (&self.inner, self.routing);
+        let broker = &self.inner;
+        let routing = self.routing;
         let replies =
             call_all::<GroupCoordinatorShard>(broker, routing, Request::List(filters)).await?;
         let listed = replies.into_iter().map(|reply| match reply {

@@ -82,7 +82,8 @@ impl Broker {
     /// # Errors
     /// In a cluster, the retriable COORDINATOR_LOAD_IN_PROGRESS if this shard has no IDs left and gets none in time.
     pub async fn allocate_producer_id(&self) -> Result<i64, BrokerError> {
-        let (broker, ids) = (&self.inner, &self.inner.producer_ids);
+        let broker = &self.inner;
+        let ids = &self.inner.producer_ids;
         if !broker.is_cluster_node {
             return ids.allocate(async || request_block(broker).await).await;
         }

@@ -276,9 +276,10 @@ impl RetainedBuffers {
                 *slice = Bytes::copy_from_slice(slice);
                 continue;
             }
-            match is_large {
-                true => self.leaves_room = true,
-                false => self.slack_left -= slack,
+            if is_large {
+                self.leaves_room = true;
+            } else {
+                self.slack_left -= slack;
             }
             self.retained_bytes += slack;
             self.allocations.push(allocation);
@@ -304,7 +305,8 @@ mod tests {
             let stuck = memory.reserve(4 * MIB, true).await;
             let order: Rc<RefCell<Vec<&str>>> = Rc::default();
             let waits = |name, bytes, lags| {
-                let (memory, order) = (memory.clone(), Rc::clone(&order));
+                let memory = memory.clone();
+                let order = Rc::clone(&order);
                 spawn("fetch", async move {
                     let held = memory.reserve(bytes, lags).await;
                     order.borrow_mut().push(name);
@@ -381,7 +383,8 @@ mod tests {
     #[test]
     fn large_reads_shorten_the_response_instead_of_being_copied() {
         const BUFFER_BYTES: usize = 256 << 10;
-        let (mut kept, mut buffers) = (RetainedBuffers::new(4 << 20, SLACK_BYTES), Vec::new());
+        let mut kept = RetainedBuffers::new(4 << 20, SLACK_BYTES);
+        let mut buffers = Vec::new();
         while kept.bytes_left() >= LARGE_READ_BYTES {
             let buffer = Bytes::from(vec![7; BUFFER_BYTES]);
             let allocation = (buffer.as_ptr().addr(), BUFFER_BYTES);

@@ -116,7 +116,8 @@ impl TailwaterBroker {
 
     fn connect(&self) -> Result<Client<Thread>, client::Error> {
         let mut config = self.broker.client_config();
-        (config.timeout, config.request_timeout) = (RETRY_MAX, RETRY_MAX);
+        config.timeout = RETRY_MAX;
+        config.request_timeout = RETRY_MAX;
         block_on(Client::connect(Thread::default(), config))
     }
 

@@ -57,7 +57,8 @@ impl From<tailwater::Error> for CallError {
 
 impl From<tailwater::client::Error> for CallError {
     fn from(error: tailwater::client::Error) -> Self {
-        let (status, message) = (TailwaterStatus::RequestFailed, error.to_string());
+        let status = TailwaterStatus::RequestFailed;
+        let message = error.to_string();
         Self { status, message }
     }
 }

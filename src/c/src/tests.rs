@@ -17,7 +17,8 @@ fn last_error() -> String {
 }
 
 fn start(key: &CStr, value: &CStr) -> (TailwaterStatus, *mut TailwaterBroker) {
-    let (key, value) = (key.as_ptr(), value.as_ptr());
+    let key = key.as_ptr();
+    let value = value.as_ptr();
     let mut broker = std::ptr::dangling_mut();
     // SAFETY: there is one valid setting, and `broker` is writable.
     let status = unsafe { tailwater_start(&TailwaterSetting { key, value }, 1, &raw mut broker) };

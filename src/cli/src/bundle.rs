@@ -192,7 +192,8 @@ impl Bundle {
     }
 
     fn collect(&self) -> Parts {
-        let (progress, mut bundle) = (Progress::steps("collecting", 5), Parts::default());
+        let progress = Progress::steps("collecting", 5);
+        let mut bundle = Parts::default();
         bundle.add("version", Ok(tailwater_terminal::version().into()));
         let nodes = self.nodes(&mut bundle.missing);
         let configuration = self.dynamic_configuration(&mut bundle.missing);

@@ -130,14 +130,15 @@ impl Check {
             .evaluate()
             .unwrap_or_else(|error| (UNKNOWN, format!("{error:#}")));
         let word = ["OK", "WARNING", "CRITICAL", "UNKNOWN"][usize::from(code)];
-        let message = match output.is_non_default() {
-            true => output.print(&COLUMNS, vec![vec![word.into(), line.into()]]),
-            false => writeln!(
+        let message = if output.is_non_default() {
+            output.print(&COLUMNS, vec![vec![word.into(), line.into()]])
+        } else {
+            writeln!(
                 std::io::stdout(),
                 "{word} - {}",
                 tailwater_terminal::one_line(&line)
             )
-            .map_err(Into::into),
+            .map_err(Into::into)
         };
         if message.is_ok() { code } else { UNKNOWN }
     }
@@ -181,7 +182,8 @@ impl Check {
                 node_args,
                 target,
             } => {
-                let (percentile, last) = (percentile.trim_start_matches('p'), seconds(last)?);
+                let percentile = percentile.trim_start_matches('p');
+                let last = seconds(last)?;
                 let path = format!("/v1/latency?api={api}&percentile={percentile}&last={last}");
                 let nodes = node_args.find(target).inspect(unoptimized::warn_of_nodes)?;
                 let latencies = nodes.query(|node| {
@@ -190,14 +192,16 @@ impl Check {
                             .as_u64(),
                     )
                 })?;
-                let partial = match latencies.missing.is_empty() {
-                    true => String::new(),
-                    false => format!(" (partial data: {})", latencies.missing.join("; ")),
+                let partial = if latencies.missing.is_empty() {
+                    String::new()
+                } else {
+                    format!(" (partial data: {})", latencies.missing.join("; "))
                 };
                 let Some(nanos) = latencies.found.into_iter().flatten().max() else {
                     return Ok((OK, format!("no {api} requests in this period{partial}")));
                 };
-                let (ms, shown) = (nanos as f64 / 1e6, duration(nanos));
+                let ms = nanos as f64 / 1e6;
+                let shown = duration(nanos);
                 let line = format!(
                     "p{percentile} of {api} is below {shown}{partial} | p{percentile}={ms}ms"
                 );

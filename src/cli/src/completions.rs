@@ -66,7 +66,8 @@ fn known(
     let Ok(mut config) = Target::default().config() else {
         return Vec::new();
     };
-    (config.connect_timeout, config.request_timeout) = (REQUEST_TIMEOUT, REQUEST_TIMEOUT);
+    config.connect_timeout = REQUEST_TIMEOUT;
+    config.request_timeout = REQUEST_TIMEOUT;
     config.timeout = REQUEST_TIMEOUT;
     let Ok(mut client) = block_on(Client::connect(Thread::default(), config)) else {
         return Vec::new();

@@ -271,9 +271,12 @@ impl Describe {
         if let Some(key) = self.keys.iter().find(|key| !entries.contains_key(*key)) {
             anyhow::bail!("{resource} has no configuration `{key}`: list the keys with --all");
         }
-        entries.retain(|key, entry| match self.keys.is_empty() {
-            true => self.all || entry.source != ConfigSource::Default,
-            false => self.keys.contains(key),
+        entries.retain(|key, entry| {
+            if self.keys.is_empty() {
+                self.all || entry.source != ConfigSource::Default
+            } else {
+                self.keys.contains(key)
+            }
         });
         if entries.is_empty() {
             notice!("nothing is set for {resource}: add --all to see the effective values");

@@ -26,9 +26,10 @@ const REPLICAS: usize = 3;
 /// Creates the topic `orders` on the local brokers unless it exists, and produces to it until an error occurs.
 pub fn produce_demo_orders(brokers: &[SocketAddr]) -> anyhow::Result<()> {
     let address = |addr: &SocketAddr| Address {
-        host: match addr.ip().is_unspecified() {
-            true => "localhost".to_owned(),
-            false => addr.ip().to_string(),
+        host: if addr.ip().is_unspecified() {
+            "localhost".to_owned()
+        } else {
+            addr.ip().to_string()
         },
         port: addr.port(),
     };
@@ -47,10 +48,8 @@ pub fn produce_demo_orders(brokers: &[SocketAddr]) -> anyhow::Result<()> {
         return Err(error.into());
     }
     let mut producer = Producer::new(client, ProducerConfig::default());
-    let (orders, customers) = (
-        ValueTemplate::parse(ORDER).map_err(anyhow::Error::msg)?,
-        ValueTemplate::parse(CUSTOMER).map_err(anyhow::Error::msg)?,
-    );
+    let orders = ValueTemplate::parse(ORDER).map_err(anyhow::Error::msg)?;
+    let customers = ValueTemplate::parse(CUSTOMER).map_err(anyhow::Error::msg)?;
     let topic: Arc<str> = Arc::from("orders");
     let mut number = 0;
     loop {

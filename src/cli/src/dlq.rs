@@ -223,10 +223,8 @@ impl Replay {
         for (partition, offsets) in topic.partitions {
             reader.assign(partition, offsets);
         }
-        let (mut selection, progress) = (
-            Selection::default(),
-            Progress::count("reading", "records", None),
-        );
+        let mut selection = Selection::default();
+        let progress = Progress::count("reading", "records", None);
         while let Some(mut chunk) = reader.next().await? {
             progress.advance(chunk.records.len() as u64);
             let sources = self
@@ -250,8 +248,8 @@ impl Replay {
         chunk: &mut RecordChunk,
         selection: &mut Selection,
     ) -> anyhow::Result<BTreeSet<Source>> {
-        let (partition, mut sources) =
-            ((Arc::from(&*self.topic), chunk.partition), BTreeSet::new());
+        let partition = (Arc::from(&*self.topic), chunk.partition);
+        let mut sources = BTreeSet::new();
         for record in std::mem::take(&mut chunk.records) {
             let source = match Source::of(&record) {
                 Some(source) if self.job.as_ref().is_some_and(|job| *job != source.job) => continue,
@@ -268,10 +266,8 @@ impl Replay {
                 selection.omitted += 1;
                 continue;
             }
-            let (is_new, known) = (
-                !selection.sources.contains_key(&source),
-                selection.sources.len(),
-            );
+            let is_new = !selection.sources.contains_key(&source);
+            let known = selection.sources.len();
             let (replayed, count) = selection.sources.entry(source.clone()).or_default();
             if is_new {
                 ensure!(

@@ -16,9 +16,10 @@ pub(crate) struct Execute {
 
 /// Reports a change that was made, or that was only validated because of `--dry-run`. Returns whether it was made.
 pub(crate) fn report_change(is_dry_run: bool, done: &str) -> bool {
-    match is_dry_run {
-        true => notice!("dry run, nothing was changed: would have {done}"),
-        false => notice!("{done}"),
+    if is_dry_run {
+        notice!("dry run, nothing was changed: would have {done}")
+    } else {
+        notice!("{done}")
     }
     !is_dry_run
 }

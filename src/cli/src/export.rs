@@ -150,7 +150,8 @@ impl Export {
             from: OffsetSpec::Start,
             to: None,
         })?;
-        let (offsets, mut exported) = (reader.offsets_left(), 0_u64);
+        let offsets = reader.offsets_left();
+        let mut exported = 0_u64;
         write_output(self.output.as_deref(), |mut out, is_terminal| {
             let progress = match is_terminal {
                 // Redrawing the bar would overwrite the records.
@@ -186,12 +187,11 @@ impl Export {
 
 impl Import {
     fn open(&self) -> anyhow::Result<BufReader<Box<dyn Read>>> {
-        let from: Box<dyn Read> = match self.file.as_os_str() == "-" {
-            true => Box::new(std::io::stdin()),
-            false => {
-                let file = File::open(&self.file);
-                Box::new(file.with_context(|| self.file.display().to_string())?)
-            }
+        let from: Box<dyn Read> = if self.file.as_os_str() == "-" {
+            Box::new(std::io::stdin())
+        } else {
+            let file = File::open(&self.file);
+            Box::new(file.with_context(|| self.file.display().to_string())?)
         };
         Ok(BufReader::with_capacity(1 << 20, from))
     }
@@ -232,7 +232,9 @@ impl Import {
             .partitions
             .and_then(|count| usize::try_from(count).ok());
         if let Some(needed) = needed.filter(|needed| *needed > count) {
-            let (name, word, more) = (&topic.name, shell_word(&topic.name), needed - count);
+            let name = &topic.name;
+            let word = shell_word(&topic.name);
+            let more = needed - count;
             anyhow::bail!(
                 "topic {name} has {}, but the export needs {needed}: run `tailwater topics add-partitions {word} {more}` first",
                 counted(count, "partition")

@@ -220,14 +220,12 @@ impl Fleet {
 
 fn list(selector: &Labels, cluster_args: &ClusterArgs) -> anyhow::Result<()> {
     let is_table = !cluster_args.has_non_default_format();
-    let (width, mut sites) = (
-        if is_table {
-            TABLE_COLUMNS
-        } else {
-            COLUMNS.len()
-        },
-        Vec::new(),
-    );
+    let width = if is_table {
+        TABLE_COLUMNS
+    } else {
+        COLUMNS.len()
+    };
+    let mut sites = Vec::new();
     cluster_args.show(&COLUMNS[..width], |client| {
         sites = call(list_sites(client, selector))?;
         Ok(sites
@@ -255,9 +253,10 @@ impl UpdateArgs {
 }
 
 fn read_file(path: &Path) -> anyhow::Result<SiteFile> {
-    let text = match path.as_os_str() == "-" {
-        true => std::io::read_to_string(std::io::stdin()),
-        false => fs::read_to_string(path),
+    let text = if path.as_os_str() == "-" {
+        std::io::read_to_string(std::io::stdin())
+    } else {
+        fs::read_to_string(path)
     };
     let text = text.map_err(|error| Usage(format!("cannot read {}: {error}", path.display())))?;
     let file = SiteFile::parse(&text).map_err(command_error)?;
@@ -286,9 +285,11 @@ fn certificates(trust: Keystore) -> Option<String> {
 
 impl Enroll {
     fn run(&self, target: &Target) -> anyhow::Result<()> {
-        let (name, update) = (&self.name, self.update.load()?);
+        let name = &self.name;
+        let update = self.update.load()?;
         let enrollment = Enrollment::new(name.clone(), &self.read).map_err(command_error)?;
-        let (mut client, uses_tls) = (target.connect()?, target.config()?.tls.is_some());
+        let mut client = target.connect()?;
+        let uses_tls = target.config()?.tls.is_some();
         let cluster = block_on(client.describe(Some(&[])))?;
         let ca = target.truststore()?.map(certificates);
         let properties = enrollment.properties(

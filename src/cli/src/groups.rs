@@ -323,7 +323,8 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
     partitions.extend(owners.keys().map(|partition| ((*partition).clone(), -1)));
     let mut rows = Vec::new();
     for (partition, end) in offsets(client, &partitions, OffsetQuery::HighWatermark)? {
-        let (committed, owner) = (committed.get(&partition).copied(), owners.get(&partition));
+        let committed = committed.get(&partition).copied();
+        let owner = owners.get(&partition);
         let finished = share_lag.get(&partition).map_or(0, |it| it.finished);
         rows.push(vec![
             json!(group.group),
@@ -425,9 +426,10 @@ impl ShowLag {
             // This fails if the group does not exist.
             block_on(client.describe_group(name))?;
         }
-        let lag_seconds = match lag.values().any(|lag| lag.offsets() > 0) {
-            true => lag_seconds(self.cluster_args.target.connect()?, &lag)?,
-            false => BTreeMap::new(),
+        let lag_seconds = if lag.values().any(|lag| lag.offsets() > 0) {
+            lag_seconds(self.cluster_args.target.connect()?, &lag)?
+        } else {
+            BTreeMap::new()
         };
         let rows = lag.iter().map(|(topic_partition, lag)| {
             let group = self.group.is_none().then(|| json!(name));
@@ -514,7 +516,8 @@ impl Reset {
             _ => Committed::new(),
         };
         let change = |(topic_partition, from): ((Arc<str>, i32), i64)| {
-            let (first, end) = (first[&topic_partition], end[&topic_partition]);
+            let first = first[&topic_partition];
+            let end = end[&topic_partition];
             let at = if from < 0 { first } else { from };
             let to = match to {
                 OffsetSpec::Start => first,
@@ -574,7 +577,8 @@ impl Reset {
                 )
             });
             let members: Vec<String> = members.collect();
-            let (group, members) = (&self.group, members.join(", "));
+            let group = &self.group;
+            let members = members.join(", ");
             notice!("group {group} has members, which must be stopped first: {members}");
         }
     }

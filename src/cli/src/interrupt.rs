@@ -25,10 +25,8 @@ impl Interrupt {
     }
 
     fn catch_signals(numbers: &[i32]) -> std::io::Result<Self> {
-        let (signal, is_raised) = (
-            Arc::new(AtomicUsize::new(0)),
-            Arc::new(AtomicBool::new(false)),
-        );
+        let signal = Arc::new(AtomicUsize::new(0));
+        let is_raised = Arc::new(AtomicBool::new(false));
         for &number in numbers {
             // A closed terminal may cause two SIGHUPs, from the kernel and from the shell.
             if number != SIGHUP {

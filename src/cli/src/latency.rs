@@ -95,7 +95,8 @@ pub(crate) fn seconds(text: &str) -> Result<u64, Usage> {
 fn bar(before: u64, nanos: u64, all: u64) -> String {
     const WIDTH: u64 = 40;
     let scaled = |nanos: u64| (nanos * WIDTH).div_ceil(all.max(1));
-    let (from, to) = (before * WIDTH / all.max(1), scaled(before + nanos));
+    let from = before * WIDTH / all.max(1);
+    let to = scaled(before + nanos);
     let repeat = |text: &str, count: u64| text.repeat(usize::try_from(count).unwrap_or(0));
     repeat(" ", from) + &repeat("#", to.saturating_sub(from).max(1))
 }
@@ -232,9 +233,10 @@ impl Latency {
         responses.retain(|(_, response)| response["apis"][0]["requests"].is_u64());
         let is_cluster = nodes.found.len() + nodes.missing.len() > 1;
         for (node, response) in &responses {
-            match is_cluster {
-                true => notice!("{}: {}", node.name(), summary(response, percentile)),
-                false => notice!("{}", summary(response, percentile)),
+            if is_cluster {
+                notice!("{}: {}", node.name(), summary(response, percentile))
+            } else {
+                notice!("{}", summary(response, percentile))
             }
         }
         let percentiles = responses

@@ -64,12 +64,14 @@ impl LogLevel {
 
     /// Changes the level on one broker if that was requested, and returns the selected loggers.
     fn apply(&self, client: &mut BlockingClient, id: i32) -> anyhow::Result<Vec<Row>> {
-        let (resource, mut logger) = (ConfigResource::BrokerLoggers(id), self.logger.as_deref());
+        let resource = ConfigResource::BrokerLoggers(id);
+        let mut logger = self.logger.as_deref();
         if let Some(level) = &self.level {
             let name = (*logger.get_or_insert("root")).to_owned();
-            let change = match level.eq_ignore_ascii_case("default") {
-                true => ConfigChange::Reset(name),
-                false => ConfigChange::Set(name, level.to_uppercase()),
+            let change = if level.eq_ignore_ascii_case("default") {
+                ConfigChange::Reset(name)
+            } else {
+                ConfigChange::Set(name, level.to_uppercase())
             };
             block_on(client.alter_resource_configs(&resource, &[change], false))?;
         }

@@ -122,7 +122,9 @@ impl Node {
 impl<T> Partial<T> {
     /// Separates values from errors. Returns the first error if there is no value.
     fn of(results: Vec<(String, anyhow::Result<T>)>) -> anyhow::Result<Self> {
-        let (mut found, mut missing, mut first_error) = (Vec::new(), Vec::new(), None);
+        let mut found = Vec::new();
+        let mut missing = Vec::new();
+        let mut first_error = None;
         for (name, result) in results {
             match result {
                 Ok(value) => found.push(value),
@@ -216,14 +218,16 @@ impl Nodes {
             found: known.to_vec(),
             missing: Vec::new(),
         };
-        let (mut listeners, mut instances) = (Vec::new(), BTreeSet::new());
+        let mut listeners = Vec::new();
+        let mut instances = BTreeSet::new();
         for (id, broker) in brokers {
             if known.iter().any(|node| node.id() == Some(id.into())) {
                 continue;
             }
-            let listener = match fenced.contains_key(&id) {
-                true => Err(anyhow!("it is fenced")),
-                false => listener_of(&mut client, id),
+            let listener = if fenced.contains_key(&id) {
+                Err(anyhow!("it is fenced"))
+            } else {
+                listener_of(&mut client, id)
             };
             match listener {
                 // With `--shard-direct`, several brokers are one process.
@@ -279,7 +283,8 @@ fn listener_of(client: &mut BlockingClient, id: i32) -> anyhow::Result<AdminList
 }
 
 fn in_parallel<'a, I: Sync, T: Send>(inputs: &'a [I], run: impl Fn(&'a I) -> T + Sync) -> Vec<T> {
-    let (mut outputs, run) = (Vec::new(), &run);
+    let mut outputs = Vec::new();
+    let run = &run;
     for chunk in inputs.chunks(THREADS_MAX) {
         std::thread::scope(|scope| {
             let threads: Vec<_> = chunk

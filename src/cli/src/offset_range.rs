@@ -15,16 +15,19 @@ pub(crate) const WAIT: Duration = Duration::from_millis(500);
 
 /// Tells the user that reading continues at another offset.
 pub(crate) fn report_reset(reset: &OffsetReset) {
-    let ((topic, index), from, to) = (&reset.partition, reset.from, reset.to);
-    match from < to {
-        true => notice!(
+    let (topic, index) = &reset.partition;
+    let from = reset.from;
+    let to = reset.to;
+    if from < to {
+        notice!(
             "{topic}-{index}: skipped offsets {from} to {}, which have been deleted; the log now starts at {to}",
             to - 1
-        ),
-        false => notice!(
+        )
+    } else {
+        notice!(
             "{topic}-{index}: offset {from} is past the end of the log, which was truncated or recreated; \
              continuing at {to}"
-        ),
+        )
     }
 }
 

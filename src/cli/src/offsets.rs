@@ -77,7 +77,8 @@ fn between_times(text: &str, now: &Zoned) -> Result<Range, Usage> {
         .match_indices(':')
         .map(|(colon, _)| text.split_at(colon));
     let mut ranges = splits.filter_map(|(from, to)| {
-        let (from, to) = (at(from).ok()?, at(to.trim_start_matches(':')).ok()?);
+        let from = at(from).ok()?;
+        let to = at(to.trim_start_matches(':')).ok()?;
         Some(Range { from, to: Some(to) })
     });
     ranges

@@ -93,9 +93,10 @@ impl ClusterArgs {
         columns: &[Column],
         rows: impl FnOnce(&mut BlockingClient) -> anyhow::Result<Vec<Row>>,
     ) -> anyhow::Result<()> {
-        let rows = match self.output.is_help() {
-            true => Vec::new(),
-            false => rows(&mut self.target.connect()?)?,
+        let rows = if self.output.is_help() {
+            Vec::new()
+        } else {
+            rows(&mut self.target.connect()?)?
         };
         let count = rows.first().map_or(columns.len(), Vec::len);
         self.print(&columns[..count], rows)
@@ -228,7 +229,8 @@ impl Output {
         rows_max: impl Fn(&str) -> Option<usize>,
     ) -> anyhow::Result<()> {
         if self.is_non_default() && !self.is_help() {
-            let (mut columns, mut row) = (columns.to_vec(), summary.concat());
+            let mut columns = columns.to_vec();
+            let mut row = summary.concat();
             for (name, fields, rows) in sections {
                 let names = || fields.iter().map(|Column(name, _)| *name);
                 let objects = rows

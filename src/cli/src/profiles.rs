@@ -58,9 +58,12 @@ const COLUMNS: [Column; 4] = [
 impl Profile {
     pub(crate) fn run(&self, output: &Output) -> anyhow::Result<()> {
         let mut store = profiles::read()?;
-        let known = |store: &ProfileStore, name: &str| match store.profiles.contains_key(name) {
-            true => Ok(()),
-            false => Err(Usage(format!("profile {name} does not exist"))),
+        let known = |store: &ProfileStore, name: &str| {
+            if store.profiles.contains_key(name) {
+                Ok(())
+            } else {
+                Err(Usage(format!("profile {name} does not exist")))
+            }
         };
         let (name, done) = match self {
             Profile::Add(add) => {

@@ -119,9 +119,10 @@ impl Set {
             ))
         });
         let entity: QuotaEntity = named.collect();
-        match entity.is_empty() {
-            true => Err(Usage("specify --user, --client-id or --ip".to_owned())),
-            false => Ok(entity),
+        if entity.is_empty() {
+            Err(Usage("specify --user, --client-id or --ip".to_owned()))
+        } else {
+            Ok(entity)
         }
     }
 }

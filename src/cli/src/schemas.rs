@@ -132,9 +132,10 @@ impl SchemaFile {
         };
         let schema_type = self.schema_type.or_else(|| type_of_file(&self.file));
         let schema_type = schema_type.ok_or_else(unknown)?;
-        let schema = match self.file == Path::new("-") {
-            true => std::io::read_to_string(std::io::stdin()),
-            false => std::fs::read_to_string(&self.file),
+        let schema = if self.file == Path::new("-") {
+            std::io::read_to_string(std::io::stdin())
+        } else {
+            std::fs::read_to_string(&self.file)
         };
         Ok(SchemaSource {
             schema_type,
@@ -243,7 +244,8 @@ impl Schemas {
         file: &SchemaFile,
         compatibility: Option<CompatibilityLevel>,
     ) -> anyhow::Result<()> {
-        let (subject, source) = (&file.subject, file.read()?);
+        let subject = &file.subject;
+        let source = file.read()?;
         let mut previous = None;
         if let Some(level) = compatibility {
             previous = Some(registry.compatibility(Some(subject))?).filter(|it| *it != level);
@@ -255,7 +257,8 @@ impl Schemas {
             restored
                 .with_context(|| format!("cannot set the level of {subject} back to {level}"))?;
         }
-        let (path, format) = (file.file.display(), source.schema_type);
+        let path = file.file.display();
+        let format = source.schema_type;
         let id = registered.with_context(|| format!("cannot register {path} as {format}"))?;
         let found = registry.lookup(subject, &source)?;
         let found = found.with_context(|| format!("schema {id} was deleted again at once"))?;

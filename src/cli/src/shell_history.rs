@@ -81,9 +81,11 @@ pub(crate) fn may_have_secret(root: &clap::Command, words: &[String]) -> bool {
         root,
         program.chain(words.iter().map(OsString::from)).collect(),
     );
-    let (mut command, mut rest) = (root, &words[1..]);
+    let mut command = root;
+    let mut rest = &words[1..];
     while let Some(next) = rest.first().and_then(|word| command.find_subcommand(word)) {
-        (command, rest) = (next, &rest[1..]);
+        command = next;
+        rest = &rest[1..];
     }
     command.get_arguments().any(|it| it.get_id() == "password")
         || rest.iter().any(|word| is_suspect(&word.to_string_lossy()))

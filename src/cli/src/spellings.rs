@@ -55,7 +55,8 @@ const ARGUMENT_FLAGS: [(&str, [&str; 2]); 3] = [
 pub fn canonical_arguments(root: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
     let mut rest = VecDeque::from(arguments);
     let mut path: Vec<OsString> = rest.pop_front().into_iter().collect();
-    let (mut command, mut shared) = (root, Vec::new());
+    let mut command = root;
+    let mut shared = Vec::new();
     while command.has_subcommands() {
         take_shared_flags(&mut rest, &mut shared);
         let word = |index| rest.get(index).and_then(|word: &OsString| word.to_str());
@@ -98,9 +99,10 @@ fn take_shared_flags(rest: &mut VecDeque<OsString>, shared: &mut Vec<OsString>) 
             let value = word.strip_prefix(*flag);
             value.is_some_and(|value| value.starts_with('=') || flag.len() == 2)
         };
-        let words = match SHARED_FLAGS.contains(&word) {
-            true => 2,
-            false => usize::from(word == "--no-color" || SHARED_FLAGS.iter().any(has_value)),
+        let words = if SHARED_FLAGS.contains(&word) {
+            2
+        } else {
+            usize::from(word == "--no-color" || SHARED_FLAGS.iter().any(has_value))
         };
         if words == 0 || words > rest.len() {
             return;
@@ -133,7 +135,8 @@ fn take_argument_flags(command: &Command, rest: &mut VecDeque<OsString>) -> Vec<
         return Vec::new();
     };
     let flag = format!("--{name}");
-    let (mut values, mut index) = (Vec::new(), 0);
+    let mut values = Vec::new();
+    let mut index = 0;
     while let Some(word) = rest.get(index).filter(|word| *word != "--") {
         let found = match word.to_str().and_then(|word| word.strip_prefix(&flag)) {
             Some("") => rest.get(index + 1).cloned().zip(Some(2)),

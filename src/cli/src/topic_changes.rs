@@ -36,7 +36,9 @@ pub(crate) fn change_each(
     let Some(error) = last_error else {
         return Ok(());
     };
-    let (count, total, names) = (failed.len(), topics.len(), failed.join(", "));
+    let count = failed.len();
+    let total = topics.len();
+    let names = failed.join(", ");
     Err(error.context(format!(
         "failed to {verb} {count} of {total} topics ({names})"
     )))

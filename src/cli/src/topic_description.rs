@@ -91,7 +91,8 @@ const HOT_KEYS: [Column; 5] = [
 
 impl Describe {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
-        let (cluster_args, mut advice) = (&self.cluster_args, None);
+        let cluster_args = &self.cluster_args;
+        let mut advice = None;
         if self.configs && !self.print_partitions {
             cluster_args.show(&CONFIGS, |client| self.configs(client))?;
         } else if self.hot_keys {
@@ -146,7 +147,8 @@ impl Describe {
             .context("these brokers do not report traffic; --hot-keys works without it")?;
         *advice = load.advice();
         let rows = topic.partitions.iter().map(|partition| {
-            let (index, traffic) = (partition.index, load.partitions.get(&partition.index));
+            let index = partition.index;
+            let traffic = load.partitions.get(&partition.index);
             vec![
                 json!(index),
                 json!(partition.leader),

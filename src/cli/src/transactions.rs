@@ -410,7 +410,8 @@ impl Abort {
             && self.execute.is_confirmed()
         {
             block_on(client.write_abort_marker(&open))?;
-            let ((topic, index), offset) = (partition, open.start_offset);
+            let (topic, index) = partition;
+            let offset = open.start_offset;
             notice!("aborted the transaction that starts at offset {offset} of {topic}-{index}");
         }
         Ok(())

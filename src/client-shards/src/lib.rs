@@ -71,7 +71,8 @@ impl Stream for ShardStream {
         length: usize,
         at_most: Duration,
     ) -> io::Result<Option<Bytes>> {
-        let (mut frame, mut yield_at) = (Vec::new(), YIELD_BYTES);
+        let mut frame = Vec::new();
+        let mut yield_at = YIELD_BYTES;
         while frame.len() < length {
             let arrived = frame.len();
             if arrived == yield_at {

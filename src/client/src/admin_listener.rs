@@ -28,9 +28,10 @@ impl AdminListener {
     pub fn address(&self, advertised: &Address) -> Address {
         let ip = self.bound.ip();
         // The broker's certificate is for its advertised name.
-        let host = match ip.is_unspecified() || (self.uses_tls && !ip.is_loopback()) {
-            true => advertised.host.clone(),
-            false => ip.to_string(),
+        let host = if ip.is_unspecified() || (self.uses_tls && !ip.is_loopback()) {
+            advertised.host.clone()
+        } else {
+            ip.to_string()
         };
         Address {
             host,

@@ -362,7 +362,8 @@ impl<S: Stream> Connection<S> {
         payload: &[u8],
         at_most: Duration,
     ) -> Result<Bytes, Error> {
-        let (bytes, limit) = (payload.len(), cluster_rpc::PAYLOAD_BYTES_MAX);
+        let bytes = payload.len();
+        let limit = cluster_rpc::PAYLOAD_BYTES_MAX;
         if bytes > limit {
             return Err(Error::Usage(format!(
                 "the ClusterRpc request has {bytes} bytes and the limit is {limit}"

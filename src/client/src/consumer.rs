@@ -189,7 +189,9 @@ impl<R: Runtime> Consumer<R> {
             self.client.runtime.sleep(wait).await;
             return Ok(Vec::new());
         }
-        let (positions, rotation, size) = (&self.positions, self.rotation, self.fetch_size);
+        let positions = &self.positions;
+        let rotation = self.rotation;
+        let size = self.fetch_size;
         let storage_errors = &mut self.storage_errors;
         storage_errors.retain_unmoved(positions);
         let requested = retry!(&mut self.client, |client| fetch(
@@ -290,9 +292,10 @@ impl<R: Runtime> Consumer<R> {
         let Some(offset) = self.positions.get(&topic_partition) else {
             return Ok(None);
         };
-        let end_offset = match self.client.config.reads_uncommitted {
-            true => response.high_watermark,
-            false => response.last_stable_offset,
+        let end_offset = if self.client.config.reads_uncommitted {
+            response.high_watermark
+        } else {
+            response.last_stable_offset
         };
         let reading = PartitionReader::new(
             *partition,
@@ -426,7 +429,8 @@ async fn group_by_leader<R: Runtime>(
 ) -> Result<(FetchesByLeader, Result<(), Error>), Error> {
     let first = rotation % positions.len();
     let rotated = positions.iter().cycle().skip(first).take(positions.len());
-    let (mut requested, mut without) = (FetchesByLeader::new(), Ok(()));
+    let mut requested = FetchesByLeader::new();
+    let mut without = Ok(());
     for ((topic, partition), offset) in rotated {
         let leader = match client.leader(topic, *partition).await {
             Ok(leader) => leader,

@@ -114,7 +114,8 @@ impl Decoder {
 
     /// Frees the buffers and the permit.
     pub(crate) fn release(&mut self) {
-        (self.workspace, self.permit) = (Workspace::new(), None);
+        self.workspace = Workspace::new();
+        self.permit = None;
     }
 
     /// Decodes as much of a partition as the poll's limits allow. The reader can be passed again in a later poll.
@@ -311,7 +312,8 @@ impl PartitionReader {
             _ if self.is_finished(allowance) => return Ok(Step::Stop),
             Mode::Inline(left) if batch.len() > left => return Ok(Step::Queue),
             Mode::Inline(left) => {
-                (limits.decompressed_bytes_max, limits.record_bytes_max) = (left as u64, left);
+                limits.decompressed_bytes_max = left as u64;
+                limits.record_bytes_max = left;
             }
             Mode::Unlimited | Mode::Queued => {}
         }

@@ -270,12 +270,13 @@ impl Error {
         // A rejected authentication is the same error on every broker.
         errors.dedup_by_key(|error| error.to_string());
         let last = errors.pop()?;
-        Some(match errors.is_empty() {
-            true => last,
-            false => Error::AllBrokersFailed {
+        Some(if errors.is_empty() {
+            last
+        } else {
+            Error::AllBrokersFailed {
                 earlier: errors,
                 last: Box::new(last),
-            },
+            }
         })
     }
 

@@ -69,9 +69,10 @@ async fn send_heartbeats(
         let (member, is_stalled) = {
             let mut liveness = lock(&liveness);
             let idle = liveness.idle_since.map(|since| Tokio.now() - since);
-            match idle > Some(config.max_poll_interval) {
-                true => (liveness.member.take(), true),
-                false => (liveness.member.clone(), false),
+            if idle > Some(config.max_poll_interval) {
+                (liveness.member.take(), true)
+            } else {
+                (liveness.member.clone(), false)
             }
         };
         let sent = match member {
@@ -237,9 +238,10 @@ impl GroupConsumer {
     /// Fails if the coordinator does not respond or rejects the commit.
     pub fn close(self) -> BoxFuture<'static, Result<(), Error>> {
         Box::pin(async move {
-            match self.member.config().auto_commit {
-                true => self.member.leave().await,
-                false => self.member.abandon().await,
+            if self.member.config().auto_commit {
+                self.member.leave().await
+            } else {
+                self.member.abandon().await
             }
         })
     }

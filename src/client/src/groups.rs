@@ -395,9 +395,10 @@ impl<R: Runtime> Client<R> {
         .await;
         // Before version 9, ILLEGAL_GENERATION stands for GROUP_ID_NOT_FOUND.
         let code = result.as_ref().err().and_then(Error::error_code);
-        match is_other_kind(&result) || code == Some(ErrorCode::IllegalGeneration) {
-            true => Box::pin(self.reset_share_offsets(group, offsets)).await,
-            false => result,
+        if is_other_kind(&result) || code == Some(ErrorCode::IllegalGeneration) {
+            Box::pin(self.reset_share_offsets(group, offsets)).await
+        } else {
+            result
         }
     }
 

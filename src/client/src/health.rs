@@ -35,11 +35,13 @@ impl Health {
     }
 
     pub(crate) async fn check(mut config: Config, timeout: Duration) -> Result<Self, Error> {
-        (config.connect_timeout, config.request_timeout) = (timeout, timeout);
+        config.connect_timeout = timeout;
+        config.request_timeout = timeout;
         let cluster = Client::unconnected(Tokio, config.clone())
             .metadata(None, false)
             .await?;
-        let (mut brokers, mut probes) = (BTreeMap::new(), FuturesUnordered::new());
+        let mut brokers = BTreeMap::new();
+        let mut probes = FuturesUnordered::new();
         for (id, broker) in &cluster.brokers {
             if probes.len() == CONNECTIONS_MAX {
                 brokers.extend(probes.next().await);

@@ -68,7 +68,8 @@ impl<R: Runtime> Member<R> {
         start: Start,
     ) -> Result<Self, Error> {
         let mut config = GroupConfig::new(group);
-        (config.start, config.reset) = (start, Some(start));
+        config.start = start;
+        config.reset = Some(start);
         Self::join_with(client, config, topics).await
     }
 
@@ -149,9 +150,10 @@ impl<R: Runtime> Member<R> {
             }
             self.must_rejoin |= !is_stable;
         }
-        match self.must_rejoin {
-            true => self.rejoin().await,
-            false => Ok(()),
+        if self.must_rejoin {
+            self.rejoin().await
+        } else {
+            Ok(())
         }
     }
 
@@ -261,7 +263,8 @@ impl<R: Runtime> Member<R> {
 
     /// Sends a heartbeat. Returns `false` if the member must rejoin.
     async fn send_heartbeat(&mut self) -> Result<bool, Error> {
-        let (identity, client) = (&self.identity, self.consumer.client());
+        let identity = &self.identity;
+        let client = self.consumer.client();
         match retry!(client, |client| identity.heartbeat(client).await).await {
             Ok(()) => {
                 self.last_heartbeat = self.now();
@@ -340,7 +343,8 @@ impl<R: Runtime> Member<R> {
 
     async fn join_once(&mut self) -> Result<Vec<(Arc<str>, i32)>, Error> {
         let group = self.config.group.clone();
-        let (session, rebalance) = (self.config.session_timeout, self.config.max_poll_interval);
+        let session = self.config.session_timeout;
+        let rebalance = self.config.max_poll_interval;
         let subscription = Subscription {
             topics: self.topics.clone(),
             ..Subscription::default()
@@ -357,9 +361,10 @@ impl<R: Runtime> Member<R> {
                     .with_member_id(text(&self.identity.member_id))
                     .with_protocol_type(StrBytes::from_static_str("consumer"))
                     .with_protocols(vec![protocol]);
-                match version < 1 {
-                    true => request,
-                    false => request.with_rebalance_timeout_ms(millis(rebalance)),
+                if version < 1 {
+                    request
+                } else {
+                    request.with_rebalance_timeout_ms(millis(rebalance))
                 }
             };
             let client = self.consumer.client();
@@ -375,11 +380,13 @@ impl<R: Runtime> Member<R> {
             }
         };
         self.identity.generation = joined.generation_id;
-        let assignments = match *joined.leader == *joined.member_id {
-            true => self.assign_ranges(&joined.members).await?,
-            false => Vec::new(),
+        let assignments = if *joined.leader == *joined.member_id {
+            self.assign_ranges(&joined.members).await?
+        } else {
+            Vec::new()
         };
-        let (id, generation) = (joined.member_id, joined.generation_id);
+        let id = joined.member_id;
+        let generation = joined.generation_id;
         let request = |_| {
             SyncGroupRequest::default()
                 .with_group_id(GroupId(text(&group)))
@@ -440,7 +447,8 @@ impl<R: Runtime> Member<R> {
 
 /// Splits the partitions into one range per member. The first members each get one extra if the division is uneven.
 fn ranges(partitions: usize, members: usize) -> impl Iterator<Item = std::ops::Range<usize>> {
-    let (each, more) = (partitions / members.max(1), partitions % members.max(1));
+    let each = partitions / members.max(1);
+    let more = partitions % members.max(1);
     (0..members).scan(0, move |from, member| {
         let range = *from..*from + each + usize::from(member < more);
         *from = range.end;

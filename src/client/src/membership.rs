@@ -47,12 +47,14 @@ impl GroupConfig {
     }
 
     pub(crate) fn validate(&self) -> Result<(), Error> {
-        let (interval, timeout) = (self.heartbeat_interval, self.session_timeout);
-        match !interval.is_zero() && interval < timeout {
-            true => Ok(()),
-            false => Err(Error::Usage(format!(
+        let interval = self.heartbeat_interval;
+        let timeout = self.session_timeout;
+        if !interval.is_zero() && interval < timeout {
+            Ok(())
+        } else {
+            Err(Error::Usage(format!(
                 "heartbeat_interval ({interval:?}) must be above zero and below session_timeout ({timeout:?})"
-            ))),
+            )))
         }
     }
 }
@@ -99,9 +101,10 @@ impl GroupMetadata {
         let request = |version| {
             let request = LeaveGroupRequest::default().with_group_id(GroupId(text(&self.group)));
             let id = text(&self.member_id);
-            match version < 3 {
-                true => request.with_member_id(id),
-                false => request.with_members(vec![MemberIdentity::default().with_member_id(id)]),
+            if version < 3 {
+                request.with_member_id(id)
+            } else {
+                request.with_members(vec![MemberIdentity::default().with_member_id(id)])
             }
         };
         let left = client.request_coordinator(&self.group, 4, request).await;

@@ -194,7 +194,8 @@ impl<R: Runtime> Client<R> {
                     UNKNOWN_TOPIC_OR_PARTITION | ELECTION_NOT_NEEDED => {}
                     PREFERRED_LEADER_NOT_AVAILABLE => ineligible += 1,
                     code => Error::check(code, result.error_message.as_deref(), || {
-                        let (topic, index) = (&topic.topic.0, result.partition_id);
+                        let topic = &topic.topic.0;
+                        let index = result.partition_id;
                         format!("electing the leader of {topic}-{index}")
                     })?,
                 }
@@ -245,7 +246,8 @@ impl<R: Runtime> Client<R> {
             format!("describing the replicas of broker {broker}")
         })?;
         let bytes = |value: i64| u64::try_from(value).unwrap_or(0);
-        let (mut usage, mut traffic) = (BrokerUsage::default(), PartitionTraffic::of(&response));
+        let mut usage = BrokerUsage::default();
+        let mut traffic = PartitionTraffic::of(&response);
         for dir in response.results {
             usage.total_bytes = usage.total_bytes.saturating_add(bytes(dir.total_bytes));
             usage.free_bytes = usage.free_bytes.saturating_add(bytes(dir.usable_bytes));

@@ -132,9 +132,10 @@ impl<S: Stream> Connection<S> {
             .sasl_authenticate(exchange.first().into_bytes())
             .await?;
         let client_final = move || (exchange.client_final(&challenge), exchange);
-        let (proof, exchange) = match derives_key {
-            true => S::offload(client_final).await,
-            false => client_final(),
+        let (proof, exchange) = if derives_key {
+            S::offload(client_final).await
+        } else {
+            client_final()
         };
         let proof = proof.map_err(|reason| self.sasl_error(reason))?;
         let (last, lifetime) = self.sasl_authenticate(proof.into_bytes()).await?;

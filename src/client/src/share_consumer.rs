@@ -191,8 +191,8 @@ impl<R: Runtime> ShareConsumer<R> {
         records_max: usize,
         wait: Duration,
     ) -> Result<Vec<ShareRecord>, Error> {
-        let (deadline, mut backoff) =
-            (self.client.runtime.now() + wait, Backoff::new(&self.client));
+        let deadline = self.client.runtime.now() + wait;
+        let mut backoff = Backoff::new(&self.client);
         loop {
             self.decoder.report.clear();
             Box::pin(self.commit()).await?;

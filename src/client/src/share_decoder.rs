@@ -64,9 +64,10 @@ impl ShareDecoder {
 
     /// Adapts [`Self::records_max`] after a fetch of which `decoded` records were returned.
     pub(crate) fn end_fetch(&mut self, decoded: usize) {
-        let next = match std::mem::take(&mut self.has_released) {
-            true => decoded,
-            false => self.records_max.max(2 * decoded),
+        let next = if std::mem::take(&mut self.has_released) {
+            decoded
+        } else {
+            self.records_max.max(2 * decoded)
         };
         self.records_max = next.clamp(1, ACQUIRED_MAX);
     }

@@ -73,9 +73,10 @@ impl<S: Stream> Tls<S> {
         while self.connection.wants_write() {
             self.connection.write_tls(&mut records)?;
         }
-        match records.is_empty() {
-            true => Ok(()),
-            false => self.stream.send(&records, at_most).await,
+        if records.is_empty() {
+            Ok(())
+        } else {
+            self.stream.send(&records, at_most).await
         }
     }
 

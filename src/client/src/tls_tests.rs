@@ -31,10 +31,8 @@ impl Stream for Server {
 #[allow(deprecated, reason = "any provider will do")]
 fn records_of_mixed_sizes_may_arrive_together() {
     let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    let (provider, mut roots) = (
-        Arc::new(rustls::crypto::ring::default_provider()),
-        RootCertStore::empty(),
-    );
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut roots = RootCertStore::empty();
     roots.add(identity.cert.der().clone()).unwrap();
     let client = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
@@ -59,7 +57,8 @@ fn records_of_mixed_sizes_may_arrive_together() {
         "localhost",
         Duration::MAX,
     ));
-    let (mut transport, mut total) = (Transport::Tls(Box::new(tls.unwrap())), 0);
+    let mut transport = Transport::Tls(Box::new(tls.unwrap()));
+    let mut total = 0;
     while let count @ 1.. = block_on(transport.receive(&mut [0; 4096], Duration::MAX)).unwrap() {
         total += count;
     }

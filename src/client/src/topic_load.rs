@@ -68,10 +68,8 @@ impl TopicLoad {
 
     /// Returns whether a partition has at least 64 KiB/s, and more than twice the mean of the others.
     pub fn is_hot(&self, partition: i32) -> bool {
-        let (own, others) = (
-            self.bytes_per_s(partition),
-            self.partitions.len().saturating_sub(1),
-        );
+        let own = self.bytes_per_s(partition);
+        let others = self.partitions.len().saturating_sub(1);
         let mean = self
             .total
             .bytes_per_s()
@@ -114,9 +112,10 @@ impl TopicLoad {
             false if hot.is_empty() => return None,
             false => format!("The {suggested} partitions suffice if the traffic is spread evenly."),
         };
-        Some(match hot.is_empty() {
-            true => count,
-            false => format!("Hot partitions: {}. {count}", names.join(", ")),
+        Some(if hot.is_empty() {
+            count
+        } else {
+            format!("Hot partitions: {}. {count}", names.join(", "))
         })
     }
 }
@@ -182,7 +181,8 @@ impl<R: Runtime> Client<R> {
         offsets: Range<i64>,
     ) -> Result<Vec<HotKey>, Error> {
         let offsets = Vec::from_iter(offsets);
-        let (mut unread, mut key_bytes) = (&offsets[..], 0);
+        let mut unread = &offsets[..];
+        let mut key_bytes = 0;
         let mut counts = BTreeMap::<Option<Bytes>, usize>::new();
         for _ in 0..SAMPLE_FETCHES_MAX {
             if unread.is_empty() || key_bytes >= SAMPLE_BYTES_MAX {

@@ -56,7 +56,8 @@ fn read_profile(
     let text = path
         .and_then(|path| std::fs::read_to_string(path).ok())
         .unwrap_or_default();
-    let (mut settings, mut is_selected) = (BTreeMap::new(), false);
+    let mut settings = BTreeMap::new();
+    let mut is_selected = false;
     for line in text.lines().map(str::trim) {
         if let Some((section, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             is_selected = section.strip_prefix("profile ").unwrap_or(section).trim() == name;

@@ -58,7 +58,8 @@ impl HttpService for BoundedClient {
                 return Ok(response);
             }
             let (head, body) = response.into_parts();
-            let (mut chunks, mut body) = (body.bytes_stream(), Vec::new());
+            let mut chunks = body.bytes_stream();
+            let mut body = Vec::new();
             while let Some(chunk) = chunks.try_next().await? {
                 if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
                     let error = io::Error::other(format!(

@@ -225,7 +225,8 @@ impl BucketClient {
             PutMode::Create => object_store::PutMode::Create,
             PutMode::Overwrite => object_store::PutMode::Overwrite,
         };
-        let (path, payload) = (self.path(name)?, data.into_iter().collect());
+        let path = self.path(name)?;
+        let payload = data.into_iter().collect();
         self.client
             .put_opts(&path, payload, mode.into())
             .await
@@ -308,7 +309,8 @@ impl BucketClient {
     }
 
     async fn list_directories(&self, directory: &str) -> Result<Vec<String>, ObjectError> {
-        let (mut names, mut token) = (BTreeSet::new(), None);
+        let mut names = BTreeSet::new();
+        let mut token = None;
         for _ in 0..DIRECTORIES_MAX / PAGE_OBJECTS_MAX {
             let page = self.list_page(directory, Some("/"), token).await?;
             let found = page

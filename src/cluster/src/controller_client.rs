@@ -119,11 +119,12 @@ impl ControllerClient {
             return outcome;
         }
         self.idle.borrow_mut().clear();
-        match is_sent.get() {
-            true => ControllerOutcome::Unknown,
-            false => ControllerOutcome::NotController {
+        if is_sent.get() {
+            ControllerOutcome::Unknown
+        } else {
+            ControllerOutcome::NotController {
                 leader_address: None,
-            },
+            }
         }
     }
 

@@ -99,7 +99,8 @@ impl LagClient {
         read_time_max: Duration,
     ) -> Result<Vec<Option<PartitionLag>>, PeerError> {
         let kept = self.connections.borrow_mut().remove(&node_id);
-        let (image, cluster_id) = (broker.image(), broker.quorum_id());
+        let image = broker.image();
+        let cluster_id = broker.quorum_id();
         let node = image.cluster().and_then(|cluster| cluster.broker(node_id));
         let node = node.ok_or_else(|| PeerError::Rejected("the node is not registered".into()))?;
         let mut connection = match kept {
@@ -108,7 +109,8 @@ impl LagClient {
         };
         Box::pin(connection.reauthenticate_if_due(OnShard.now())).await?;
         let encode = |query: &LagQuery| {
-            let (tp, oldest) = (query.tp, encode_time(query.oldest));
+            let tp = query.tp;
+            let oldest = encode_time(query.oldest);
             (tp.topic, tp.partition, query.offset, oldest)
         };
         let request = PeerRequest {

@@ -160,7 +160,8 @@ impl BrokerLifecycle {
         let mut next_warning = now();
         let mut is_stuck = false;
         loop {
-            let (began, phase) = (now(), self.phase.get());
+            let began = now();
+            let phase = self.phase.get();
             // Without metadata, a response to a heartbeat does not show that this broker still leads its partitions.
             let is_informed = self.has_controller() && !is_stuck;
             if is_informed {
@@ -332,7 +333,8 @@ impl MetadataProgress {
     /// Returns for how long the controller has responded to heartbeats without contacting this node through Raft.
     fn leader_silence(&mut self, leader_contact: Option<Instant>) -> Duration {
         if leader_contact.is_none() || leader_contact != self.leader_contact {
-            (self.leader_contact, self.responses) = (leader_contact, None);
+            self.leader_contact = leader_contact;
+            self.responses = None;
         }
         self.responses
             .map_or(Duration::ZERO, |(first, last)| last - first)
@@ -341,7 +343,8 @@ impl MetadataProgress {
     /// Returns how long the broker has been behind without applying anything.
     fn stuck_for(&mut self, applied_version: u64, now: Instant) -> Duration {
         if applied_version > self.applied_version || applied_version >= self.committed_version {
-            (self.applied_version, self.since) = (applied_version, now);
+            self.applied_version = applied_version;
+            self.since = now;
         }
         now - self.since
     }

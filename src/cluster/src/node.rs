@@ -154,7 +154,8 @@ impl Node {
         let Services { quorum, broker, .. } = &*self.services;
         let monitor = peer_monitor::run(Rc::clone(quorum), peers.clone(), broker.clone());
         self.tasks.push(spawn("peer monitor", Box::pin(monitor)));
-        let (broker, connector) = (broker.clone(), peers.clone());
+        let broker = broker.clone();
+        let connector = peers.clone();
         self.spawn("controller", async move |quorum, _| {
             quorum.run(&broker, &connector).await;
             Ok(())
@@ -184,7 +185,8 @@ impl Node {
         name: &'static str,
         run: impl AsyncFnOnce(&Quorum, &BrokerLifecycle) -> Result<(), ClusterError> + 'static,
     ) {
-        let (quorum, lifecycle) = (Rc::clone(&self.services.quorum), Rc::clone(&self.lifecycle));
+        let quorum = Rc::clone(&self.services.quorum);
+        let lifecycle = Rc::clone(&self.lifecycle);
         let failure = Rc::clone(&self.failure);
         self.tasks.push(spawn(name, async move {
             if let Err(error) = Box::pin(run(&quorum, &lifecycle)).await {

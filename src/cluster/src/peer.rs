@@ -162,7 +162,8 @@ impl Runtime for ToShard {
     async fn connect(&self, to: &Address, at_most: Duration) -> io::Result<ShardStream> {
         let mut connected = Err(io::ErrorKind::NotFound.into());
         for ip in self.1.resolve(&to.host).await? {
-            let (host, port) = (ip.to_string(), to.port);
+            let host = ip.to_string();
+            let port = to.port;
             connected = OnShard.connect(&Address { host, port }, at_most).await;
             if connected.is_ok() {
                 break;

@@ -49,7 +49,9 @@ impl Observations {
     fn record_response(&mut self, sent_at: Instant) {
         self.round_trips.truncate(SAMPLES - 1);
         self.round_trips.push_front(sent_at.elapsed());
-        (self.responded_at, self.disconnected_at, self.is_refusing) = (now(), None, false);
+        self.responded_at = now();
+        self.disconnected_at = None;
+        self.is_refusing = false;
     }
 }
 
@@ -73,7 +75,8 @@ pub(crate) async fn run(quorum: Rc<Quorum>, connector: PeerConnector, broker: Br
         connector,
         observed: Notify::new(),
     });
-    let (quorum, mut peers) = (&monitor.quorum, BTreeMap::<i32, Peer>::new());
+    let quorum = &monitor.quorum;
+    let mut peers = BTreeMap::<i32, Peer>::new();
     loop {
         let members = quorum.raft.status().members;
         let addresses = monitor.addresses(&members);
@@ -99,16 +102,15 @@ pub(crate) async fn run(quorum: Rc<Quorum>, connector: PeerConnector, broker: Br
         if quorum.peer_status.replace(status.clone()) != status {
             broker.set_peer_status(status).await;
         }
-        let (observed, changed) = (
-            pin!(monitor.observed.notified()),
-            pin!(quorum.raft.changed()),
-        );
+        let observed = pin!(monitor.observed.notified());
+        let changed = pin!(quorum.raft.changed());
         _ = timeout(PING_INTERVAL, select(observed, changed)).await;
     }
 }
 
 fn summarize(peers: &BTreeMap<i32, Peer>, voters: &[i32]) -> PeerStatus {
-    let (mut status, mut exited) = (PeerStatus::default(), Vec::new());
+    let mut status = PeerStatus::default();
+    let mut exited = Vec::new();
     for (id, peer) in peers {
         let seen = peer.observations.borrow();
         status.round_trip = status.round_trip.max(seen.round_trip());
@@ -124,8 +126,8 @@ fn summarize(peers: &BTreeMap<i32, Peer>, voters: &[i32]) -> PeerStatus {
         !voters.is_empty()
             && voters.iter().filter(|id| !absent.contains(id)).count() <= voters.len() / 2
     };
-    (status.is_quorum_lost, status.is_quorum_down) =
-        (lacks_majority(&status.unreachable), lacks_majority(&exited));
+    status.is_quorum_lost = lacks_majority(&status.unreachable);
+    status.is_quorum_down = lacks_majority(&exited);
     status
 }
 
@@ -173,7 +175,8 @@ impl PeerMonitor {
         seen: Rc<RefCell<Observations>>,
     ) {
         loop {
-            let (began, mut is_refusing) = (now(), true);
+            let began = now();
+            let mut is_refusing = true;
             for address in &addresses {
                 let Err(error) = match self.connector.connect(address, ShardId(0)).await {
                     Ok(connection) => self.ping(id, connection, &seen).await,

@@ -132,7 +132,8 @@ impl MetadataPublisher {
                     node_id: identity.id,
                 });
             };
-            let (version, is_unfenced) = (image.version(), !registration.is_fenced);
+            let version = image.version();
+            let is_unfenced = !registration.is_fenced;
             if self.version() == 0 {
                 self.quorum.cluster_id.join(cluster.quorum_id()).await?;
             }

@@ -64,7 +64,8 @@ impl Resolver {
         let result = resolve(&name, 0).await.map_err(|error| error.to_string());
         let mut hosts = self.hosts();
         let host = hosts.entry(name).or_default();
-        (host.is_looking_up, host.looked_up_at) = (false, Some(now()));
+        host.is_looking_up = false;
+        host.looked_up_at = Some(now());
         if result.is_ok() || !matches!(host.addresses, Some(Ok(_))) {
             host.addresses = Some(result.map(|found| found.iter().map(SocketAddr::ip).collect()));
         }

@@ -170,9 +170,10 @@ pub(crate) async fn decode<T: DeserializeOwned + Send + 'static>(
         ciborium::from_reader(&header[..])
             .map_err(|_| "malformed message; the nodes may run incompatible versions".to_owned())
     };
-    let header = match header_bytes > INLINE_HEADER_BYTES_MAX {
-        true => spawn_blocking(parse).await?,
-        false => parse()?,
+    let header = if header_bytes > INLINE_HEADER_BYTES_MAX {
+        spawn_blocking(parse).await?
+    } else {
+        parse()?
     };
     Ok((header, payload))
 }

@@ -202,7 +202,8 @@ impl Masks {
 /// Multiplies by x^`power` modulo x^128 + x^7 + x^2 + x + 1, in constant time. `power` is at most 57.
 #[inline(always)]
 fn times_x_to_the([low, high]: [u64; 2], power: usize) -> [u64; 2] {
-    let (carry, overflow) = (low >> 1 >> (63 - power), high >> 1 >> (63 - power));
+    let carry = low >> 1 >> (63 - power);
+    let overflow = high >> 1 >> (63 - power);
     let reduced = overflow ^ (overflow << 1) ^ (overflow << 2) ^ (overflow << 7);
     [(low << power) ^ reduced, (high << power) | carry]
 }

@@ -103,9 +103,10 @@ impl MasterKey {
         let text = text.trim_ascii();
         let digit = |byte: u8| char::from(byte).to_digit(16);
         let byte = |pair: &[u8]| u8::try_from(digit(pair[0])? * 16 + digit(pair[1])?).ok();
-        let bytes = Zeroizing::new(match text.len() == 2 * KEY_BYTES {
-            true => text.chunks(2).map(byte).collect(),
-            false => STANDARD.decode(text).ok(),
+        let bytes = Zeroizing::new(if text.len() == 2 * KEY_BYTES {
+            text.chunks(2).map(byte).collect()
+        } else {
+            STANDARD.decode(text).ok()
         });
         let bytes = bytes.as_deref().and_then(|bytes| bytes.try_into().ok());
         Ok(Self::from_bytes(bytes.ok_or(EncryptionError::InvalidKey)?))

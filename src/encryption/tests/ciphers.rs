@@ -85,7 +85,8 @@ fn xts_matches_ieee_1619_vectors() {
 #[test]
 fn xts_matches_xts_mode_at_every_length() {
     for blocks in 1..=600_u64 {
-        let (data, tweak) = ([blocks as u8; 32], [!blocks as u8; 32]);
+        let data = [blocks as u8; 32];
+        let tweak = [!blocks as u8; 32];
         let unit = blocks.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 13;
         let plaintext: Vec<u8> = (0..blocks * 16).map(|at| (at % 251) as u8).collect();
         let mut expected = plaintext.clone();
@@ -106,7 +107,8 @@ fn torn_unit_decrypts_to_new_old_and_unwritten_sectors() {
     let cipher = FileCipher::new(&data_key(), b"a");
     let tear =
         |new: &[u8], old: &[u8]| [&new[..512], &[0; 512], &old[1024..2064], &[0; 2032]].concat();
-    let (new, old) = ([7; UNIT_BYTES], [8; UNIT_BYTES]);
+    let new = [7; UNIT_BYTES];
+    let old = [8; UNIT_BYTES];
     let stored = tear(&encrypt(&cipher, 3, &new), &encrypt(&cipher, 3, &old));
     assert_eq!(decrypt(&cipher, 3, &stored), tear(&new, &old));
 }

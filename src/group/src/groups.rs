@@ -503,7 +503,8 @@ impl Groups {
         bytes: usize,
     ) -> (Vec<Record>, Option<SnapshotCursor>) {
         let from = after.map_or(Bound::Unbounded, |after| Bound::Included(&*after.group));
-        let (mut records, mut chunk_bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut chunk_bytes = 0;
         for (id, group) in self.by_id.range::<str, _>((from, Bound::Unbounded)) {
             let cursor = after.filter(|after| after.group == *id);
             let position =

@@ -225,7 +225,8 @@ impl Model {
                 (self.sync(client, *generation, members), RequestKind::Sync)
             }
             (Some((generation, _)), Some(owned)) => {
-                let (generation, owned) = (*generation, owned.clone());
+                let generation = *generation;
+                let owned = owned.clone();
                 self.work(at, generation, &owned)
             }
         };
@@ -268,7 +269,8 @@ impl Model {
         match owned.first() {
             Some(partition) if commits => {
                 self.next_offset += 1;
-                let (partition, offset) = (*partition, self.next_offset);
+                let partition = *partition;
+                let offset = self.next_offset;
                 let offsets = vec![to_commit("alpha", i32::from(partition), offset)];
                 let commit = CommitOffsets {
                     generation_or_epoch: generation,

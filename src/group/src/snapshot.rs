@@ -119,7 +119,9 @@ mod tests {
         harness.topics.0.insert("wide".into(), wide);
         let commits = (0..2_000).map(|partition| to_commit("wide", partition, 1));
         harness.commit(simple_commit("h", commits.collect()));
-        let (mut records, mut cursor, mut steps) = (Vec::new(), None, 0);
+        let mut records = Vec::new();
+        let mut cursor = None;
+        let mut steps = 0;
         loop {
             let (some, next) = harness.coordinator.snapshot_after(cursor.as_ref(), 4_096);
             let bytes: usize = some.iter().map(Record::bytes).sum();

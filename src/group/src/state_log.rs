@@ -10,7 +10,8 @@ pub(crate) const SYNC_MISSED: &str = "member did not sync within the rebalance t
 
 /// Logs the start of a rebalance. `member` is the member that caused it, or one of them.
 pub(crate) fn rebalance_started(group: &str, member: Option<&str>, reason: &'static str) {
-    let (group, member) = (truncated(group), member.map(truncated));
+    let group = truncated(group);
+    let member = member.map(truncated);
     tracing::info!(target: STATE_TARGET, group, member, reason, "group is rebalancing");
 }
 
@@ -21,7 +22,8 @@ pub(crate) fn assigned(group: &str, epoch: i32, members: usize) {
 
 /// Logs a removal that starts no rebalance, because one is in progress.
 pub(crate) fn member_removed(group: &str, member: &str, reason: &'static str) {
-    let (group, member) = (truncated(group), truncated(member));
+    let group = truncated(group);
+    let member = truncated(member);
     tracing::info!(target: STATE_TARGET, group, member, reason, "group member removed");
 }
 

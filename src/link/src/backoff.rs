@@ -49,7 +49,8 @@ impl Backoff {
 
     /// Allows an immediate fetch and resets the backoff to its minimum.
     pub(crate) fn cancel_backoff(&mut self, now: Instant) {
-        (self.pause, self.until) = (BACKOFF_MIN, now);
+        self.pause = BACKOFF_MIN;
+        self.until = now;
     }
 }
 
@@ -70,7 +71,8 @@ mod tests {
 
     #[test]
     fn logs_persistent_error_codes_once_and_other_errors_immediately() {
-        let (rejected, source) = (LinkError::ErrorCode(75), LinkError::Source(String::new()));
+        let rejected = LinkError::ErrorCode(75);
+        let source = LinkError::Source(String::new());
         assert_eq!(logged_at(&[LinkError::ErrorCode(75)]), [8]);
         assert_eq!(logged_at(&[74, 75].map(LinkError::ErrorCode)), [8]);
         assert_eq!(logged_at(&[rejected, source.clone()]), [8]);

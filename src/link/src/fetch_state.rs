@@ -220,7 +220,8 @@ impl MirrorFetchState {
 
     /// Durably records the warning that `set` sets. Call it before the log changes, so that no crash can lose it.
     pub(crate) async fn warn(&self, set: impl FnOnce(&mut MirrorMarks)) -> Result<(), LinkError> {
-        let (mut marks, stored) = (MirrorMarks::default(), self.replica.marks());
+        let mut marks = MirrorMarks::default();
+        let stored = self.replica.marks();
         set(&mut marks);
         if marks.or(stored) == stored {
             return Ok(());
@@ -295,7 +296,8 @@ impl MirrorFetchState {
 
     /// Adds the lag to `status`, and any error or warning to `report`.
     pub(crate) fn report(&self, status: &mut PartitionStatus, report: &mut LinkReport) {
-        let (state, index) = (self.state.borrow(), self.index());
+        let state = self.state.borrow();
+        let index = self.index();
         match (state.leader, &state.backoff) {
             (None, _) => report.add_problem(&self.topic, index, LinkError::NoLeader),
             (_, Some(backoff)) => report.add_problem(&self.topic, index, &backoff.problem),

@@ -42,13 +42,16 @@ const REVERSAL_TIME: Duration = Duration::from_secs(3);
 
 /// Runs the metadata sync until it is dropped.
 pub(crate) async fn run(link: Rc<ShardLink>) {
-    let (rounds, is_stale) = (&link.metadata_rounds, &link.shared.routes_are_stale);
+    let rounds = &link.metadata_rounds;
+    let is_stale = &link.shared.routes_are_stale;
     let mut client = CachedClient::default();
-    let (mut source, mut pause) = (None::<Arc<Source>>, TICK);
+    let mut source = None::<Arc<Source>>;
+    let mut pause = TICK;
     let mut unreversed = BTreeMap::new();
     loop {
         rounds.start();
-        let (config, mut report) = (link.config(), LinkReport::default());
+        let config = link.config();
+        let mut report = LinkReport::default();
         let were_routes_stale = is_stale.swap(false, Ordering::Relaxed);
         let round = async {
             let Some(config) = config.clone() else {
@@ -163,7 +166,9 @@ impl MetadataSync<'_> {
         client: &mut Client<OnShard>,
         cluster: &Cluster,
     ) -> Result<(), LinkError> {
-        let (link, config, image) = (self.link, &self.source.link, self.link.broker.image());
+        let link = self.link;
+        let config = &self.source.link;
+        let image = self.link.broker.image();
         for topic in image
             .topics_of_link(&link.name)
             .filter(|topic| config.selects(&topic.name))
@@ -228,9 +233,10 @@ impl MetadataSync<'_> {
             .topics
             .keys()
             .any(|name| config.topics.matches(name));
-        match has_match || !self.report.topic_problems.is_empty() {
-            true => Ok(()),
-            false => Err(LinkError::NoMatch(config.topics.text().to_owned())),
+        if has_match || !self.report.topic_problems.is_empty() {
+            Ok(())
+        } else {
+            Err(LinkError::NoMatch(config.topics.text().to_owned()))
         }
     }
 
@@ -262,7 +268,8 @@ impl MetadataSync<'_> {
         client: &mut Client<OnShard>,
         promoted: &[(&Arc<Topic>, &[Handover])],
     ) -> Result<(), Error> {
-        let (mut queries, mut mirrored_ends) = (Vec::new(), Vec::new());
+        let mut queries = Vec::new();
+        let mut mirrored_ends = Vec::new();
         for (topic, handovers) in promoted {
             for partition in topic.partitions.iter().filter(|it| it.leader.is_some()) {
                 let handover = usize::try_from(partition.index)
@@ -492,12 +499,13 @@ fn id_of(cluster: &Cluster) -> &str {
 }
 
 fn check_cluster(origin: &Origin, cluster: &Cluster) -> Result<(), LinkError> {
-    match *origin.cluster_id == *id_of(cluster) {
-        true => Ok(()),
-        false => Err(LinkError::OtherCluster {
+    if *origin.cluster_id == *id_of(cluster) {
+        Ok(())
+    } else {
+        Err(LinkError::OtherCluster {
             copied: Arc::clone(&origin.cluster_id),
             found: id_of(cluster).into(),
-        }),
+        })
     }
 }
 

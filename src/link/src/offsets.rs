@@ -108,10 +108,13 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
         seen: BTreeMap::new(),
         group_ahead: None,
     };
-    let (rounds, mut client, mut ended) = (&link.offset_rounds, CachedClient::default(), now());
+    let rounds = &link.offset_rounds;
+    let mut client = CachedClient::default();
+    let mut ended = now();
     loop {
         rounds.pause(TICK).await;
-        let (config, is_requested) = (link.config(), rounds.is_requested());
+        let config = link.config();
+        let is_requested = rounds.is_requested();
         if !is_requested
             && config
                 .as_ref()
@@ -126,8 +129,8 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
             report.notes.extend(offsets.group_ahead.take().map(|group| {
                 format!("some groups, such as {group}, have offsets here that are ahead of the source's or that it lacks; they keep them unless you delete the groups here")
             }));
-            (report.groups, report.groups_problem) =
-                (offsets.seen.len(), result.err().map(|it| it.to_string()));
+            report.groups = offsets.seen.len();
+            report.groups_problem = result.err().map(|it| it.to_string());
         }
         if let Some(error) = &report.groups_problem
             && link.offset_report.borrow().groups_problem != report.groups_problem
@@ -206,7 +209,8 @@ impl Offsets {
         ends: &mut BTreeMap<Partition, MirroredEnd>,
     ) -> Result<(), LinkError> {
         let status = self.broker.link_status(&self.link.name).await?;
-        let (image, mut outcome) = (self.broker.image(), Ok(()));
+        let image = self.broker.image();
+        let mut outcome = Ok(());
         self.topics.retain(|id| image.topic_by_id(*id).is_some());
         for status in status.topics {
             let Some(topic) = image
@@ -276,7 +280,8 @@ impl Offsets {
         if commits.is_empty() {
             return Ok(());
         }
-        let (mut all, mut due) = (BTreeMap::new(), Vec::new());
+        let mut all = BTreeMap::new();
+        let mut due = Vec::new();
         let had_members = is_share || self.had_members(name).await.map_err(failed)?;
         for (partition, commit) in commits {
             let copied @ MirroredEnd { end, .. } = copied[&partition];
@@ -430,7 +435,8 @@ impl Offsets {
             unreachable!("reply type does not match the request")
         };
         // A group that does not exist has no offsets.
-        let (offsets, image) = (offsets.unwrap_or_default(), self.broker.image());
+        let offsets = offsets.unwrap_or_default();
+        let image = self.broker.image();
         let named = offsets
             .iter()
             .filter(|it| it.start_offset >= 0)

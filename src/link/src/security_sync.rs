@@ -36,16 +36,19 @@ pub(crate) async fn run(
     let (Some(routes), image) = (link.routes(), link.broker.image()) else {
         return Ok(Vec::new());
     };
-    let (config, cluster_id) = (&routes.source.link, routes.cluster.id.as_deref());
-    let (mut mirrors, mut former_mirrors) = (Names::new(), Names::new());
+    let config = &routes.source.link;
+    let cluster_id = routes.cluster.id.as_deref();
+    let mut mirrors = Names::new();
+    let mut former_mirrors = Names::new();
     for topic in image.topics_of_link(&link.name) {
         // A revocation also applies to a mirror that is held.
-        match topic
+        if topic
             .followed()
             .is_some_and(|it| *it.cluster_id == *cluster_id.unwrap_or_default())
         {
-            true => mirrors.insert(Arc::clone(&topic.name)),
-            false => former_mirrors.insert(Arc::clone(&topic.name)),
+            mirrors.insert(Arc::clone(&topic.name))
+        } else {
+            former_mirrors.insert(Arc::clone(&topic.name))
         };
     }
     if mirrors.is_empty() {
@@ -83,9 +86,11 @@ impl<'a> AclSync<'a> {
             .into_iter()
             .filter_yielding(|it| scope.includes(it))
             .await;
-        let (image, mut work) = (link.broker.image(), YieldBudget::default());
+        let image = link.broker.image();
+        let mut work = YieldBudget::default();
         let imports = image.link_imports(&link.name, ImportKind::Acls);
-        let (mut imported, mut own) = (BTreeSet::new(), BTreeSet::new());
+        let mut imported = BTreeSet::new();
+        let mut own = BTreeSet::new();
         for acl in image.security().acls.iter() {
             work.spend(1).await;
             let is_included = scope.includes(&acl);
@@ -150,7 +155,8 @@ impl<'a> AclSync<'a> {
     async fn wanted(&self) -> Option<BTreeSet<Acl>> {
         let narrowed = self.grants_to_narrow().flat_map(|it| self.scope.narrow(it));
         let unchanged = self.source.iter().filter(|it| !is_broad_grant(it)).cloned();
-        let (mut wanted, mut work) = (BTreeSet::new(), YieldBudget::default());
+        let mut wanted = BTreeSet::new();
+        let mut work = YieldBudget::default();
         for (index, acl) in narrowed.chain(unchanged).enumerate() {
             work.spend(1).await;
             if index == IMPORTS_MAX {
@@ -214,7 +220,8 @@ impl<'a> AclSync<'a> {
 
     /// Removes the imported grants that the source no longer has in any form.
     async fn revoke(&self, link: &ShardLink) -> Result<(), LinkError> {
-        let (mut revoked, mut work) = (Vec::new(), YieldBudget::default());
+        let mut revoked = Vec::new();
+        let mut work = YieldBudget::default();
         for acl in self.imported.difference(&self.source) {
             if acl.permission == Permission::Allow
                 && !is_covered(acl, &self.source, &mut work).await
@@ -265,7 +272,8 @@ async fn sync_quotas(link: &ShardLink, client: &mut Client<OnShard>) -> Result<(
         });
         wanted.extend(known);
     }
-    let (image, mut changes) = (broker.image(), BTreeMap::<Entity, Vec<_>>::new());
+    let image = broker.image();
+    let mut changes = BTreeMap::<Entity, Vec<_>>::new();
     let imports = image.link_imports(&link.name, ImportKind::Quotas);
     let local = image.security().quotas.iter();
     let removed = local
@@ -313,7 +321,8 @@ async fn record_imports(
     kind: ImportKind,
     entries: impl Iterator<Item = impl Serialize>,
 ) -> Result<(), LinkError> {
-    let (mut all, mut work) = (BTreeSet::new(), YieldBudget::default());
+    let mut all = BTreeSet::new();
+    let mut work = YieldBudget::default();
     // The controller rejects more than the limit.
     for entry in entries.take(IMPORTS_MAX + 1) {
         work.spend(1).await;

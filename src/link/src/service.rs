@@ -44,7 +44,8 @@ pub(crate) async fn run(links: Arc<Links>, broker: Broker, cluster_id: String) {
 
 impl Service {
     fn reconcile(&self) {
-        let (image, mut running) = (self.broker.image(), self.running.borrow_mut());
+        let image = self.broker.image();
+        let mut running = self.running.borrow_mut();
         for (_, deleted) in running.extract_if(.., |name, _| image.link(name).is_err()) {
             // A fetcher may be in the middle of a truncation, so the task ends by itself.
             deleted.link.is_deleted.set(true);

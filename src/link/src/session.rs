@@ -79,11 +79,12 @@ impl Session {
                     .map(|fetches| topic(fetches, version, bytes_max))
                     .collect(),
             );
-        match version >= SESSIONS_FROM {
-            true => request
+        if version >= SESSIONS_FROM {
+            request
                 .with_session_id(self.id)
-                .with_session_epoch(self.epoch),
-            false => request,
+                .with_session_epoch(self.epoch)
+        } else {
+            request
         }
     }
 
@@ -149,8 +150,9 @@ fn topic(fetches: &[&PartitionFetch], version: i16, bytes_max: i32) -> FetchTopi
     };
     let topic =
         FetchTopic::default().with_partitions(fetches.iter().copied().map(partition).collect());
-    match version >= IDS_FROM {
-        true => topic.with_topic_id(fetches[0].fetch_state.source_id()),
-        false => topic.with_topic(topic_name(&fetches[0].fetch_state.topic)),
+    if version >= IDS_FROM {
+        topic.with_topic_id(fetches[0].fetch_state.source_id())
+    } else {
+        topic.with_topic(topic_name(&fetches[0].fetch_state.topic))
     }
 }

@@ -60,14 +60,19 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
     // Fetchers are never cancelled, because one may be in the middle of a truncation. Each exits when its broker leads
     // no partition.
     let mut fetchers: BTreeMap<i32, Task<()>> = BTreeMap::new();
-    let (mut routes, mut version, mut due) = (Arc::default(), 0, now());
+    let mut routes = Arc::default();
+    let mut version = 0;
+    let mut due = now();
     while !link.is_deleted.get() {
-        let (latest, image) = (link.shared.routes.load(), link.broker.image());
+        let latest = link.shared.routes.load();
+        let image = link.broker.image();
         if !Arc::ptr_eq(&routes, &latest)
             || version != image.version_without_marks()
             || now() >= due
         {
-            (routes, version, due) = (latest, image.version_without_marks(), now() + SLOW_TICK);
+            routes = latest;
+            version = image.version_without_marks();
+            due = now() + SLOW_TICK;
             link.route().await;
             link.shared
                 .publish(image, link.broker.shard_link_report(&link.name).await);
@@ -92,7 +97,8 @@ async fn record_marks(link: Rc<ShardLink>) {
         let states = Vec::from_iter(link.fetch_states.borrow().values().cloned());
         let mut work = YieldBudget::default();
         for states in states.chunk_by(|a, b| a.replica.tp().topic == b.replica.tp().topic) {
-            let (mut all, mut is_any_due) = (Vec::new(), false);
+            let mut all = Vec::new();
+            let mut is_any_due = false;
             for state in states.iter().filter(|it| it.replica.follows()) {
                 if let Some((marks, is_due)) = state.pending_marks() {
                     all.push((state.index(), marks));
@@ -189,8 +195,10 @@ impl ShardLink {
         self.fetch_states
             .borrow_mut()
             .retain(|_, state| !state.retire_if_obsolete());
-        let (image, routes) = (self.broker.image(), self.routes());
-        let (mut led_by, mut work) = (BTreeMap::<_, Vec<_>>::new(), YieldBudget::default());
+        let image = self.broker.image();
+        let routes = self.routes();
+        let mut led_by = BTreeMap::<_, Vec<_>>::new();
+        let mut work = YieldBudget::default();
         for topic in image
             .topics_of_link(&self.name)
             .filter(|topic| topic.followed().is_some())
@@ -208,10 +216,8 @@ impl ShardLink {
             }));
             for index in 0..topic.partitions {
                 work.spend(1).await;
-                let (tp, leader) = (
-                    TopicPartition::new(topic.id, index),
-                    leaders.get(&index).copied(),
-                );
+                let tp = TopicPartition::new(topic.id, index);
+                let leader = leaders.get(&index).copied();
                 let Some(replica) = self.broker.mirror_partition(tp) else {
                     continue;
                 };
@@ -239,10 +245,8 @@ impl ShardLink {
         report.merge(self.offset_report.borrow().clone());
         let complete_at =
             Option::as_ref(&self.shared.routes.load()).and_then(|routes| routes.complete_at);
-        let (states, mut partitions) = (
-            self.fetch_states.borrow(),
-            std::mem::take(&mut report.partitions),
-        );
+        let states = self.fetch_states.borrow();
+        let mut partitions = std::mem::take(&mut report.partitions);
         for partition in &mut partitions {
             let state = states.get(&TopicPartition::new(partition.topic_id, partition.index));
             if let Some(state) = state.filter(|it| it.replica.is_mirroring()) {

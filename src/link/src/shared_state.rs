@@ -64,7 +64,8 @@ impl SharedState {
     }
 
     pub(crate) fn local_status(&self, link: &str) -> Option<LinkStatus> {
-        let (image, mut all) = (Option::clone(&self.image.load())?, LinkReport::default());
+        let image = Option::clone(&self.image.load())?;
+        let mut all = LinkReport::default();
         for report in &self.reports {
             all.merge(LinkReport::clone(&report.load()));
         }

@@ -67,7 +67,8 @@ pub(crate) struct TombstoneClock {
 impl TombstoneClock {
     /// Returns the clock of an empty log.
     pub(crate) fn start(replica: &MirrorPartition) -> Self {
-        let (offset, at_ms) = (replica.log_end(), wall_clock_ms());
+        let offset = replica.log_end();
+        let at_ms = wall_clock_ms();
         Self {
             reached: Some(SourceEnd { offset, at_ms }),
             last_response: Some((at_ms, replica.topic().config.delete_retention_ms)),
@@ -81,7 +82,8 @@ impl TombstoneClock {
         self.track_retention(replica);
         for end in self.target.take().into_iter().chain([latest]) {
             if end.offset <= replica.log_end() {
-                (self.reached, self.is_initial_copy) = (Some(end), false);
+                self.reached = Some(end);
+                self.is_initial_copy = false;
             } else {
                 self.target.get_or_insert(end);
             }

@@ -80,12 +80,13 @@ pub(crate) async fn verify_crc(header: &BatchHeader, batch: &[u8]) -> Result<(),
     if mutant::is(Mutant::CorruptBatchCopied) {
         return Ok(());
     }
-    match crc_is_valid_in_steps(batch, yield_now).await {
-        true => Ok(()),
-        false => Err(LinkError::Corrupt {
+    if crc_is_valid_in_steps(batch, yield_now).await {
+        Ok(())
+    } else {
+        Err(LinkError::Corrupt {
             offset: header.base_offset,
             what: "checksum mismatch".to_owned(),
-        }),
+        })
     }
 }
 
@@ -96,7 +97,8 @@ impl ValidationState {
             offset: end,
             last_epoch,
         } = self.position;
-        let (offset, epoch) = (header.base_offset, header.partition_leader_epoch);
+        let offset = header.base_offset;
+        let epoch = header.partition_leader_epoch;
         let holds_start = self.is_empty
             && self.source.log_start == end
             && offset >= 0

@@ -235,7 +235,8 @@ impl ClusterImage {
             cluster.brokers.insert_mut(broker.identity.id, broker);
         }
         for _ in 0..from.count(8)? {
-            let (id, values) = (from.i32()?, from.string_map()?);
+            let id = from.i32()?;
+            let values = from.string_map()?;
             cluster.broker_configs.insert_mut(id, values);
         }
         for _ in 0..from.count(6)? {

@@ -81,9 +81,10 @@ impl Topic {
 
     /// Returns the link for which the topic is frozen, or else the one through which it is or was mirrored.
     pub fn link(&self) -> Option<&str> {
-        match self.config.is_frozen {
-            true => self.overrides.get(FROZEN_CONFIG).map(String::as_str),
-            false => Some(&*self.origin.as_ref()?.link).filter(|name| !name.is_empty()),
+        if self.config.is_frozen {
+            self.overrides.get(FROZEN_CONFIG).map(String::as_str)
+        } else {
+            Some(&*self.origin.as_ref()?.link).filter(|name| !name.is_empty())
         }
     }
 
@@ -309,9 +310,10 @@ impl MetadataImage {
                 .insert_mut(resource.name.clone(), Arc::new(config));
         }
         self.resource_usage = self.resource_usage_with(&resource, &values);
-        match values.is_empty() {
-            true => _ = self.resources.remove_mut(&resource),
-            false => self.resources.insert_mut(resource, values),
+        if values.is_empty() {
+            _ = self.resources.remove_mut(&resource);
+        } else {
+            self.resources.insert_mut(resource, values)
         }
         Ok(())
     }

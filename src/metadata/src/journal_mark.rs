@@ -108,7 +108,8 @@ pub(crate) fn encode_marks(topic: Uuid, marks: &[(i32, JournalMark)], out: &mut 
 pub(crate) fn decode_marks(
     from: &mut Reader<'_>,
 ) -> Result<(Uuid, Vec<(i32, JournalMark)>), DecodeError> {
-    let (topic, mut marks) = (from.uuid()?, Vec::new());
+    let topic = from.uuid()?;
+    let mut marks = Vec::new();
     for _ in 0..from.count(ENTRY_BYTES)? {
         let partition = from.i32()?;
         let mark = JournalMark {

@@ -142,7 +142,9 @@ impl Origin {
     }
 
     pub(super) fn decode(from: &mut Reader<'_>) -> Result<Arc<Self>, MetadataError> {
-        let (source, cluster_id, topic_id) = (from.str()?.into(), from.str()?.into(), from.uuid()?);
+        let source = from.str()?.into();
+        let cluster_id = from.str()?.into();
+        let topic_id = from.uuid()?;
         let epochs = (0..from.count(4)?)
             .map(|_| from.i32())
             .collect::<Result<_, _>>()?;

@@ -331,7 +331,8 @@ pub(crate) fn encode_resource(resource: &ConfigResource, values: &Overrides, out
 pub(crate) fn decode_resource(
     from: &mut Reader<'_>,
 ) -> Result<(ConfigResource, Overrides), MetadataError> {
-    let (kind, name) = (from.u8()?.cast_signed().into(), from.str()?.to_owned());
+    let kind = from.u8()?.cast_signed().into();
+    let name = from.str()?.to_owned();
     Ok((ConfigResource { kind, name }, from.string_map()?))
 }
 

@@ -171,11 +171,10 @@ impl Security {
         for acl in acls {
             let before = self.acls.len();
             update(&mut self.acls, acl);
-            let (after, bytes) = (self.acls.len(), Some(acl_bytes(acl)));
-            let (old, new) = (
-                bytes.filter(|_| after < before),
-                bytes.filter(|_| after > before),
-            );
+            let after = self.acls.len();
+            let bytes = Some(acl_bytes(acl));
+            let old = bytes.filter(|_| after < before);
+            let new = bytes.filter(|_| after > before);
             self.acl_usage = self.acl_usage.replacing(old, new);
         }
     }

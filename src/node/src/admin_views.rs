@@ -49,7 +49,8 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
 }
 
 fn cluster_gauges(gauges: &ClusterGauges) -> Value {
-    let (local, cluster) = (gauges.replicas(), gauges.controller());
+    let local = gauges.replicas();
+    let cluster = gauges.controller();
     json!({
         "replicas": local.replicas,
         "leaders": local.leaders,

@@ -16,9 +16,10 @@ pub(crate) fn startup_banner(
 ) -> String {
     let info = running.info();
     let cpus: Vec<String> = info.cpus.iter().map(usize::to_string).collect();
-    let placement = match info.is_pinned {
-        true => format!("on CPUs {}", cpus.join(",")),
-        false => "without CPU pinning".to_owned(),
+    let placement = if info.is_pinned {
+        format!("on CPUs {}", cpus.join(","))
+    } else {
+        "without CPU pinning".to_owned()
     };
     let engine = running.engine().name();
     let skipped_engines = skipped_engine_lines(running.skipped_engines());

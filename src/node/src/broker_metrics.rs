@@ -10,7 +10,8 @@ use tailwater_server::{
 
 /// Converts a report for the admin API.
 pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
-    let (totals, lag) = (report.totals.as_ref(), report.lag.as_ref());
+    let totals = report.totals.as_ref();
+    let lag = report.lag.as_ref();
     let is_complete = totals.is_some() && lag.is_some();
     let omitted = [
         ("topic", totals.map(|totals| totals.topics_omitted)),
@@ -95,7 +96,8 @@ fn topics(totals: &BrokerTotals) -> [MetricFamily; 5] {
         let sample = |topic: &TopicSeries| ([topic.name.to_string()], value(topic));
         family.samples(["topic"], totals.topics.iter().map(sample))
     };
-    let (counter, gauge) = (MetricFamily::counter, MetricFamily::gauge);
+    let counter = MetricFamily::counter;
+    let gauge = MetricFamily::gauge;
     [
         by_topic(
             counter("tailwater_topic_bytes_in", "Bytes appended by producers."),
@@ -241,7 +243,8 @@ fn share_groups(lag: &ConsumerLag) -> [MetricFamily; 4] {
                 .map(|it| ([it.group.to_string(), it.topic.to_string()], value(it))),
         )
     };
-    let (counter, gauge) = (MetricFamily::counter, MetricFamily::gauge);
+    let counter = MetricFamily::counter;
+    let gauge = MetricFamily::gauge;
     [
         by_group(
             gauge(

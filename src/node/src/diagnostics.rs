@@ -41,7 +41,8 @@ pub(crate) fn collector(
     config: &ServerConfig,
     log: Arc<RecentLines>,
 ) -> Diagnostics {
-    let (configuration, inputs) = (settings.redacted(), CheckInputs::of(config, settings));
+    let configuration = settings.redacted();
+    let inputs = CheckInputs::of(config, settings);
     Box::new(
         move || json!({"log": log.to_vec(), "configuration": configuration, "doctor": inputs.check_host()}),
     )

@@ -61,9 +61,10 @@ const WAL_FILE_BYTES: u64 = 64 << 20;
 /// Raises the open file limit as far as permitted, unless the broker is embedded. Returns the number of connections that
 /// the limit allows, and the limit itself. That number leaves enough file descriptors for the logs.
 pub(crate) fn connections_max(shards: usize, wal_bytes: u64, is_embedded: bool) -> (usize, u64) {
-    let limit = match is_embedded {
-        true => shards::open_files_limit(),
-        false => shards::raise_open_files(),
+    let limit = if is_embedded {
+        shards::open_files_limit()
+    } else {
+        shards::raise_open_files()
     };
     let limit = limit.unwrap_or(u64::MAX);
     (connections_within(limit, shards, wal_bytes), limit)

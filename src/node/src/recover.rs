@@ -79,14 +79,12 @@ impl Recover {
                 "warning: the records were not verified; once the node runs, `tailwater cluster status` lists the damage that it finds"
             );
         }
-        let (id, brokers) = (
-            survivor.node_id,
-            survivor
-                .image
-                .cluster()
-                .into_iter()
-                .flat_map(|it| it.brokers()),
-        );
+        let id = survivor.node_id;
+        let brokers = survivor
+            .image
+            .cluster()
+            .into_iter()
+            .flat_map(|it| it.brokers());
         let others: Vec<_> = brokers.filter(|broker| broker.identity.id != id).collect();
         others.iter().copied().try_for_each(check_stopped)?;
         let ids: Vec<_> = others.iter().map(|broker| broker.identity.id).collect();

@@ -122,13 +122,14 @@ impl Restore {
         let report =
             run_on_shard(async move || restore(config).await).map_err(|error| anyhow!(error))??;
         drop(progress);
-        let text = match self.format.is_json() {
-            true => format!("{:#}\n", self.to_json(&report)),
-            false => table(
+        let text = if self.format.is_json() {
+            format!("{:#}\n", self.to_json(&report))
+        } else {
+            table(
                 &COLUMNS,
                 &Vec::from_iter(listed_partitions(&report).map(row)),
                 None,
-            ),
+            )
         };
         TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?;
         self.print_summary(&report, is_encrypted);
@@ -137,7 +138,9 @@ impl Restore {
 
     fn copy_to_cluster(&self, remote: RemoteConfig, topic: String) -> anyhow::Result<()> {
         let name = self.new_name.clone().unwrap_or_else(|| topic.clone());
-        let (target, cluster_id, is_dry_run) = (self.target.clone(), self.cluster_id, self.dry_run);
+        let target = self.target.clone();
+        let cluster_id = self.cluster_id;
+        let is_dry_run = self.dry_run;
         let progress = Progress::waiting("copying the records");
         let copy = async move || -> anyhow::Result<(Vec<Row>, bool)> {
             let backup = TopicBackup::open(remote, cluster_id, &topic).await?;
@@ -158,11 +161,10 @@ impl Restore {
         if is_diskless {
             notice!("{UNVERIFIED_END}");
         }
-        match is_dry_run {
-            true => notice!("dry run: nothing was changed"),
-            false => {
-                notice!("committed offsets were not copied; set them with `tailwater groups reset`")
-            }
+        if is_dry_run {
+            notice!("dry run: nothing was changed")
+        } else {
+            notice!("committed offsets were not copied; set them with `tailwater groups reset`")
         }
         Ok(())
     }
@@ -243,8 +245,9 @@ impl Restore {
         }
         for restored in &report.partitions {
             if let Some(damage) = &restored.journal_damage {
-                let (topic, index, end) =
-                    (&restored.topic, restored.partition, restored.end_offset);
+                let topic = &restored.topic;
+                let index = restored.partition;
+                let end = restored.end_offset;
                 notice!(
                     "warning: {topic}-{index} loses its records from offset {end} on: {damage}"
                 );

@@ -183,7 +183,8 @@ fn check_existing(
         bounds.values().all(|(_, end)| *end == 0),
         "topic {name} exists and is not empty; choose another name with --as"
     );
-    let ((key, value), configs) = (TIMESTAMP_TYPE, block_on(client.configs(name))?);
+    let (key, value) = TIMESTAMP_TYPE;
+    let configs = block_on(client.configs(name))?;
     ensure!(
         configs
             .iter()

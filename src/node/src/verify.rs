@@ -35,9 +35,10 @@ pub(crate) fn verify(
         encryption: keys.load()?,
         ..StorageConfig::new(dir)
     })?;
-    match is_json {
-        true => print_line!("{:#}", to_json(&report)),
-        false => print_text(&report),
+    if is_json {
+        print_line!("{:#}", to_json(&report))
+    } else {
+        print_text(&report)
     }
     match report.problems.len() {
         0 => Ok(()),

@@ -63,9 +63,10 @@ pub(crate) fn verify(
     };
     let checked = run_on_shard(async move || check(config, cluster_id, &target).await)?;
     let findings = checked.map_err(|error| format!("{error:#}"))?;
-    match is_json {
-        true => print_line!("{:#}", to_json(&findings)),
-        false => print_text(&findings),
+    if is_json {
+        print_line!("{:#}", to_json(&findings))
+    } else {
+        print_text(&findings)
     }
     match findings.problem_count() {
         0 => Ok(()),
@@ -137,7 +138,8 @@ async fn check(
 ) -> anyhow::Result<Findings> {
     let cluster_id = choose_cluster(&config, cluster_id).await?;
     let bucket = Bucket::new(config, cluster_id);
-    let (mut empty_topics, mut diskless) = (Vec::new(), Vec::new());
+    let mut empty_topics = Vec::new();
+    let mut diskless = Vec::new();
     let backup_problem = match load_metadata(&bucket).await {
         Ok(Some((backup, state))) => {
             empty_topics = find_empty_topics(&bucket, &backup, &state).await?;
@@ -153,9 +155,10 @@ async fn check(
         Err(error @ BackupError::Invalid { .. }) => Some(error.to_string()),
         Err(error) => return Err(error.into()),
     };
-    let watermarks = match target.is_explicit() {
-        true => HighWatermarks::load(target, cluster_id)?,
-        false => HighWatermarks::default(),
+    let watermarks = if target.is_explicit() {
+        HighWatermarks::load(target, cluster_id)?
+    } else {
+        HighWatermarks::default()
     };
     // A topic leaves the backup before its objects are deleted, which may happen during the check.
     let is_deleted = async |topic| matches!(load_metadata(&bucket).await, Ok(Some((_, state))) if state.image().topic_by_id(topic).is_none());

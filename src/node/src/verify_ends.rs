@@ -28,10 +28,8 @@ impl HighWatermarks {
     pub(crate) fn load(target: &Target, cluster_id: Uuid) -> anyhow::Result<Self> {
         let mut client = target.connect()?;
         let cluster = block_on(client.describe(None))?;
-        let (found, expected) = (
-            cluster.id.unwrap_or_default(),
-            BASE64_URL_SAFE_NO_PAD.encode(cluster_id),
-        );
+        let found = cluster.id.unwrap_or_default();
+        let expected = BASE64_URL_SAFE_NO_PAD.encode(cluster_id);
         ensure!(
             found == expected,
             "the bucket belongs to cluster {expected}, but the brokers to cluster {found}; check the URL and -b"

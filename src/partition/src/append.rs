@@ -106,9 +106,10 @@ impl Partition {
         {
             return Err(PartitionError::Full(limit));
         }
-        let durability = match self.write_caching() {
-            true => Durability::Cached,
-            false => Durability::Durable,
+        let durability = if self.write_caching() {
+            Durability::Cached
+        } else {
+            Durability::Durable
         };
         let appended = self
             .append_to_log(batch, header, durability, now_ms)
@@ -257,9 +258,10 @@ impl Partition {
     fn check_leader_with_isr(&self) -> Result<(), PartitionError> {
         self.check_leader()?;
         self.check_journal_room(true)?;
-        match self.is_below_min_isr() {
-            true => Err(PartitionError::NotEnoughReplicas),
-            false => Ok(()),
+        if self.is_below_min_isr() {
+            Err(PartitionError::NotEnoughReplicas)
+        } else {
+            Ok(())
         }
     }
 

@@ -99,10 +99,8 @@ impl CommitWait {
     /// before the first poll.
     #[inline]
     pub fn find_wal_batch(&mut self) {
-        let (log, level) = (
-            self.partition.log(),
-            self.acks.local_level(self.partition.write_caching()),
-        );
+        let log = self.partition.log();
+        let level = self.acks.local_level(self.partition.write_caching());
         if let Some(level) = level.filter(|level| level.end_offset(log) < self.end_offset) {
             self.log_wait = Some((level, level.wait(log, self.end_offset)));
         }

@@ -56,9 +56,10 @@ impl Diskless {
 
     /// Fails while no controller responds to the shard's marks.
     pub(crate) fn check_marks_progress(&self) -> Result<(), PartitionError> {
-        match self.marks.get().is_some_and(|it| it.is_stalled.get()) {
-            true => Err(PartitionError::WrongRole),
-            false => Ok(()),
+        if self.marks.get().is_some_and(|it| it.is_stalled.get()) {
+            Err(PartitionError::WrongRole)
+        } else {
+            Ok(())
         }
     }
 
@@ -73,9 +74,10 @@ impl Diskless {
     /// Limits the local log's committed end offset to the mark's, and wakes the tasks that wait for the result.
     pub(crate) fn advance(&self, local_end: i64) -> i64 {
         let end = self.stream().map_or(0, |stream| {
-            let end = local_end.min(match mutant::is(Mutant::JournalMarkNotAwaited) {
-                false => self.marked_end.get(),
-                true => stream.committed_end(),
+            let end = local_end.min(if mutant::is(Mutant::JournalMarkNotAwaited) {
+                stream.committed_end()
+            } else {
+                self.marked_end.get()
             });
             mutant::mutate(Mutant::JournalNotAwaited, end, |_| local_end)
         });
@@ -152,7 +154,8 @@ impl Partition {
             return Ok(());
         };
         diskless.check_marks_progress()?;
-        let (journal, factor) = (stream.journal(), if is_marker { 2 } else { 1 });
+        let journal = stream.journal();
+        let factor = if is_marker { 2 } else { 1 };
         if journal.is_stalled() || journal.pending_bytes() / factor >= journal.pending_bytes_max() {
             count(Counter::DisklessRejections);
             return Err(PartitionError::NotEnoughReplicas);

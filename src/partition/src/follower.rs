@@ -56,7 +56,8 @@ impl Partition {
         header: &BatchHeader,
         producer_expiration_ms: i64,
     ) -> Result<(), PartitionError> {
-        let (got, current) = (header.partition_leader_epoch, self.leader_epoch());
+        let got = header.partition_leader_epoch;
+        let current = self.leader_epoch();
         if got > current {
             return Err(PartitionError::UnknownLeaderEpoch { got, current });
         }
@@ -67,9 +68,10 @@ impl Partition {
         let summary = BatchSummary::of(header, &batch);
         let is_transactional =
             header.attributes.is_transactional() && !mutant::is(Mutant::FollowerCachesTransactions);
-        let durability = match self.write_caching() && !is_transactional {
-            true => Durability::Cached,
-            false => Durability::Durable,
+        let durability = if self.write_caching() && !is_transactional {
+            Durability::Cached
+        } else {
+            Durability::Durable
         };
         self.log().append_as_follower(batch, header, durability)?;
         if is_transactional {
@@ -99,7 +101,8 @@ impl Partition {
     /// Returns the truncation needed to match the leader, in whose log leader epoch `epoch` ends at offset `end`
     /// (KIP-279).
     pub fn truncation_for(&self, epoch: i32, end: i64, leader_compacts: bool) -> Truncation {
-        let (log, log_end) = (self.log(), self.log_end());
+        let log = self.log();
+        let log_end = self.log_end();
         let (local_epoch, local_end) = log.epoch_end(epoch, log_end).unwrap_or((epoch, log_end));
         let offset = local_end.min(end);
         // The records being truncated may have superseded older records, which compaction (here or on the leader) may
@@ -155,11 +158,12 @@ impl Partition {
 
     pub(crate) fn check_follower(&self) -> Result<(), PartitionError> {
         self.check_available()?;
-        match (self.is_leader() && !self.is_mirroring())
+        if (self.is_leader() && !self.is_mirroring())
             || (self.is_follower() && self.followed_leader().is_none())
         {
-            true => Err(PartitionError::WrongRole),
-            false => Ok(()),
+            Err(PartitionError::WrongRole)
+        } else {
+            Ok(())
         }
     }
 

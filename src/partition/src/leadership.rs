@@ -101,7 +101,8 @@ impl Partition {
             tracing::error!(partition = %self.name(), %error, "failed to begin leader epoch");
             return false;
         }
-        let (min_isr, now) = (self.min_isr(state), replica.context.clock());
+        let min_isr = self.min_isr(state);
+        let now = replica.context.clock();
         replica.isr = Some(Isr::new(state, min_isr, self.log_end(), now));
         replica.has_been_in_sync = true;
         drop(replica);
@@ -204,9 +205,10 @@ impl Partition {
     #[inline]
     pub fn check_serves_as_leader(&self) -> Result<(), PartitionError> {
         self.check_available()?;
-        match self.is_follower() || self.is_isolated() {
-            true => Err(PartitionError::WrongRole),
-            false => Ok(()),
+        if self.is_follower() || self.is_isolated() {
+            Err(PartitionError::WrongRole)
+        } else {
+            Ok(())
         }
     }
 
@@ -224,13 +226,15 @@ impl Partition {
         let Some(isr) = &replica.isr else {
             return Ok(());
         };
-        let (context, members) = (&replica.context, &replica.state.isr);
+        let context = &replica.context;
+        let members = &replica.state.isr;
         if context.is_isolated_from(members) || (context.is_handing_over() && members.len() > 1) {
             return Err(PartitionError::WrongRole);
         }
-        match needs_isr && isr.is_below_min() {
-            true => Err(PartitionError::NotEnoughReplicas),
-            false => Ok(()),
+        if needs_isr && isr.is_below_min() {
+            Err(PartitionError::NotEnoughReplicas)
+        } else {
+            Ok(())
         }
     }
 

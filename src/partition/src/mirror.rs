@@ -45,7 +45,8 @@ impl Partition {
     /// # Errors
     /// Fails if the partition is unavailable, or if storage rejects the epoch or a marker. Another call continues.
     pub fn take_over_if_promoted(&self) -> Result<Option<Handover>, PartitionError> {
-        let (origin, index) = (self.topic().origin.clone(), self.tp().partition);
+        let origin = self.topic().origin.clone();
+        let index = self.tp().partition;
         let origin =
             origin.filter(|it| it.epoch(index) >= 0 && self.is_leader() && !self.is_mirroring());
         origin
@@ -73,7 +74,8 @@ impl Partition {
         recorded: Option<Handover>,
     ) -> Result<Handover, PartitionError> {
         self.check_available()?;
-        let (log, end) = (self.log(), self.log_end());
+        let log = self.log();
+        let end = self.log_end();
         if self.last_epoch() < Some(epoch) {
             // After a crash, a later epoch begins instead.
             drop(log.begin_epoch(epoch)?);
@@ -114,11 +116,12 @@ impl Partition {
     #[cold]
     pub(crate) fn check_frozen_append(&self, header: &BatchHeader) -> Result<(), PartitionError> {
         let topic = self.topic();
-        match self.has_open_transaction(header.producer_id, header.producer_epoch)
+        if self.has_open_transaction(header.producer_id, header.producer_epoch)
             || mutant::is(Mutant::FrozenTopicWritable)
         {
-            true => Ok(()),
-            false => Err(PartitionError::Frozen(topic.name.clone())),
+            Ok(())
+        } else {
+            Err(PartitionError::Frozen(topic.name.clone()))
         }
     }
 

@@ -92,9 +92,10 @@ impl Partition {
             | OffsetSpec::LatestTiered
             | OffsetSpec::EarliestPendingUpload => false,
         };
-        match may_be_stale && depends_on_end {
-            true => Err(PartitionError::OffsetNotAvailable),
-            false => Ok(found),
+        if may_be_stale && depends_on_end {
+            Err(PartitionError::OffsetNotAvailable)
+        } else {
+            Ok(found)
         }
     }
 
@@ -229,7 +230,8 @@ impl Partition {
         offset: i64,
     ) -> Result<impl Future<Output = Result<i64, PartitionError>> + use<>, PartitionError> {
         self.check_serves_as_leader()?;
-        let (log_start, high_watermark) = (self.log_start(), self.high_watermark().0);
+        let log_start = self.log_start();
+        let high_watermark = self.high_watermark().0;
         let target = if offset == -1 { high_watermark } else { offset };
         if !(0..=high_watermark).contains(&target) {
             return Err(PartitionError::OffsetOutOfRange {
@@ -243,7 +245,8 @@ impl Partition {
         // Retention or another request may just have advanced the log start further; that must become durable too.
         let new_log_start = target.max(log_start);
         let durable = self.log().wait_log_start_durable(new_log_start);
-        let (partition, leadership) = (Rc::clone(self), self.leadership());
+        let partition = Rc::clone(self);
+        let leadership = self.leadership();
         Ok(async move {
             if !mutant::is(Mutant::LogStartAckedEarly) {
                 durable.await?;

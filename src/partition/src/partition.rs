@@ -474,7 +474,8 @@ impl Partition {
             "{}: log start, last stable offset, high watermark and log end are out of order: {offsets:?}",
             self.tp
         );
-        let (durable, written) = (self.log.durable_offset().0, self.log.written_offset().0);
+        let durable = self.log.durable_offset().0;
+        let written = self.log.written_offset().0;
         assert!(
             durable <= written && written <= log_end,
             "{}: durable <= written <= log end",
@@ -502,7 +503,8 @@ impl Partition {
 
     /// Like [`Self::watch`], for a follower's fetch session: signals `marker` when records become readable.
     pub fn watch_as_follower(&self, set: u64, marker: ReadyMarker, wakes_on_high_watermark: bool) {
-        let (mut watchers, offsets) = (self.watchers.borrow_mut(), self.replicated_offsets());
+        let mut watchers = self.watchers.borrow_mut();
+        let offsets = self.replicated_offsets();
         watchers.add_follower(set, marker, offsets, wakes_on_high_watermark);
     }
 

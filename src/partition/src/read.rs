@@ -103,7 +103,9 @@ impl Partition {
         if self.is_isolated() && !self.is_survivor() {
             return Err(PartitionError::WrongRole);
         }
-        let (offset, log_start, end) = (position.offset, self.log_start(), self.log_end());
+        let offset = position.offset;
+        let log_start = self.log_start();
+        let end = self.log_end();
         let out_of_range = || PartitionError::OffsetOutOfRange {
             offset,
             log_start,
@@ -174,7 +176,9 @@ impl Partition {
         bytes_max: usize,
         first_batch_bytes_max: usize,
     ) -> Result<Records, PartitionError> {
-        let (log, from, upto) = (self.log(), range.from, range.upto);
+        let log = self.log();
+        let from = range.from;
+        let upto = range.upto;
         let result = match range.isolation {
             Isolation::ReadCommitted => {
                 log.read_committed(from, upto, bytes_max, first_batch_bytes_max)

@@ -27,7 +27,8 @@ impl RecentMax {
         }
         let expires_at = now + HISTORY;
         if value >= self.max_at(now) {
-            (self.largest, self.later) = (Sample { value, expires_at }, Sample::default());
+            self.largest = Sample { value, expires_at };
+            self.later = Sample::default();
         } else {
             let value = value.max(self.later.value);
             self.later = Sample { value, expires_at };

@@ -101,12 +101,16 @@ impl Partition {
         isolation: Isolation,
         local: impl AsyncFn() -> Result<OffsetFound, PartitionError>,
     ) -> Result<OffsetFound, PartitionError> {
-        let if_visible = |found: OffsetFound| match found.offset < self.visible_end(isolation) {
-            true => found,
-            false => OffsetFound::from(None::<TimestampHit>),
+        let if_visible = |found: OffsetFound| {
+            if found.offset < self.visible_end(isolation) {
+                found
+            } else {
+                OffsetFound::from(None::<TimestampHit>)
+            }
         };
         loop {
-            let (timeline, remote) = (self.log().timeline(), self.remote_offsets());
+            let timeline = self.log().timeline();
+            let remote = self.remote_offsets();
             let mut local = local().await;
             if spec == OffsetSpec::MaxTimestamp && matches!(&local, Ok(found) if found.offset < 0) {
                 // An open transaction may hide the local record with the largest timestamp, which still competes.
@@ -147,7 +151,8 @@ impl Partition {
         offsets: Range<i64>,
         local_timestamp: i64,
     ) -> Result<Option<TimestampHit>, RemoteError> {
-        let (log, bound) = (self.remote_log(reader), self.remote_max_timestamp());
+        let log = self.remote_log(reader);
+        let bound = self.remote_max_timestamp();
         match spec {
             OffsetSpec::Timestamp(timestamp) => {
                 reader.offset_for_timestamp(&log, offsets, timestamp).await
@@ -173,7 +178,8 @@ impl Partition {
         from: i64,
         upto: i64,
     ) -> Result<Option<BatchTime>, PartitionError> {
-        let (log, local_start) = (self.remote_log(reader), self.log().local_log_start());
+        let log = self.remote_log(reader);
+        let local_start = self.log().local_log_start();
         let found = reader
             .first_data_batch(&log, from..upto.min(local_start))
             .await;
@@ -197,7 +203,8 @@ impl Partition {
     }
 
     fn remote_log(self: &Rc<Self>, reader: &RemoteReader) -> Rc<RemoteLog> {
-        let (mut slot, timeline) = (self.remote_log.borrow_mut(), self.log().timeline());
+        let mut slot = self.remote_log.borrow_mut();
+        let timeline = self.log().timeline();
         slot.take_if(|(opened_in, _)| *opened_in != timeline);
         let open = || {
             (

@@ -41,11 +41,9 @@ impl RemoteSnapshot {
     /// # Errors
     /// Fails if a bucket request fails, or a later leader has written a manifest.
     pub async fn open(bucket: &Bucket, partition: Rc<Partition>) -> Result<Self, TieringError> {
-        let (tp, epoch, inherited_end) = (
-            partition.tp(),
-            partition.leader_epoch(),
-            partition.log_end(),
-        );
+        let tp = partition.tp();
+        let epoch = partition.leader_epoch();
+        let inherited_end = partition.log_end();
         let latest = Box::pin(partition.load_for_comparison(bucket)).await?;
         partition.check_serves_as_leader()?;
         // The fence empties a tiered manifest, and the topic may have become tiered during the request.
@@ -140,12 +138,14 @@ impl RemoteSnapshot {
 
     /// Uploads what the snapshot lacks, and returns the edit that adds it.
     async fn upload(&self) -> Result<Option<ManifestEdit>, TieringError> {
-        let (log, manifest) = (self.partition.log(), self.writer.manifest());
+        let log = self.partition.log();
+        let manifest = self.writer.manifest();
         // A later pass could remove a record in favour of one beyond the snapshot's end, or a tombstone whose key has
         // already been copied. A pass that is running does neither: it stays below the last stable offset at its start, and
         // removes only tombstones whose older records an earlier pass has removed.
         let _pause = log.pause_compaction();
-        let (log_start, old_end) = (log.log_start(), manifest.end_offset());
+        let log_start = log.log_start();
+        let old_end = manifest.end_offset();
         let end = self
             .partition
             .last_stable_offset()
@@ -166,7 +166,8 @@ impl RemoteSnapshot {
             && has_all_records(log, old_end, end.min(self.inherited_end)).await?;
         let mut epochs = log.epochs();
         epochs.retain(|(_, start)| *start < end);
-        let (mut from, mut append) = (if is_incremental { old_end } else { log_start }, Vec::new());
+        let mut from = if is_incremental { old_end } else { log_start };
+        let mut append = Vec::new();
         while from < end {
             self.check_leader()?;
             let upto = log
@@ -191,7 +192,8 @@ impl RemoteSnapshot {
 
 /// Returns whether the snapshot ends within the log below `end`, and agrees with it. It may not after an unclean election.
 fn is_prefix(manifest: &Manifest, log: &Log, end: i64) -> bool {
-    let (log_start, old_end) = (log.log_start(), manifest.end_offset());
+    let log_start = log.log_start();
+    let old_end = manifest.end_offset();
     let last_epoch = manifest.epochs.last().map(|(epoch, _)| *epoch);
     manifest.log_start <= log_start
         && (log_start..=end).contains(&old_end)

@@ -153,7 +153,8 @@ impl ReplicaContext {
     /// serve, and there is no quorum to elect another.
     #[inline]
     pub fn is_survivor(&self, state: &PartitionState) -> bool {
-        let (peers, id) = (self.peer_status(), self.broker_id);
+        let peers = self.peer_status();
+        let id = self.broker_id;
         if !peers.is_quorum_lost || self.has_controller() {
             return false;
         }

@@ -25,7 +25,8 @@ impl Partition {
         sent_end: Option<i64>,
     ) -> Result<FetchStart, PartitionError> {
         self.check_available()?;
-        let (got, current) = (position.current_leader_epoch, self.leader_epoch());
+        let got = position.current_leader_epoch;
+        let current = self.leader_epoch();
         if got < 0 {
             return Err(PartitionError::FencedLeaderEpoch { got, current });
         }
@@ -82,8 +83,11 @@ impl Partition {
         position: FetchPosition,
         is_trusted: bool,
     ) -> Result<Option<EpochEnd>, PartitionError> {
-        let (offset, last_epoch) = (position.offset, position.last_fetched_epoch);
-        let (log, log_start, end) = (self.log(), self.log_start(), self.log_end());
+        let offset = position.offset;
+        let last_epoch = position.last_fetched_epoch;
+        let log = self.log();
+        let log_start = self.log_start();
+        let end = self.log_end();
         let out_of_range = PartitionError::OffsetOutOfRange {
             offset,
             log_start,
@@ -96,9 +100,10 @@ impl Partition {
             // Without an epoch, nothing shows that the follower has the records below its offset, so there must be
             // none that it needs. The exception is records that were mirrored from a cluster without leader epochs.
             let needs_no_epoch = is_trusted || log.epoch_at(offset - 1) == Some(-1);
-            return match offset == log_start || (offset <= end && needs_no_epoch) {
-                true => Ok(None),
-                false => Err(out_of_range),
+            return if offset == log_start || (offset <= end && needs_no_epoch) {
+                Ok(None)
+            } else {
+                Err(out_of_range)
             };
         }
         let (leader_epoch, end_offset) = log.epoch_end(last_epoch, end).ok_or(out_of_range)?;
@@ -135,9 +140,10 @@ impl Partition {
     /// Returns the offset below which this replica may acknowledge records to its leader: its durable end, or its
     /// written end with `write.caching` unless a transactional batch is unsynced.
     pub fn stored_end(&self) -> i64 {
-        match mutant::is(Mutant::FollowerAcksBeforeSync) {
-            true => self.log_end(),
-            false => self.stored_level().end_offset(self.log()),
+        if mutant::is(Mutant::FollowerAcksBeforeSync) {
+            self.log_end()
+        } else {
+            self.stored_level().end_offset(self.log())
         }
     }
 
@@ -153,7 +159,8 @@ impl Partition {
     /// # Errors
     /// The wait fails if the shard shuts down.
     pub fn wait_stored(&self) -> impl Future<Output = Result<(), PartitionError>> + use<> {
-        let (log, end) = (self.log(), self.log_end());
+        let log = self.log();
+        let end = self.log_end();
         let level = self.stored_level();
         let records = (self.stored_end() < end).then(|| level.wait(log, end));
         let log_start = log.wait_log_start_durable(self.log_start());

@@ -101,7 +101,8 @@ impl Partition {
 
     pub(crate) fn has_other_in_sync_replica(&self) -> bool {
         self.replica().is_some_and(|replica| {
-            let (context, isr) = (&replica.context, &replica.state.isr);
+            let context = &replica.context;
+            let isr = &replica.state.isr;
             // The bucket has all records of a diskless partition.
             self.is_diskless()
                 || context.has_controller() && isr.iter().any(|id| *id != context.broker_id())
@@ -116,7 +117,8 @@ impl Partition {
         let Some(replica) = self.replica() else {
             return false;
         };
-        let (state, id) = (&replica.state, replica.context.broker_id());
+        let state = &replica.state;
+        let id = replica.context.broker_id();
         let is_incomplete = (next.lost_replicas.contains(&id)
             || next.adding_replicas.contains(&id))
             && !next.isr.contains(&id)
@@ -143,7 +145,8 @@ impl Partition {
     /// A response of that leader may be applied only while its epoch is still the one returned here.
     pub fn followed_leader(&self) -> Option<FollowedLeader> {
         let replica = self.replica()?;
-        let (state, own_id) = (&replica.state, replica.context.broker_id());
+        let state = &replica.state;
+        let own_id = replica.context.broker_id();
         let follows = ![NO_LEADER, own_id].contains(&state.leader) && self.log().health().is_ok();
         follows.then(|| FollowedLeader {
             broker_id: state.leader,

@@ -26,9 +26,10 @@ pub enum Role {
 impl Role {
     /// Returns the role of the partitions of `topic` on a standalone broker.
     pub fn unreplicated(topic: &Topic) -> Self {
-        match topic.is_bucket_view() {
-            true => Self::Mirror,
-            false => Self::SoleLeader,
+        if topic.is_bucket_view() {
+            Self::Mirror
+        } else {
+            Self::SoleLeader
         }
     }
 }

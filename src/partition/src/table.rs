@@ -38,9 +38,10 @@ impl PartitionTable {
             let image = context.image();
             image.cluster().is_none() || image.topic_by_id(tp.topic).is_some()
         });
-        match may_exist {
-            true => PartitionError::WrongRole,
-            false => PartitionError::NotFound,
+        if may_exist {
+            PartitionError::WrongRole
+        } else {
+            PartitionError::NotFound
         }
     }
 

@@ -116,13 +116,14 @@ impl TailPublisher {
         if partition.is_follower() {
             return self.invalidate();
         }
-        let (log, offsets) = (partition.log(), partition.offsets());
+        let log = partition.log();
+        let offsets = partition.offsets();
         let end = offsets.high_watermark;
-        let read =
-            match (offsets.log_start..end).contains(&from) && bytes <= RECORD_BYTES_MAX as u64 {
-                true => log.try_read(from, end, RECORD_BYTES_MAX, 0),
-                false => None,
-            };
+        let read = if (offsets.log_start..end).contains(&from) && bytes <= RECORD_BYTES_MAX as u64 {
+            log.try_read(from, end, RECORD_BYTES_MAX, 0)
+        } else {
+            None
+        };
         let read = read.and_then(Result::ok);
         let read = read.filter(|read| read.next == end && read.bytes > 0);
         // Check health after the read, which may have detected corruption.

@@ -123,7 +123,8 @@ impl Encoded for Membership {
         require(r, count <= MEMBERS_MAX, "member count")?;
         let mut members = BTreeMap::new();
         for _ in 0..count {
-            let (id, address) = (MemberId::decode(r)?, r.str()?);
+            let id = MemberId::decode(r)?;
+            let address = r.str()?;
             require(r, address.len() <= ADDRESS_BYTES_MAX, "address")?;
             members.insert(id, address.to_owned());
         }
@@ -191,7 +192,8 @@ impl Encoded for SnapshotMeta {
     }
 
     fn decode(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let (last_log_id, membership_id) = (Option::decode(r)?, Option::decode(r)?);
+        let last_log_id = Option::decode(r)?;
+        let membership_id = Option::decode(r)?;
         let ids = membership_id.zip(last_log_id);
         let ordered = ids.is_some_and(|(membership, last)| can_precede(&membership, &last));
         require(r, ordered, "position of the snapshot's membership")?;

@@ -284,7 +284,8 @@ impl Inbound {
             return Ok(Response::Accepted);
         };
         // The installation must finish even if the connection closes. The lock limits these tasks to one.
-        let (this, lock) = (self.clone(), self.log_lock.acquire(1).await);
+        let this = self.clone();
+        let lock = self.log_lock.acquire(1).await;
         let install = ShardRuntime::spawn(async move {
             let _lock = lock;
             this.install(vote, snapshot).await
@@ -361,7 +362,8 @@ fn check_term(state: &RaftState<Types>, vote: &Vote) -> Result<(), Rejection> {
 
 /// Checks that the sender can be the current leader.
 fn check_leader(state: &RaftState<Types>, leader: &Vote) -> Result<(), Rejection> {
-    let (own, term) = (*state.vote_ref(), leader.leader_id.term);
+    let own = *state.vote_ref();
+    let term = leader.leader_id.term;
     if term < own.leader_id.term {
         return Err(Rejection::Superseded(own));
     }

@@ -122,7 +122,8 @@ impl Request {
         let r = &mut reader;
         require(r, bytes.len() <= REQUEST_BYTES_MAX, "request length")?;
         decode_version(r)?;
-        let (target, mut vote) = (MemberId::decode(r)?, Vote::decode(r)?);
+        let target = MemberId::decode(r)?;
+        let mut vote = Vote::decode(r)?;
         let term = vote.leader_id.term;
         require(r, term > 0, "term")?;
         let body = match r.u8()? {

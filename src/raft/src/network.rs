@@ -173,7 +173,8 @@ impl Peer {
                 if self.connection.is_none() {
                     self.connection = self.network.idle.borrow_mut().remove(&self.member.id);
                 }
-                let (mut connection, request) = (self.take_connection(), request.clone());
+                let mut connection = self.take_connection();
+                let request = request.clone();
                 let call = Box::pin(async move {
                     let response = connection.call(request, timeout_for(0)).await;
                     (connection, response)
@@ -185,7 +186,8 @@ impl Peer {
             let (connection, response) = heartbeat.call.as_mut().await;
             let is_recent = heartbeat.sent_at.elapsed()
                 < Clock::scaled(2 * self.network.config.election_timeout);
-            (self.connection, self.heartbeat) = (Some(connection), None);
+            self.connection = Some(connection);
+            self.heartbeat = None;
             if is_recent || !is_previous {
                 return response;
             }
@@ -194,7 +196,8 @@ impl Peer {
 
     /// Sends a request of an election in a task of its own, on the shared idle connection if there is one.
     async fn call_detached(&mut self, request: Bytes) -> Result<Response, Failure> {
-        let (network, id) = (self.network.clone(), self.member.id);
+        let network = self.network.clone();
+        let id = self.member.id;
         self.connection = network.idle.borrow_mut().remove(&id);
         let was_idle = self.connection.is_some();
         let mut connection = self.take_connection();
@@ -285,7 +288,8 @@ impl RaftNetworkV2<Types> for Peer {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        let (vote, previous) = (request.vote, request.prev_log_id);
+        let vote = request.vote;
+        let previous = request.prev_log_id;
         let committed = request.leader_commit.next_index();
         let response = if self.sends_heartbeats {
             let body = Body::Heartbeat {

@@ -214,7 +214,8 @@ impl RaftNode {
     /// Returns the current status.
     pub fn status(&self) -> QuorumStatus {
         let leadership = self.0.leadership.get();
-        let (metrics, membership) = (self.0.metrics.borrow_watched(), self.0.membership.borrow());
+        let metrics = self.0.metrics.borrow_watched();
+        let membership = self.0.membership.borrow();
         let voters: BTreeSet<_> = membership.voter_ids().collect();
         let members = membership.nodes().map(|(&id, address)| {
             let matched = metrics.replication.as_ref().and_then(|all| all.get(&id));
@@ -438,7 +439,8 @@ impl RaftNode {
         if leadership.leader != previous.leader
             && let Some(leader) = leadership.leader
         {
-            let (leader, term) = (leader.node_id, leadership.term);
+            let leader = leader.node_id;
+            let term = leadership.term;
             tracing::info!(leader, term, "the metadata quorum has a new leader");
         }
         let membership = &metrics.membership_config;

@@ -68,12 +68,11 @@ impl StoppedMember {
         address: String,
         snapshot: Bytes,
     ) -> Result<(), RaftError> {
-        let (log, snapshots) = (&mut self.log, &self.snapshots);
+        let log = &mut self.log;
+        let snapshots = &self.snapshots;
         let write = async {
-            let (id, term) = (
-                log.id(),
-                log.read_vote().await?.map_or(0, |vote| vote.leader_id.term) + TERM_GAP,
-            );
+            let id = log.id();
+            let term = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term) + TERM_GAP;
             let last_log_id = Some(log_id(
                 term,
                 log.get_log_state().await?.last_log_id.next_index(),

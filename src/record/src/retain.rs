@@ -234,7 +234,8 @@ mod tests {
         for codec in Codec::ALL {
             for horizon in [None, Some(5_000)] {
                 let (original, header) = batch(codec);
-                let (mut workspace, mut out) = (Workspace::new(), Vec::new());
+                let mut workspace = Workspace::new();
+                let mut out = Vec::new();
                 let limits = Limits::default();
                 let mut retain = BatchFilter::new(
                     &original,

@@ -209,7 +209,8 @@ pub(crate) async fn scan_record_in_steps<F: Future<Output = ()>>(
     if let Some(record) = scan_within_chunk(bytes, index)? {
         return Ok(record);
     }
-    let (len, mut body) = (take_length(bytes, index)?, Vec::new());
+    let len = take_length(bytes, index)?;
+    let mut body = Vec::new();
     while body.len() < len {
         if bytes.has_finished_step() {
             pause().await;
@@ -235,7 +236,8 @@ fn scan_within_chunk(
     else {
         return Ok(None);
     };
-    let (found, consumed) = (summarize(&mut body), chunk.len() - rest.len());
+    let found = summarize(&mut body);
+    let consumed = chunk.len() - rest.len();
     bytes.consume(consumed);
     found.map(Some).map_err(|stop| failed(stop, index))
 }

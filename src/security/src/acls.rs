@@ -258,24 +258,21 @@ impl Acls {
             .get(&acl.name)
             .map_or_else(Vec::new, |rules| rules.to_vec());
         change(&mut rules);
-        match rules.is_empty() {
-            true => {
-                named.remove_mut(&acl.name);
-            }
-            false => named.insert_mut(Arc::clone(&acl.name), Arc::from(rules)),
+        if rules.is_empty() {
+            named.remove_mut(&acl.name);
+        } else {
+            named.insert_mut(Arc::clone(&acl.name), Arc::from(rules))
         }
         let is_left = by_resource
             .0
             .iter()
             .flatten()
             .any(|names| !names.is_empty());
-        match is_left {
-            true => self
-                .of_principals
-                .insert_mut(Arc::clone(&acl.principal), Arc::new(by_resource)),
-            false => {
-                self.of_principals.remove_mut(&acl.principal);
-            }
+        if is_left {
+            self.of_principals
+                .insert_mut(Arc::clone(&acl.principal), Arc::new(by_resource))
+        } else {
+            self.of_principals.remove_mut(&acl.principal);
         }
     }
 
@@ -519,9 +516,10 @@ mod tests {
                     only.remove(&acl("User:x", Allow, Read, other));
                 });
             for topic in ["a", "abcd", "abcde", "abce", "b", "c", "éab", "è", ""] {
-                let expected = match topic.starts_with(name.trim_end_matches('+')) {
-                    true => AclDecision::Allowed,
-                    false => AclDecision::NoAclFound,
+                let expected = if topic.starts_with(name.trim_end_matches('+')) {
+                    AclDecision::Allowed
+                } else {
+                    AclDecision::NoAclFound
                 };
                 let got = only.decide(&requester("User:x"), Read, ResourceType::Topic, topic);
                 assert_eq!(got, expected, "{index} {name} {topic}");

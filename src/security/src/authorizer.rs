@@ -101,7 +101,8 @@ impl CachingAuthorizer {
 
     /// Replaces the principal, and keeps the addresses.
     pub fn set_principal(&mut self, principal: Principal) {
-        (self.principal, self.version) = (principal, None);
+        self.principal = principal;
+        self.version = None;
     }
 
     /// Allows from now on only what the principal may also do from `client`.
@@ -233,14 +234,13 @@ impl CachingAuthorizer {
         if self.is_super {
             return None;
         }
-        let hosts =
-            BTreeSet::from_iter(
-                self.requesters()
-                    .map(|it| match acls.has_topic_host(it.host) {
-                        true => it.host.to_string(),
-                        false => String::new(),
-                    }),
-            );
+        let hosts = BTreeSet::from_iter(self.requesters().map(|it| {
+            if acls.has_topic_host(it.host) {
+                it.host.to_string()
+            } else {
+                String::new()
+            }
+        }));
         let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
         for part in self
             .requester
@@ -310,7 +310,9 @@ mod tests {
 
     #[test]
     fn forwarding_needs_both_hosts_also_after_reauthentication() {
-        let (rules, mut acls, other) = (Rules::default(), Acls::default(), [10, 0, 0, 1].into());
+        let rules = Rules::default();
+        let mut acls = Acls::default();
+        let other = [10, 0, 0, 1].into();
         acls.insert(&Acl {
             host: HOST.to_string().into(),
             ..allows("User:*")
@@ -341,7 +343,8 @@ mod tests {
     #[test]
     fn acl_change_applies_to_next_request() {
         let mut authorizer = CachingAuthorizer::new(Principal::user("alice").unwrap(), HOST);
-        let (rules, mut acls) = (Rules::default(), Acls::default());
+        let rules = Rules::default();
+        let mut acls = Acls::default();
         assert!(!reads(&mut authorizer, 0, &rules, &acls, "t"));
         acls.insert(&allows("User:alice"));
         assert!(reads(&mut authorizer, 1, &rules, &acls, "t"));
@@ -380,7 +383,8 @@ mod tests {
             let mut authorizer = CachingAuthorizer::new(Principal::user("alice").unwrap(), HOST);
             authorizer.is_allowed(0, (&Rules::default(), &acls), operation, Topic, topic)
         };
-        let (any, cluster) = ((Topic, Literal, "*"), (Cluster, Literal, CLUSTER_NAME));
+        let any = (Topic, Literal, "*");
+        let cluster = (Cluster, Literal, CLUSTER_NAME);
         assert!(is_allowed(Operation::Write, "_other", &[any]));
         for topic in SERVICE_TOPICS.into_iter().chain([".tailwater.jobs"]) {
             assert!(is_allowed(Operation::Read, topic, &[any]));
@@ -424,7 +428,8 @@ mod tests {
 
     #[test]
     fn topic_scope_depends_on_the_host_only_if_an_acl_names_it() {
-        let (rules, mut acls) = (Rules::default(), Acls::default());
+        let rules = Rules::default();
+        let mut acls = Acls::default();
         let scope = |acls: &Acls, user: &str, host: &str| {
             CachingAuthorizer::new(Principal::user(user).unwrap(), host.parse().unwrap())
                 .topic_scope(0, (&rules, acls))
@@ -446,7 +451,8 @@ mod tests {
     #[test]
     fn decision_cache_is_bounded() {
         let mut authorizer = CachingAuthorizer::new(Principal::user("alice").unwrap(), HOST);
-        let (rules, acls) = (Rules::default(), Acls::default());
+        let rules = Rules::default();
+        let acls = Acls::default();
         for n in 0..10_000 {
             assert!(!reads(
                 &mut authorizer,

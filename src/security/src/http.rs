@@ -74,9 +74,10 @@ pub fn get(
     tls: Option<Arc<ClientConfig>>,
     at_most: Duration,
 ) -> Result<(u16, String), String> {
-    let address = match address.contains("://") {
-        true => address.to_owned(),
-        false => format!("http://{address}"),
+    let address = if address.contains("://") {
+        address.to_owned()
+    } else {
+        format!("http://{address}")
     };
     let tls = tls.map_or_else(|| ClientTls::default().load(), Ok)?;
     let mut request = agent_with(at_most, false, tls).get(format!("{address}{path}"));

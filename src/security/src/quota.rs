@@ -37,7 +37,8 @@ impl Bucket {
         let cost = (used / rate * 1e9).clamp(0.0, COST_NS_MAX) as u64;
         let window = u64::try_from(window.as_nanos()).unwrap_or(u64::MAX);
         let take = |paid_at: u64| Some(paid_at.max(now_ns).saturating_add(cost));
-        let (relaxed, order) = (Ordering::Relaxed, Ordering::Relaxed);
+        let relaxed = Ordering::Relaxed;
+        let order = Ordering::Relaxed;
         let before = self.paid_at_ns.fetch_update(relaxed, order, take);
         let paid_at = before.unwrap_or_else(|paid_at| paid_at).max(now_ns);
         let paid_at = paid_at.saturating_add(cost);
@@ -151,7 +152,8 @@ mod tests {
 
     #[test]
     fn debt_is_rescaled_when_rate_changes() {
-        let (buckets, entity) = (Buckets::default(), Entity::default());
+        let buckets = Buckets::default();
+        let entity = Entity::default();
         let at = |rate| buckets.of(QuotaKey::Produce, &entity, rate, 0);
         let wait = at(10.0).take(500_000.0, 10.0, WINDOW, 0);
         assert_eq!(wait, Duration::from_secs(49_990));

@@ -105,11 +105,10 @@ impl QuotaTable {
 
     /// Replaces the entity's quotas. An empty map removes the entity.
     pub fn set(&mut self, entity: Entity, quotas: Quotas) {
-        match quotas.is_empty() {
-            true => {
-                self.0.remove_mut(&entity);
-            }
-            false => self.0.insert_mut(entity, Arc::new(quotas)),
+        if quotas.is_empty() {
+            self.0.remove_mut(&entity);
+        } else {
+            self.0.insert_mut(entity, Arc::new(quotas))
         }
     }
 

@@ -203,9 +203,10 @@ pub struct ClientFirst {
 fn unescaped(name: &str) -> Result<String, ScramError> {
     let plain = name.replace("=2C", ",").replace("=3D", "=");
     let escapes = name.matches("=2C").count() + name.matches("=3D").count();
-    match name.matches('=').count() == escapes && !name.is_empty() {
-        true => Ok(plain),
-        false => Err(ScramError::Malformed),
+    if name.matches('=').count() == escapes && !name.is_empty() {
+        Ok(plain)
+    } else {
+        Err(ScramError::Malformed)
     }
 }
 

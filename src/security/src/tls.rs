@@ -114,9 +114,10 @@ fn versions(names: &[String]) -> Result<Vec<&'static SupportedProtocolVersion>, 
             _ => return Err(unsupported()),
         }
     }
-    match versions.is_empty() {
-        true => Err(unsupported()),
-        false => Ok(versions),
+    if versions.is_empty() {
+        Err(unsupported())
+    } else {
+        Ok(versions)
     }
 }
 
@@ -281,7 +282,8 @@ pub fn check_handshake(
     let run = || -> Result<(), Box<dyn std::error::Error>> {
         let client = rustls::ClientConnection::new(client, host.to_owned().try_into()?)?;
         let server = rustls::ServerConnection::new(server)?;
-        let (mut from, mut to) = (rustls::Connection::from(client), server.into());
+        let mut from = rustls::Connection::from(client);
+        let mut to = server.into();
         while from.wants_write() {
             let mut records = Vec::new();
             while from.wants_write() {

@@ -166,7 +166,8 @@ impl Shard {
         let shard = tailwater_shards::shard().0;
         let registry = Rc::clone(&self.registry);
         let connections = async move || {
-            let (at, mut all) = (now(), Vec::new());
+            let at = now();
+            let mut all = Vec::new();
             registry.each(|control| all.push(control.info(shard, at)));
             all
         };
@@ -231,7 +232,8 @@ impl Shard {
             );
             return;
         }
-        let (shard, registered) = (Rc::clone(self), self.registry.register(peer));
+        let shard = Rc::clone(self);
+        let registered = self.registry.register(peer);
         let control = registered.control();
         // The connection counts as unauthenticated during its TLS handshake too.
         control.auth_deadline.set(Some(now() + AUTH_TIMEOUT));
@@ -264,9 +266,10 @@ impl Shard {
             access,
             SaslAuthenticator::new(Arc::clone(&self.listener_security)),
         );
-        session.limit_frame_size(match self.serves_peers {
-            true => SMALL_FRAME_BYTES_MAX,
-            false => self.broker.image().settings().sasl_message_bytes_max,
+        session.limit_frame_size(if self.serves_peers {
+            SMALL_FRAME_BYTES_MAX
+        } else {
+            self.broker.image().settings().sasl_message_bytes_max
         });
         let resources = Resources {
             request_memory: self.request_memory.clone(),
@@ -276,10 +279,8 @@ impl Shard {
         let router = Router::new(Rc::clone(self), session, Rc::clone(&transport));
         let pauses = Rc::clone(&self.pauses);
         let reason = connection::serve(transport, control, resources, pauses, &router).await;
-        let (shown, listener) = (
-            peer.map(tracing::field::display),
-            &self.listener_security.name,
-        );
+        let shown = peer.map(tracing::field::display);
+        let listener = &self.listener_security.name;
         match reason {
             CloseReason::ByPeer | CloseReason::Drained => {
                 tracing::trace!(peer = shown, reason = %reason, "connection closed");

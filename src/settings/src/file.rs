@@ -33,14 +33,15 @@ pub(super) fn read(
             path: name.clone(),
             error,
         })?;
-        let pair = |properties::Entry { line, key, value }| match is_known(&key)
-            || secrets::is_plausible_key(&key, &value)
-        {
-            true => Ok((key, value)),
-            false => Err(SettingsError::UnknownLine {
-                path: name.clone(),
-                line,
-            }),
+        let pair = |properties::Entry { line, key, value }| {
+            if is_known(&key) || secrets::is_plausible_key(&key, &value) {
+                Ok((key, value))
+            } else {
+                Err(SettingsError::UnknownLine {
+                    path: name.clone(),
+                    line,
+                })
+            }
         };
         return entries.into_iter().map(pair).collect();
     }

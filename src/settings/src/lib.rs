@@ -267,7 +267,8 @@ impl Settings {
 
     /// Records a warning, to be reported once the whole configuration is accepted.
     pub fn warn(&self, key: &str, reason: &str) {
-        let (key, reason) = (key.to_owned(), reason.to_owned());
+        let key = key.to_owned();
+        let reason = reason.to_owned();
         self.warnings.borrow_mut().insert(Warning { key, reason });
     }
 

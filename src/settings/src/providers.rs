@@ -83,7 +83,8 @@ impl Providers {
     /// # Errors
     /// Why a placeholder cannot be resolved. The message contains no secret.
     pub(crate) fn resolve(&self, value: &str) -> Result<String, String> {
-        let (mut resolved, mut rest) = (String::new(), value);
+        let mut resolved = String::new();
+        let mut rest = value;
         while let Some((before, name, reference, after)) = first_placeholder(rest) {
             let provider = self.0.get(name).ok_or(
                 "it contains a ${PROVIDER:...} placeholder whose provider is not listed in config.providers",

@@ -33,12 +33,13 @@ pub fn redact<'a>(name: &str, value: &'a str) -> &'a str {
     const WORDS: [&str; 6] = ["password", "secret", "jaas", "token", "credential", ".key"];
     let name = name.to_lowercase();
     let has_url_credentials = value.contains("://") && value.contains(['@', '?']);
-    match WORDS.iter().any(|word| name.contains(word))
+    if WORDS.iter().any(|word| name.contains(word))
         || has_url_credentials
         || is_hidden(&name, value)
     {
-        true => HIDDEN,
-        false => value,
+        HIDDEN
+    } else {
+        value
     }
 }
 
@@ -69,9 +70,10 @@ impl Settings {
         let kafka = self.known.broker_keys;
         let entries = self.values.iter().map(|(name, (value, _))| {
             let is_defined = self.known.is_own(name) || kafka.base_name(name).is_some();
-            let shown = match is_defined && !kafka.is_secret(name) {
-                true => redact(name, value),
-                false => HIDDEN,
+            let shown = if is_defined && !kafka.is_secret(name) {
+                redact(name, value)
+            } else {
+                HIDDEN
             };
             (name.clone(), shown.to_owned())
         });

@@ -226,7 +226,8 @@ mod tests {
         let len = 2 * PAGE_ITEMS + 9;
         for begin in 0..len {
             for end in begin + 1..=len {
-                let (mut queue, mut items) = (filled(0..len), Vec::from_iter(0..len));
+                let mut queue = filled(0..len);
+                let mut items = Vec::from_iter(0..len);
                 let item = begin.midpoint(end);
                 queue.replace(begin..end, item);
                 items.splice(begin..end, [item]);

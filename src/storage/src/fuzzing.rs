@@ -198,7 +198,8 @@ fn forge_checkpoint(
     put(bytes, BODY_POSITION, &shard.to_le_bytes());
     let id = Some(forgery.cluster_id);
     forge_header(FileKind::Checkpoint, id, Some(generation), bytes);
-    let (mut at, mut seq) = (BLOCK_BYTES, 0_u64);
+    let mut at = BLOCK_BYTES;
+    let mut seq = 0_u64;
     while let Some(checkpoint_record) = bytes.get_mut(at..) {
         if checkpoint_record.len() < CHECKPOINT_HEADER_BYTES {
             break;

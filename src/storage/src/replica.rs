@@ -123,8 +123,11 @@ impl Storage {
         let permit = self.root().lock.acquire(1).await;
         let mut new = self.root().contents.borrow().clone();
         change(&mut new);
-        let (done, result) = (Shutdown::new(), Rc::new(RefCell::new(Ok(()))));
-        let (storage, stored, outcome) = (self.clone(), done.clone(), Rc::clone(&result));
+        let done = Shutdown::new();
+        let result = Rc::new(RefCell::new(Ok(())));
+        let storage = self.clone();
+        let stored = done.clone();
+        let outcome = Rc::clone(&result);
         spawn("store-root-file", async move {
             let replaced = storage.replace_root(new).await;
             *outcome.borrow_mut() = replaced;

@@ -168,14 +168,16 @@ pub(crate) async fn move_away(
     partitions: &[TopicPartition],
     is_quarantined: impl Fn(&TopicPartition) -> bool,
 ) -> Result<Vec<PathBuf>, StorageError> {
-    let (mut moved, mut topics) = (Vec::new(), BTreeMap::new());
+    let mut moved = Vec::new();
+    let mut topics = BTreeMap::new();
     for tp in partitions {
         let from = tp.directory(data_dir);
         let unique = uuid::Uuid::from_bytes(tailwater_shards::random_uuid());
         let is_kept = is_quarantined(tp);
-        let suffix = match is_kept {
-            true => format!(".{}{QUARANTINE_SUFFIX}", wall_clock_ms() + QUARANTINE_MS),
-            false => DELETED_SUFFIX.to_owned(),
+        let suffix = if is_kept {
+            format!(".{}{QUARANTINE_SUFFIX}", wall_clock_ms() + QUARANTINE_MS)
+        } else {
+            DELETED_SUFFIX.to_owned()
         };
         let to = data_dir.join(format!("{tp}.{}{suffix}", unique.simple()));
         match dir::rename(&from, &to).await {

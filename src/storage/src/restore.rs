@@ -95,13 +95,14 @@ async fn sync(path: &Path) -> Result<(), StorageError> {
 
 /// Fails if a restore into the directory is running or was interrupted.
 pub(crate) async fn check_not_restoring(data_dir: &Path) -> Result<(), StorageError> {
-    match exists(&data_dir.join(MARKER_NAME)).await? {
-        false => Ok(()),
-        true => Err(StorageError::Foreign {
+    if exists(&data_dir.join(MARKER_NAME)).await? {
+        Err(StorageError::Foreign {
             path: data_dir.into(),
             what: "a restore into this directory has not finished; run `tailwater restore` again"
                 .to_owned(),
-        }),
+        })
+    } else {
+        Ok(())
     }
 }
 

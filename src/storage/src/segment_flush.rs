@@ -140,7 +140,8 @@ async fn write_logs(
     mut next: impl FnMut(&BTreeSet<TopicPartition>) -> Option<TopicPartition>,
     failed: impl Fn(TopicPartition),
 ) -> Result<(), StorageError> {
-    let (mut busy, mut writes) = (BTreeSet::new(), FuturesUnordered::new());
+    let mut busy = BTreeSet::new();
+    let mut writes = FuturesUnordered::new();
     let mut result = Ok(());
     loop {
         while result.is_ok() && !shared.stopping.get() && busy.len() < WRITERS {
@@ -225,9 +226,10 @@ async fn clear(
     is_old: impl Fn(&WalFile) -> bool,
 ) -> Result<(), StorageError> {
     // If the reserved WAL files are already in use, relocate only what cannot be flushed.
-    let relocate_bytes_max = match shared.wal.has_reserve() {
-        true => shared.wal.file_bytes() / RESERVE_DIVISOR,
-        false => 0,
+    let relocate_bytes_max = if shared.wal.has_reserve() {
+        shared.wal.file_bytes() / RESERVE_DIVISOR
+    } else {
+        0
     };
     let group_limit = if stop_at_limit {
         u64::MAX
@@ -241,7 +243,8 @@ async fn clear(
     });
     let next = |_: &BTreeSet<TopicPartition>| large.next().map(Log::topic_partition);
     write_logs(shared, next, |_| {}).await?;
-    let (mut relocated, mut round) = (0, RelocationRound::default());
+    let mut relocated = 0;
+    let mut round = RelocationRound::default();
     let mut work = YieldBudget::default();
     let mut has_closed_rest = false;
     for (index, log) in logs.iter().enumerate() {
@@ -315,9 +318,10 @@ fn logs_to_flush_together<'a>(
     let small_bytes: u64 = sizes
         .filter(|bytes| *bytes < config.relocate_below_bytes)
         .sum();
-    let bytes_min = match small_bytes > relocate_bytes_max {
-        true => BLOCK,
-        false => config.relocate_below_bytes,
+    let bytes_min = if small_bytes > relocate_bytes_max {
+        BLOCK
+    } else {
+        config.relocate_below_bytes
     };
     logs.retain(|log| log.unflushed() >= bytes_min);
     logs

@@ -339,7 +339,8 @@ impl SnapshotWriter {
                 generation: self.shared.generation,
                 body: body.into_vec(),
             };
-            let (new, path) = (self.path(NEW_NAME), self.path(NAME));
+            let new = self.path(NEW_NAME);
+            let path = self.path(NAME);
             let header = header.encode().freeze();
             self.file
                 .write(IoClass::Maintenance, 0, &header)

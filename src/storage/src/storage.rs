@@ -131,9 +131,10 @@ impl StorageShard {
             WalPressure::Low if !self.has_flush_waiters() => {
                 let demand =
                     WriteDemand::for_backlog(backlog_bytes + others, self.wal.left_for_appends());
-                match self.wal.is_write_cached_only() {
-                    true => demand.merged(),
-                    false => demand,
+                if self.wal.is_write_cached_only() {
+                    demand.merged()
+                } else {
+                    demand
                 }
             }
             WalPressure::Low | WalPressure::High | WalPressure::Stopping => WriteDemand::URGENT,
@@ -226,7 +227,8 @@ impl Storage {
         )
         .await;
         configured.map_err(StorageError::io("cannot stat", &config.wal_path()))?;
-        let (stream, metadata_next) = (recovered.stream, recovered.metadata_next);
+        let stream = recovered.stream;
+        let metadata_next = recovered.metadata_next;
         let wal = Wal::start(
             config,
             cluster_id,
@@ -430,7 +432,8 @@ impl Storage {
         bytes: usize,
         mut partitions: impl Iterator<Item = TopicPartition>,
     ) -> bool {
-        let (shared, logs) = (&self.shared, self.shared.logs.borrow());
+        let shared = &self.shared;
+        let logs = self.shared.logs.borrow();
         bytes < shared.bypass.bytes_min
             && shared.wal.is_idle_beside_bypass(bytes)
             && !partitions.any(|tp| logs.get(&tp).is_some_and(Log::is_bypassing_wal))

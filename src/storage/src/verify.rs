@@ -288,7 +288,8 @@ async fn verify_segment(
         segment.durable_len,
         cleaned_index(path, segment).await,
     );
-    let (mut position, mut offset) = (0, segment.base);
+    let mut position = 0;
+    let mut offset = segment.base;
     let complete = segment.closed && segment.durable_len == segment.len;
     let last_block = log.last_blocks.get(&segment.base);
     let last_block = last_block.filter(|(at, _)| !complete && *at == segment.durable_len);

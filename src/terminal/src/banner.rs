@@ -15,8 +15,9 @@ pub fn service_lines(urls: &[(String, String)]) -> String {
 
 /// Formats the line that says that this binary is not optimized, or nothing if it is.
 pub fn build_line() -> String {
-    match IS_OPTIMIZED {
-        true => String::new(),
-        false => format!("  warning   {UNOPTIMIZED}\n"),
+    if IS_OPTIMIZED {
+        String::new()
+    } else {
+        format!("  warning   {UNOPTIMIZED}\n")
     }
 }

@@ -280,12 +280,11 @@ impl Bucket {
         let pieces = range.start / segment.piece_bytes..range.end.div_ceil(segment.piece_bytes);
         let first_start = chunks_in_piece(segment, pieces.start, &range).start;
         let skipped = (range.start % segment.piece_bytes - first_start) as usize;
-        let (names, is_encrypted) = (self.names(tp), self.config().keys.is_some());
+        let names = self.names(tp);
+        let is_encrypted = self.config().keys.is_some();
         let downloads = stream::iter(pieces).map(|piece| {
-            let (name, chunks) = (
-                names.piece(segment, piece),
-                chunks_in_piece(segment, piece, &range),
-            );
+            let name = names.piece(segment, piece);
+            let chunks = chunks_in_piece(segment, piece, &range);
             async move {
                 let [start, end] = [chunks.start, chunks.end]
                     .map(|bytes| envelope::stored_bytes(bytes, is_encrypted));
@@ -369,7 +368,8 @@ impl Bucket {
         client.delete(&client.names.key(topic)).await?;
         self.inner.keys.remove(topic);
         let directory = client.names.topic(topic);
-        let (mut listing, mut deleted) = (client.list(&directory), 0);
+        let mut listing = client.list(&directory);
+        let mut deleted = 0;
         while let Some(names) = listing.next_page().await? {
             deleted += names.len() as u64;
             client.delete_all(names).await?;
@@ -471,7 +471,8 @@ impl Bucket {
         name: &str,
         range: Range<u64>,
     ) -> Result<Option<(Bytes, Option<DataKey>)>, RemoteError> {
-        let (client, keys) = (self.client(), &self.inner.keys);
+        let client = self.client();
+        let keys = &self.inner.keys;
         let (stored, key) = join(client.get(name, range), keys.find(client, topic)).await;
         let Some(stored) = stored? else {
             return Ok(None);
@@ -540,7 +541,8 @@ fn piece_len(segment: &RemoteSegment, piece: u64) -> u64 {
 
 /// Returns the positions, within a piece, of the whole chunks that overlap a range of the segment.
 fn chunks_in_piece(segment: &RemoteSegment, piece: u64, range: &Range<u64>) -> Range<u64> {
-    let (piece_start, chunk_bytes) = (piece * segment.piece_bytes, CHUNK_BYTES as u64);
+    let piece_start = piece * segment.piece_bytes;
+    let chunk_bytes = CHUNK_BYTES as u64;
     let start = range.start.saturating_sub(piece_start) / chunk_bytes * chunk_bytes;
     let end = (range.end - piece_start).next_multiple_of(chunk_bytes);
     start..end.min(piece_len(segment, piece))

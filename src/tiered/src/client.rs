@@ -335,7 +335,8 @@ impl Client {
 
     /// Returns all names below a directory that is known to be small, in order.
     pub(crate) async fn list_all(&self, directory: &str) -> Result<Vec<String>, RemoteError> {
-        let (mut all, mut listing) = (Vec::new(), self.list(directory));
+        let mut all = Vec::new();
+        let mut listing = self.list(directory);
         while let Some(names) = listing.next_page().await? {
             all.extend(names);
             if all.len() > LISTED_NAMES_MAX {

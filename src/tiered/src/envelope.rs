@@ -178,7 +178,8 @@ impl Frames<'_> {
     ) -> Result<(), RemoteError> {
         let name = self.name;
         let mut cipher: Option<(Salt, ObjectCipher)> = None;
-        let (mut stored, mut number) = (self.stored, self.first_chunk);
+        let mut stored = self.stored;
+        let mut number = self.first_chunk;
         loop {
             let corrupt =
                 move |problem| RemoteError::corrupt(name, format!("chunk {number} {problem}"));
@@ -214,7 +215,8 @@ impl Frames<'_> {
             if rest.is_empty() {
                 return Ok(());
             }
-            (stored, number) = (rest, number + 1);
+            stored = rest;
+            number = number + 1;
             yield_now().await;
         }
     }

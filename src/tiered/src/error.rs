@@ -97,7 +97,8 @@ impl RemoteError {
     }
 
     pub(crate) fn from_store(object: &str, error: ObjectError) -> Self {
-        let (object, detail) = (object.to_owned(), error.detail);
+        let object = object.to_owned();
+        let detail = error.detail;
         match error.kind {
             ObjectErrorKind::NotFound => Self::Missing { object },
             ObjectErrorKind::AlreadyExists => Self::Conflict { object },
@@ -108,12 +109,14 @@ impl RemoteError {
     }
 
     pub(crate) fn corrupt(object: &str, detail: impl ToString) -> Self {
-        let (object, detail) = (object.to_owned(), detail.to_string());
+        let object = object.to_owned();
+        let detail = detail.to_string();
         Self::Corrupt { object, detail }
     }
 
     pub(crate) fn wrong_key(object: &str, detail: impl ToString) -> Self {
-        let (object, detail) = (object.to_owned(), detail.to_string());
+        let object = object.to_owned();
+        let detail = detail.to_string();
         Self::WrongKey { object, detail }
     }
 

@@ -180,7 +180,9 @@ fn unwrap(
 pub(crate) async fn rotate(client: &Client, master: &MasterKeys) -> Result<u64, RemoteError> {
     let directory = client.names.cluster_object("keys");
     let mut listing = client.list(&directory);
-    let (mut rewrapped, mut unreadable, mut is_empty) = (0, None, true);
+    let mut rewrapped = 0;
+    let mut unreadable = None;
+    let mut is_empty = true;
     while let Some(names) = listing.next_page().await? {
         is_empty &= names.is_empty();
         for name in names {

@@ -225,8 +225,11 @@ impl Manifest {
     /// Decodes the manifest that is stored under `number`.
     pub(crate) fn decode(bytes: &[u8], number: u64) -> Result<Self, FormatError> {
         let mut reader = Reader::new(bytes);
-        let (stored_number, session, nonce) = (reader.u62()?, reader.u64()?, reader.u64()?);
-        let (leader_epoch, kind) = (reader.i32()?, reader.u8()?);
+        let stored_number = reader.u62()?;
+        let session = reader.u64()?;
+        let nonce = reader.u64()?;
+        let leader_epoch = reader.i32()?;
+        let kind = reader.u8()?;
         let manifest = Self {
             number: stored_number,
             session,

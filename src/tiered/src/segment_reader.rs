@@ -49,7 +49,8 @@ impl SegmentReader {
         let Some(entry) = entries.into_iter().rfind(|entry| entry.offset < end) else {
             return Ok(None);
         };
-        let (mut reader, mut last) = (Self::new(bucket, tp, segment), None);
+        let mut reader = Self::new(bucket, tp, segment);
+        let mut last = None;
         reader.position = entry.position;
         while reader.next_offset < end
             && let Some(bytes) = reader.next().await?
@@ -94,7 +95,9 @@ impl SegmentReader {
 
     /// Checks the whole batches in the buffer, and removes them from it.
     async fn take_batches(&mut self) -> Result<Bytes, RemoteError> {
-        let (mut at, mut next_offset, mut budget) = (0, self.next_offset, YieldBudget::default());
+        let mut at = 0;
+        let mut next_offset = self.next_offset;
+        let mut budget = YieldBudget::default();
         while self.buffer.len() - at >= HEADER_BYTES {
             let header =
                 BatchHeader::parse(&self.buffer[at..]).map_err(|error| self.corrupt(at, error))?;
@@ -110,7 +113,8 @@ impl SegmentReader {
             {
                 return Err(self.corrupt(at, "its offsets are out of order"));
             }
-            (at, next_offset) = (at + batch.len(), header.next_offset());
+            at = at + batch.len();
+            next_offset = header.next_offset();
             budget.spend(1 + batch.len() / 4096).await;
         }
         self.next_offset = next_offset;

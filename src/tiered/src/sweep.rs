@@ -66,7 +66,8 @@ pub(crate) async fn sweep(
         Some(object) => references.is_orphan(object),
         None => false,
     };
-    let (mut listing, mut deleted) = (bucket.client().list(&names.directory), 0);
+    let mut listing = bucket.client().list(&names.directory);
+    let mut deleted = 0;
     while let Some(listed) = listing.next_page().await? {
         let orphans = listed.into_iter().filter_yielding(is_garbage).await;
         let count = orphans.len() as u64;

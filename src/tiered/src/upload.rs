@@ -144,8 +144,8 @@ impl SegmentUpload {
         let entries = std::mem::take(&mut self.index.entries);
         let index = SegmentIndex { entries, aborted }.encode().await;
         let names = self.bucket.names(self.tp);
-        let (index_name, producers_name) =
-            (names.index(&self.segment), names.producers(&self.segment));
+        let index_name = names.index(&self.segment);
+        let producers_name = names.producers(&self.segment);
         let put = |name, contents| {
             self.bucket.put_object(
                 self.tp.topic,
@@ -183,7 +183,9 @@ impl SegmentUpload {
 
     /// Adds the batches to the totals and the index. A header may span slices.
     async fn index_batches(&mut self, slices: &[Bytes]) -> Result<(), RemoteError> {
-        let (mut header, mut header_len, mut body_left) = ([0; HEADER_BYTES], 0, 0);
+        let mut header = [0; HEADER_BYTES];
+        let mut header_len = 0;
+        let mut body_left = 0;
         let mut budget = YieldBudget::default();
         for slice in slices {
             let mut rest = &slice[..];
@@ -191,11 +193,13 @@ impl SegmentUpload {
                 rest = &rest[std::mem::take(&mut body_left)..];
                 let len = rest.len().min(HEADER_BYTES - header_len);
                 header[header_len..][..len].copy_from_slice(&rest[..len]);
-                (header_len, rest) = (header_len + len, &rest[len..]);
+                header_len = header_len + len;
+                rest = &rest[len..];
                 if header_len == HEADER_BYTES {
                     let parsed = BatchHeader::parse(&header).map_err(RemoteError::invalid)?;
                     self.index_batch(&parsed)?;
-                    (header_len, body_left) = (0, parsed.total_bytes() - HEADER_BYTES);
+                    header_len = 0;
+                    body_left = parsed.total_bytes() - HEADER_BYTES;
                     budget.spend(1).await;
                 }
             }
@@ -208,7 +212,8 @@ impl SegmentUpload {
     }
 
     fn index_batch(&mut self, header: &BatchHeader) -> Result<(), RemoteError> {
-        let (segment, offset) = (&mut self.segment, header.base_offset);
+        let segment = &mut self.segment;
+        let offset = header.base_offset;
         if offset < segment.end_offset || header.last_offset_delta < 0 {
             return Err(RemoteError::invalid(format!(
                 "the batch at offset {offset} does not follow offset {}",
@@ -294,7 +299,8 @@ impl SegmentUpload {
         };
         sealer.end_frame(frame, true);
         let (name, frames) = sealer.finish();
-        let (bucket, pool) = (self.bucket.clone(), self.pool.clone());
+        let bucket = self.bucket.clone();
+        let pool = self.pool.clone();
         self.puts.push_back(spawn("remote put", async move {
             let result = bucket.client().write(&name, &frames, PutMode::Create).await;
             // The store may still hold the frames of a request that timed out.

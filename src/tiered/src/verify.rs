@@ -155,7 +155,8 @@ fn verify_topic(
     topic: Uuid,
 ) -> LocalBoxFuture<'_, Result<BucketReport, RemoteError>> {
     Box::pin(async move {
-        let (mut report, mut journaled) = (BucketReport::default(), Vec::new());
+        let mut report = BucketReport::default();
+        let mut journaled = Vec::new();
         for partition in bucket.partitions(topic).await? {
             let mut check = PartitionCheck {
                 bucket,
@@ -204,9 +205,10 @@ async fn check_journals(
                 }
                 Err(error) => {
                     let latest = bucket.latest_manifest_number(tp).await?;
-                    match latest == Some(manifests[&tp].number) || attempt == JOURNAL_ATTEMPTS_MAX {
-                        true => report.add_problem(error)?,
-                        false => partitions.push(tp),
+                    if latest == Some(manifests[&tp].number) || attempt == JOURNAL_ATTEMPTS_MAX {
+                        report.add_problem(error)?
+                    } else {
+                        partitions.push(tp)
                     }
                 }
             }
@@ -275,7 +277,8 @@ impl PartitionCheck<'_> {
             },
         };
         let names = self.bucket.names(self.tp);
-        let (mut listing, mut last_session) = (self.bucket.client().list(&names.directory), 0);
+        let mut listing = self.bucket.client().list(&names.directory);
+        let mut last_session = 0;
         while let Some(listed) = listing.next_page().await? {
             for name in listed {
                 let object = names.parse(&name);
@@ -303,7 +306,8 @@ impl PartitionCheck<'_> {
     }
 
     async fn check_segments(&mut self, segments: &[RemoteSegment]) -> Result<(), RemoteError> {
-        let (bucket, tp) = (self.bucket, self.tp);
+        let bucket = self.bucket;
+        let tp = self.tp;
         let checks = stream::iter(segments).map(|segment| check_segment(bucket, tp, segment));
         let results: Vec<_> = checks.buffered(CONCURRENT_SEGMENTS).collect().await;
         for (segment, result) in segments.iter().zip(results) {
@@ -356,8 +360,10 @@ async fn check_segment(
         .into_iter()
         .peekable();
     let mut reader = SegmentReader::new(bucket, tp, segment);
-    let (mut count, mut position) = (0, 0);
-    let (mut max_timestamp, mut max_producer_id) = (NO_TIMESTAMP, NO_PRODUCER_ID);
+    let mut count = 0;
+    let mut position = 0;
+    let mut max_timestamp = NO_TIMESTAMP;
+    let mut max_producer_id = NO_PRODUCER_ID;
     while let Some(bytes) = reader.next().await? {
         for header in batches(&bytes).flatten().map(|batch| batch.header) {
             entries.next_if_eq(&IndexEntry {

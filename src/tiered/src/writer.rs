@@ -192,7 +192,8 @@ impl ManifestWriter {
         change(&mut next);
         next.validate().map_err(RemoteError::invalid)?;
         Box::pin(publish(&self.bucket, self.tp, &next, self.key.as_ref())).await?;
-        (self.manifest, self.is_usable) = (Rc::new(next), true);
+        self.manifest = Rc::new(next);
+        self.is_usable = true;
         Ok(())
     }
 
@@ -330,7 +331,8 @@ impl ManifestWriter {
         let spilled = manifest.segments.len().saturating_sub(1) / page_segments * page_segments;
         for segments in manifest.segments[..spilled].chunks(page_segments) {
             let id = self.next_id();
-            let (name, contents) = (self.bucket.names(self.tp).page(id), encode_page(segments));
+            let name = self.bucket.names(self.tp).page(id);
+            let contents = encode_page(segments);
             self.bucket
                 .put_object(
                     self.tp.topic,
@@ -348,7 +350,8 @@ impl ManifestWriter {
     }
 
     async fn delete(&self, dropped: &Dropped) -> Result<(), RemoteError> {
-        let (client, names) = (self.bucket.client(), self.bucket.names(self.tp));
+        let client = self.bucket.client();
+        let names = self.bucket.names(self.tp);
         for page in &dropped.pages {
             let segments = self.bucket.load_page(self.tp, page).await?;
             let objects = segments

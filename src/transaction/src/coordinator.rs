@@ -265,10 +265,8 @@ impl TransactionCoordinatorShard {
         if !entry.metadata.has(&add.partitions) {
             let mut grown = entry.metadata.clone();
             grown.add(add, inputs.wall_ms);
-            let (before, after) = (
-                estimated_bytes(&add.id, &entry.metadata),
-                estimated_bytes(&add.id, &grown),
-            );
+            let before = estimated_bytes(&add.id, &entry.metadata);
+            let after = estimated_bytes(&add.id, &grown);
             // The transaction's record must fit in one batch.
             if after > self.config.batch_bytes_max {
                 return Err(TransactionError::LimitReached);

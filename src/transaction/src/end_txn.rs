@@ -36,22 +36,23 @@ impl TransactionCoordinatorShard {
             .ok_or(TransactionError::InvalidProducerIdMapping)?
             .metadata;
         let bumps_epoch = end.version >= EPOCH_BUMP_MIN_VERSION;
-        let is_retry = match bumps_epoch {
-            true => is_retry(metadata, end)?,
-            false => {
-                check_producer(metadata, end.producer_id, end.epoch)?;
-                is_retry_without_epoch_bump(metadata.state, end.commits)?
-            }
+        let is_retry = if bumps_epoch {
+            is_retry(metadata, end)?
+        } else {
+            check_producer(metadata, end.producer_id, end.epoch)?;
+            is_retry_without_epoch_bump(metadata.state, end.commits)?
         };
         if is_retry {
             let now = (metadata.producer_id, metadata.epoch);
             return Ok(if bumps_epoch { now } else { UNCHANGED_PRODUCER });
         }
-        let next_id = match bumps_epoch && TransactionMetadata::is_exhausted(metadata.epoch) {
-            true => end.new_producer_id,
-            false => NONE.into(),
+        let next_id = if bumps_epoch && TransactionMetadata::is_exhausted(metadata.epoch) {
+            end.new_producer_id
+        } else {
+            NONE.into()
         };
-        let (epoch, producer_id) = (metadata.epoch, metadata.producer_id);
+        let epoch = metadata.epoch;
+        let producer_id = metadata.producer_id;
         self.decide(outcome, inputs, &end.id, end.commits, end.version, next_id);
         Ok(match (bumps_epoch, next_id >= 0) {
             (false, _) => UNCHANGED_PRODUCER,

@@ -32,9 +32,10 @@ impl TransactionCoordinatorShard {
             return Some(Err(TransactionError::ProducerFenced));
         }
         if metadata.state == State::Ongoing {
-            let next_id = match TransactionMetadata::is_exhausted(metadata.epoch) {
-                true => init.new_producer_id,
-                false => NONE.into(),
+            let next_id = if TransactionMetadata::is_exhausted(metadata.epoch) {
+                init.new_producer_id
+            } else {
+                NONE.into()
             };
             self.decide(
                 outcome,
@@ -93,8 +94,9 @@ fn next_producer(
     metadata: &TransactionMetadata,
     init: &Init,
 ) -> Result<(i64, (i16, i16)), TransactionError> {
-    let (producer_id, epoch, last_epoch) =
-        (metadata.producer_id, metadata.epoch, metadata.last_epoch);
+    let producer_id = metadata.producer_id;
+    let epoch = metadata.epoch;
+    let last_epoch = metadata.last_epoch;
     let is_current_or_last = |expected: i16| expected == epoch || expected == last_epoch;
     let expected = init.expected.map(|(_, epoch)| epoch);
     if TransactionMetadata::is_exhausted(epoch) && expected.is_none_or(is_current_or_last) {

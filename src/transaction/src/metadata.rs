@@ -177,9 +177,10 @@ impl TransactionMetadata {
         }
         self.previous_id = self.producer_id;
         self.next_id = next_id;
-        self.state = match commits {
-            true => State::PrepareCommit,
-            false => State::PrepareAbort,
+        self.state = if commits {
+            State::PrepareCommit
+        } else {
+            State::PrepareAbort
         };
         self.updated_ms = now_ms;
         self.version = version;
@@ -198,7 +199,8 @@ impl TransactionMetadata {
     pub(crate) fn complete(&mut self, now_ms: i64) {
         let (producer_id, epoch) = self.next_producer();
         self.previous_id = self.producer_id;
-        (self.producer_id, self.epoch) = (producer_id, epoch);
+        self.producer_id = producer_id;
+        self.epoch = epoch;
         self.next_id = NONE.into();
         self.state = match self.state {
             State::PrepareCommit => State::CompleteCommit,

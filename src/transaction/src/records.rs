@@ -54,8 +54,10 @@ pub(crate) fn record(id: &str, metadata: &TransactionMetadata) -> Record {
     }
     buffer.put_i64(metadata.updated_ms);
     buffer.put_i64(metadata.started_ms);
-    let (previous, next) = (metadata.previous_id, metadata.next_id);
-    let (previous, next) = (previous.to_be_bytes(), next.to_be_bytes());
+    let previous = metadata.previous_id;
+    let next = metadata.next_id;
+    let previous = previous.to_be_bytes();
+    let next = next.to_be_bytes();
     let version = metadata.version.to_be_bytes();
     let mut tags: Vec<(u32, &[u8])> = Vec::new();
     if metadata.previous_id != i64::from(NONE) {
@@ -90,7 +92,9 @@ pub(crate) fn decode(value: &[u8]) -> Result<TransactionMetadata, RecordError> {
         let key = KEY_VERSION;
         return Err(RecordError::Version { key, version });
     }
-    let (producer_id, epoch, timeout_ms) = (reader.i64()?, reader.i16()?, reader.i32()?);
+    let producer_id = reader.i64()?;
+    let epoch = reader.i16()?;
+    let timeout_ms = reader.i32()?;
     let state = State::from_code(reader.i8()?);
     let state = state.ok_or(reader.error(MalformedReason::Invalid("transaction state")))?;
     let mut metadata = TransactionMetadata {

@@ -554,7 +554,9 @@ fn transaction_record_round_trips() {
         metadata.state = state;
         if state != State::Empty {
             metadata.partitions = partitions(&[0, 9]);
-            (metadata.previous_id, metadata.next_id, metadata.version) = (6, 8, 2);
+            metadata.previous_id = 6;
+            metadata.next_id = 8;
+            metadata.version = 2;
         }
         let record = records::record("id", &metadata);
         assert_eq!(records::id_of(&record.key).unwrap().as_deref(), Some("id"));
@@ -579,8 +581,12 @@ fn transaction_record_format_is_stable() {
     let empty = hex(&record.value.unwrap());
     metadata.state = State::Ongoing;
     metadata.partitions = partitions(&[0, 9]);
-    (metadata.epoch, metadata.updated_ms, metadata.started_ms) = (1, 3, 4);
-    (metadata.previous_id, metadata.next_id, metadata.version) = (6, 8, 2);
+    metadata.epoch = 1;
+    metadata.updated_ms = 3;
+    metadata.started_ms = 4;
+    metadata.previous_id = 6;
+    metadata.next_id = 8;
+    metadata.version = 2;
     let ongoing = hex(&records::record("id", &metadata).value.unwrap());
     assert_eq!(
         [hex(&record.key), empty, ongoing],

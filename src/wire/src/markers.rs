@@ -63,7 +63,8 @@ pub(crate) fn write_txn_markers(
     let count = reader.count(lengths, 1, 0)?;
     let mut markers = Vec::with_capacity(count);
     for _ in 0..count {
-        let (producer_id, producer_epoch) = (reader.i64()?, reader.i16()?);
+        let producer_id = reader.i64()?;
+        let producer_epoch = reader.i16()?;
         let commits = reader.i8()? != 0;
         let mut topics = Vec::new();
         for _ in 0..reader.count(lengths, 1, 0)? {
@@ -76,9 +77,10 @@ pub(crate) fn write_txn_markers(
             topics.push((name, partitions));
         }
         let coordinator_epoch = reader.i32()?;
-        let transaction_version = match header.version >= TRANSACTION_VERSION_FROM {
-            true => reader.i8()?,
-            false => 0,
+        let transaction_version = if header.version >= TRANSACTION_VERSION_FROM {
+            reader.i8()?
+        } else {
+            0
         };
         let mut marker = TxnMarker {
             producer_id,

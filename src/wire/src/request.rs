@@ -29,7 +29,8 @@ impl Request {
         header: &RequestHeader,
         body: &Bytes,
     ) -> Result<Option<Request>, WireError> {
-        let (api, version) = (header.api, header.version);
+        let api = header.api;
+        let version = header.version;
         let is_small = match api {
             _ if !api.row().served.contains(version) => true,
             ApiKey::Produce => {

@@ -26,9 +26,10 @@ pub fn header(api: i16, version: i16, correlation: i32, flexible: bool) -> Vec<u
         .i16(version)
         .i32(correlation)
         .text("raw");
-    match flexible {
-        true => header.varint(0).end(),
-        false => header.end(),
+    if flexible {
+        header.varint(0).end()
+    } else {
+        header.end()
     }
 }
 

@@ -15,10 +15,8 @@ pub struct PeakMemoryMonitor {
 
 impl PeakMemoryMonitor {
     pub fn new(broker: &Broker) -> Self {
-        let (stop, peak) = (
-            Arc::new(AtomicBool::new(false)),
-            Arc::new(AtomicU64::new(0)),
-        );
+        let stop = Arc::new(AtomicBool::new(false));
+        let peak = Arc::new(AtomicU64::new(0));
         let pid = broker.pid();
         let watched = Self {
             stop: Arc::clone(&stop),

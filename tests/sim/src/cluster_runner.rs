@@ -66,7 +66,8 @@ fn run_all(arguments: &Arguments, mutant: Option<Mutant>) -> bool {
         Some(seconds) => began.elapsed().as_secs() < seconds,
         None => seed - first < arguments.seeds,
     };
-    let (next, sums) = (AtomicU64::new(first), Mutex::new(Sums::default()));
+    let next = AtomicU64::new(first);
+    let sums = Mutex::new(Sums::default());
     let lock = || sums.lock().expect("the mutex is not poisoned");
     let work = || {
         while lock().failed.len() < arguments.failures {

@@ -547,7 +547,8 @@ impl Model {
 impl Partition {
     fn place(&mut self, batches: &[FetchedBatch]) {
         for found in batches {
-            let (batch, end) = (found.batch, found.end);
+            let batch = found.batch;
+            let end = found.end;
             self.places.insert(found.base, PlacedBatch { batch, end });
         }
     }

@@ -167,15 +167,18 @@ impl Runner {
             }
         }
         // Exclude the final crashes, which every history has, from the statistics.
-        let (cuts, recoveries) = (self.stats.cuts, self.stats.recoveries);
+        let cuts = self.stats.cuts;
+        let recoveries = self.stats.recoveries;
         // Ignore the result: any violation is already recorded, and no steps follow.
         let _ = self.finish();
-        (self.stats.cuts, self.stats.recoveries) = (cuts, recoveries);
+        self.stats.cuts = cuts;
+        self.stats.recoveries = recoveries;
     }
 
     /// Installs a hook that checks the properties, and the invariants of the shard that ran, after each simulator step.
     fn watch(&mut self) {
-        let (shared, boot) = (self.shared.clone(), self.boot.clone());
+        let shared = self.shared.clone();
+        let boot = self.boot.clone();
         self.sim.on_step(move |step| {
             if let StepKind::Polled {
                 process: Some(_),

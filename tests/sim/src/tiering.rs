@@ -33,7 +33,8 @@ const ENABLE: &[Config] = &[
 /// Makes most topics of `steps` tiered, and interleaves configuration changes and bucket faults.
 pub(crate) fn interleave(seed: u64, steps: &mut Vec<Step>) {
     let mut rng = Rng::new(seed ^ u64::from_be_bytes(*b"tiering."));
-    let (has_faults, has_transitions) = (!rng.one_in(4), rng.one_in(2));
+    let has_faults = !rng.one_in(4);
+    let has_transitions = rng.one_in(2);
     for mut step in std::mem::take(steps) {
         if let Action::Client(_, Command::Create { topic, configs, .. }) = &mut step.what
             && (*topic < TOPICS || *topic == transactions::TOPIC)

@@ -121,9 +121,10 @@ fn draw(choices: &mut Rng) -> Step {
         _ => PRODUCERS / 2 + choices.u8(PRODUCERS / 2),
     };
     let id = choices.u8(IDS);
-    let then_us = match choices.one_in(3) {
-        true => u32::from(choices.u16(300, 6_000)),
-        false => 0,
+    let then_us = if choices.one_in(3) {
+        u32::from(choices.u16(300, 6_000))
+    } else {
+        0
     };
     Step {
         what: Action::Client(client, Command::Transact(Transact { id, act })),
@@ -203,7 +204,8 @@ async fn committed(broker: &Broker, world: &World, tp: Tp) -> Option<Committed> 
 
 /// Parses the transaction and record number from each record in a batch and appends them to `records`.
 fn take(batch: &[u8], header: &BatchHeader, records: &mut Vec<(u64, u64)>) -> Option<()> {
-    let (mut workspace, limits) = (Workspace::new(), Limits::default());
+    let mut workspace = Workspace::new();
+    let limits = Limits::default();
     let mut stream = RecordStream::new(batch, header, &limits, &mut workspace).ok()?;
     while let Some(record) = stream.next().ok()? {
         let text = std::str::from_utf8(record.value?).ok()?;

@@ -98,7 +98,8 @@ fn every_mutant_is_caught() {
     let requested = |(bug, _): &(Mutant, _)| only.as_ref().is_none_or(|name| *name == bug.name());
     let left: Vec<_> = BUGS.into_iter().rev().filter(requested).collect();
     assert!(!left.is_empty(), "no such bug");
-    let (left, rows) = (Mutex::new(left), Mutex::new(Vec::new()));
+    let left = Mutex::new(left);
+    let rows = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {

@@ -20,11 +20,10 @@ impl CpuPartition {
             .filter(|&cpu| allowed.is_set(cpu))
             .collect();
         let others = broker.split_off(broker.len() / 2);
-        match broker.is_empty() {
-            true => {
-                Err("the broker and the clients need separate CPUs; with one CPU, use --same-processors".into())
-            }
-            false => Ok(Self { broker, others }),
+        if broker.is_empty() {
+            Err("the broker and the clients need separate CPUs; with one CPU, use --same-processors".into())
+        } else {
+            Ok(Self { broker, others })
         }
     }
 

@@ -110,7 +110,8 @@ impl ConnectionPool {
                 }
             }
             self.counted.most = self.counted.most.max(self.members.len());
-            let (kind, counted) = (self.kind, &mut self.counted);
+            let kind = self.kind;
+            let counted = &mut self.counted;
             self.members.retain_mut(|member| match (kind.step)(member) {
                 Ok(step_result) => {
                     counted.sent_bytes += step_result.sent as u64;
@@ -147,7 +148,8 @@ fn connect(broker: SocketAddr, kind: usize, number: u64) -> io::Result<TcpStream
     let tcp = Some(ipproto::TCP);
     let socket = rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, flags, tcp)?;
     sockopt::set_socket_linger(&socket, Some(Duration::ZERO))?;
-    let (third, last) = (kind + 1, number % ADDRESSES as u64 + 1);
+    let third = kind + 1;
+    let last = number % ADDRESSES as u64 + 1;
     let octet = |number: usize| u8::try_from(number % 256).unwrap_or(0);
     let from = Ipv4Addr::new(127, 0, octet(third), octet(last as usize));
     rustix::net::bind(&socket, &SocketAddrV4::new(from, 0))?;

@@ -108,9 +108,10 @@ fn run(cli: &Cli) -> Result<(), Failure> {
     raise_open_files();
     let parent = cli.dir.clone().unwrap_or_else(std::env::temp_dir);
     let scratch = tempfile::tempdir_in(parent).map_err(context("creating a scratch directory"))?;
-    let processors = match cli.same_processors {
-        true => None,
-        false => Some(CpuPartition::divide()?),
+    let processors = if cli.same_processors {
+        None
+    } else {
+        Some(CpuPartition::divide()?)
     };
     let broker = Broker::start(scratch.path(), &flags(cli, processors.as_ref()))?;
     if let Some(processors) = &processors {

@@ -72,8 +72,10 @@ impl ProbeClient {
             acknowledged: Default::default(),
             total: AtomicU64::new(0),
         });
-        let (mut producers, mut consumers) = (Vec::new(), Vec::new());
-        let (mut waits, mut unacknowledged) = (Vec::new(), Vec::new());
+        let mut producers = Vec::new();
+        let mut consumers = Vec::new();
+        let mut waits = Vec::new();
+        let mut unacknowledged = Vec::new();
         for partition in 0..PARTITIONS {
             let producer = Producer::new(addr, partition, Arc::clone(&shared))
                 .map_err(|error| format!("starting the well-behaved producer: {error}"))?;
@@ -150,7 +152,8 @@ impl Producer {
                 "InitProducerId failed with error code {code}"
             )));
         }
-        let (id, epoch) = (response.i64()?, response.i16()?);
+        let id = response.i64()?;
+        let epoch = response.i16()?;
         let name = format!("the producer of partition {partition}");
         let waits = PendingRequest::new(name, stream.local_addr()?);
         Ok(Self {

@@ -53,10 +53,8 @@ impl Reference {
                 .set_nodelay(true)
                 .map_err(context("connecting the baseline client"))?;
         }
-        let (stop, times) = (
-            Arc::<AtomicBool>::default(),
-            Arc::<Mutex<Latencies>>::default(),
-        );
+        let stop = Arc::<AtomicBool>::default();
+        let times = Arc::<Mutex<Latencies>>::default();
         let reference_client = ReferenceClient {
             stream: client,
             stop: Arc::clone(&stop),
@@ -108,7 +106,8 @@ impl ReferenceClient {
 
 /// Serves round trips until the client disconnects.
 fn serve(mut stream: TcpStream, file: &File) -> io::Result<()> {
-    let (mut bytes, block) = ([0; 100], [2; BLOCK_BYTES]);
+    let mut bytes = [0; 100];
+    let block = [2; BLOCK_BYTES];
     for number in 0u64.. {
         match stream.read_exact(&mut bytes) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,

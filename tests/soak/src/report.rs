@@ -48,7 +48,8 @@ impl Phase {
         drop((probe_client.take(), reference.take()));
         let client = || SchedulerStats::of(std::process::id(), CLIENT_THREADS);
         let before = (broker.scheduler_stats(), client());
-        let (began, mut peak) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut peak = 0;
         while began.elapsed() < duration {
             peak = peak.max(broker.resident_bytes());
             thread::sleep(POLL_INTERVAL);
@@ -77,7 +78,8 @@ pub(crate) fn print_kinds(counted: &[(&'static str, ConnectionStats)]) {
             received_bytes,
             most,
         } = counted;
-        let (sent, received) = (sent_bytes / 1024, received_bytes / 1024);
+        let sent = sent_bytes / 1024;
+        let received = received_bytes / 1024;
         println!("| {name} | {most} | {opened} | {closed} | {sent} | {received} |");
     }
 }
@@ -185,13 +187,15 @@ impl SoakResults<'_> {
             ));
         }
         if self.back > budget {
-            let (back, budget) = (self.back / MIB, budget / MIB);
+            let back = self.back / MIB;
+            let budget = budget / MIB;
             return Err(format!(
                 "{back} MiB resident after the load, limit {budget}"
             ));
         }
         if !Broker::files_are_released(self.left_files, self.files) {
-            let (left, before) = (self.left_files, self.files);
+            let left = self.left_files;
+            let before = self.files;
             return Err(format!("{left} files open after the load, {before} before"));
         }
         for (name, counted) in self.counted {
@@ -212,7 +216,8 @@ impl SoakResults<'_> {
         if self.same_processors {
             return Ok(());
         }
-        let (stats, reference) = (&self.loaded.stats, &self.loaded.reference);
+        let stats = &self.loaded.stats;
+        let reference = &self.loaded.reference;
         check_latency("an acknowledgement", &stats.produce, reference)?;
         check_latency("a record", &stats.consume, reference)
     }

@@ -126,15 +126,18 @@ fn queues(listed: &str, port: u16) -> Vec<String> {
     let bytes = |hex: &str| u64::from_str_radix(hex, 16).ok();
     let line = |line: &str| {
         let mut words = line.split_whitespace().skip(1);
-        let (local, remote) = (port_of(words.next()?)?, port_of(words.next()?)?);
-        let (state, queued) = (words.next()?, words.next()?);
+        let local = port_of(words.next()?)?;
+        let remote = port_of(words.next()?)?;
+        let state = words.next()?;
+        let queued = words.next()?;
         let (unsent, unread) = queued.split_once(':')?;
         let end = match (local == port, remote == port) {
             (true, _) => "the client's end",
             (false, true) => "the broker's end",
             (false, false) => return None,
         };
-        let (unsent, unread) = (bytes(unsent)?, bytes(unread)?);
+        let unsent = bytes(unsent)?;
+        let unread = bytes(unread)?;
         let state = if state == "01" { "established" } else { state };
         Some(format!(
             "{end}: {state}, {unsent} bytes in the send queue, {unread} bytes in the receive queue"

@@ -305,9 +305,10 @@ impl Broker {
         rustix::process::kill_process(pid, rustix::process::Signal::TERM)
             .map_err(io::Error::from)?;
         let status = self.child.wait()?;
-        match status.success() {
-            true => Ok(()),
-            false => fail(format!("the broker exited with {status}")),
+        if status.success() {
+            Ok(())
+        } else {
+            fail(format!("the broker exited with {status}"))
         }
     }
 }

@@ -160,11 +160,13 @@ impl FullRun {
         next: &mut u64,
     ) -> Result<String, Failure> {
         let bootstrap = self.setup.bootstrap();
-        let (admin, sending) = (Admin::new(&bootstrap)?, SyncProducer::new(&bootstrap)?);
+        let admin = Admin::new(&bootstrap)?;
+        let sending = SyncProducer::new(&bootstrap)?;
         admin.create(BALLAST, 1, &[("segment.bytes", "16777216")])?;
         let free = || disk.lock().expect("the lock is not poisoned").free_bytes() >> 20;
         let ballast = vec![7; BALLAST_BYTES];
-        let (mut sent, mut rejections) = (0u64, 0u64);
+        let mut sent = 0u64;
+        let mut rejections = 0u64;
         // As the disk fills, the filler topic's large records are rejected slightly earlier than the small records sent
         // to `KEPT`.
         while self.keep(&sending, kept, next)? {

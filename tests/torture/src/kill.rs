@@ -69,7 +69,8 @@ impl KillRun {
                 drop(observed);
                 did.recovery.print_if_slow();
                 summary.round(&did.recovery, 1 + did.kills_in_start, did.checked);
-                (broker, flags) = (after, next);
+                broker = after;
+                flags = next;
             }
             let observed = {
                 let observed = workload.ledger.lock();

@@ -210,7 +210,9 @@ impl Reader {
         }
         consumer.assign(&all)?;
         let stopping = Arc::new(AtomicBool::new(false));
-        let (stop, plan, ledger) = (Arc::clone(&stopping), Arc::clone(plan), Arc::clone(ledger));
+        let stop = Arc::clone(&stopping);
+        let plan = Arc::clone(plan);
+        let ledger = Arc::clone(ledger);
         let thread = std::thread::spawn(move || {
             while !stop.load(Ordering::Acquire) {
                 if let Some(message) = consumer.poll(POLL) {

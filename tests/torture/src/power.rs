@@ -52,7 +52,8 @@ impl Power {
         let bootstrap = self.run.setup.bootstrap();
         let mut flags = self.run.setup.flags(&mut rng);
         let (mut broker, _) = self.run.setup.start(&flags)?;
-        let (mut first, mut round) = (1, 0);
+        let mut first = 1;
+        let mut round = 0;
         while round < self.run.rounds {
             let plan = WorkloadPlan::random(&mut rng, first, self.run.java.is_some());
             first += IDS_PER_WORKLOAD;
@@ -77,7 +78,8 @@ impl Power {
                 report(round, &flags, load, &stats, more, &recovery, checked);
                 recovery.print_if_slow();
                 summary.round(&recovery, 1 + more, checked);
-                (broker, flags) = (after, next);
+                broker = after;
+                flags = next;
             }
             let observed = {
                 let observed = workload.ledger.lock();

@@ -105,9 +105,10 @@ impl StartupSamples {
         let states = table.lines().filter_map(|line| state(line, self.port));
         let states: BTreeSet<String> = states.map(|s| format!("the port is {s}")).collect();
         let listened: BTreeSet<String> = states.get(LISTENED).cloned().into_iter().collect();
-        match listened.is_empty() {
-            true => states,
-            false => listened,
+        if listened.is_empty() {
+            states
+        } else {
+            listened
         }
     }
 

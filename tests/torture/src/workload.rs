@@ -138,7 +138,8 @@ impl Workload {
         plan: WorkloadPlan,
         java: Option<&mut Java>,
     ) -> Result<Self, Failure> {
-        let (plan, ledger) = (Arc::new(plan), Arc::new(Ledger::default()));
+        let plan = Arc::new(plan);
+        let ledger = Arc::new(Ledger::default());
         let admin = Admin::new(bootstrap)?;
         for topic in &plan.topics {
             let segment_bytes = topic.segment_bytes.to_string();
@@ -178,7 +179,8 @@ impl Workload {
         idle: bool,
     ) -> Result<u64, Failure> {
         self.pause(java.as_deref_mut(), idle)?;
-        let (checker, ledger) = (&mut self.checker, &self.ledger);
+        let checker = &mut self.checker;
+        let ledger = &self.ledger;
         let (running, ended) = mpsc::channel::<()>();
         std::thread::scope(|scope| {
             let check = scope.spawn(move || {

@@ -195,7 +195,8 @@ fn shapes(t: &mut Table<'_>) {
 }
 
 fn reads(t: &mut Table<'_>) {
-    let (mib, cold) = (t.sized(256, 2048), ColdBackfill(t.sized(256, 1024)));
+    let mib = t.sized(256, 2048);
+    let cold = ColdBackfill(t.sized(256, 1024));
     t.load("tail/1", STEADY.consumers(1));
     t.load("tail/8", STEADY.consumers(8));
     t.load("tail/cached", STEADY.cached().consumers(1));
@@ -288,7 +289,8 @@ fn common_workloads(t: &mut Table<'_>) {
             .parked()
             .partitions(bulk::PARTITIONS)
     };
-    let (few, many) = (producers(4).records(125), producers(50).records(10));
+    let few = producers(4).records(125);
+    let many = producers(50).records(10);
     let keyed = producers(4).partitions(48).keyed(16).records(2);
     for (nodes, suffix) in [(1, "1-node"), (3, "3-nodes")] {
         let id = |name| format!("workloads-{suffix}/{name}");

@@ -168,7 +168,8 @@ impl<'a> Member<'a> {
             Some(error) if error.is_retriable() => RETRY,
             _ => return check(code, "a member's request"),
         };
-        (self.is_stable, self.due) = (false, Instant::now() + delay);
+        self.is_stable = false;
+        self.due = Instant::now() + delay;
         Ok(())
     }
 
@@ -207,7 +208,8 @@ impl<'a> Member<'a> {
             let mut bytes = synced.assignment.get(2..).context("empty assignment")?;
             let topics = ConsumerProtocolAssignment::decode(&mut bytes, 0)?.assigned_partitions;
             self.owned = topics.into_iter().flat_map(|it| it.partitions).collect();
-            (self.is_stable, self.due) = (true, Instant::now() + HEARTBEAT_INTERVAL);
+            self.is_stable = true;
+            self.due = Instant::now() + HEARTBEAT_INTERVAL;
         }
         Ok(synced.error_code)
     }
@@ -219,14 +221,17 @@ impl<'a> Member<'a> {
         if response.error_code != 0 {
             return Ok(response.error_code);
         }
-        (self.epoch, self.is_stable) = (response.member_epoch, true);
+        self.epoch = response.member_epoch;
+        self.is_stable = true;
         if let Some(mut assignment) = response.assignment {
             let mut topic = assignment.topic_partitions.pop().unwrap_or_default();
             topic.partitions.sort_unstable();
             if topic.partitions != self.owned {
-                (self.topic_id, self.owned) = (topic.topic_id, topic.partitions);
+                self.topic_id = topic.topic_id;
+                self.owned = topic.partitions;
                 // The new assignment is acknowledged immediately.
-                (self.is_stable, self.due) = (false, Instant::now());
+                self.is_stable = false;
+                self.due = Instant::now();
             }
         }
         Ok(0)

@@ -64,7 +64,8 @@ pub(super) fn churn(deployment: &mut Deployment) -> Result<Background> {
     deployment.client().wait_for_coordinator(&topic.name, 0)?;
     Ok(Box::new(move |duration| {
         on_cpu(topic.client_cpus[0], || {
-            let (mut swarm, began) = (Swarm::empty(&topic, Protocol::Consumer)?, Instant::now());
+            let mut swarm = Swarm::empty(&topic, Protocol::Consumer)?;
+            let began = Instant::now();
             while began.elapsed() < duration {
                 if swarm.members.len() < MEMBERS.min(began.elapsed().as_millis() as usize / 10) {
                     swarm.add(&topic.name)?;
@@ -134,7 +135,8 @@ impl<'a> Swarm<'a> {
 
     /// Runs until the members of each group have the same epoch, and equal shares of all partitions.
     fn settle(&mut self) -> Result<()> {
-        let (began, partitions) = (Instant::now(), self.topic.partitions);
+        let began = Instant::now();
+        let partitions = self.topic.partitions;
         let is_settled = |group: &[Member<'_>]| {
             let share = partitions / group.len()..=partitions.div_ceil(group.len());
             let is_done = |it: &Member<'_>| {
@@ -156,7 +158,8 @@ impl<'a> Swarm<'a> {
 
     /// Sends evenly spaced heartbeats for `duration`, and keeps only their latencies.
     fn run_heartbeats(&mut self, duration: Duration) -> Result<()> {
-        let (began, count) = (Instant::now(), u32::try_from(self.members.len())?);
+        let began = Instant::now();
+        let count = u32::try_from(self.members.len())?;
         for (index, member) in (0..).zip(&mut self.members) {
             member.due = began + HEARTBEAT_INTERVAL * index / count;
         }

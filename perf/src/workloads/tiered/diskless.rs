@@ -81,9 +81,11 @@ pub(crate) fn beside(deployment: &mut Deployment, neighbor: Neighbor) -> Result<
         .parked()
         .load(&local, DURATION * 7 / 8);
     load.warm_up_ns = nanos(DURATION / 8);
-    let (server, began) = (deployment.testbed.s3()?, Instant::now());
+    let server = deployment.testbed.s3()?;
+    let began = Instant::now();
     let write = |_: usize| -> Result<usize> {
-        let (mut producer, mut records) = (SyncProducer::new(&diskless, RECORD_BYTES)?, 0);
+        let mut producer = SyncProducer::new(&diskless, RECORD_BYTES)?;
+        let mut records = 0;
         while neighbor != Neighbor::None && began.elapsed() < DURATION {
             match producer.produce() {
                 Ok(()) => records += 1,

@@ -94,7 +94,8 @@ fn create_history(deployment: &Deployment, tier: Tier, records: usize) -> Result
 
 /// Produces at most one record per `interval` on average.
 fn write(topic: &Topic, records: usize, interval: Duration) -> Result<()> {
-    let (mut producer, began) = (SyncProducer::new(topic, RECORD_BYTES)?, Instant::now());
+    let mut producer = SyncProducer::new(topic, RECORD_BYTES)?;
+    let began = Instant::now();
     (0..u32::try_from(records)?).try_for_each(|sent| {
         sleep((interval * sent).saturating_sub(began.elapsed()));
         producer.produce()
@@ -174,7 +175,8 @@ pub(crate) fn first_record(deployment: &mut Deployment) -> Result<Sample> {
     use_s3(deployment)?;
     create_history(deployment, Tier::Remote, 160)?;
     let server = deployment.testbed.s3()?;
-    let (addr, small_objects) = (server.addr, server.objects(&prefix(deployment), "/index")?);
+    let addr = server.addr;
+    let small_objects = server.objects(&prefix(deployment), "/index")?;
     let mut with_delay = |ms| {
         let proxy = s3_server::start_proxy(addr, Duration::from_millis(ms))?;
         deployment
@@ -189,7 +191,8 @@ pub(crate) fn first_record(deployment: &mut Deployment) -> Result<Sample> {
     };
     // The first read fills the S3 server's caches, so that the transfer takes the same time on both sides.
     with_delay(0)?;
-    let (slow, fast) = (with_delay(50)?, with_delay(0)?);
+    let slow = with_delay(50)?;
+    let fast = with_delay(0)?;
     // A count is rounded, or noise would decide whether 3 is at most 3.
     let round_trips = ((slow.0 - fast.0) / (slow.1 - fast.1)).round();
     Ok(Sample::of(ROUND_TRIPS, round_trips)
@@ -210,10 +213,8 @@ pub(crate) fn produce(
     super::traffic::warm_up(deployment)?;
     create_history(deployment, Tier::Remote, RECORDS)?;
     deployment.restart(Signal::TERM)?;
-    let (bulk, duration) = (
-        create(deployment, "bulk", tier, 64)?,
-        INTERVAL * RECORDS as u32,
-    );
+    let bulk = create(deployment, "bulk", tier, 64)?;
+    let duration = INTERVAL * RECORDS as u32;
     // A segment is then about to close, as in a steady state.
     write(&bulk, 48, Duration::ZERO)?;
     let small = create(deployment, "small", Tier::Local, 4000)?;
@@ -260,7 +261,8 @@ pub(crate) fn encrypted_cpu(deployment: &mut Deployment, tier: Tier) -> Result<S
 
 /// Measures the time from exec to ListOffsets, and memory, with four uploaded segments and `added` more.
 pub(crate) fn startup(deployment: &mut Deployment, added: usize) -> Result<Sample> {
-    let (bucket, added) = (deployment.dir().join("bucket"), deployment.scaled(added));
+    let bucket = deployment.dir().join("bucket");
+    let added = deployment.scaled(added);
     std::fs::create_dir(&bucket)?;
     let url = format!("file://{}", bucket.display());
     use_bucket(deployment, &url)?;

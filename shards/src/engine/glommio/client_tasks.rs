@@ -120,7 +120,8 @@ impl<F: Future + Unpin> Future for ClientTask<F> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.get_mut();
-        let (tasks, began) = (&*this.tasks, host::now_nanos());
+        let tasks = &*this.tasks;
+        let began = host::now_nanos();
         match this.state.get() {
             TaskState::Idle
                 if tasks.queued.get() == 0 && tasks.spent.get() < CLIENT_SLICE_NANOS => {}

@@ -86,7 +86,8 @@ impl File {
     }
 
     pub(crate) async fn write(&self, pos: u64, buf: &SharedBuf) -> io::Result<()> {
-        let (file, source) = (Rc::clone(&self.file), buf.write_source());
+        let file = Rc::clone(&self.file);
+        let source = buf.write_source();
         let write = async move { file.write_rc_at(source, pos).await };
         let written = self.transfer(write).await;
         check_full_write(written.map_err(to_io_error)?, pos, buf)

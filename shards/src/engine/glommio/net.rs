@@ -104,9 +104,10 @@ async fn accept_all(listener: Rc<TcpListener>, accepted: Rc<AcceptedQueue>) {
         }
         let accept = accept_one(Rc::clone(&listener));
         // The process of an embedded shard continues, so even the last accept must close its socket.
-        let next = match shard.inner.is_embedded {
-            true => shard.file_operation(accept).await,
-            false => parker::noting_requests(accept).await,
+        let next = if shard.inner.is_embedded {
+            shard.file_operation(accept).await
+        } else {
+            parker::noting_requests(accept).await
         };
         let failed = next.is_err();
         accepted.queue.borrow_mut().push_back(next);

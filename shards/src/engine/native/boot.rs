@@ -89,9 +89,10 @@ impl ThreadEngine for Epoll {
         // A busy-polling shard sleeps to let its disk threads run, so bind them to that shard's CPU, as `bind_workers`
         // does for io_uring's workers.
         let shares = thread.poll != PollMode::Park && thread.cpu.is_some();
-        let cpus = match shares {
-            true => cpu_set(thread.cpu),
-            false => cpu_set(prepared.usable.iter().copied()),
+        let cpus = if shares {
+            cpu_set(thread.cpu)
+        } else {
+            cpu_set(prepared.usable.iter().copied())
         };
         let shard = Shard::for_current_thread(thread, &prepared, |queue| {
             let epoll = epoll::Epoll::new(Arc::clone(queue), cpus)?;

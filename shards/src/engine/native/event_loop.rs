@@ -117,9 +117,10 @@ impl Shard {
 
     fn run_internal_tasks(&self) {
         let queue = &self.inner.queue;
-        let polls_min = match queue.with_local(|local| local.scheduler.is_empty()) {
-            true => POLLS_MIN,
-            false => POLLS_BEFORE_CLIENTS_MIN,
+        let polls_min = if queue.with_local(|local| local.scheduler.is_empty()) {
+            POLLS_MIN
+        } else {
+            POLLS_BEFORE_CLIENTS_MIN
         };
         for _ in 0..queue.len().max(polls_min) {
             let Some(runnable) = queue.pop() else { break };
@@ -129,7 +130,8 @@ impl Shard {
 
     fn run_client_tasks(&self) {
         let queue = &self.inner.queue;
-        let (mut left, mut late) = (CLIENT_SLICE_NANOS, 0);
+        let mut left = CLIENT_SLICE_NANOS;
+        let mut late = 0;
         let mut next = queue.with_local(|local| local.scheduler.pop());
         while let Some(runnable) = next {
             let ready = runnable.metadata().ready_nanos.load(Ordering::Relaxed);
@@ -183,7 +185,8 @@ impl Shard {
     fn poll_io(&self) {
         let inner = &self.inner;
         let kernel = inner.operations.kernel();
-        let (sends, began) = (kernel.sends(), inner.watch.last_poll_end_nanos());
+        let sends = kernel.sends();
+        let began = inner.watch.last_poll_end_nanos();
         let may_wait = inner.defers_until_nanos.get().is_some()
             && kernel
                 .ring_for_sockets()

@@ -105,9 +105,12 @@ impl RunQueue {
         }
         // SAFETY: the task keeps its queue alive, and no other thread can free the task while it is queued here.
         let queue = unsafe { &*Arc::as_ptr(queue) };
-        queue.with_local(|local| match local.is_closed {
-            true => std::mem::forget(runnable),
-            false => local.push(runnable),
+        queue.with_local(|local| {
+            if local.is_closed {
+                std::mem::forget(runnable)
+            } else {
+                local.push(runnable)
+            }
         });
     }
 

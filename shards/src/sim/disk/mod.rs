@@ -118,7 +118,8 @@ impl Disk {
 
     /// Returns the path and length of every file, sorted by path.
     pub(crate) fn files(&self) -> Vec<(PathBuf, u64)> {
-        let (mut found, mut open) = (Vec::new(), vec![(PathBuf::from("/"), ROOT)]);
+        let mut found = Vec::new();
+        let mut open = vec![(PathBuf::from("/"), ROOT)];
         while let Some((path, ino)) = open.pop() {
             match self.files.get(&ino) {
                 Some(file) => found.push((path, file.image.bytes())),

@@ -110,9 +110,10 @@ pub(crate) async fn exists(path: &Path) -> io::Result<bool> {
 
 /// Returns an id of the machine, because files on a simulated disk are never copied.
 pub(crate) async fn identity(path: &Path) -> io::Result<u128> {
-    match exists(path).await? {
-        true => Ok(1 + Shard::current().machine.index() as u128),
-        false => Err(io::ErrorKind::NotFound.into()),
+    if exists(path).await? {
+        Ok(1 + Shard::current().machine.index() as u128)
+    } else {
+        Err(io::ErrorKind::NotFound.into())
     }
 }
 

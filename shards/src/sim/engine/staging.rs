@@ -84,9 +84,10 @@ pub(crate) fn create(path: &Path, bytes: usize) -> io::Result<Staged> {
         is_new
     });
     let path = path.to_owned();
-    match is_new {
-        true => Ok(Staged { shard, path }),
-        false => Err(io::ErrorKind::AlreadyExists.into()),
+    if is_new {
+        Ok(Staged { shard, path })
+    } else {
+        Err(io::ErrorKind::AlreadyExists.into())
     }
 }
 

@@ -179,7 +179,8 @@ impl World {
         if !matches!(state.opening, Opening::Waiting(_)) {
             return;
         }
-        let (from, to) = (state.ends[0].parties(), state.ends[1].addr);
+        let from = state.ends[0].parties();
+        let to = state.ends[1].addr;
         let machine = state.ends[1].machine.expect("the destination is a machine");
         let host = [Party::Machine(machine); 2];
         let is_split = self.net.is_split(from, host) || self.net.is_split(host, from);

@@ -18,7 +18,8 @@ const PORT: u16 = 9092;
 
 fn two_machines(seed: u64) -> (Simulation, Machine, Machine) {
     let mut sim = Simulation::new(seed);
-    let (a, b) = (sim.add_machine(), sim.add_machine());
+    let a = sim.add_machine();
+    let b = sim.add_machine();
     (sim, a, b)
 }
 
@@ -182,10 +183,8 @@ fn power_loss_affects_only_one_machine() {
             write(&create("/f").await, 0, 1).await;
             sleep(60 * SECOND).await;
         };
-        let (on_a, on_b) = (
-            boot(&mut sim, &a, unsynced()),
-            boot(&mut sim, &b, unsynced()),
-        );
+        let on_a = boot(&mut sim, &a, unsynced());
+        let on_b = boot(&mut sim, &b, unsynced());
         sim.run_until_idle();
         sim.power_off(&a);
         assert_eq!(sim.exit_reason(on_a), Some(ProcessExit::PowerCut));
@@ -338,7 +337,8 @@ fn reset_ends_only_the_connections_between_two_parties() {
     let (mut sim, a, b) = two_machines(1);
     boot_server(&mut sim, &a);
     boot_server(&mut sim, &b);
-    let (to_a, to_b) = (sim.run(connect(&a)).unwrap(), sim.run(connect(&b)).unwrap());
+    let to_a = sim.run(connect(&a)).unwrap();
+    let to_b = sim.run(connect(&b)).unwrap();
     let reading = sim.spawn("read", receive(to_a));
     sim.run_for(SECOND);
     sim.network().reset_connections(a.party(), Party::Clients);
@@ -381,7 +381,8 @@ fn traffic_counts_whole_writes_and_bytes_per_machine() {
         stream.write_vectored_all(&parts).await.unwrap();
         sleep(SECOND).await;
     });
-    let (of_a, of_b) = (a.traffic(), b.traffic());
+    let of_a = a.traffic();
+    let of_b = b.traffic();
     assert_eq!(
         (of_a.connects, of_a.messages_sent, of_a.bytes_sent),
         (1, 1, 300)

@@ -36,7 +36,8 @@ pub(super) fn for_each_batch(
     now_ns: u64,
     mut send: impl FnMut(Vec<Value>) -> Result<(), String>,
 ) -> Result<(), String> {
-    let (mut batch, mut batch_points) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut batch_points = 0;
     // Every metric family begins with its HELP line.
     for family in text.split("\n# HELP ") {
         let mut lines = family.trim_start_matches("# HELP ").lines();
@@ -114,7 +115,8 @@ impl<'a> Sample<'a> {
         let (name, mut rest) = series.split_once('{').unwrap_or((series, ""));
         let mut labels = Vec::new();
         while let Some((key, quoted)) = rest.split_once("=\"") {
-            let (mut text, mut characters) = (String::new(), quoted.chars());
+            let mut text = String::new();
+            let mut characters = quoted.chars();
             loop {
                 text.push(match characters.next()? {
                     '"' => break,
@@ -182,7 +184,8 @@ impl HistogramSeries<'_> {
     fn into_point(self) -> Value {
         let bounds = self.buckets.iter().map(|(bound, _)| *bound);
         let bounds: Vec<f64> = bounds.filter(|bound| bound.is_finite()).collect();
-        let (mut counts, mut total) = (Vec::new(), 0);
+        let mut counts = Vec::new();
+        let mut total = 0;
         for (_, cumulative) in self.buckets {
             counts.push(cumulative.saturating_sub(total).to_string());
             total = total.max(cumulative);

@@ -106,7 +106,8 @@ impl OtlpExporter {
             start_ns: unix_ns(),
             warned_at: None,
         };
-        let ((stop, stopped), (running, ended)) = (mpsc::channel(), mpsc::channel());
+        let (stop, stopped) = mpsc::channel();
+        let (running, ended) = mpsc::channel();
         std::thread::Builder::new()
             .name("otlp".to_owned())
             .spawn(move || {

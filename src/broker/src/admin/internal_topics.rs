@@ -61,9 +61,10 @@ async fn ensure(broker: &Broker, definition: &'static InternalTopic) -> Result<(
         return Ok(());
     }
     let topic = internal_topic(definition, &broker.inner.settings());
-    let wait_max = match broker.is_cluster_node() {
-        true => CLUSTER_CREATE_WAIT_MAX,
-        false => CREATE_WAIT_MAX,
+    let wait_max = if broker.is_cluster_node() {
+        CLUSTER_CREATE_WAIT_MAX
+    } else {
+        CREATE_WAIT_MAX
     };
     let mut outcomes = broker.create_topics(vec![topic], false, wait_max).await;
     match outcomes.pop() {

@@ -133,7 +133,8 @@ impl Broker {
         let enabled = broker.settings().auto_create_topics && broker.read_only_config().is_none();
         let mut rejected = BTreeMap::new();
         let mut topics = Vec::new();
-        let (mut seen, mut work) = (BTreeSet::new(), YieldBudget::default());
+        let mut seen = BTreeSet::new();
+        let mut work = YieldBudget::default();
         for name in &names {
             work.spend(1).await;
             if let Err(error) = check_topic_name(name) {
@@ -247,7 +248,8 @@ impl Broker {
         validate_only: bool,
     ) -> LocalBoxFuture<'_, Vec<ConfigOutcome>> {
         Box::pin(async move {
-            let (mut outcomes, mut others) = (Vec::new(), Vec::new());
+            let mut outcomes = Vec::new();
+            let mut others = Vec::new();
             let mut work = YieldBudget::default();
             for change in changes {
                 work.spend(1).await;

@@ -79,7 +79,8 @@ async fn read<M: CoordinatorKind>(
     // If corruption removed all data, no read would report it.
     partition.check_online()?;
     let mut workspace = Workspace::new();
-    let (mut loaded, mut snapshot_bytes) = (None, 0);
+    let mut loaded = None;
+    let mut snapshot_bytes = 0;
     if let Some(mut restored) = from_snapshot(broker, runtime, &mut workspace).await {
         let replayed = replay_log(
             runtime,
@@ -91,7 +92,8 @@ async fn read<M: CoordinatorKind>(
         // A follower may have copied these records from a leader that had compacted them, and so may have missed the
         // tombstone of a key in the snapshot.
         if replayed.is_complete {
-            (loaded, snapshot_bytes) = (Some((restored.machine, replayed)), restored.bytes);
+            loaded = Some((restored.machine, replayed));
+            snapshot_bytes = restored.bytes;
         }
     }
     let (mut machine, Replayed { records, bytes, .. }) = match loaded {
@@ -136,8 +138,10 @@ async fn replay_log<M: CoordinatorKind>(
     machine: &mut M,
 ) -> Result<Replayed, BrokerError> {
     let partition = runtime.partition();
-    let (mut at, upto) = (from, partition.log_end());
-    let (mut records, mut bytes) = (0_u64, 0_u64);
+    let mut at = from;
+    let upto = partition.log_end();
+    let mut records = 0_u64;
+    let mut bytes = 0_u64;
     while at < upto {
         if runtime.is_closed() {
             return Err(BrokerError::NotLeaderOrFollower);
@@ -194,7 +198,8 @@ async fn from_snapshot<M: CoordinatorKind>(
             Err(error) => Err(corrupt(&error)),
         };
         if let Err(error) = taken {
-            let (partition, error) = (partition.name(), error.log_message());
+            let partition = partition.name();
+            let error = error.log_message();
             tracing::warn!(
                 partition,
                 error,

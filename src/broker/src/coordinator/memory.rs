@@ -76,7 +76,8 @@ impl CoordinatorMemory {
             return;
         }
         self.last_warning.set(Some(now()));
-        let (bytes, bytes_max) = (self.bytes.get(), self.bytes_max.get());
+        let bytes = self.bytes.get();
+        let bytes_max = self.bytes_max.get();
         tracing::warn!(
             bytes,
             bytes_max,

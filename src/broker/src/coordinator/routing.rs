@@ -159,9 +159,10 @@ pub(crate) async fn call_local<M: CoordinatorKind>(
 ) -> ReplyResult<M::Reply> {
     let wait = begin::<M>(broker, AddressedRequest { partition, request })?;
     let completed = wait.slot.completed().await;
-    match skips_wait(wait.runtime.partition()) {
-        true => completed.result,
-        false => when_committed(&wait.runtime, completed).await,
+    if skips_wait(wait.runtime.partition()) {
+        completed.result
+    } else {
+        when_committed(&wait.runtime, completed).await
     }
 }
 
@@ -179,7 +180,9 @@ impl<M: CoordinatorKind> Drop for RemoteWaitGuard<'_, M> {
         if !parked.forget(self.number) || self.broker.is_stopping() {
             return;
         }
-        let (broker, owner, number) = (self.broker.clone(), self.owner, self.number);
+        let broker = self.broker.clone();
+        let owner = self.owner;
+        let number = self.number;
         spawn("coordinator cancel", async move {
             let from = broker.shard;
             let cancel =
@@ -232,9 +235,10 @@ async fn handle_each<M: CoordinatorKind>(
             let wait = begin(broker, request)?;
             let completed = wait.slot.completed().await;
             bytes = completed.result.as_ref().map_or(0, M::reply_bytes);
-            match budget.try_charge(bytes) {
-                true => Ok((Rc::clone(&wait.runtime), completed)),
-                false => Err(CoordinatorError::ResponseTooLarge),
+            if budget.try_charge(bytes) {
+                Ok((Rc::clone(&wait.runtime), completed))
+            } else {
+                Err(CoordinatorError::ResponseTooLarge)
             }
         };
         handled.push(outcome.await);

@@ -122,9 +122,10 @@ impl ReadPlan {
         let bytes = needed.unwrap_or_else(|| memory.reservation(params.bytes_max));
         let uses_lagging_half =
             lags || params.replica.is_none() && memory.needs_lagging_half(bytes);
-        let reservation = match needed.is_some() || lags && params.replica.is_none() {
-            true => Some(memory.reserve(bytes, uses_lagging_half).await),
-            false => memory.try_reserve(bytes, uses_lagging_half),
+        let reservation = if needed.is_some() || lags && params.replica.is_none() {
+            Some(memory.reserve(bytes, uses_lagging_half).await)
+        } else {
+            memory.try_reserve(bytes, uses_lagging_half)
         };
         let (mode, record_bytes_max, first_batch_bytes_max) = match &reservation {
             // A batch that is larger than its half of the budget is read while no other fetch uses that half.
@@ -178,9 +179,10 @@ fn try_complete(results: &ReadResults, params: &FetchParams, may_wait: bool) -> 
         outcome.is_rejected() || ((outcome.more || outcome.is_tiered) && bytes > 0)
     };
     let waits = missing > 0 && may_wait && !results.values().any(cannot_wait);
-    match waits && now() < params.deadline.get() {
-        true => FetchDecision::Wait(missing),
-        false => FetchDecision::Respond,
+    if waits && now() < params.deadline.get() {
+        FetchDecision::Wait(missing)
+    } else {
+        FetchDecision::Respond
     }
 }
 

@@ -294,7 +294,8 @@ pub(crate) async fn fetch(
     {
         return forward(broker, session_shard, request, lags).await;
     }
-    let (partition_count, mut work) = (request.partitions.len(), YieldBudget::default());
+    let partition_count = request.partitions.len();
+    let mut work = YieldBudget::default();
     let scope = match FetchScope::open(broker, &mut request).await {
         Ok(scope) => scope,
         Err(error) => return (error.into(), None),

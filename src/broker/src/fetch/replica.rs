@@ -176,7 +176,8 @@ impl Broker {
         is_pipelined: bool,
         interrupt: impl Future<Output = ()>,
     ) -> (FetchOutcome, Option<ResponseReservation>) {
-        let (broker, image) = (&self.inner, self.image());
+        let broker = &self.inner;
+        let image = self.image();
         let opened = async {
             let memory = memory_of(broker, &image, replica)?;
             broker.note_peer_contact(replica.broker_id);
@@ -278,7 +279,8 @@ async fn open(
     request: &mut FetchRequest,
     is_pipelined: bool,
 ) -> Result<Box<SessionState>, BrokerError> {
-    let (id, got) = (request.session_id, request.session_epoch);
+    let id = request.session_id;
+    let got = request.session_epoch;
     let mut state = if got == INITIAL_EPOCH || got == FINAL_EPOCH {
         let partitions = FetchPartitions::new(broker.fetches.next_watch_set(), Parts::new());
         Box::new(SessionState {
@@ -328,9 +330,10 @@ async fn params_of(
     request: &FetchRequest,
     is_pipelined: bool,
 ) -> FetchParams {
-    let throttle_wait = match state.exceeds_throttle {
-        true => throttle::charge(broker, ThrottleSide::Leader, 0).await,
-        false => None,
+    let throttle_wait = if state.exceeds_throttle {
+        throttle::charge(broker, ThrottleSide::Leader, 0).await
+    } else {
+        None
     };
     let params = FetchParams::new(image.settings(), Routing::AnyShard, request, true);
     if let Some(wait) = throttle_wait {

@@ -144,12 +144,11 @@ impl Broker {
                 .into_iter()
                 .filter_map(|topic| Some((topic.id, handovers(topic)?))),
         );
-        match ended.is_empty() {
-            true => Ok(()),
-            false => {
-                self.change_mirrors(MirrorRequest::EndPromotions(ended))
-                    .await
-            }
+        if ended.is_empty() {
+            Ok(())
+        } else {
+            self.change_mirrors(MirrorRequest::EndPromotions(ended))
+                .await
         }
     }
 

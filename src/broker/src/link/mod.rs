@@ -151,7 +151,8 @@ impl Broker {
         configs: &[(String, String)],
     ) -> (BTreeMap<String, String>, Vec<String>) {
         let settings = self.inner.settings();
-        let (mut overrides, mut left_out) = (BTreeMap::new(), Vec::new());
+        let mut overrides = BTreeMap::new();
+        let mut left_out = Vec::new();
         for (name, value) in configs.iter().filter(|(name, _)| !is_local_config(name)) {
             let set = (name.clone(), SET, Some(value.clone()));
             match alter_topic(&overrides, &[set], &settings) {

@@ -138,7 +138,8 @@ impl MirrorPartition {
         header: &BatchHeader,
         remaining_bytes: usize,
     ) -> Result<(), BrokerError> {
-        let (got, current) = (header.partition_leader_epoch, self.source_epoch());
+        let got = header.partition_leader_epoch;
+        let current = self.source_epoch();
         if got > current {
             return Err(BrokerError::UnknownLeaderEpoch { got, current });
         }

@@ -64,12 +64,13 @@ impl Broker {
     ) -> Result<LinkReport, BrokerError> {
         image.link(link)?;
         let links = &self.inner.links;
-        let (_permit, wait_max) = match syncs {
-            true => (
+        let (_permit, wait_max) = if syncs {
+            (
                 links.sync_queries.acquire(1).await,
                 REPORT_WAIT_MAX + SYNC_WAIT_MAX,
-            ),
-            false => (links.status_queries.acquire(1).await, REPORT_WAIT_MAX),
+            )
+        } else {
+            (links.status_queries.acquire(1).await, REPORT_WAIT_MAX)
         };
         let query = &LinkQuery {
             link: link.to_owned(),
@@ -138,8 +139,9 @@ impl Broker {
 
     /// Returns this shard's report, and continues the takeover of partitions that are being promoted.
     pub async fn shard_link_report(&self, link: &str) -> LinkReport {
-        let (image, mut report, mut work) =
-            (self.image(), LinkReport::default(), YieldBudget::default());
+        let image = self.image();
+        let mut report = LinkReport::default();
+        let mut work = YieldBudget::default();
         for topic in image
             .topics_of_link(link)
             .filter(|topic| topic.is_read_only())
@@ -162,10 +164,14 @@ impl Broker {
     }
 
     fn report_partition(&self, partition: &Partition, report: &mut LinkReport) {
-        let (tp, is_mirror) = (partition.tp(), partition.topic().mirror().is_some());
-        let taken = partition.check_online().and_then(|()| match is_mirror {
-            true => partition.take_over_if_promoted(),
-            false => Ok(None),
+        let tp = partition.tp();
+        let is_mirror = partition.topic().mirror().is_some();
+        let taken = partition.check_online().and_then(|()| {
+            if is_mirror {
+                partition.take_over_if_promoted()
+            } else {
+                Ok(None)
+            }
         });
         let is_settled = partition.is_settled();
         let mut add_problem =
@@ -216,9 +222,10 @@ async fn sync(broker: &BrokerShard, query: &LinkQuery) -> Result<(), &'static st
     timeout(SYNC_WAIT_MAX, service.sync(&query.link))
         .await
         .map_err(|_| "the sync timed out")?;
-    match query.sync == Some(coordinator_epochs(&broker.image())) {
-        true => Ok(()),
-        false => Err("a group coordinator moved during the sync"),
+    if query.sync == Some(coordinator_epochs(&broker.image())) {
+        Ok(())
+    } else {
+        Err("a group coordinator moved during the sync")
     }
 }
 

@@ -96,7 +96,8 @@ impl LinkReport {
         image: &MetadataImage,
         link: &str,
     ) -> Result<LinkStatus, MetadataError> {
-        let (config, partitions) = (image.link(link)?, self.by_partition());
+        let config = image.link(link)?;
+        let partitions = self.by_partition();
         let mut topics = Vec::new();
         for topic in image.topics_of_link(link) {
             let mut status = stored_status(topic, config);

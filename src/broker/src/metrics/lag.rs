@@ -58,7 +58,8 @@ pub struct PartitionLag {
 impl Broker {
     /// Returns up to `offsets_max` committed offsets from the active group coordinators of all shards.
     pub async fn committed_offsets(&self, mut offsets_max: usize) -> CommittedOffsets {
-        let (broker, mut all) = (&self.inner, CommittedOffsets::default());
+        let broker = &self.inner;
+        let mut all = CommittedOffsets::default();
         for shard in (0..broker.shards).map(ShardId) {
             let scan = async move |broker: &Rc<BrokerShard>| scan(broker, offsets_max).await;
             if let Ok((found, left)) = broker.invoke_on(shard, CallKind::Internal, scan).await {
@@ -81,7 +82,8 @@ impl Broker {
         let route = |query: LagQuery| Ok((broker.owner(query.tp), query));
         let lags = scatter_gather(queries.into_iter().map(route), async |owner, queries| {
             let look_up = async move |broker: &Rc<BrokerShard>| {
-                let (deadline, mut work) = (now() + read_time_max, ScrapePacer::default());
+                let deadline = now() + read_time_max;
+                let mut work = ScrapePacer::default();
                 let mut lags = Vec::new();
                 for query in &queries {
                     lags.push(partition_lag(broker, *query, deadline, &mut work).await);
@@ -104,7 +106,8 @@ impl Broker {
 
 /// Returns this shard's committed offsets, and what is left of `offsets_max`.
 async fn scan(broker: &BrokerShard, mut offsets_max: usize) -> (CommittedOffsets, usize) {
-    let (mut found, mut work) = (CommittedOffsets::default(), ScrapePacer::default());
+    let mut found = CommittedOffsets::default();
+    let mut work = ScrapePacer::default();
     for runtime in broker.groups.all() {
         let mut last = None;
         loop {
@@ -140,12 +143,14 @@ async fn add_remote_times(
         let partition = broker.partitions.borrow().find(query.tp).ok()?;
         let from = Some(query.offset.max(partition.log_start()))
             .filter(|from| partition.is_remote(*from))?;
-        let (reader, end) = (broker.remote_reader().ok()?, partition.high_watermark().0);
+        let reader = broker.remote_reader().ok()?;
+        let end = partition.high_watermark().0;
         let oldest = partition
             .first_remote_batch_time(reader, from, end)
             .await
             .ok()?;
-        (lag.is_caught_up, lag.oldest) = (oldest.is_none(), oldest);
+        lag.is_caught_up = oldest.is_none();
+        lag.oldest = oldest;
         Some(())
     };
     let reads = stream::iter(queries.iter().zip(lags)).map(add);
@@ -177,7 +182,8 @@ async fn partition_lag(
     {
         let read = partition.first_batch_time(unread.start, unread.end);
         if let Ok(Ok(oldest)) = timeout(deadline - started, read).await {
-            (lag.is_caught_up, lag.oldest) = (oldest.is_none(), oldest);
+            lag.is_caught_up = oldest.is_none();
+            lag.oldest = oldest;
         }
         work.spend(READ_WORK).await;
     }

@@ -140,10 +140,8 @@ mod tests {
     #[test]
     fn rate_is_steady_across_windows_and_expires() {
         let at = |seconds: u64| Instant::from_nanos(seconds * 1_000_000_000);
-        let (mut recent, tp) = (
-            RecentTraffic::default(),
-            TopicPartition::new(Uuid::nil(), 0),
-        );
+        let mut recent = RecentTraffic::default();
+        let tp = TopicPartition::new(Uuid::nil(), 0);
         let traffic = Traffic {
             bytes_in: 1000,
             ..Traffic::default()

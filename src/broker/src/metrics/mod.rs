@@ -71,7 +71,8 @@ impl BrokerShard {
     /// Measures the traffic and the logs.
     async fn topic_metrics(&self) -> TopicMetrics {
         let image = self.image();
-        let (mut metrics, mut work) = (TopicMetrics::default(), ScrapePacer::default());
+        let mut metrics = TopicMetrics::default();
+        let mut work = ScrapePacer::default();
         for topic in image.topics() {
             let traffic = self.traffic.of(topic.id);
             metrics.traffic.extend(traffic.map(|it| (topic.id, it)));

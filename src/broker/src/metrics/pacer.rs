@@ -46,7 +46,8 @@ mod tests {
     #[test]
     fn pauses_until_the_limit() {
         Simulation::new(1).run(async {
-            let (mut pacer, started) = (ScrapePacer::default(), now());
+            let mut pacer = ScrapePacer::default();
+            let started = now();
             for _ in 0..5000 {
                 pacer.spend(UNITS_PER_SLICE).await;
             }

@@ -63,7 +63,8 @@ async fn list_local(
     isolation: Option<Isolation>,
     queries: Vec<(TopicPartition, OffsetQuery)>,
 ) -> (Vec<ListResult>, Vec<DeferredQuery>) {
-    let (mut results, mut deferred) = (Vec::with_capacity(queries.len()), Vec::new());
+    let mut results = Vec::with_capacity(queries.len());
+    let mut deferred = Vec::new();
     let mut work = YieldBudget::default();
     for (index, (tp, query)) in queries.into_iter().enumerate() {
         match query.timestamp {
@@ -100,7 +101,8 @@ async fn list_remote(
     let look_up = async |tp, query: OffsetQuery| -> ListResult {
         yield_now().await;
         let partition = broker.partitions.borrow().find(tp)?;
-        let (reader, spec) = (broker.remote_reader()?, offset_spec(query.timestamp)?);
+        let reader = broker.remote_reader()?;
+        let spec = offset_spec(query.timestamp)?;
         let local = async || look_up_locally(&partition, spec, isolation, query).await;
         let isolation = isolation.unwrap_or(Isolation::ReadUncommitted);
         Ok(partition

@@ -107,7 +107,8 @@ impl Broker {
         query: LogDirQuery,
     ) -> LocalBoxFuture<'_, Result<LogDir, BrokerError>> {
         Box::pin(async move {
-            let (broker, routing) = (&self.inner, self.routing);
+            let broker = &self.inner;
+            let routing = self.routing;
             let image = broker.image();
             let mut wanted = wanted_partitions(&image, query);
             wanted.retain(|(_, tp)| routing.covers(broker.shard, broker.owner(*tp)));
@@ -183,9 +184,10 @@ impl Broker {
         let broker = &self.inner;
         let topic_id = topic_with_partition(&broker.image(), topic, partition)?.id;
         let tp = TopicPartition::new(topic_id, partition);
-        match self.routing.covers(broker.shard, broker.owner(tp)) {
-            true => Ok((broker.owner(tp), (tp, query))),
-            false => Err(BrokerError::NotLeaderOrFollower),
+        if self.routing.covers(broker.shard, broker.owner(tp)) {
+            Ok((broker.owner(tp), (tp, query)))
+        } else {
+            Err(BrokerError::NotLeaderOrFollower)
         }
     }
 }

@@ -58,7 +58,8 @@ impl AppendQueue {
         partitions: impl IntoIterator<Item = TopicPartition>,
         bytes: usize,
     ) -> QueuedAppend<'_> {
-        let (partitions, mut flows) = (Parts::from_iter(partitions), self.flows.borrow_mut());
+        let partitions = Parts::from_iter(partitions);
+        let mut flows = self.flows.borrow_mut();
         let earlier = partitions
             .iter()
             .filter_map(|tp| Some(flows.get(tp)?.finish));
@@ -71,7 +72,8 @@ impl AppendQueue {
             };
         }
         self.arrivals.update(|count| count + 1);
-        let (tag, became_first) = ((finish, self.arrivals.get()), Rc::new(Notify::new()));
+        let tag = (finish, self.arrivals.get());
+        let became_first = Rc::new(Notify::new());
         self.waiters
             .borrow_mut()
             .insert(tag, Rc::clone(&became_first));
@@ -105,10 +107,8 @@ impl QueuedAppend<'_> {
 
 impl Drop for QueuedAppend<'_> {
     fn drop(&mut self) {
-        let (mut waiters, mut flows) = (
-            self.queue.waiters.borrow_mut(),
-            self.queue.flows.borrow_mut(),
-        );
+        let mut waiters = self.queue.waiters.borrow_mut();
+        let mut flows = self.queue.flows.borrow_mut();
         for tp in &self.partitions {
             let flow = flows.get_mut(tp).expect("a queued append has its flows");
             flow.count -= 1;

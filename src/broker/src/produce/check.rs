@@ -130,9 +130,10 @@ fn rules(config: &TopicConfig, zstd_allowed: bool) -> ValidationRules {
             ValidationMode::HeaderOnly
         },
         batch_bytes_max: usize::try_from(config.max_message_bytes).expect("config minimum is 0"),
-        timestamp_type: match config.log_append_time {
-            true => TimestampType::LogAppendTime,
-            false => TimestampType::CreateTime,
+        timestamp_type: if config.log_append_time {
+            TimestampType::LogAppendTime
+        } else {
+            TimestampType::CreateTime
         },
         timestamp_before_max_ms: config.timestamp_before_max_ms,
         timestamp_after_max_ms: config.timestamp_after_max_ms,
@@ -168,7 +169,8 @@ fn rejection(
 ) -> CheckFailure {
     let name = || format!("{}-{partition}", topic.name);
     let error_message = error.to_string();
-    let (mut message, mut record_errors) = (None, Vec::new());
+    let mut message = None;
+    let mut record_errors = Vec::new();
     let problem = match error.kind() {
         ErrorKind::CorruptMessage => BrokerError::CorruptMessage(error_message),
         ErrorKind::UnsupportedCompressionType => {

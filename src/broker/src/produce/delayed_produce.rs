@@ -67,7 +67,8 @@ impl DelayedProduce {
             } else if let Some(ack) = wait.slowest_follower()
                 && ack.at.as_nanos() > times.replicated_ns.max(times.appended_ns)
             {
-                (times.replicated_ns, times.slowest_follower) = (ack.at.as_nanos(), ack.broker_id);
+                times.replicated_ns = ack.at.as_nanos();
+                times.slowest_follower = ack.broker_id;
             }
             if !self.has_times
                 && let Some(wal_batch) = wait.wal_batch_times()

@@ -99,7 +99,8 @@ fn scan(
     };
     let header = BatchHeader::parse(batch).map_err(unreadable)?;
     let mut records = RecordStream::new(batch, &header, &limits, workspace).map_err(unreadable)?;
-    let (mut ids, mut index) = (UsedIds::new(), 0);
+    let mut ids = UsedIds::new();
+    let mut index = 0;
     while let Some(record) = records.next().map_err(unreadable)? {
         for &field in fields {
             add_ids(&mut ids, &record, index, field).map_err(|problem| {
@@ -250,7 +251,8 @@ mod tests {
                 headers: header.as_slice(),
             });
         }
-        let (batch, workspace) = (builder.build(), &mut Workspace::new());
+        let batch = builder.build();
+        let workspace = &mut Workspace::new();
         match scan(&batch, "t", &[Field::Value], Limits::default(), workspace) {
             Ok(ids) => Ok(ids.iter().map(|(key, index)| (key.1, *index)).collect()),
             Err(failure) => Err(failure.rejection.message.unwrap()),

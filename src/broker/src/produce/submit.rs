@@ -175,9 +175,10 @@ impl Produce {
         let admission = quota.and_then(|it| it.try_admit(self.bytes)).map(Rc::new);
         self.all.rejects_diskless = self.has_diskless && admission.is_none();
         if self.all.open().any(|part| part.owner == broker.shard) {
-            match self.all.has_room(&broker) && admission.is_none() {
-                true => self.append_here(wall_clock_ms()),
-                false => self.queue_here(&broker, admission.as_ref()),
+            if self.all.has_room(&broker) && admission.is_none() {
+                self.append_here(wall_clock_ms())
+            } else {
+                self.queue_here(&broker, admission.as_ref())
             }
         }
         let mut by_owner = ByShard::new();
@@ -275,7 +276,8 @@ impl Produce {
                 continue;
             }
             if let Some(topic) = self.topic_with_schema_validation(&batch) {
-                let (partition, bytes) = (batch.partition, batch.records.len());
+                let partition = batch.partition;
+                let bytes = batch.records.len();
                 let checked = match self.scan_schema_ids(batch, &topic, started).await {
                     Ok(batch) => {
                         check_registered(&self.broker, schema_wait, &topic, partition, batch).await
@@ -305,7 +307,8 @@ impl Produce {
         }
         yield_now().await;
         self.budget.next_slice(now() - started);
-        let (broker, image) = (Rc::clone(&self.broker), self.broker.image());
+        let broker = Rc::clone(&self.broker);
+        let image = self.broker.image();
         let topic = self
             .writable_topic(&image, batch)
             .ok()
@@ -321,7 +324,8 @@ impl Produce {
         else {
             return false;
         };
-        let (records, zstd_allowed) = (batch.records.clone(), self.params.zstd_allowed);
+        let records = batch.records.clone();
+        let zstd_allowed = self.params.zstd_allowed;
         let checked = check_in_steps(
             records,
             topic,
@@ -362,9 +366,11 @@ impl Produce {
         topic: &Arc<Topic>,
         started: Instant,
     ) -> Result<ScannedBatch, CheckFailure> {
-        let (zstd_allowed, now_ms) = (self.params.zstd_allowed, self.now_ms);
+        let zstd_allowed = self.params.zstd_allowed;
+        let now_ms = self.now_ms;
         let scan = move |batch: &UncheckedBatch, topic: &Topic, limits, space: &mut Workspace| {
-            let (records, index) = (&batch.records, batch.partition);
+            let records = &batch.records;
+            let index = batch.partition;
             check_and_scan(records, topic, index, zstd_allowed, now_ms, limits, space)
         };
         let attempts = [Attempt::Usual, Attempt::Usual, Attempt::WholeSlice];
@@ -448,10 +454,12 @@ impl Produce {
             Err(rejection) => return self.all.parts.push(ProducePartition::Done(Err(rejection))),
         };
         let tp = TopicPartition::new(topic.id, batch.partition);
-        let (bytes, zstd_allowed, now_ms) =
-            (batch.records.len(), self.params.zstd_allowed, self.now_ms);
+        let bytes = batch.records.len();
+        let zstd_allowed = self.params.zstd_allowed;
+        let now_ms = self.now_ms;
         let checked = offload(move || {
-            let (limits, workspace) = (Limits::default(), &mut Workspace::new());
+            let limits = Limits::default();
+            let workspace = &mut Workspace::new();
             check(
                 batch.records,
                 &topic,
@@ -474,7 +482,8 @@ impl Produce {
         batch: &UncheckedBatch,
     ) -> Result<&'a Topic, Box<ProduceRejection>> {
         let broker = &self.broker;
-        let (acks, zstd_allowed) = (self.params.acks, self.params.zstd_allowed);
+        let acks = self.params.acks;
+        let zstd_allowed = self.params.zstd_allowed;
         let topic = topic_with_partition(image, batch.topic, batch.partition)?;
         if acks_of(acks).is_none() {
             let workspace = &mut broker.workspace.borrow_mut();

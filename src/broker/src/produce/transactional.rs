@@ -34,7 +34,8 @@ pub(super) async fn add_or_verify_first(
         return all.reject(|_| Some(error.clone()));
     };
     let image = broker.image();
-    let (mut partitions, mut tps) = (Partitions::new(), Parts::new());
+    let mut partitions = Partitions::new();
+    let mut tps = Parts::new();
     for part in all.open().filter(|part| producer_of(part).is_some()) {
         if let Some(topic) = image.topic_by_id(part.tp.topic) {
             let indexes = partitions.entry(topic.name.clone()).or_default();

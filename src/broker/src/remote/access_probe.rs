@@ -58,7 +58,8 @@ async fn run(broker: Rc<BrokerShard>) {
     let Some(probe) = broker.remote.as_ref().map(|it| &it.access_probe) else {
         return;
     };
-    let (mut last, mut since) = (None, now());
+    let mut last = None;
+    let mut since = now();
     while (probe.is_wanted.get() || last == Some(BucketAccess::Failing))
         && may_probe(&broker)
         && let Some(bucket) = broker.bucket().map(|it| it.in_lane(Lane::Journal))

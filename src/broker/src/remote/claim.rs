@@ -99,12 +99,14 @@ pub(super) async fn acquire(
         previous.poll_interval.max(claimant.interval()) * UNCHANGED_POLLS
     });
     claimant.store(Uuid::nil()).await?;
-    let (mut held_for, mut replacements) = (Duration::ZERO, 0u32);
+    let mut held_for = Duration::ZERO;
+    let mut replacements = 0u32;
     while held_for < wait && claimant.may_write() {
         match claimant.poll().await? {
             ClaimState::Held => held_for += claimant.interval(),
             ClaimState::Replaced => {
-                (held_for, replacements) = (Duration::ZERO, replacements.saturating_add(1));
+                held_for = Duration::ZERO;
+                replacements = replacements.saturating_add(1);
                 if replacements == UNCHANGED_POLLS {
                     tracing::warn!(
                         "another process with this node ID uses the bucket; uploads and deletions wait until it is stopped"

@@ -62,7 +62,8 @@ impl BrokerShard {
         let Some(remote) = &self.remote else {
             return false;
         };
-        let (image, cached) = (self.image(), &remote.diskless.has_topics);
+        let image = self.image();
+        let cached = &remote.diskless.has_topics;
         let found = match cached.get() {
             Some((version, found)) if version == image.version_without_marks() => found,
             _ => image.topics().any(|topic| topic.config.is_diskless),
@@ -165,14 +166,16 @@ impl Takeovers {
     }
 
     async fn take_over_group(self: Rc<Self>, partitions: Vec<Rc<Partition>>, permit: Permit) {
-        let (journal, broker) = (&self.journal, &*self.broker);
+        let journal = &self.journal;
+        let broker = &*self.broker;
         let failed = Box::pin(take_over(journal, &broker.storage, broker, &partitions)).await;
         drop(permit);
         if let Some(remote) = &self.broker.remote {
             remote.tiering_scan_due.notify_one();
         }
         let mut others: BTreeSet<_> = partitions.iter().map(|it| it.tp()).collect();
-        let (mut transient, mut lasting) = (Vec::new(), Vec::new());
+        let mut transient = Vec::new();
+        let mut lasting = Vec::new();
         for (partition, error) in &failed {
             others.remove(&partition.tp());
             match error {

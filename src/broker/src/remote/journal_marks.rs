@@ -36,7 +36,8 @@ impl MarkStore for BrokerShard {
                 return Some(vec![true; updates.len()]);
             }
             // Marks must not wait behind admin requests. Only `run` and a few groups of takeovers call this.
-            let (limit, request) = (Semaphore::new(1), SetJournalMarksRequest { updates });
+            let limit = Semaphore::new(1);
+            let request = SetJournalMarksRequest { updates };
             self.send_to_controller_within(&limit, request).await.ok()
         })
     }
@@ -45,7 +46,8 @@ impl MarkStore for BrokerShard {
 /// Records the marks of the partitions that join `queue`. Never returns.
 pub(super) async fn run(broker: &BrokerShard, queue: &MarkQueue) {
     loop {
-        let (due, mut failed) = (queue.partitions.take(usize::MAX).await, Vec::new());
+        let due = queue.partitions.take(usize::MAX).await;
+        let mut failed = Vec::new();
         for tps in due.chunks(REQUEST_PARTITIONS_MAX) {
             failed.extend(record(broker, queue, tps).await);
         }
@@ -78,11 +80,13 @@ async fn record(
         return tps.to_vec();
     };
     queue.is_stalled.set(false);
-    let (mut rejected, mut work) = (Vec::new(), YieldBudget::default());
+    let mut rejected = Vec::new();
+    let mut work = YieldBudget::default();
     for ((update, partition), is_accepted) in pending.iter().zip(accepted) {
-        match is_accepted {
-            true => partition.confirm_mark(update),
-            false => rejected.push(partition.tp()),
+        if is_accepted {
+            partition.confirm_mark(update)
+        } else {
+            rejected.push(partition.tp())
         }
         work.spend(1).await;
     }

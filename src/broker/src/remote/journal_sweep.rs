@@ -18,7 +18,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
 /// Sweeps a shard's journal whenever it may have objects. Never returns.
 pub(super) async fn sweep_own(broker: &BrokerShard, journal: &Journal) {
-    let (bucket, mut swept_objects) = (journal.bucket(), 0);
+    let bucket = journal.bucket();
+    let mut swept_objects = 0;
     loop {
         sleep(Duration::from_millis(
             bucket.config().diskless_roll_ms().max(1),
@@ -57,7 +58,9 @@ impl JournalSweeps {
             return;
         }
         self.is_running.set(true);
-        let (this, broker, bucket) = (Rc::clone(self), Rc::clone(broker), bucket.clone());
+        let this = Rc::clone(self);
+        let broker = Rc::clone(broker);
+        let bucket = bucket.clone();
         let task = async move {
             let journals = bucket.journals().await;
             let mut has_work = has_diskless || journals.is_err();

@@ -112,7 +112,8 @@ impl JournalView {
 
     /// Loads the newest manifest, and attaches its segments if they have changed. Returns its number, or 0.
     async fn load_manifest(&mut self, bucket: &Bucket) -> Result<u64, TieringError> {
-        let (partition, attached) = (&self.partition, self.partition.remote_summary());
+        let partition = &self.partition;
+        let attached = self.partition.remote_summary();
         let Some(number) = bucket.latest_manifest_number(partition.tp()).await? else {
             if attached.is_none() {
                 partition.set_readable(true);

@@ -84,7 +84,8 @@ impl RemoteLogManager {
     /// Periodically starts tasks for new tiered partitions, and rolls segments. Never waits for the bucket, so that the
     /// upload lag also grows while requests hang.
     async fn run(self: Rc<Self>) {
-        let (broker, mut work) = (&self.broker, YieldBudget::default());
+        let broker = &self.broker;
+        let mut work = YieldBudget::default();
         let journal_sweeps = Rc::<JournalSweeps>::default();
         while self.wait_for_scan().await {
             let (Some(bucket), image) = (broker.bucket(), broker.image()) else {
@@ -113,7 +114,8 @@ impl RemoteLogManager {
 
     /// Runs a partition's steps until it is closed.
     async fn run_partition(self: Rc<Self>, mut task: TieringTask) {
-        let (partition, mut backoff_intervals) = (Rc::clone(&task.partition), 0);
+        let partition = Rc::clone(&task.partition);
+        let mut backoff_intervals = 0;
         let tp = partition.tp();
         while !self.broker.is_stopping()
             && self
@@ -137,9 +139,10 @@ impl RemoteLogManager {
                 Err(error) => self.broker.report_bucket_conflict(&partition, error).await,
                 Ok(_) => partition.set_remote_conflicted(self.broker.is_remote_halted()),
             }
-            backoff_intervals = match has_failed {
-                true => (backoff_intervals * 2).clamp(1, BACKOFF_INTERVALS_MAX),
-                false => 0,
+            backoff_intervals = if has_failed {
+                (backoff_intervals * 2).clamp(1, BACKOFF_INTERVALS_MAX)
+            } else {
+                0
             };
             if !matches!(result, Ok(true)) {
                 partition
@@ -153,7 +156,8 @@ impl RemoteLogManager {
     /// Fails if the deletion of a partition's topic explains the loss of its manifest, or may do so. This node's metadata
     /// can be old, but the bucket has a backup with the deletion before any object is removed.
     async fn check_not_deleted(&self, task: &TieringTask) -> Result<(), TieringError> {
-        let (tp, _permit) = (task.partition.tp(), self.maintenance.acquire(1).await);
+        let tp = task.partition.tp();
+        let _permit = self.maintenance.acquire(1).await;
         match MetadataBackup::load_latest(&task.bucket).await {
             _ if self.partition(tp).is_none() => Err(PartitionError::NotFound.into()),
             Ok(Some(backup)) if backup.contents.deletes(tp.topic) => {
@@ -180,7 +184,8 @@ impl RemoteLogManager {
 
     /// Does what is due for a partition, with at most one upload. Returns whether there was an upload.
     async fn step(&self, task: &mut TieringTask) -> Result<bool, TieringError> {
-        let (broker, partition) = (&self.broker, &task.partition);
+        let broker = &self.broker;
+        let partition = &task.partition;
         let permit = self.maintenance.acquire(1).await;
         task.leader.take_if(|leader| !leader.is_current());
         if broker.is_remote_halted()
@@ -226,12 +231,14 @@ impl RemoteLogManager {
 
     /// Lets elected replicas lead, once they have compared their logs with the bucket.
     async fn check_elected_leaders(self: Rc<Self>, are_required: bool) {
-        let queue = match are_required {
-            true => &self.required_checks,
-            false => &self.broker.replica_manager.context.unchecked_leaders,
+        let queue = if are_required {
+            &self.required_checks
+        } else {
+            &self.broker.replica_manager.context.unchecked_leaders
         };
         // After one failure, a round skips the optional checks, so that an outage delays all leaders only once.
-        let (is_unavailable, must_retry) = (Cell::new(false), Cell::new(false));
+        let is_unavailable = Cell::new(false);
+        let must_retry = Cell::new(false);
         let check = async |tp| {
             let (Some(partition), Some(bucket)) = (self.partition(tp), self.broker.bucket()) else {
                 return;
@@ -257,10 +264,8 @@ impl RemoteLogManager {
             queue.push(tp);
         };
         loop {
-            let (elected, stopping) = (
-                pin!(queue.take(usize::MAX)),
-                pin!(self.broker.stopping.notified()),
-            );
+            let elected = pin!(queue.take(usize::MAX));
+            let stopping = pin!(self.broker.stopping.notified());
             let Either::Left((tps, _)) = select(elected, stopping).await else {
                 return;
             };

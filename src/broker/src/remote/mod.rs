@@ -111,9 +111,10 @@ impl BrokerShard {
         if remote.config.is_read_only {
             return remote.bucket.get().cloned();
         }
-        let cluster_id = match self.is_cluster_node {
-            true => self.image.borrow().cluster()?.id(),
-            false => self.cluster_id,
+        let cluster_id = if self.is_cluster_node {
+            self.image.borrow().cluster()?.id()
+        } else {
+            self.cluster_id
         };
         Some(
             remote
@@ -180,9 +181,10 @@ impl BrokerShard {
 
     /// Returns the generation of this broker's metadata backups. A cluster raises it when it takes the bucket over.
     fn bucket_generation(&self) -> u64 {
-        match self.is_cluster_node {
-            true => (self.image().next_producer_id() / PRODUCER_IDS_PER_GENERATION).unsigned_abs(),
-            false => self.generation.0,
+        if self.is_cluster_node {
+            (self.image().next_producer_id() / PRODUCER_IDS_PER_GENERATION).unsigned_abs()
+        } else {
+            self.generation.0
         }
     }
 

@@ -82,7 +82,8 @@ impl Broker {
                 return Ok(());
             };
             let cluster_id = choose_cluster(config, config.source_cluster_id).await?;
-            let (image, id_text) = (broker.image(), cluster_id.to_string());
+            let image = broker.image();
+            let id_text = cluster_id.to_string();
             let is_view = |topic: &Topic| {
                 topic.is_bucket_view()
                     && topic
@@ -195,8 +196,9 @@ impl BucketFollower {
             return Ok(());
         }
         let backup = MetadataBackup::load(&self.bucket, number).await?;
-        let (settings, url, cluster_id) =
-            (broker.settings(), url.clone(), self.bucket.cluster_id());
+        let settings = broker.settings();
+        let url = url.clone();
+        let cluster_id = self.bucket.cluster_id();
         let decode = move || -> Result<_, BackupError> {
             let state = backup.state(settings)?;
             let has_records = |topic: &Topic| {

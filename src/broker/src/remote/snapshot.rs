@@ -29,7 +29,8 @@ impl PendingSnapshots {
 
     /// Adds a partition that needs a snapshot, with its entry in `previous` if it has one.
     fn add(&mut self, partition: &Partition, previous: Option<(i64, Instant)>) {
-        let (topic, end) = (partition.topic(), partition.high_watermark().0);
+        let topic = partition.topic();
+        let end = partition.high_watermark().0;
         let is_copied =
             topic.config.compact && &*topic.name != TRANSACTIONS_TOPIC && topic.mirror().is_none();
         if is_copied && partition.is_leader() && end > 0 {
@@ -55,7 +56,8 @@ async fn mark_pending(broker: &BrokerShard) {
     let Some(remote) = &broker.remote else {
         return;
     };
-    let (mut pending, mut work) = (PendingSnapshots::default(), YieldBudget::default());
+    let mut pending = PendingSnapshots::default();
+    let mut work = YieldBudget::default();
     let partitions = broker.partitions.borrow().all();
     for partition in partitions {
         work.spend(1).await;
@@ -73,7 +75,8 @@ async fn mark_pending(broker: &BrokerShard) {
 /// Starts this shard's task. Its first round follows the first metadata backup.
 pub(super) fn start(broker: &Rc<BrokerShard>, config: &RemoteConfig) {
     let broker = Rc::clone(broker);
-    let (startup_ms, interval_ms) = (config.task_interval_ms, config.backup_interval_ms);
+    let startup_ms = config.task_interval_ms;
+    let interval_ms = config.backup_interval_ms;
     spawn("remote snapshots", async move {
         let mut snapshots = Snapshots::new();
         while !broker.is_stopping() {
@@ -95,7 +98,9 @@ async fn update_all(
     bucket: &Bucket,
     mut previous: Snapshots,
 ) -> Snapshots {
-    let (mut current, mut work, mut has_logged) = (Snapshots::new(), YieldBudget::default(), false);
+    let mut current = Snapshots::new();
+    let mut work = YieldBudget::default();
+    let mut has_logged = false;
     let partitions = broker.partitions.borrow().all();
     for partition in partitions {
         work.spend(1).await;

@@ -37,7 +37,8 @@ impl Broker {
         let Some(remote) = &self.inner.remote else {
             return;
         };
-        let (broker, interval) = (Rc::clone(&self.inner), task_interval(&remote.config));
+        let broker = Rc::clone(&self.inner);
+        let interval = task_interval(&remote.config);
         let round_ended = Rc::new(Notify::new());
         let notifier = Rc::clone(&round_ended);
         let task = async move {

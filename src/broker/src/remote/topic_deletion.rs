@@ -81,7 +81,9 @@ impl DeletionTask {
         let quiet_period = Duration::from_millis(bucket.config().sweep_interval_ms)
             .clamp(QUIET_PERIOD_MIN, QUIET_PERIOD_MAX);
         let is_cluster_settled = !has_fenced_broker && self.fenced_at.elapsed() >= quiet_period;
-        let (mut topic_ids, mut failures, mut work) = (Vec::new(), 0, YieldBudget::default());
+        let mut topic_ids = Vec::new();
+        let mut failures = 0;
+        let mut work = YieldBudget::default();
         let last_failed = self.last_failed;
         let later = image.remote_deletions().filter(|id| *id > last_failed);
         let earlier = image.remote_deletions().take_while(|id| *id <= last_failed);

@@ -17,7 +17,8 @@ use crate::broker::BrokerShard;
 
 pub(super) async fn run(broker: Rc<BrokerShard>) {
     let queue = &broker.replica_manager.context.isr_proposals;
-    let (limit, mut backoff) = (Semaphore::new(1), Backoff::default());
+    let limit = Semaphore::new(1);
+    let mut backoff = Backoff::default();
     loop {
         let proposal = |tp| {
             let partition = broker.replica(tp)?;

@@ -87,7 +87,8 @@ impl BrokerShard {
     /// the shard must yield. A replica whose turn has not come acts as on a node that has yet to receive the update.
     /// Never waits for the disk.
     async fn apply_metadata(self: &Rc<Self>, update: &MetadataUpdate) {
-        let (image, mut configs) = (&update.image, LogConfigs::default());
+        let image = &update.image;
+        let mut configs = LogConfigs::default();
         let mut work = YieldBudget::default();
         let affected = self.affected_partitions(update).await;
         for tp in &affected {
@@ -190,7 +191,8 @@ impl BrokerShard {
 
     /// Returns whether the replica is corrupt or an unusable partial copy, and may now be dropped and fetched again.
     pub(super) fn is_replaceable(&self, tp: TopicPartition) -> bool {
-        let (image, lost) = (self.image.borrow(), self.replica_manager.lost.borrow());
+        let image = self.image.borrow();
+        let lost = self.replica_manager.lost.borrow();
         let Some((topic, state)) = self.assignment(&image, tp) else {
             return false;
         };
@@ -216,9 +218,11 @@ impl BrokerShard {
 
     /// Makes the given replicas match the current image. The caller then updates the coordinators.
     pub(super) fn reconcile_all(self: &Rc<Self>, tps: impl IntoIterator<Item = TopicPartition>) {
-        let (image, manager) = (self.image(), &self.replica_manager);
-        let (mut configs, mut dropped, mut closed) =
-            (LogConfigs::default(), Vec::new(), Vec::new());
+        let image = self.image();
+        let manager = &self.replica_manager;
+        let mut configs = LogConfigs::default();
+        let mut dropped = Vec::new();
+        let mut closed = Vec::new();
         let is_recovered = image
             .cluster()
             .is_some_and(|cluster| cluster.quorum_id() != cluster.id());
@@ -296,9 +300,10 @@ impl BrokerShard {
         tp: TopicPartition,
         configs: &mut LogConfigs,
     ) -> Result<Rc<Partition>, PartitionError> {
-        let role = match self.is_cluster_node {
-            true => Role::Replica(Rc::clone(&self.replica_manager.context)),
-            false => Role::unreplicated(topic),
+        let role = if self.is_cluster_node {
+            Role::Replica(Rc::clone(&self.replica_manager.context))
+        } else {
+            Role::unreplicated(topic)
         };
         let leader_epoch = match role {
             Role::SoleLeader if topic.followed().is_none() => {

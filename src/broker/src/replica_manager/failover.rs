@@ -85,10 +85,8 @@ impl Broker {
     }
 
     fn failover_deadline(&self) -> Option<Instant> {
-        let (image, peers) = (
-            self.image(),
-            self.inner.replica_manager.context.peer_status(),
-        );
+        let image = self.image();
+        let peers = self.inner.replica_manager.context.peer_status();
         let cluster = image.cluster().filter(|_| !peers.is_quorum_lost)?;
         let is_active = |id| {
             cluster

@@ -84,9 +84,10 @@ impl Broker {
                 broker
                     .is_bucket_failing()
                     .then_some(BrokerProblem::BucketFailing),
-                broker.is_remote_halted().then_some(match is_detached {
-                    true => BrokerProblem::BucketDetached,
-                    false => BrokerProblem::BucketConflict,
+                broker.is_remote_halted().then_some(if is_detached {
+                    BrokerProblem::BucketDetached
+                } else {
+                    BrokerProblem::BucketConflict
                 }),
             ]
         };
@@ -132,7 +133,8 @@ impl Broker {
             let mut behind = broker.partitions.borrow().all();
             loop {
                 behind.retain(|partition| {
-                    let (end, followers) = (partition.log_end(), partition.followers());
+                    let end = partition.log_end();
+                    let followers = partition.followers();
                     followers
                         .iter()
                         .any(|of| of.is_in_sync && of.end_offset < end)

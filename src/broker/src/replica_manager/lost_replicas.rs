@@ -53,7 +53,8 @@ impl LostReplica {
 pub(super) async fn run(broker: Rc<BrokerShard>) {
     let manager = &broker.replica_manager;
     let queue = &manager.context.offline;
-    let (limit, mut backoff) = (Semaphore::new(1), Backoff::default());
+    let limit = Semaphore::new(1);
+    let mut backoff = Backoff::default();
     loop {
         let mut tps = queue.take(REQUEST_PARTITIONS_MAX).await;
         tps.retain(|tp| needs_report(&broker, *tp));

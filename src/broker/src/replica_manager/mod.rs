@@ -110,7 +110,8 @@ impl BrokerShard {
 
     /// Makes every leader take a change of the [`ReplicaContext`] into account.
     async fn refresh_leaders(&self) {
-        let (all, mut work) = (self.partitions.borrow().all(), YieldBudget::default());
+        let all = self.partitions.borrow().all();
+        let mut work = YieldBudget::default();
         for partition in all {
             partition.refresh();
             work.spend(1).await;

@@ -37,8 +37,10 @@ impl MetadataUpdate {
                 affects_all_leaders: true,
             };
         };
-        let (mut partitions, mut deleted_topics) = (Vec::new(), Vec::new());
-        let (mut reconfigured, mut have_brokers_changed) = (BTreeSet::new(), false);
+        let mut partitions = Vec::new();
+        let mut deleted_topics = Vec::new();
+        let mut reconfigured = BTreeSet::new();
+        let mut have_brokers_changed = false;
         for change in changes {
             match change {
                 MetadataRecord::CreateTopic { id, .. }

@@ -94,8 +94,10 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
         retry(async || Ok(choose_cluster(&config.remote, config.cluster_id).await?)).await?;
     let bucket = Bucket::new(config.remote.clone(), cluster_id);
     let mut backup = retry(async || load_backup(&bucket).await).await?;
-    let (mut state, epoch) = (backup.state(Arc::default())?, restored_epoch(&backup)?);
-    let (only, accepts_loss) = (config.topic.as_deref(), config.accepts_journal_loss);
+    let mut state = backup.state(Arc::default())?;
+    let epoch = restored_epoch(&backup)?;
+    let only = config.topic.as_deref();
+    let accepts_loss = config.accepts_journal_loss;
     let mut lost = find_lost_partitions(&bucket, state.image(), only, accepts_loss).await?;
     if let Some(name) = only {
         let id = find_topic(&backup, state.image(), name)?.id;
@@ -184,9 +186,10 @@ async fn find_lost_partitions(
 fn restored_epoch(backup: &MetadataBackup) -> Result<i32, RestoreError> {
     let bound = backup.leader_epoch_bound();
     // A broker's bound is always above its generation.
-    let margin = match u64::try_from(bound) == Ok(backup.provenance.generation) {
-        true => REPEATED_GENERATION_MARGIN,
-        false => GENERATION_MARGIN,
+    let margin = if u64::try_from(bound) == Ok(backup.provenance.generation) {
+        REPEATED_GENERATION_MARGIN
+    } else {
+        GENERATION_MARGIN
     };
     match bound.saturating_add(margin) {
         epoch @ GENERATION_MARGIN..=GENERATION_MAX => Ok(epoch),

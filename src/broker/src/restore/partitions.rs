@@ -115,10 +115,8 @@ impl PartitionRestorer {
         topic: &Arc<Topic>,
         index: i32,
     ) -> Result<PendingPartition, RestoreError> {
-        let (tp, entry) = (
-            TopicPartition::new(topic.id, index),
-            self.backup.topics.get(&topic.id),
-        );
+        let tp = TopicPartition::new(topic.id, index);
+        let entry = self.backup.topics.get(&topic.id);
         let kind = entry.and_then(|entry| entry.kind);
         let manifest = retry(async || self.fence(tp, kind).await).await?;
         let found = manifest.as_deref();
@@ -178,9 +176,10 @@ impl PartitionRestorer {
             Some((*tp, cursor))
         });
         let mut cursors: BTreeMap<_, _> = cursors.collect();
-        let access = match self.takes_over_bucket() {
-            true => JournalAccess::Fence,
-            false => JournalAccess::Stored,
+        let access = if self.takes_over_bucket() {
+            JournalAccess::Fence
+        } else {
+            JournalAccess::Stored
         };
         let mut replay = async |tp: TopicPartition, bytes: Bytes| -> Result<(), RestoreError> {
             let PendingPartition {
@@ -246,7 +245,8 @@ impl PartitionRestorer {
         partition: &Partition,
         closed: &[JournalRef],
     ) -> Result<(), RestoreError> {
-        let (bucket, tp) = (&self.bucket, partition.tp());
+        let bucket = &self.bucket;
+        let tp = partition.tp();
         let latest = bucket.load_manifest(tp).await?;
         let mut writer =
             ManifestWriter::fence(bucket, tp, latest, self.epoch, ManifestKind::Tiered).await?;
@@ -309,7 +309,8 @@ impl PartitionRestorer {
     /// Attaches the remote records. The manifest must list the transactions that are open at their end as aborted,
     /// because the remote indexes have the outcomes that they had in the old cluster.
     async fn attach(&self, partition: &Partition, manifest: &Manifest) -> Result<(), RestoreError> {
-        let (bucket, tp) = (&self.bucket, partition.tp());
+        let bucket = &self.bucket;
+        let tp = partition.tp();
         partition.attach_remote(bucket, manifest).await?;
         let open = partition
             .active_producers()
@@ -339,7 +340,8 @@ impl PartitionRestorer {
         manifest: &Rc<Manifest>,
         mut groups: Option<&mut GroupCoordinatorShard>,
     ) -> Result<(), RestoreError> {
-        let (tp, log_start) = (partition.tp(), manifest.log_start);
+        let tp = partition.tp();
+        let log_start = manifest.log_start;
         let mut workspace = Workspace::new();
         let mut append = async |_: TopicPartition, bytes: Bytes| -> Result<(), RestoreError> {
             for batch in batches(&bytes) {

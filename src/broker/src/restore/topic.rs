@@ -45,7 +45,8 @@ struct Transactions {
 
 impl Transactions {
     fn add(&mut self, header: &BatchHeader, batch: &[u8]) {
-        let (producer, offset) = (header.producer_id, header.base_offset);
+        let producer = header.producer_id;
+        let offset = header.base_offset;
         self.end_offset = header.next_offset();
         if header.attributes.is_control() {
             // Compaction empties a marker only after it has removed the transaction's records.
@@ -61,7 +62,8 @@ impl Transactions {
     }
 
     fn has_committed_records(&self, header: &BatchHeader) -> bool {
-        let (producer, offset) = (header.producer_id, header.base_offset);
+        let producer = header.producer_id;
+        let offset = header.base_offset;
         let next_abort = self.aborted.range((producer, offset, 0)..).next();
         let is_aborted =
             next_abort.is_some_and(|&(id, _, first)| id == producer && first <= offset);
@@ -110,7 +112,8 @@ impl TopicBackup {
                 let tp = TopicPartition::new(topic.id, index);
                 let load = async || Ok(bucket.load_manifest_unless_empty(tp).await?);
                 if let Some(manifest) = retry(load).await? {
-                    let (name, start) = (format!("{name}-{index}"), manifest.log_start);
+                    let name = format!("{name}-{index}");
+                    let start = manifest.log_start;
                     starts.insert(tp, LogCursor::new(name, manifest, start));
                 }
             }
@@ -178,7 +181,8 @@ impl TopicBackup {
                 )
             })
         };
-        let (mut cursors, mut log_starts) = (self.starts.clone(), BTreeMap::new());
+        let mut cursors = self.starts.clone();
+        let mut log_starts = BTreeMap::new();
         for (tp, cursor) in &mut cursors {
             cursor.refresh_start(&self.bucket, *tp).await?;
             let log_start = cursor.next_offset;

@@ -139,9 +139,10 @@ impl SchemaIndex {
     }
 
     fn insert(&mut self, name: String, version: i32, id: i32) {
-        let bytes = match self.subjects.contains_key(&name) {
-            true => VERSION_BYTES,
-            false => VERSION_BYTES + SUBJECT_BYTES + name.len(),
+        let bytes = if self.subjects.contains_key(&name) {
+            VERSION_BYTES
+        } else {
+            VERSION_BYTES + SUBJECT_BYTES + name.len()
         };
         if self.bytes + bytes > self.bytes_max {
             if std::mem::take(&mut self.is_complete) {

@@ -105,7 +105,8 @@ pub(super) async fn read_on_owner(
     }
     let tp = TopicPartition::new(request.topic_id, 0);
     let call = async move |broker: &Rc<BrokerShard>| Box::pin(read(broker, tp, request)).await;
-    let (limit, owner) = (&broker.schema_ids.reads, broker.owner(tp));
+    let limit = &broker.schema_ids.reads;
+    let owner = broker.owner(tp);
     let reply = broker.invoke_limited(limit, owner, CallKind::Internal, call);
     reply.await?
 }
@@ -161,7 +162,8 @@ impl SchemaLogChunk {
         let mut workspace = Workspace::new();
         for found in batches(bytes) {
             let found = found?;
-            let (header, batch) = (found.header, &bytes[found.range]);
+            let header = found.header;
+            let batch = &bytes[found.range];
             let is_aborted = header.attributes.is_transactional()
                 && aborted.iter().any(|it| {
                     it.producer_id == header.producer_id
@@ -223,7 +225,8 @@ mod tests {
                 ..NewRecord::default()
             });
         }
-        let (batch, end) = (builder.build(), i64::try_from(CHANGES_MAX + 3).unwrap());
+        let batch = builder.build();
+        let end = i64::try_from(CHANGES_MAX + 3).unwrap();
         let read = |next| {
             let mut chunk = SchemaLogChunk {
                 changes: Vec::new(),

@@ -166,7 +166,8 @@ pub(crate) async fn unregistered<'a, T: Copy>(
 /// Follows the log for as long as a topic has validation enabled.
 async fn follow(broker: Rc<BrokerShard>) {
     let ids = &broker.schema_ids;
-    let (mut validated, mut is_failing) = (None, false);
+    let mut validated = None;
+    let mut is_failing = false;
     while !broker.is_stopping() {
         validated = validated_topic(&broker.image(), validated);
         if validated.is_none() {
@@ -185,9 +186,10 @@ async fn follow(broker: Rc<BrokerShard>) {
         is_failing = result.is_err();
         ids.progress.notify_all();
         let has_log = ids.state.borrow().topic_id.is_some();
-        sleep(match has_log && !is_failing {
-            true => PASS_INTERVAL_MIN,
-            false => BACKOFF,
+        sleep(if has_log && !is_failing {
+            PASS_INTERVAL_MIN
+        } else {
+            BACKOFF
         })
         .await;
         if !broker.is_stopping() {
@@ -238,7 +240,8 @@ async fn run_pass(broker: &Rc<BrokerShard>) -> Result<bool, String> {
 /// The last stable offset would not do: EndTxn is acknowledged before the transaction's marker is written.
 async fn catch_up(broker: &Rc<BrokerShard>, topic: &Topic) -> Result<bool, String> {
     let ids = &broker.schema_ids;
-    let (mut target, mut work) = (i64::MAX, YieldBudget::default());
+    let mut target = i64::MAX;
+    let mut work = YieldBudget::default();
     for _ in 0..PASS_READS_MAX {
         let from = ids.state.borrow().position;
         let Some(chunk) = Box::pin(read(broker, topic, from)).await? else {

@@ -123,10 +123,8 @@ pub(super) async fn acquire(
     broker: &Rc<BrokerShard>,
     request: AcquireRequest,
 ) -> Result<Acquired, ShareError> {
-    let (share, holder) = (
-        SharePartition::open(broker, &request.key, &request.principal)?,
-        request.fetch.holder,
-    );
+    let share = SharePartition::open(broker, &request.key, &request.principal)?;
+    let holder = request.fetch.holder;
     let mut result = Acquired {
         fetch: request.fetch,
         records: Vec::new(),
@@ -155,9 +153,10 @@ pub(super) async fn acquire(
         request.first_batch_bytes_max,
     );
     // The waiver marks a gateway's fetch. Its users may not configure the group, and must not see aborted records.
-    let isolation = match result.fetch.waives_limit {
-        true => Isolation::ReadCommitted,
-        false => settings.isolation,
+    let isolation = if result.fetch.waives_limit {
+        Isolation::ReadCommitted
+    } else {
+        settings.isolation
     };
     let read = read_as_leader(broker, request.key.1, from, isolation, limits).await;
     if from < share.log.log_start() || !share.is_ready_for(holder) {
@@ -197,7 +196,8 @@ fn lock_batches(
     gap_check: Option<GapCheck>,
     result: &mut Acquired,
 ) -> Option<Range<i64>> {
-    let (fetch, mut compacted) = (&mut result.fetch, None::<Range<i64>>);
+    let fetch = &mut result.fetch;
+    let mut compacted = None::<Range<i64>>;
     let mut find_gap = |window: &DeliveryWindow, sparse: Range<i64>| {
         let first = window.first_available(sparse.clone())?;
         // Compaction leaves many gaps, so one report covers the rest of the log.
@@ -207,8 +207,10 @@ fn lock_batches(
         }
         gap
     };
-    let (mut checked_end, mut gap) = (from, None);
-    let (mut cursor, at) = (BatchCursor::new(&read.records), since_start(now()));
+    let mut checked_end = from;
+    let mut gap = None;
+    let mut cursor = BatchCursor::new(&read.records);
+    let at = since_start(now());
     let mut kept = Vec::<Range<usize>>::new();
     let mut is_complete = true;
     while is_complete && let Some((header, bytes)) = cursor.next() {
@@ -218,9 +220,10 @@ fn lock_batches(
                     && (it.first_offset..=it.last_offset).contains(&header.base_offset)
             });
         let is_intact = header.base_offset + i64::from(header.record_count) == header.next_offset();
-        let sparse_end = match is_intact || is_aborted || header.attributes.is_control() {
-            true => header.base_offset,
-            false => header.next_offset(),
+        let sparse_end = if is_intact || is_aborted || header.attributes.is_control() {
+            header.base_offset
+        } else {
+            header.next_offset()
         };
         gap = find_gap(window, checked_end..sparse_end);
         if gap.is_some() {
@@ -253,7 +256,8 @@ fn lock_batches(
     let batches = kept
         .into_iter()
         .flat_map(|range| slices_in(&read.records, range));
-    (result.records, result.gap) = (batches.collect(), gap);
+    result.records = batches.collect();
+    result.gap = gap;
     compacted
 }
 
@@ -300,7 +304,8 @@ impl Iterator for BatchCursor<'_> {
                     .take(HEADER_BYTES),
             )),
         };
-        let (header, start) = (header.ok()?, self.position);
+        let header = header.ok()?;
+        let start = self.position;
         while let left @ 1.. = start + header.total_bytes() - self.position {
             let slice = self.rest.pop_front()?;
             self.position += left.min(slice.len());

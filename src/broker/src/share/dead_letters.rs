@@ -93,7 +93,9 @@ fn check_target(name: &str, source: &str, is_compacted: bool) -> Result<(), Brok
 /// Writes until no dead letter is left. One that the topic refuses does not hold up the others, and is tried again when the
 /// metadata changes.
 pub(super) async fn write_all(broker: Rc<BrokerShard>, share: Rc<SharePartition>) {
-    let (mut refused, mut version, mut count) = (BTreeSet::new(), 0, BATCH_RECORDS_MAX);
+    let mut refused = BTreeSet::new();
+    let mut version = 0;
+    let mut count = BATCH_RECORDS_MAX;
     while !share.is_closed() && share.window.borrow().dead_letters().next().is_some() {
         let letters = Vec::from_iter(
             share
@@ -163,7 +165,9 @@ async fn write(
     letters: Vec<DeadLetter>,
 ) -> Result<usize, ShareError> {
     let _permit = broker.shares.dead_letter_batches.acquire(1).await;
-    let (image, (group, tp), source) = (broker.image(), &share.key, share.log.topic().name.clone());
+    let image = broker.image();
+    let (group, tp) = &share.key;
+    let source = share.log.topic().name.clone();
     let name: String = group_value(&image, group, DEAD_LETTER_TOPIC_CONFIG);
     if name.is_empty() {
         return Ok(letters.len());
@@ -173,7 +177,8 @@ async fn write(
         .topic(&name)
         .ok_or_else(|| BrokerError::from(MetadataError::NoSuchTopic(name.clone())))?;
     check_target(&name, &source, target.config.compact)?;
-    let (mut slices, mut end) = (Vec::new(), share.log.log_start());
+    let mut slices = Vec::new();
+    let mut end = share.log.log_start();
     if !group_value::<bool>(&image, group, DEAD_LETTER_COPY_CONFIG) {
         end = i64::MAX;
     } else if letters[0].offset >= end {
@@ -189,7 +194,8 @@ async fn write(
         if read.bytes == 0 && !read.starved {
             return Ok(0);
         }
-        (slices, end) = (read.records.into_vec(), read.next_offset);
+        slices = read.records.into_vec();
+        end = read.next_offset;
     }
     let batch = LetterBatch {
         group: group.clone(),
@@ -240,7 +246,8 @@ impl LetterBatch {
         log: &[u8],
         letters: &[DeadLetter],
     ) -> Result<Option<(usize, Bytes)>, RecordError> {
-        let (mut letters, mut workspace) = (letters.iter().peekable(), Workspace::new());
+        let mut letters = letters.iter().peekable();
+        let mut workspace = Workspace::new();
         for batch in batches(log) {
             let batch = batch?;
             if self.builder.record_count() == 0 {

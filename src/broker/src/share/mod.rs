@@ -173,10 +173,8 @@ impl ShareMemory {
     /// Checks that there is room for something new. Share groups leave as much as they have to the other kinds, and a principal
     /// to the others.
     fn check_room(&self, bytes: usize) -> Result<(), GroupError> {
-        let (memory, needed) = (
-            self.reservation.memory(),
-            self.total.get() + self.usage.bytes.get() + bytes as u64,
-        );
+        let memory = self.reservation.memory();
+        let needed = self.total.get() + self.usage.bytes.get() + bytes as u64;
         memory.room(1).reserve_new(needed).map_err(|_| {
             memory.record_rejection();
             GroupError::ShareSessionLimitReached

@@ -94,10 +94,8 @@ impl SharePartition {
             .find(key.1)
             .ok()
             .filter(|it| it.is_leader() && !broker.is_stopping());
-        let (log, memory) = (
-            log.ok_or(BrokerError::NotLeaderOrFollower)?,
-            ShareMemory::new(broker, principal),
-        );
+        let log = log.ok_or(BrokerError::NotLeaderOrFollower)?;
+        let memory = ShareMemory::new(broker, principal);
         memory
             .check_room(PARTITION_BYTES)
             .map_err(|error| BrokerError::MemoryFull(error.to_string()))?;
@@ -255,7 +253,8 @@ impl SharePartition {
         broker: &BrokerShard,
         change: impl FnOnce(&mut DeliveryWindow, &DeliveryRules) -> R,
     ) -> R {
-        let (mut window, rules) = (self.window.borrow_mut(), self.settings(broker).rules);
+        let mut window = self.window.borrow_mut();
+        let rules = self.settings(broker).rules;
         let before = window.next_available(&rules).unwrap_or(i64::MAX);
         let result = change(&mut window, &rules);
         if window
@@ -307,7 +306,8 @@ impl SharePartition {
     async fn run(self: Rc<Self>, broker: Rc<BrokerShard>) {
         let mut is_new = true;
         while !self.is_closed() {
-            let (at, deadline) = (since_start(now()), self.window.borrow().next_deadline());
+            let at = since_start(now());
+            let deadline = self.window.borrow().next_deadline();
             if deadline.is_some_and(|it| it <= at) {
                 self.change(&broker, |window, rules| {
                     window.release(rules, |_, deadline| deadline <= at)

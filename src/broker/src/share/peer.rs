@@ -160,7 +160,9 @@ pub(super) async fn call(
     broker: &Rc<BrokerShard>,
     call: PeerCall,
 ) -> Result<PeerResult, ShareError> {
-    let (group, topic, partition) = (call.group.clone(), call.topic, call.partition);
+    let group = call.group.clone();
+    let topic = call.topic;
+    let partition = call.partition;
     let lane = match call.kind {
         APPEND => ShareLane::DeadLetters,
         STATUS | RESUME | REFRESH => ShareLane::Status,
@@ -219,7 +221,9 @@ async fn send_queued(broker: Rc<BrokerShard>, destination: Destination) {
     // Some engines run a new task at once, while its creator has the queues.
     tailwater_shards::yield_now().await;
     loop {
-        let (mut waiting, mut calls, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut waiting = Vec::new();
+        let mut calls = Vec::new();
+        let mut bytes = 0;
         while calls.len() < REQUEST_CALLS_MAX
             && bytes < REQUEST_BYTES_MAX
             && let Some(next) = peers
@@ -256,10 +260,8 @@ async fn send_queued(broker: Rc<BrokerShard>, destination: Destination) {
 }
 
 async fn handle(shard: &Rc<BrokerShard>, mut call: PeerCall) -> Result<PeerResult, ShareError> {
-    let (broker, tp) = (
-        Broker::of(shard),
-        TopicPartition::new(call.topic, call.partition),
-    );
+    let broker = Broker::of(shard);
+    let tp = TopicPartition::new(call.topic, call.partition);
     let access = |operation| {
         Request::ShareState(StateRequest {
             group: call.group.clone(),
@@ -292,7 +294,8 @@ async fn handle(shard: &Rc<BrokerShard>, mut call: PeerCall) -> Result<PeerResul
             return Ok(PeerResult::default());
         }
         STATUS | RESUME | REFRESH => {
-            let (key, kind) = ((call.group, tp), call.kind);
+            let key = (call.group, tp);
+            let kind = call.kind;
             return shard
                 .invoke_on(
                     shard.owner(tp),

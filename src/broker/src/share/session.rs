@@ -116,10 +116,8 @@ impl Broker {
             request.group_id.take().unwrap_or_default(),
             request.member_id.take().unwrap_or_default(),
         );
-        let (epoch, max_wait) = (
-            request.share_session_epoch,
-            Duration::from_millis(request.max_wait_ms.max(0) as u64),
-        );
+        let epoch = request.share_session_epoch;
+        let max_wait = Duration::from_millis(request.max_wait_ms.max(0) as u64);
         let mut session = match self.take_session(sessions, principal, &key, &request, is_fetch) {
             Err(error @ GroupError::ShareSessionLimitReached) => {
                 // Clients retry at once.
@@ -165,7 +163,8 @@ impl Broker {
         request: &ShareFetchRequest,
         is_fetch: bool,
     ) -> Result<Box<ShareSession>, GroupError> {
-        let (mut sessions, epoch) = (sessions.0.borrow_mut(), request.share_session_epoch);
+        let mut sessions = sessions.0.borrow_mut();
+        let epoch = request.share_session_epoch;
         let mut partitions = request.topics.iter().flat_map(|it| &it.partitions);
         match (epoch, sessions.get(key)) {
             (0, _) if !is_fetch => return Err(GroupError::InvalidShareSessionEpoch),
@@ -185,7 +184,8 @@ impl Broker {
         let mut session = sessions
             .remove(key)
             .map_or_else(|| ShareSession::new(self, &key.0, principal), Ok)?;
-        (session.request_start, session.renewing_since) = (now(), None);
+        session.request_start = now();
+        session.renewing_since = None;
         if is_fetch {
             session.update(request)?;
         }
@@ -199,7 +199,8 @@ impl ShareSession {
         group: &Arc<str>,
         principal: &Arc<str>,
     ) -> Result<Box<Self>, GroupError> {
-        let (shard, memory) = (&broker.inner, ShareMemory::new(&broker.inner, principal));
+        let shard = &broker.inner;
+        let memory = ShareMemory::new(&broker.inner, principal);
         memory.check_room(SESSION_BYTES)?;
         if memory.usage.sessions.get() >= shard.settings().number("group.share.max.share.sessions")
         {
@@ -277,7 +278,8 @@ impl ShareSession {
         authorize: Authorize<'_>,
         outcome: &mut ShareOutcome,
     ) {
-        let (mut all, mut work) = (BTreeMap::<_, Vec<_>>::new(), YieldBudget::default());
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        let mut work = YieldBudget::default();
         for topic in topics {
             for partition in topic.partitions {
                 let tp = TopicPartition::new(topic.topic_id, partition.partition_index);
@@ -290,11 +292,9 @@ impl ShareSession {
                 work.spend(1).await;
             }
         }
-        let (broker, id, partitions) = (
-            &self.broker.inner,
-            self.id,
-            Vec::from_iter(all.keys().copied()),
-        );
+        let broker = &self.broker.inner;
+        let id = self.id;
+        let partitions = Vec::from_iter(all.keys().copied());
         let routed = all.into_iter().map(|(tp, batches)| {
             Ok((
                 self.route(tp, authorize)?,
@@ -305,20 +305,19 @@ impl ShareSession {
             let call = async move |broker: &Rc<BrokerShard>| {
                 acknowledge_local(broker, id, items, is_renewal).await
             };
-            match owner == broker.shard {
-                true => Ok(call(broker).await),
-                false => Ok(broker
+            if owner == broker.shard {
+                Ok(call(broker).await)
+            } else {
+                Ok(broker
                     .invoke_limited(&broker.shares.waiting_calls, owner, CallKind::Client, call)
-                    .await?),
+                    .await?)
             }
         });
         for (tp, result) in partitions.into_iter().zip(results.await) {
             if let Err(ShareError { code, message }) = result {
                 let partition = outcome.of(tp);
-                (
-                    partition.acknowledge_error_code,
-                    partition.acknowledge_error_message,
-                ) = (code, Some(message));
+                partition.acknowledge_error_code = code;
+                partition.acknowledge_error_message = Some(message);
             }
         }
     }
@@ -335,11 +334,10 @@ impl ShareSession {
         lags: &dyn Fn() -> bool,
         outcome: &mut ShareOutcome,
     ) {
-        let (broker, deadline) = (self.broker.inner.clone(), now() + max_wait);
-        let (memory, bytes_max) = (
-            broker.fetches.memory(),
-            (request.max_bytes.max(1) as usize).min(broker.settings().fetch_bytes_max),
-        );
+        let broker = self.broker.inner.clone();
+        let deadline = now() + max_wait;
+        let memory = broker.fetches.memory();
+        let bytes_max = (request.max_bytes.max(1) as usize).min(broker.settings().fetch_bytes_max);
         let mut needed = memory.reservation(bytes_max);
         self.signals.set_needed(request.min_bytes.max(1) as u64);
         loop {
@@ -380,15 +378,14 @@ impl ShareSession {
             {
                 return;
             }
-            match self.can_acquire() {
-                false => {
-                    _ = timeout(
-                        deadline - now(),
-                        select(pin!(self.signals.wait()), pin!(broker.stopping.notified())),
-                    )
-                    .await
-                }
-                true => yield_now().await,
+            if self.can_acquire() {
+                yield_now().await
+            } else {
+                _ = timeout(
+                    deadline - now(),
+                    select(pin!(self.signals.wait()), pin!(broker.stopping.notified())),
+                )
+                .await
             }
         }
     }
@@ -410,7 +407,8 @@ impl ShareSession {
         outcome: &mut ShareOutcome,
     ) -> (usize, usize) {
         let mut fetch = new_acquisition(self.id, request);
-        let (mut retained, mut work) = (0, YieldBudget::default());
+        let mut retained = 0;
+        let mut work = YieldBudget::default();
         for slot in Vec::from_iter(
             self.ready
                 .range(self.next_slot..)
@@ -420,7 +418,8 @@ impl ShareSession {
             if fetch.records_left <= 0 || retained >= limits.0 {
                 break;
             }
-            let (tp, renewing_since) = (self.slots[slot].0, self.renewing_since.take());
+            let tp = self.slots[slot].0;
+            let renewing_since = self.renewing_since.take();
             let as_of = renewing_since.unwrap_or_else(now);
             let part = AcquireRequest {
                 key: (self.group.clone(), tp),
@@ -436,7 +435,8 @@ impl ShareSession {
             match self.acquire_from(part, authorize).await {
                 Err(ShareError { code, message }) => {
                     let partition = outcome.of(tp);
-                    (partition.error_code, partition.error_message) = (code, Some(message));
+                    partition.error_code = code;
+                    partition.error_message = Some(message);
                 }
                 Ok(found) if found.oversized_batch_bytes > 0 && retained == 0 => {
                     return (0, found.oversized_batch_bytes);
@@ -451,7 +451,8 @@ impl ShareSession {
                     if retained == 0
                         && (found.readiness == Readiness::RenewingLease || is_still_renewing)
                     {
-                        (self.next_slot, self.renewing_since) = (slot, Some(as_of));
+                        self.next_slot = slot;
+                        self.renewing_since = Some(as_of);
                         break;
                     }
                 }
@@ -459,10 +460,11 @@ impl ShareSession {
                     if retained == 0 {
                         self.next_slot = slot + 1;
                     }
-                    (fetch, retained) = (found.fetch, retained + found.retained_bytes);
+                    fetch = found.fetch;
+                    retained = retained + found.retained_bytes;
                     let partition = outcome.of(tp);
-                    (partition.records.0, partition.acquired_records) =
-                        (found.records, std::mem::take(&mut fetch.acquired));
+                    partition.records.0 = found.records;
+                    partition.acquired_records = std::mem::take(&mut fetch.acquired);
                 }
             }
             work.spend(8).await;
@@ -485,7 +487,9 @@ impl ShareSession {
 
     /// Returns a future that releases the session's locks.
     fn detach(&mut self) -> impl Future<Output = ()> + use<> {
-        let (broker, group, id) = (self.broker.inner.clone(), self.group.clone(), self.id);
+        let broker = self.broker.inner.clone();
+        let group = self.group.clone();
+        let id = self.id;
         let mut by_shard = BTreeMap::<_, Vec<_>>::new();
         self.slots
             .drain(..)
@@ -523,9 +527,10 @@ fn new_acquisition(holder: HolderId, request: &ShareFetchRequest) -> Acquisition
         records_left: request.max_records.into(),
         is_strict,
         waives_limit: request.waive_delivery_limit == Some(true),
-        batch_size: match is_strict {
-            true => request.max_records.into(),
-            false => request.batch_size.into(),
+        batch_size: if is_strict {
+            request.max_records.into()
+        } else {
+            request.batch_size.into()
         },
         has_records: false,
         acquired: Vec::new(),

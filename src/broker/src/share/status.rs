@@ -39,10 +39,8 @@ pub(super) fn of_leader(
         .find(key.1)
         .ok()
         .filter(|it| it.is_leader());
-    let (offsets, share) = (
-        log.ok_or(BrokerError::NotLeaderOrFollower)?.offsets(),
-        broker.shares.find(key),
-    );
+    let offsets = log.ok_or(BrokerError::NotLeaderOrFollower)?.offsets();
+    let share = broker.shares.find(key);
     Ok(PeerResult {
         log_start: offsets.log_start,
         high_watermark: offsets.high_watermark,

@@ -23,7 +23,8 @@ pub(crate) fn log_update(
         return;
     }
     let Some(records) = records else {
-        let (version, topics) = (after.version(), after.topic_count());
+        let version = after.version();
+        let topics = after.topic_count();
         return info!(target: STATE_TARGET, version, topics, "metadata loaded");
     };
     let mut partitions = PartitionLogger::new(before, after);
@@ -58,7 +59,8 @@ fn log_record<'a>(
         } => {
             let state = after.topic_by_id(*id).and_then(|topic| topic.state(0));
             let replicas = state.map(|state| state.replicas.len());
-            let (topic, configs) = (&**name, redacted(overrides));
+            let topic = &**name;
+            let configs = redacted(overrides);
             info!(target: STATE_TARGET, topic, %id, partitions, replicas, ?configs, "topic created");
         }
         MetadataRecord::CreateMirror { id, name, .. } => {
@@ -122,7 +124,8 @@ fn log_security(record: &SecurityRecord) {
             info!(target: STATE_TARGET, count = acls.len(), "ACLs removed")
         }
         SecurityRecord::SetCredential(user, mechanism, credential) => {
-            let (user, is_deleted) = (truncated(user), credential.is_none());
+            let user = truncated(user);
+            let is_deleted = credential.is_none();
             info!(target: STATE_TARGET, user, ?mechanism, is_deleted, "SCRAM credential changed");
         }
         SecurityRecord::SetToken(token) => {
@@ -137,11 +140,12 @@ fn log_security(record: &SecurityRecord) {
 }
 
 fn redacted(configs: &Overrides) -> BTreeMap<&str, &str> {
-    let entries = configs
-        .iter()
-        .map(|(key, value)| match BrokerSettings::is_secret(key) {
-            true => (truncated(key), "[hidden]"),
-            false => (truncated(key), truncated(value)),
-        });
+    let entries = configs.iter().map(|(key, value)| {
+        if BrokerSettings::is_secret(key) {
+            (truncated(key), "[hidden]")
+        } else {
+            (truncated(key), truncated(value))
+        }
+    });
     entries.collect()
 }

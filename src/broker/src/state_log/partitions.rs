@@ -95,13 +95,16 @@ fn transitions<'a>(
     new: &'a PartitionState,
     image: &MetadataImage,
 ) -> Vec<(Transition<'a>, &'static str)> {
-    let (mut found, isr_size) = (Vec::new(), new.isr.len());
+    let mut found = Vec::new();
+    let isr_size = new.isr.len();
     if old.replicas != new.replicas {
-        let (from, to) = (&*old.replicas, &*new.replicas);
+        let from = &*old.replicas;
+        let to = &*new.replicas;
         found.push((Transition::Replicas { from, to }, REASSIGNED));
     }
     if old.leader != new.leader {
-        let (from, to) = (old.leader, new.leader);
+        let from = old.leader;
+        let to = new.leader;
         found.push((
             Transition::Leader { from, to },
             election_reason(old, new, image),

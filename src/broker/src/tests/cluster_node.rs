@@ -92,10 +92,8 @@ impl ClusterNode {
     /// Connects a new process to the controller, and gives it the whole image.
     fn join(&mut self) {
         self.controller = Rc::default();
-        let (controller, image) = (
-            self.controller.clone(),
-            Arc::new(self.metadata.image().clone()),
-        );
+        let controller = self.controller.clone();
+        let image = Arc::new(self.metadata.image().clone());
         self.machine.on(0, async move |broker| {
             broker.set_control_plane(controller);
             broker.publish_metadata(image, None).await;
@@ -142,7 +140,8 @@ impl ClusterNode {
     /// Starts the next leader epoch, which the first member of `isr` leads.
     pub(super) fn elect(&mut self, isr: &[i32]) {
         self.change(|state| {
-            (state.leader, state.isr) = (isr[0], isr.into());
+            state.leader = isr[0];
+            state.isr = isr.into();
             state.leader_epoch += 1;
         });
     }

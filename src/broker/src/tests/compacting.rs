@@ -171,7 +171,8 @@ fn kept_of_groups(machine: &mut SimMachine) -> usize {
 
 /// Starts committing increasing offsets, recording the last one sent and the last one acknowledged.
 fn begin_commits(machine: &mut SimMachine, sent: &Rc<Cell<i64>>, acked: &Rc<Cell<i64>>) {
-    let (sent, acked) = (sent.clone(), acked.clone());
+    let sent = sent.clone();
+    let acked = acked.clone();
     // The task may be killed with the process.
     let _commits = machine.begin(0, move |broker| async move {
         for _ in 0..30 {
@@ -196,7 +197,8 @@ fn committed_offsets_survive_restarts_during_compaction() {
     for seed in 0..8 {
         let mut machine = with_coordinators(seed, 2, &settings);
         machine.create("u", COMMITTED_AT_ONCE, &[]);
-        let (sent, acked) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
+        let sent = Rc::new(Cell::new(0));
+        let acked = Rc::new(Cell::new(0));
         for round in 0..3 {
             begin_commits(&mut machine, &sent, &acked);
             // Restart during the second cleaner check, or during the compaction that follows it.

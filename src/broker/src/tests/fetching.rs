@@ -204,7 +204,8 @@ fn response_respects_fetch_max_bytes() {
 fn first_partition_with_data_gets_oversized_batch() {
     let mut machine = SimMachine::new(7, 2);
     machine.create("t", 4, &[]);
-    let (large, small) = ("x".repeat(5_000), "y".repeat(10));
+    let large = "x".repeat(5_000);
+    let small = "y".repeat(10);
     for partition in 0..4 {
         let value = if partition % 2 == 0 { &large } else { &small };
         machine

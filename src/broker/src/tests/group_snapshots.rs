@@ -170,7 +170,8 @@ impl History {
                 0,
                 move |broker| async move { committed(&broker, &name).await },
             );
-            let (least, most) = (self.acknowledged[index], self.sent[index]);
+            let least = self.acknowledged[index];
+            let most = self.sent[index];
             assert!(
                 (least..=most).contains(&found),
                 "{}: {found} is committed, {least} was acknowledged, {most} sent",

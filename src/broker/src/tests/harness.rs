@@ -473,7 +473,9 @@ fn boot(
     let shared = Rc::new(Shared::default());
     let ends = broker_mesh(shards).into_iter();
     *shared.ends.borrow_mut() = (0..).zip(ends).collect();
-    let (state, settings, config) = (shared.clone(), settings.clone(), config.clone());
+    let state = shared.clone();
+    let settings = settings.clone();
+    let config = config.clone();
     let process = sim.boot(shards, move |me| {
         run(me, shards, state.clone(), settings.clone(), config.clone())
     });

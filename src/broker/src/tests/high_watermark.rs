@@ -147,7 +147,9 @@ fn produces_and_fetches_complete_as_the_follower_advances() {
         machine.sim.run_for(A_WHILE / 4);
         call
     };
-    let (first, second, retry_of_first) = (produce(0, "a"), produce(1, "b"), produce(0, "a"));
+    let first = produce(0, "a");
+    let second = produce(1, "b");
+    let retry_of_first = produce(0, "a");
     let mut request = fetch_request(&[("t", 0, 0)]);
     request.max_wait = 60 * SECOND;
     let fetch = machine.begin_fetch(1, request);

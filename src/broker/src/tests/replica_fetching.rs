@@ -246,7 +246,8 @@ fn new_log_start_or_an_interruption_completes_a_parked_fetch() {
     assert!(node.completes(&parked));
     assert_eq!(node.finish(parked)[0].log_start_offset, 1);
 
-    let (session, (session_id, session_epoch)) = (Rc::clone(&node.session), node.session_at);
+    let session = Rc::clone(&node.session);
+    let (session_id, session_epoch) = node.session_at;
     let request = FetchRequest {
         max_wait: SECOND,
         session_id,
@@ -357,14 +358,13 @@ fn leader_throttle_limits_only_followers_outside_the_isr() {
         for index in [0, 1, 0, 1, 0, 1] {
             node.append(index, &"x".repeat(10_000));
         }
-        let (start, mut ends) = (node.machine.sim.now(), [0, 0]);
+        let start = node.machine.sim.now();
+        let mut ends = [0, 0];
         let mut changed = vec![at(0, 0, -1), at(1, 0, -1)];
         while ends != [3, 3] {
             for fetched in node.replicate(&std::mem::take(&mut changed)) {
-                let (end, count) = (
-                    &mut ends[fetched.partition as usize],
-                    values_of(&fetched.records).len(),
-                );
+                let end = &mut ends[fetched.partition as usize];
+                let count = values_of(&fetched.records).len();
                 *end += count as i64;
                 changed.extend((count > 0).then(|| at(fetched.partition, *end, EPOCH)));
             }

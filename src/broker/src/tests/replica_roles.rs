@@ -265,7 +265,8 @@ fn cluster_node_opens_no_partition_without_a_state() {
 #[test]
 fn shard_runs_other_tasks_while_many_replicas_change_their_roles() {
     const PARTITIONS: i32 = 2_000;
-    let (mut node, id) = (ClusterNode::new(1, &[2, 1, 3]), Uuid::from_u128(2));
+    let mut node = ClusterNode::new(1, &[2, 1, 3]);
+    let id = Uuid::from_u128(2);
     let led_by = |isr: &[i32], epoch| {
         let mut state = PartitionState::new([1, 2, 3][..].into(), isr.into(), epoch);
         state.partition_epoch = epoch;

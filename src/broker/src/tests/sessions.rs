@@ -448,7 +448,8 @@ fn caught_up_consumer_sends_no_cross_shard_reads() {
             max_wait: 10 * SECOND,
             ..consumer.request(&[("t", 0, offset)])
         };
-        let (parked, value) = (machine.begin_fetch(shard, request), offset.to_string());
+        let parked = machine.begin_fetch(shard, request);
+        let value = offset.to_string();
         machine
             .produce(1 - shard, "t", 0, -1, batch(&[&value]))
             .unwrap();

@@ -472,7 +472,8 @@ pub(super) fn commit_offset(
     producer: &Producer,
     offset: i64,
 ) -> Result<Vec<Result<(), GroupError>>, BrokerError> {
-    let (transaction, given) = (producer.transaction(), producer.given);
+    let transaction = producer.transaction();
+    let given = producer.given;
     machine.on(0, move |broker| async move {
         let Request::Commit(commit) = commit("g", -1, "", offset) else {
             unreachable!()
@@ -535,7 +536,8 @@ fn transaction_completes_after_topic_deletion() {
     machine.create("gone", 1, &[]);
     let mut producer = Producer::new(&mut machine, "a");
     producer.produce(&mut machine, 0, "x");
-    let (transaction, (id, epoch)) = (producer.transaction(), producer.given);
+    let transaction = producer.transaction();
+    let (id, epoch) = producer.given;
     let joined = machine.on(0, move |broker| async move {
         let topic = broker.image().resolve_name("gone");
         let batch = builder(&["x"]).producer(id, epoch, 0).transactional(true);
@@ -584,10 +586,8 @@ fn max_timestamp_is_hidden_from_read_committed_until_stable() {
 #[test]
 fn full_partition_takes_only_retries_and_the_markers_of_its_records() {
     let mut machine = machine(40);
-    let (mut open, mut late) = (
-        Producer::new(&mut machine, "open"),
-        Producer::new(&mut machine, "late"),
-    );
+    let mut open = Producer::new(&mut machine, "open");
+    let mut late = Producer::new(&mut machine, "late");
     let large = "x".repeat(900_000);
     for _ in 0..5 {
         open.produce(&mut machine, 0, &large);

@@ -81,9 +81,10 @@ pub(crate) async fn add_or_verify_partitions(
             .await
         }
         _ => {
-            let request = match transaction.adds {
-                true => Request::Add(add),
-                false => Request::Verify(add),
+            let request = if transaction.adds {
+                Request::Add(add)
+            } else {
+                Request::Verify(add)
             };
             let result = call_coordinator(broker, &transaction.id, tps, request).await;
             result.map(|added| added.missing)
@@ -107,7 +108,8 @@ async fn call_remote_coordinator(
     }
     let channel = broker.transaction_channel.get();
     let channel = channel.ok_or(TransactionError::CoordinatorNotAvailable)?;
-    let (mut attempt, deadline) = (Attempt::First, now() + REMOTE_RETRY_MAX);
+    let mut attempt = Attempt::First;
+    let deadline = now() + REMOTE_RETRY_MAX;
     loop {
         let call = channel.add_partitions(leader, attempt, add.clone(), verify_only);
         match call.await {

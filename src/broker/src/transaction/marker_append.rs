@@ -84,7 +84,8 @@ async fn append_by_name(
     };
     let resolved: Vec<_> = targets.map(resolve).collect();
     let known: Vec<_> = resolved.iter().flatten().copied().collect();
-    let (mut results, mut work) = (Vec::new(), YieldBudget::default());
+    let mut results = Vec::new();
+    let mut work = YieldBudget::default();
     for chunk in known.chunks(MARKERS_PER_STEP) {
         results.extend(append_markers(broker, marker, chunk.iter().copied(), deadline).await);
         work.spend(chunk.len()).await;

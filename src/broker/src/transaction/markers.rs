@@ -74,7 +74,8 @@ pub(super) fn write_markers(
     // These markers are appended while the decision may be uncommitted, so that one fsync covers both.
     let early_waits =
         append_markers_local(broker, marker, early.iter().map(Unwritten::local_target));
-    let (broker, runtime) = (broker.clone(), runtime.clone());
+    let broker = broker.clone();
+    let runtime = runtime.clone();
     let load_count = runtime.load_count();
     spawn("transaction markers", async move {
         // A reloaded coordinator has already restarted all pending marker writes.

@@ -31,7 +31,8 @@ impl Broker {
         producer: (i64, i16),
         mut commit: CommitOffsets,
     ) -> Result<Vec<Result<(), GroupError>>, BrokerError> {
-        let (broker, count) = (&self.inner, commit.offsets.len());
+        let broker = &self.inner;
+        let count = commit.offsets.len();
         let rejected = |error: GroupError| Ok(vec![Err(error); count]);
         let partition = match coordinator_of::<GroupCoordinatorShard>(broker, &commit.group) {
             Ok((partition, _)) => partition,

@@ -145,12 +145,13 @@ impl EntryFlags {
         }
         acls.sort_unstable();
         acls.dedup();
-        match acls.is_empty() {
-            true => Err(Usage(
+        if acls.is_empty() {
+            Err(Usage(
                 "specify --allow-principal or --deny-principal, and --topic, --group, --transactional-id or --cluster"
                     .to_owned(),
-            )),
-            false => Ok(acls),
+            ))
+        } else {
+            Ok(acls)
         }
     }
 

@@ -98,9 +98,10 @@ const COLUMNS: [Column; 6] = [
 
 /// Adds the `User:` prefix to a name without a principal type.
 pub(super) fn principal(principal_name: &str) -> String {
-    match principal_name.contains(':') {
-        true => principal_name.to_owned(),
-        false => format!("User:{principal_name}"),
+    if principal_name.contains(':') {
+        principal_name.to_owned()
+    } else {
+        format!("User:{principal_name}")
     }
 }
 
@@ -280,7 +281,8 @@ impl Remove {
     }
 
     fn run(&self) -> anyhow::Result<()> {
-        let (mut removed, mut kept) = (Vec::new(), Vec::new());
+        let mut removed = Vec::new();
+        let mut kept = Vec::new();
         let client = self.cluster_args.query(&COLUMNS, |client| {
             (removed, kept) = self.select(client)?;
             anyhow::ensure!(

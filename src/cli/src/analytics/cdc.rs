@@ -154,10 +154,8 @@ impl CdcAction {
 
 /// Moves the SQL after an error's first line to standard output, from where it can be copied or piped.
 pub(super) fn print_statements(error: anyhow::Error) -> anyhow::Error {
-    let (text, mut out) = (
-        error.to_string(),
-        TerminalSafe::stdout(std::io::stdout().lock()),
-    );
+    let text = error.to_string();
+    let mut out = TerminalSafe::stdout(std::io::stdout().lock());
     match text.split_once('\n') {
         Some((message, statements))
             if message.starts_with("database ") && writeln!(out, "{statements}").is_ok() =>

@@ -204,9 +204,10 @@ impl Connectors {
                 return Ok(false);
             }
             client.change_connector(name, &request).map_err(|error| {
-                match self.output.is_non_default() {
-                    true => error.into(),
-                    false => super::cdc::print_statements(error.into()),
+                if self.output.is_non_default() {
+                    error.into()
+                } else {
+                    super::cdc::print_statements(error.into())
                 }
             })?;
             notice!("{done} connector {name}");

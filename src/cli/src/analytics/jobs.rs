@@ -397,7 +397,8 @@ fn catch_up(
         JobKind::Cdc => Progress::steps("capturing", 1),
         _ => Progress::waiting("waiting for a commit"),
     };
-    let (mut log_goal, mut has_second_goal) = (None, kind == JobKind::Pipeline);
+    let mut log_goal = None;
+    let mut has_second_goal = kind == JobKind::Pipeline;
     // A terminal shows errors in the progress line. Elsewhere, the first one explains the wait.
     let mut is_explained = std::io::stderr().is_terminal();
     loop {

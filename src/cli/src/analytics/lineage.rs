@@ -117,7 +117,8 @@ impl Lineage {
             );
         }
         let cluster = format!("kafka://{}", self.target.config()?.bootstrap[0]);
-        let (mut out, mut stream) = (std::io::stdout(), JsonStream::new(self.output.is_json()));
+        let mut out = std::io::stdout();
+        let mut stream = JsonStream::new(self.output.is_json());
         for node in BTreeSet::from_iter(edges.iter().map(|it| &it.to)) {
             if let NodeKind::Job(kind) = node.kind {
                 let event = run_event(&client.job(kind, &node.name)?, &cluster);

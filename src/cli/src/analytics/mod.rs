@@ -93,14 +93,12 @@ impl AnalyticsArgs {
         };
         let expected = block_on(target.connect()?.describe(Some(&[])))?.id;
         if actual.is_none() || actual != expected {
-            let (verb, bootstrap) = (
-                if actual.is_some() {
-                    "belongs"
-                } else {
-                    "may belong"
-                },
-                target.resolved()?.0,
-            );
+            let verb = if actual.is_some() {
+                "belongs"
+            } else {
+                "may belong"
+            };
+            let bootstrap = target.resolved()?.0;
             return Err(Usage(format!("the service in $TAILWATER_ANALYTICS_URL {verb} to another cluster than {bootstrap}: name the right one with --analytics-url URL")).into());
         }
         self.verified.get_or_init(|| ());

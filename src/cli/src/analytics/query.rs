@@ -120,10 +120,8 @@ impl Query {
             notice!("warning: the result is cut off after {rows} (--max-rows)");
         }
         if std::io::stderr().is_terminal() && statistics != QueryStatistics::default() {
-            let (rows, records) = (
-                counted(statistics.rows, "row"),
-                counted(statistics.records_read, "record"),
-            );
+            let rows = counted(statistics.rows, "row");
+            let records = counted(statistics.records_read, "record");
             notice!("{rows} from {records} in {} ms", statistics.elapsed_ms);
         }
         Ok(())

@@ -134,12 +134,13 @@ impl Search {
     }
 
     fn row(&self, hit: &SearchHit) -> Row {
-        let (time, details) = match self.output.is_non_default() {
-            true => (
+        let (time, details) = if self.output.is_non_default() {
+            (
                 json!(hit.timestamp_ms),
                 vec![json!(hit.headers), json!(hit.score)],
-            ),
-            false => (json!(format_time(hit.timestamp_ms)), Vec::new()),
+            )
+        } else {
+            (json!(format_time(hit.timestamp_ms)), Vec::new())
         };
         let record = vec![
             json!(hit.partition),

@@ -286,10 +286,8 @@ pub(super) fn print_log<O: JobOptions>(
     let mut out = TerminalSafe::stdout(std::io::stdout());
     let mut stream = JsonStream::new(output.is_json());
     let job = command.client()?.job(O::KIND, name)?;
-    let (topic, mut consumer) = (
-        Arc::from(job.spec.state_topic(&job.id)),
-        Consumer::new(command.target.connect()?),
-    );
+    let topic = Arc::from(job.spec.state_topic(&job.id));
+    let mut consumer = Consumer::new(command.target.connect()?);
     let end = block_on(consumer.client().offsets_or_end(&[(
         Arc::clone(&topic),
         0,
@@ -307,9 +305,10 @@ pub(super) fn print_log<O: JobOptions>(
             {
                 let time = format_time(record.timestamp);
                 let message = String::from_utf8_lossy(record.value.as_deref().unwrap_or_default());
-                let line = match output.is_non_default() {
-                    true => serde_json::json!({"time": time, "message": message}).to_string(),
-                    false => format!("{time} {}", one_line(&message)),
+                let line = if output.is_non_default() {
+                    serde_json::json!({"time": time, "message": message}).to_string()
+                } else {
+                    format!("{time} {}", one_line(&message))
                 };
                 stream.begin_item(&mut out)?;
                 writeln!(out, "{line}")?;

@@ -49,9 +49,10 @@ pub(super) struct Change {
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.verb(), self.resource())?;
-        match self.details.is_empty() {
-            true => Ok(()),
-            false => write!(f, " ({})", self.details.join(", ")),
+        if self.details.is_empty() {
+            Ok(())
+        } else {
+            write!(f, " ({})", self.details.join(", "))
         }
     }
 }

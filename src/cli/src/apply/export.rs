@@ -100,9 +100,10 @@ pub(super) fn run(
         pipelines,
         connectors,
     };
-    let text = match is_json {
-        true => serde_json::to_string(&file)? + "\n",
-        false => serde_yaml_ng::to_string(&file)?,
+    let text = if is_json {
+        serde_json::to_string(&file)? + "\n"
+    } else {
+        serde_yaml_ng::to_string(&file)?
     };
     Ok(TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?)
 }

@@ -87,7 +87,8 @@ pub(super) fn plan(
             .push(Problem::new(&["links"], message.to_owned()));
         return Ok(());
     };
-    let (mut changes, none) = (Vec::new(), Values::new());
+    let mut changes = Vec::new();
+    let none = Values::new();
     for (name, old) in current
         .iter()
         .filter(|it| prunes && !desired.contains_key(it.0))
@@ -133,7 +134,8 @@ fn syncs_acls(values: &Values) -> bool {
 }
 
 fn difference(name: &str, verb: &'static str, old: &Values, new: &Values) -> Option<Change> {
-    let (mut changes, mut details) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut details = Vec::new();
     for key in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
         let [before, after] = [old, new].map(|values| values.get(key).map(|it| it.0.as_str()));
         if before

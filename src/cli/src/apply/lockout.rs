@@ -63,15 +63,14 @@ pub(super) fn may_lock_out(
     before: &BTreeSet<Acl>,
     after: &BTreeSet<Acl>,
 ) -> bool {
-    let (before, after) = (on_cluster(before), on_cluster(after));
+    let before = on_cluster(before);
+    let after = on_cluster(after);
     let all = || before.iter().chain(&after);
     let hosts: BTreeSet<&str> = all().map(|acl| &*acl.host).chain(["*"]).collect();
     let loses_access = |principal: &str| {
         hosts.iter().any(|host| {
-            let (old, new) = (
-                decide(&before, principal, host),
-                decide(&after, principal, host),
-            );
+            let old = decide(&before, principal, host);
+            let new = decide(&after, principal, host);
             // Without any ACL on the cluster, `allow.everyone.if.no.acl.found` may be what allows the caller.
             old != AclDecision::Denied && new != AclDecision::Allowed && new != old
         })

@@ -178,9 +178,10 @@ impl Apply {
         }
         let source = self.read()?;
         let directory = self.filename.as_deref().and_then(Path::parent);
-        let spec = source.parse(match self.untrusted {
-            true => Origin::WITHOUT_SECRETS,
-            false => Origin::Local(directory.unwrap_or(Path::new(""))),
+        let spec = source.parse(if self.untrusted {
+            Origin::WITHOUT_SECRETS
+        } else {
+            Origin::Local(directory.unwrap_or(Path::new("")))
         })?;
         let reconciler = Reconciler {
             spec: &spec,
@@ -225,12 +226,13 @@ impl Apply {
 
     fn read(&self) -> anyhow::Result<Source> {
         let path = self.filename.as_deref().context("clap requires --file")?;
-        let (name, text) = match path.as_os_str() == "-" {
-            true => (
+        let (name, text) = if path.as_os_str() == "-" {
+            (
                 "stdin".to_owned(),
                 std::io::read_to_string(std::io::stdin()),
-            ),
-            false => (path.display().to_string(), std::fs::read_to_string(path)),
+            )
+        } else {
+            (path.display().to_string(), std::fs::read_to_string(path))
         };
         let text = text.map_err(|error| Usage(format!("cannot read {name}: {error}")))?;
         Ok(Source { name, text })
@@ -286,9 +288,10 @@ impl Services for Apply {
 
 /// Keeps a closed output pipe from counting as success, as it does for commands that only print.
 fn unapplied(error: anyhow::Error) -> anyhow::Error {
-    match super::is_closed_pipe(&error) {
-        true => anyhow::anyhow!("standard output was closed, nothing was changed"),
-        false => error,
+    if super::is_closed_pipe(&error) {
+        anyhow::anyhow!("standard output was closed, nothing was changed")
+    } else {
+        error
     }
 }
 

@@ -298,13 +298,15 @@ impl Plan {
     }
 
     fn limits(&mut self, entity: &QuotaEntity, desired: &Limits, current: &Limits, path: &[&str]) {
-        let (mut changes, mut details) = (Vec::new(), Vec::new());
+        let mut changes = Vec::new();
+        let mut details = Vec::new();
         for key in desired
             .keys()
             .chain(current.keys())
             .collect::<BTreeSet<_>>()
         {
-            let (old, new) = (current.get(key), desired.get(key));
+            let old = current.get(key);
+            let new = desired.get(key);
             if old != new && (new.is_some() || self.prunes) {
                 changes.push((key.clone(), new.copied()));
                 let [old, new] = [old, new].map(|value| value.map(f64::to_string));

@@ -44,7 +44,9 @@ pub(super) struct Reconciler<'a> {
 impl Reconciler<'_> {
     /// Reads the cluster, and computes the changes.
     pub(super) fn plan(&self, client: &mut BlockingClient) -> anyhow::Result<Plan> {
-        let (spec, prunes, caller) = (self.spec, self.options.prune, self.caller.as_deref());
+        let spec = self.spec;
+        let prunes = self.options.prune;
+        let caller = self.caller.as_deref();
         let state = ClusterState::read(client, Some(spec))?;
         let mut plan = Plan::new(spec, &state, prunes, caller);
         if let Some(desired) = &spec.links {
@@ -93,7 +95,9 @@ impl Reconciler<'_> {
         client: &mut BlockingClient,
         plan: &mut Plan,
     ) -> anyhow::Result<Vec<String>> {
-        let (options, mut warnings, mut unvalidated) = (self.options, Vec::new(), 0);
+        let options = self.options;
+        let mut warnings = Vec::new();
+        let mut unvalidated = 0;
         if options.prune && self.spec.brokers.is_some() {
             warnings = fenced_broker_warnings(client)?;
         }
@@ -211,9 +215,10 @@ pub(super) fn execute(
             report(index, ChangeOutcome::Applied);
             continue;
         };
-        match is_rejection(&error) {
-            true => report(index, ChangeOutcome::Failed),
-            false => report(index, ChangeOutcome::Unknown),
+        if is_rejection(&error) {
+            report(index, ChangeOutcome::Failed)
+        } else {
+            report(index, ChangeOutcome::Unknown)
         }
         for skipped in index + 1..changes.len() {
             report(skipped, ChangeOutcome::NotApplied);

@@ -56,7 +56,8 @@ impl SubjectChange {
 
     /// Sends the change, or only validates it.
     pub(super) fn send(&self, only_validate: bool) -> Result<(), RegistryError> {
-        let (registry, subject) = (&self.registry, self.subject.as_str());
+        let registry = &self.registry;
+        let subject = self.subject.as_str();
         match &self.operation {
             Operation::Register {
                 source,
@@ -160,8 +161,10 @@ pub(super) fn plan(
     // The version that has each listed subject's schema, or `None` if the plan registers it.
     let mut versions: BTreeMap<&str, Option<i32>> = BTreeMap::new();
     for spec in subjects {
-        let (subject, mut source) = (spec.subject.as_str(), spec.source.clone());
-        let (is_first, mut changes_level) = (!existing.contains(&spec.subject), false);
+        let subject = spec.subject.as_str();
+        let mut source = spec.source.clone();
+        let is_first = !existing.contains(&spec.subject);
+        let mut changes_level = false;
         if let Some(level) = spec.compatibility {
             let current = registry.compatibility(Some(subject))?;
             changes_level = current != level;
@@ -181,9 +184,10 @@ pub(super) fn plan(
                 None => reference.version = registry.version(&reference.subject, None)?.version,
             }
         }
-        let found = match is_first || awaits_reference {
-            true => Ok(None),
-            false => registry.lookup(subject, &source),
+        let found = if is_first || awaits_reference {
+            Ok(None)
+        } else {
+            registry.lookup(subject, &source)
         };
         let version = match found {
             // Validation reports an invalid schema with its line.

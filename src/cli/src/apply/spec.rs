@@ -69,7 +69,8 @@ pub(super) fn is_broker_topic(name: &str) -> bool {
 impl Spec {
     /// Checks a file. Returns all of its problems, if there are any.
     pub(super) fn new(file: ClusterFile, origin: Origin<'_>) -> Result<Self, Vec<Problem>> {
-        let (directory, mut problems) = (origin.directory(), Vec::new());
+        let directory = origin.directory();
+        let mut problems = Vec::new();
         for (name, topic) in file.topics.iter().flatten() {
             if is_broker_topic(name) {
                 let message = format!("topic {name} is internal: remove it from the file");

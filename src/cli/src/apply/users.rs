@@ -150,7 +150,9 @@ pub(super) fn plan(
         .and_then(|it| it.strip_prefix("User:"))
         .or(client.token_owner())
         .map(str::to_owned);
-    let (mut current, mut first, mut own) = (read(client)?, Vec::new(), None);
+    let mut current = read(client)?;
+    let mut first = Vec::new();
+    let mut own = None;
     for (name, spec) in desired {
         let old = current.remove(name).unwrap_or_default();
         match spec {
@@ -199,7 +201,8 @@ fn difference(
     old: &Credentials,
 ) -> Result<Option<Change>, Error> {
     const NOT_COMPARED: &str = "password: (cannot be compared)";
-    let (mut credentials, mut details) = (Credentials::new(), Vec::new());
+    let mut credentials = Credentials::new();
+    let mut details = Vec::new();
     for mechanism in Scram::ALL {
         let before = old.get(&mechanism).copied();
         let iterations = spec.iterations.or(before).unwrap_or(ITERATIONS_DEFAULT);

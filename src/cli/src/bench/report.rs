@@ -127,9 +127,12 @@ impl Measurement {
     /// Returns the values of [`RESULT`].
     fn result(&self, load: &Load) -> Row {
         let latencies = &self.tally.latencies;
-        let micros = |quantile| match latencies.is_empty() {
-            true => Value::Null,
-            false => json!(latencies.value_at_quantile(quantile) / 1_000),
+        let micros = |quantile| {
+            if latencies.is_empty() {
+                Value::Null
+            } else {
+                json!(latencies.value_at_quantile(quantile) / 1_000)
+            }
         };
         let rate = self.tally.completed_in_window as f64 / load.duration.as_secs_f64();
         let mib_per_s = rate * load.record_bytes as f64 / f64::from(1 << 20);

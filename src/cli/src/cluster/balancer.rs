@@ -69,9 +69,10 @@ impl Balancer {
 
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let output = &self.cluster_args.output;
-        let status = match output.is_help() {
-            true => BalancerStatus::default(),
-            false => self.read()?,
+        let status = if output.is_help() {
+            BalancerStatus::default()
+        } else {
+            self.read()?
         };
         let fields = json!(status);
         let sections: [(_, &[Column]); 3] = [

@@ -43,7 +43,8 @@ struct Removal {
 
 impl Decommission {
     fn plan(&self, client: &mut BlockingClient) -> anyhow::Result<Removal> {
-        let (id, snapshot) = (self.broker, Snapshot::read(client)?);
+        let id = self.broker;
+        let snapshot = Snapshot::read(client)?;
         ensure!(
             snapshot.brokers().any(|(known, _)| *known == id)
                 || (snapshot.partitions()).any(|(_, it)| it.replicas.contains(&id)),
@@ -72,8 +73,10 @@ impl Decommission {
         let Some(removal) = planned else {
             return Ok(());
         };
-        let (id, running) = (self.broker, &removal.snapshot.cluster.brokers);
-        let (is_running, voter) = (running.contains_key(&id), voter(&removal.quorum, id));
+        let id = self.broker;
+        let running = &removal.snapshot.cluster.brokers;
+        let is_running = running.contains_key(&id);
+        let voter = voter(&removal.quorum, id);
         let mut steps = Vec::new();
         steps.extend(is_running.then(|| format!("stop placing new replicas on broker {id}")));
         steps.extend(removal.moves.steps(self.options));
@@ -133,17 +136,22 @@ const LEADERSHIPS: [Column; 4] = [
 impl Maintenance {
     /// Returns the partitions whose leader is to change.
     fn affected(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<(Position, Partition)>> {
-        let (id, cluster) = (self.broker, block_on(client.describe(None))?);
-        let affected = snapshot::partitions(&cluster).filter(|(_, it)| match self.end {
-            true => it.replicas.first() == Some(&id) && it.leader != Some(id),
-            false => it.leader == Some(id),
+        let id = self.broker;
+        let cluster = block_on(client.describe(None))?;
+        let affected = snapshot::partitions(&cluster).filter(|(_, it)| {
+            if self.end {
+                it.replicas.first() == Some(&id) && it.leader != Some(id)
+            } else {
+                it.leader == Some(id)
+            }
         });
         Ok(affected.map(|(name, it)| (name, it.clone())).collect())
     }
 
     /// Rejects an unknown broker, and one that would ignore the configuration key.
     fn check(&self, client: &mut BlockingClient) -> anyhow::Result<()> {
-        let (id, running) = (self.broker, block_on(client.describe(Some(&[])))?.brokers);
+        let id = self.broker;
+        let running = block_on(client.describe(Some(&[])))?.brokers;
         ensure!(
             running.contains_key(&id) || block_on(client.fenced_brokers())?.contains_key(&id),
             "the cluster has no broker {id}"
@@ -175,18 +183,20 @@ impl Maintenance {
         let Some(mut client) = self.cluster_args.query_plan(&LEADERSHIPS, rows)? else {
             return Ok(());
         };
-        let (id, leaderships) = (self.broker, counted(names.len(), "leadership"));
-        let (first, second, change) = match self.end {
-            true => (
+        let id = self.broker;
+        let leaderships = counted(names.len(), "leadership");
+        let (first, second, change) = if self.end {
+            (
                 format!("end the maintenance of broker {id}"),
                 format!("give it {leaderships} back"),
                 ConfigChange::Reset(MAINTENANCE.to_owned()),
-            ),
-            false => (
+            )
+        } else {
+            (
                 format!("put broker {id} into maintenance"),
                 format!("move its {leaderships} to other brokers"),
                 ConfigChange::Set(MAINTENANCE.to_owned(), "true".to_owned()),
-            ),
+            )
         };
         let mut steps = vec![first];
         steps.extend((!names.is_empty()).then_some(second));
@@ -203,7 +213,8 @@ impl Maintenance {
     }
 
     fn wait_for_handover(&self, client: &mut BlockingClient) -> anyhow::Result<()> {
-        let (id, deadline) = (self.broker, Instant::now() + METADATA_DELAY_MAX);
+        let id = self.broker;
+        let deadline = Instant::now() + METADATA_DELAY_MAX;
         let mut led = self.affected(client)?;
         let mut topics = Vec::from_iter(led.iter().map(|((topic, _), _)| &**topic));
         topics.dedup();
@@ -275,9 +286,10 @@ fn check_voters_can_change(quorum: &Quorum) -> anyhow::Result<()> {
 
 /// Describes a change of voters, and how many failures the new quorum survives.
 fn voter_step(quorum: &Quorum, id: i32, is_added: bool) -> String {
-    let (change, voters) = match is_added {
-        true => ("add", quorum.voter_count() + 1),
-        false => ("remove", quorum.voter_count().saturating_sub(1)),
+    let (change, voters) = if is_added {
+        ("add", quorum.voter_count() + 1)
+    } else {
+        ("remove", quorum.voter_count().saturating_sub(1))
     };
     format!(
         "{change} voter {id}; the quorum will have {}, of which {} may fail",
@@ -303,13 +315,15 @@ impl VoterChange {
             if !self.confirmation.confirm(step.as_slice())? {
                 return Ok(false);
             }
-            match is_added {
-                true => block_on(client.add_voter(member))?,
-                false => block_on(client.remove_voter(member))?,
+            if is_added {
+                block_on(client.add_voter(member))?
+            } else {
+                block_on(client.remove_voter(member))?
             }
-            match is_added {
-                true => notice!("node {id} is now a voter"),
-                false => notice!("node {id} is no longer a voter"),
+            if is_added {
+                notice!("node {id} is now a voter")
+            } else {
+                notice!("node {id} is no longer a voter")
             }
             notice!("{UPDATE_VOTERS}");
             Ok(true)

@@ -130,9 +130,10 @@ impl Rebalance {
             );
         }
         let replication_factor = self.replication_factor.map(usize::from);
-        let goal = match self.by_load {
-            true => self.options.load_goal(),
-            false => Goal::Rebalance { replication_factor },
+        let goal = if self.by_load {
+            self.options.load_goal()
+        } else {
+            Goal::Rebalance { replication_factor }
         };
         Moves::plan(client, &snapshot, goal)
     }

@@ -102,7 +102,8 @@ impl Moves {
     ) -> anyhow::Result<Self> {
         let input = PlannerInput::read(client, snapshot, goal)?;
         let changed = input.plan(goal)?;
-        let (mut moves, mut elections) = (Vec::new(), Vec::new());
+        let mut moves = Vec::new();
+        let mut elections = Vec::new();
         for (name, partition) in snapshot.partitions() {
             let current = &input.partitions[&name];
             let to = changed.get(&name).unwrap_or(&current.replicas);
@@ -366,7 +367,8 @@ struct Signals {
 
 impl Signals {
     fn register() -> std::io::Result<Self> {
-        let (received, is_fatal) = (Arc::default(), Arc::default());
+        let received = Arc::default();
+        let is_fatal = Arc::default();
         for signal in [SIGINT, SIGTERM] {
             signal_hook::flag::register_conditional_default(signal, Arc::clone(&is_fatal))?;
             signal_hook::flag::register(signal, Arc::clone(&is_fatal))?;

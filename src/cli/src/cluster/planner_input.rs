@@ -81,7 +81,8 @@ impl PlannerInput {
             let Some(partition) = self.partitions.get_mut(name) else {
                 continue;
             };
-            let (load, traffic) = (&mut partition.load, traffic.unwrap_or_default());
+            let load = &mut partition.load;
+            let traffic = traffic.unwrap_or_default();
             load.in_bytes_per_s += traffic.in_bytes_per_s as f64;
             load.out_bytes_per_s += traffic.out_bytes_per_s as f64;
             // A diskless partition moves without its data.
@@ -109,7 +110,8 @@ impl PlannerInput {
 /// Returns a broker's disk, if it reports one. Balancing by load stays within `percent_max`. The other goals may be
 /// urgent, and only need the free space.
 fn disk(usage: &BrokerUsage, goal: Goal<'_>, percent_max: f64) -> Option<PlannedDisk> {
-    let (total, free) = (usage.total_bytes as f64, usage.free_bytes as f64);
+    let total = usage.total_bytes as f64;
+    let free = usage.free_bytes as f64;
     let (used_bytes, limit_bytes) = match goal {
         Goal::Load(_) => (total - free, total * percent_max / 100.0),
         _ => (0.0, free),

@@ -200,9 +200,10 @@ pub(super) struct Report {
 
 impl Status {
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        let report = match self.output.is_help() {
-            true => None,
-            false => Some(Report::read(&self.target)?),
+        let report = if self.output.is_help() {
+            None
+        } else {
+            Some(Report::read(&self.target)?)
         };
         let rows = |rows: fn(&Report) -> Vec<Row>| report.as_ref().map_or(Vec::new(), rows);
         let summary = rows(|report| vec![report.summary()]);
@@ -219,7 +220,8 @@ impl Status {
 
 /// Returns the client configuration, with short timeouts unless the user has set them.
 fn config(target: &Target) -> anyhow::Result<Config> {
-    let (mut config, defaults) = (target.config()?, Config::new(Vec::new()));
+    let mut config = target.config()?;
+    let defaults = Config::new(Vec::new());
     for (timeout, default) in [
         (&mut config.connect_timeout, defaults.connect_timeout),
         (&mut config.request_timeout, defaults.request_timeout),
@@ -361,11 +363,10 @@ impl Report {
             discount_unreachable(&mut snapshot, &probes);
         }
         let min_isr = read_min_isr(&mut client, &snapshot);
-        let problem = match lacks_controller {
-            true => {
-                "no active controller, so acks=all may block, and LEADER may be a replica that only serves reads; start a majority of the voters, or see `tailwater cluster recover --help`"
-            }
-            false => "the controller is unknown",
+        let problem = if lacks_controller {
+            "no active controller, so acks=all may block, and LEADER may be a replica that only serves reads; start a majority of the voters, or see `tailwater cluster recover --help`"
+        } else {
+            "the controller is unknown"
         };
         let report = Self {
             lacks_controller,

@@ -398,9 +398,10 @@ impl Consume {
     fn read(&self, mut reader: RangeReader, printer: &mut Printer) -> anyhow::Result<()> {
         while self.follow || !reader.is_done() {
             for fetched in reader.poll()? {
-                let below = match self.follow {
-                    true => i64::MAX,
-                    false => reader.stop_offset(fetched.partition),
+                let below = if self.follow {
+                    i64::MAX
+                } else {
+                    reader.stop_offset(fetched.partition)
                 };
                 let skipped = reader.skip(fetched);
                 if printer.print_all(&skipped, below)?.is_some() {
@@ -492,7 +493,8 @@ impl Consume {
         interrupt: &Interrupt,
         printer: &mut Printer,
     ) -> anyhow::Result<()> {
-        let (mut keep_going, mut committed) = (true, Instant::now());
+        let mut keep_going = true;
+        let mut committed = Instant::now();
         while keep_going && !interrupt.is_raised() {
             let polled = block_on(member.poll(WAIT))?;
             if let Some(error) = member.rejected_commit() {
@@ -500,9 +502,10 @@ impl Consume {
             }
             for fetched in polled {
                 // Seek back over records that were not printed, so that they are not committed.
-                let unread = match keep_going {
-                    true => printer.print_all(&fetched, i64::MAX)?,
-                    false => fetched.records.first().map(|record| record.offset),
+                let unread = if keep_going {
+                    printer.print_all(&fetched, i64::MAX)?
+                } else {
+                    fetched.records.first().map(|record| record.offset)
                 };
                 if let Some(offset) = unread {
                     member.seek(&fetched.topic, fetched.partition, offset);

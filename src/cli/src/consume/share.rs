@@ -23,10 +23,8 @@ impl Consume {
         group: &str,
         printer: &mut Printer,
     ) -> anyhow::Result<()> {
-        let (mut client, resource) = (
-            self.target.connect()?,
-            ConfigResource::Group(group.to_owned()),
-        );
+        let mut client = self.target.connect()?;
+        let resource = ConfigResource::Group(group.to_owned());
         block_on(client.topic(&self.topic))?;
         if block_on(client.describe_group(group)).is_ok_and(|it| !it.is_share_group()) {
             anyhow::bail!("{group} is not a share group; use --group, or choose another name");
@@ -75,9 +73,10 @@ impl Consume {
         let read = self.poll_queue(&mut consumer, &interrupt, printer);
         read.and(block_on(consumer.close()).map_err(Into::into))?;
         interrupt.terminate_if_raised();
-        match printer.left == Some(0) || printer.has_stopped_at_failure() {
-            true => Ok(()),
-            false => self.report_unfinished(group),
+        if printer.left == Some(0) || printer.has_stopped_at_failure() {
+            Ok(())
+        } else {
+            self.report_unfinished(group)
         }
     }
 

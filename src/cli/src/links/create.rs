@@ -181,9 +181,10 @@ impl Create {
                 .map(|(start, end)| end.saturating_sub(*start));
             let offsets = (bounds.len() == topic.partitions.len())
                 .then(|| lengths.fold(0, i64::saturating_add));
-            let message = match local.topics.contains_key(name) {
-                true => Some("this cluster already has a topic with this name"),
-                false => offsets.is_none().then_some("a partition has no leader"),
+            let message = if local.topics.contains_key(name) {
+                Some("this cluster already has a topic with this name")
+            } else {
+                offsets.is_none().then_some("a partition has no leader")
             };
             rows.push(vec![
                 json!(**name),

@@ -75,9 +75,10 @@ impl Failover {
             notice!("warning: group offsets may be out of date: {problem}");
         }
         let names: Vec<_> = before.iter().map(|it| it.topic.clone()).collect();
-        let after = match self.dry_run {
-            true => before.clone(),
-            false => link.promote(LinkAction::Failover, &names)?,
+        let after = if self.dry_run {
+            before.clone()
+        } else {
+            link.promote(LinkAction::Failover, &names)?
         };
         report_promotion(&before, self.dry_run);
         // A source that returns must not add topics or move groups. The report matters more, since it cannot be repeated.
@@ -118,10 +119,8 @@ fn gaps_of<'a>(before: &'a TopicStatus, after: &'a TopicStatus) -> impl Iterator
         _ => after.partitions.len(),
     };
     (0..count).map(move |partition| {
-        let (known, handover) = (
-            before.partitions.get(partition).copied().flatten(),
-            after.handovers.get(partition),
-        );
+        let known = before.partitions.get(partition).copied().flatten();
+        let handover = after.handovers.get(partition);
         let offset = handover.map(|it| it.offset).or(known.map(|it| it.end));
         // The offsets of a source that has diverged say nothing about this log.
         let source_end = known

@@ -44,7 +44,8 @@ pub(super) fn wait_until<T>(
     deadline: Instant,
     mut attempt: impl FnMut() -> anyhow::Result<Attempt<T>>,
 ) -> anyhow::Result<T> {
-    let (progress, began) = (Progress::waiting(what), Instant::now());
+    let progress = Progress::waiting(what);
+    let began = Instant::now();
     loop {
         let reason = match attempt()? {
             Ok(result) => return Ok(result),
@@ -205,9 +206,10 @@ impl<'a> Link<'a> {
 }
 
 fn require_state(topic: &TopicStatus, state: TopicState) -> Attempt<()> {
-    match topic.state == state {
-        true => Ok(()),
-        false => Err(format!("is {}", topic.state.name())),
+    if topic.state == state {
+        Ok(())
+    } else {
+        Err(format!("is {}", topic.state.name()))
     }
 }
 
@@ -215,8 +217,9 @@ fn require_state(topic: &TopicStatus, state: TopicState) -> Attempt<()> {
 pub(super) fn require_ends(mirror: &TopicStatus, ends: &[i64]) -> Attempt<()> {
     // Equal offsets mean equal records only once the leaders have checked their logs against the source.
     let is_checked = mirror.problem.is_none() && mirror.lag_records().is_some();
-    match is_checked && mirror.settled_ends().as_deref() == Some(ends) {
-        true => Ok(()),
-        false => Err("has not reached the source's end offsets".to_owned()),
+    if is_checked && mirror.settled_ends().as_deref() == Some(ends) {
+        Ok(())
+    } else {
+        Err("has not reached the source's end offsets".to_owned())
     }
 }

@@ -172,7 +172,8 @@ impl LinkArgs {
 impl TopicSelection {
     /// Returns the selected topics. Fails if there is none, or if one that is named is not in the link.
     fn of(&self, status: &LinkStatus) -> anyhow::Result<Vec<TopicStatus>> {
-        let (link, mut topics) = (&status.link, status.topics.clone());
+        let link = &status.link;
+        let mut topics = status.topics.clone();
         if let Some(pattern) = &self.topics {
             topics.retain(|it| pattern.matches(&it.topic));
             for name in pattern.names() {

@@ -95,7 +95,8 @@ fn end_offsets(
 ) -> anyhow::Result<Ends> {
     let names: Vec<_> = topics.iter().map(String::as_str).collect();
     let cluster = block_on(source.describe(Some(&names)))?;
-    let (mut requested, mut ends) = (Vec::new(), Ends::new());
+    let mut requested = Vec::new();
+    let mut ends = Ends::new();
     for name in names {
         let topic = cluster
             .topics

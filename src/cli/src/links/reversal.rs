@@ -132,7 +132,8 @@ impl<'a> Reversal<'a> {
         if self.source.exists()? {
             // The link may belong to a switchover to a third cluster, which this command cannot fence.
             let cluster = block_on(self.destination.client.describe(Some(&[])))?;
-            let (status, own) = (self.source.status()?, self.own_bootstrap(&cluster));
+            let status = self.source.status()?;
+            let own = self.own_bootstrap(&cluster);
             let is_reverse = match status.source_cluster_id {
                 None => own
                     .split(',')
@@ -169,9 +170,10 @@ impl<'a> Reversal<'a> {
     }
 
     fn source_topics(&mut self) -> anyhow::Result<Vec<TopicStatus>> {
-        Ok(match self.source.exists()? {
-            true => self.source.status()?.topics,
-            false => Vec::new(),
+        Ok(if self.source.exists()? {
+            self.source.status()?.topics
+        } else {
+            Vec::new()
         })
     }
 
@@ -197,9 +199,10 @@ impl<'a> Reversal<'a> {
                 .context("cannot create the reverse link on the source")?;
         }
         if let Err(error) = self.check_reverse_link(cluster, mirrors) {
-            let advice = match is_new && self.source.delete(false).is_ok() {
-                true => "see --reverse-from and --reverse-secret",
-                false => "alter or resume it there, or name another with --reverse-link",
+            let advice = if is_new && self.source.delete(false).is_ok() {
+                "see --reverse-from and --reverse-secret"
+            } else {
+                "alter or resume it there, or name another with --reverse-link"
             };
             return Err(error.context(format!(
                 "the source's link {} cannot mirror this cluster ({advice})",

@@ -83,7 +83,8 @@ pub(super) fn check_identity(
         );
     }
     for mirror in topics {
-        let (name, id) = (&*mirror.topic, mirror.source_topic_id);
+        let name = &*mirror.topic;
+        let id = mirror.source_topic_id;
         ensure!(
             cluster
                 .topics

@@ -52,9 +52,10 @@ const COLUMNS: [Column; 3] = [
 
 impl Switchover {
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        match self.cancel {
-            true => self.args.change(|link| self.undo(link)),
-            false => self.args.show(&COLUMNS, |link| self.switch(link)),
+        if self.cancel {
+            self.args.change(|link| self.undo(link))
+        } else {
+            self.args.show(&COLUMNS, |link| self.switch(link))
         }
     }
 
@@ -84,9 +85,10 @@ impl Switchover {
         source::check_identity(&mut source, &status, &topics)?;
         let reverses = !self.one_way
             && block_on(source.links()).context("cannot tell whether the source can reverse the link; for Apache Kafka, add --one-way")?.is_some();
-        let promoted = match reverses {
-            true => Reversal::new(link, &mut source, &self.reverse, self.timeout).run(&topics)?,
-            false => one_way::switch(link, &mut source, &topics, self.quiet, self.timeout)?,
+        let promoted = if reverses {
+            Reversal::new(link, &mut source, &self.reverse, self.timeout).run(&topics)?
+        } else {
+            one_way::switch(link, &mut source, &topics, self.quiet, self.timeout)?
         };
         if let Err(error) = warn_of_consumers(&mut source, &promoted) {
             notice!("warning: cannot check for consumers on the source: {error}");
@@ -108,7 +110,8 @@ impl Switchover {
 
 /// Rejects a topic that the switchover would leave behind.
 fn check_state(topic: &TopicStatus) -> anyhow::Result<()> {
-    let (name, state) = (&topic.topic, topic.state);
+    let name = &topic.topic;
+    let state = topic.state;
     ensure!(
         state != TopicState::Frozen,
         "{name} is in a switchover to the other cluster: repeat or cancel it there"

@@ -78,7 +78,8 @@ impl Verify {
 
     /// Compares the selected topics, and adds those that differ or cannot be compared to `failed`.
     fn compare(&self, link: &mut Link<'_>, failed: &mut Vec<String>) -> anyhow::Result<Vec<Row>> {
-        let (status, mut rows) = (link.status()?, Vec::new());
+        let status = link.status()?;
+        let mut rows = Vec::new();
         for topic in self.selection.of(&status)? {
             let mut mirror_side = Side::open(&self.args.cluster_args.target, &topic.topic)?;
             let mut source_side = Side::open(&self.source.target(&status), &topic.topic)
@@ -124,7 +125,8 @@ fn compare_topic(
     );
     let mut differing = 0;
     for index in 0..copied.min(at_source) {
-        let (mirror, source) = (mirror_side.offsets(index)?, source_side.offsets(index)?);
+        let mirror = mirror_side.offsets(index)?;
+        let source = source_side.offsets(index)?;
         let promoted_at = topic.handovers.get(index as usize).map(|it| it.offset);
         let mut end = promoted_at.unwrap_or(mirror.end);
         let both = mirror.start.max(source.start).min(end)..end;
@@ -182,7 +184,9 @@ fn compare_batches(
     mut left: Range<i64>,
     on_offset: impl Fn(i64),
 ) -> anyhow::Result<(u64, Option<i64>)> {
-    let (mut mirror_data, mut source_data, mut equal) = (VecDeque::new(), VecDeque::new(), 0);
+    let mut mirror_data = VecDeque::new();
+    let mut source_data = VecDeque::new();
+    let mut equal = 0;
     while !left.is_empty() {
         on_offset(left.start);
         if mirror_data.is_empty() {

@@ -181,7 +181,8 @@ impl Lines {
     fn read(&mut self) -> anyhow::Result<()> {
         const STEP_BYTES: usize = 256 << 10;
         self.buffer.drain(..self.at);
-        (self.seen, self.at) = (self.seen - self.at, 0);
+        self.seen = self.seen - self.at;
+        self.at = 0;
         if self.buffer.len() > LINE_BYTES_MAX {
             let number = self.number + 1;
             anyhow::bail!("line {number} exceeds the limit of {LINE_BYTES_MAX} bytes");
@@ -284,12 +285,13 @@ impl LineFormat {
             Some((before, between)) => (before, Some(unescape(between)?)),
             None => (value, None),
         };
-        match before.contains('%') {
-            true => Err(invalid()),
-            false => Ok(Self {
+        if before.contains('%') {
+            Err(invalid())
+        } else {
+            Ok(Self {
                 before: unescape(before)?,
                 between,
-            }),
+            })
         }
     }
 
@@ -301,7 +303,8 @@ impl LineFormat {
         let at = rest
             .windows(between.len())
             .position(|window| window == between)?;
-        let (key, value) = (rest.get(..at)?, rest.get(at + between.len()..)?);
+        let key = rest.get(..at)?;
+        let value = rest.get(at + between.len()..)?;
         Some((
             Some(Bytes::copy_from_slice(key)),
             Bytes::copy_from_slice(value),

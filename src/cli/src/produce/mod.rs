@@ -242,7 +242,9 @@ impl Produce {
         if self.rate.is_some_and(|rate| rate.is_nan() || rate <= 0.0) {
             return Err(Usage("--rate must be greater than 0".to_owned()).into());
         }
-        let (config, common, mut input) = (self.config()?, self.common()?, self.input()?);
+        let config = self.config()?;
+        let common = self.common()?;
+        let mut input = self.input()?;
         let encoder = self.encoding.encoder(&self.topic, &self.target)?;
         let mut client = self.target.config()?;
         if self.explain {
@@ -311,7 +313,8 @@ impl Produce {
             None => Nodes::discover_or_local(&self.target, leader)?.found,
         };
         let node = nodes.iter().find(|node| node.id() == leader.map(i64::from));
-        let (node, began) = (node.unwrap_or(&nodes[0]), Instant::now());
+        let node = node.unwrap_or(&nodes[0]);
+        let began = Instant::now();
         loop {
             let response = node.api.json("/v1/slow")?;
             let explained = response["explained"].as_array().into_iter().flatten();

@@ -48,7 +48,8 @@ struct QueryStatus {
 impl QueryStatus {
     /// Notes the outcome of a query, and returns its value if it succeeded.
     fn note<T>(&mut self, result: Result<T, String>, now: Duration) -> Option<T> {
-        (self.since, self.error) = (now, result.as_ref().err().cloned());
+        self.since = now;
+        self.error = result.as_ref().err().cloned();
         result.ok()
     }
 
@@ -115,10 +116,8 @@ impl App {
 
     /// Returns why the current tab is out of date, if it is.
     pub(super) fn problem(&self, now: Duration) -> Option<String> {
-        let (sample, rows) = (
-            self.sample_status.problem(now),
-            self.rows_status.problem(now),
-        );
+        let sample = self.sample_status.problem(now);
+        let rows = self.rows_status.problem(now);
         match self.view() {
             View::Topic | View::Partition => sample,
             // Groups come from the Kafka API, so they also work without an admin API.
@@ -129,9 +128,10 @@ impl App {
 
     /// Returns why the totals or the current table lack some nodes.
     pub(super) fn missing(&self) -> &[String] {
-        match self.sample_status.missing.is_empty() {
-            true => &self.rows_status.missing,
-            false => &self.sample_status.missing,
+        if self.sample_status.missing.is_empty() {
+            &self.rows_status.missing
+        } else {
+            &self.sample_status.missing
         }
     }
 

@@ -38,9 +38,10 @@ impl RecordAges {
             if is_unmoved {
                 known.confirmed_ms = now_ms;
             }
-            let interval_ms = match is_unmoved && known.timestamp_ms.is_some() {
-                true => UNMOVED_INTERVAL_MS,
-                false => MOVING_INTERVAL_MS,
+            let interval_ms = if is_unmoved && known.timestamp_ms.is_some() {
+                UNMOVED_INTERVAL_MS
+            } else {
+                MOVING_INTERVAL_MS
             };
             now_ms < known.fetched_ms + interval_ms
         });
@@ -71,7 +72,8 @@ mod tests {
 
     #[test]
     fn fetches_again_only_after_the_offset_has_moved_and_the_interval_has_passed() {
-        let (mut ages, mut fetches) = (RecordAges::default(), 0);
+        let mut ages = RecordAges::default();
+        let mut fetches = 0;
         // Each record's timestamp equals its offset.
         let mut at = |offset, now_ms| {
             let lagging = Committed::from([(("t".into(), 0), offset)]);

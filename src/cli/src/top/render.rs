@@ -145,13 +145,13 @@ fn totals(app: &App, now: Duration) -> Line<'static> {
 fn render_tabs(frame: &mut Frame<'_>, area: Rect, selected: usize) {
     let titled = |tab: usize| format!(" {} {} ", tab + 1, TABS[tab].0);
     let all_width: usize = (0..TABS.len()).map(|tab| titled(tab).len()).sum();
-    let titles =
-        (0..TABS.len()).map(
-            |tab| match tab == selected || all_width <= usize::from(area.width) {
-                true => titled(tab),
-                false => format!(" {} ", tab + 1),
-            },
-        );
+    let titles = (0..TABS.len()).map(|tab| {
+        if tab == selected || all_width <= usize::from(area.width) {
+            titled(tab)
+        } else {
+            format!(" {} ", tab + 1)
+        }
+    });
     let tabs = Tabs::new(titles)
         .select(selected)
         .divider("")

@@ -103,8 +103,8 @@ fn show(source: &Source, mut app: App, interrupt: &Interrupt) -> io::Result<()> 
             screen.0.draw(|frame| {
                 render(frame, &mut app, began.elapsed());
                 if !is_color_allowed() {
-                    let (area, plain) =
-                        (frame.area(), Style::new().fg(Color::Reset).bg(Color::Reset));
+                    let area = frame.area();
+                    let plain = Style::new().fg(Color::Reset).bg(Color::Reset);
                     frame.buffer_mut().set_style(area, plain);
                 }
             })?;
@@ -142,7 +142,8 @@ fn spawn_threads(
     })?;
     // The other views are part of each sample. These are queried only while they are shown.
     for view in [View::Shard, View::Stage, View::Client, View::Group] {
-        let (source, current_view) = (source.clone(), Arc::clone(current_view));
+        let source = source.clone();
+        let current_view = Arc::clone(current_view);
         spawn_poller(events.clone(), move || {
             let is_shown = *current_view.lock().unwrap_or_else(PoisonError::into_inner) == view;
             let rows = is_shown.then(|| source.rows(view))?;

@@ -122,7 +122,8 @@ impl DataTable {
         };
         let visible = self.order.iter().skip(self.offset).take(self.page_rows);
         let visible: Vec<&Vec<Value>> = visible.map(|index| &rows[*index]).collect();
-        let (first, last) = (self.offset + 1, self.offset + visible.len());
+        let first = self.offset + 1;
+        let last = self.offset + visible.len();
         block =
             block.title(Line::from(format!(" {first}-{last} of {} ", rows.len())).right_aligned());
         let cells: Vec<_> = (0..self.columns.len())
@@ -159,9 +160,10 @@ impl DataTable {
         };
         let values = rows.iter().map(|row| Line::from(cell(name, &row[column])));
         let cells = std::iter::once(heading).chain(values);
-        match rows.iter().any(|row| row[column].is_string()) {
-            true => cells.collect(),
-            false => cells.map(Line::right_aligned).collect(),
+        if rows.iter().any(|row| row[column].is_string()) {
+            cells.collect()
+        } else {
+            cells.map(Line::right_aligned).collect()
         }
     }
 }

@@ -334,7 +334,8 @@ impl Source {
         let budget = budget.map(|left| (left * 100.0).round() as i64);
         let row = |(shard, (busy, stalls)): (usize, (f64, f64))| {
             let latency = self.latency(node, Some(shard))?;
-            let (rate, at) = (latency.requests_per_s, latency.percentiles);
+            let rate = latency.requests_per_s;
+            let at = latency.percentiles;
             let below = |index: usize| {
                 at.get(index)
                     .map_or(Value::Null, |at| us(&at["upper_bound_ns"]))

@@ -52,9 +52,11 @@ pub fn log(line: impl std::fmt::Display) {
 /// Returns a value that was set with `--env`.
 pub fn variable(name: &str) -> Option<&'static str> {
     static ALL: LazyLock<String> = LazyLock::new(|| {
-        let (mut count, mut size) = (0, 0);
+        let mut count = 0;
+let mut size = 0;
         environ_sizes_get(&mut count, &mut size);
-        let (mut pointers, mut bytes) = (vec![0; count], vec![0; size]);
+        let mut pointers = vec![0; count];
+let mut bytes = vec![0; size];
         // SAFETY: both buffers have the sizes that the host has named.
         unsafe { environ_get(pointers.as_mut_ptr(), bytes.as_mut_ptr()) };
         String::from_utf8_lossy(&bytes).into_owned()
@@ -66,7 +68,8 @@ pub fn variable(name: &str) -> Option<&'static str> {
 extern "C" fn _start() {
     check_abi_version_2();
     std::panic::set_hook(Box::new(|panic| log(panic.to_string().replace('\n', " "))));
-    let (mut count, mut buffer) = (0, Vec::new());
+    let mut count = 0;
+let mut buffer = Vec::new();
     loop {
         buffer.resize(read_batch_header(&mut 0, &mut count, &mut 0, &mut 0, &mut 0, &mut 0, &mut 0, &mut 0, &mut 0, &mut 0), 0);
         for _ in 0..count {
@@ -74,7 +77,8 @@ extern "C" fn _start() {
             // SAFETY: the host writes at most `buffer.len()` bytes.
             unsafe { read_next_record(&mut 0, &mut record.timestamp_ms, &mut record.offset, buffer.as_mut_ptr(), buffer.len()) };
             let input = &mut &buffer[..];
-            (record.key, record.value) = (take_bytes(input), take_bytes(input));
+            record.key = take_bytes(input);
+record.value = take_bytes(input);
             for _ in 0..take_length(input).unwrap_or(0) {
                 record.headers.push((take_bytes(input).unwrap_or_default(), take_bytes(input)));
             }

@@ -237,9 +237,10 @@ impl<W> Accumulator<W> {
             let lingers = !is_closed
                 && batch.number >= self.flushed_below
                 && batch.bytes() < self.batch_bytes_max;
-            let due = match lingers {
-                true => batch.created.saturating_add(linger),
-                false => Duration::ZERO,
+            let due = if lingers {
+                batch.created.saturating_add(linger)
+            } else {
+                Duration::ZERO
             };
             Some((partition, batch, due))
         })
@@ -258,7 +259,8 @@ impl<W> Accumulator<W> {
             .map(|(partition, batch, _)| (batch.number, partition.clone()))
             .collect();
         sendable.sort_unstable();
-        let (mut batches, mut bytes) = (Batches::new(), 0);
+        let mut batches = Batches::new();
+        let mut bytes = 0;
         for (_, partition) in sendable {
             if bytes >= bytes_max {
                 break;

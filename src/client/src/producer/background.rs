@@ -234,7 +234,8 @@ impl BackgroundProducer {
         let mut permits = self.reserve(total).await?;
         self.shared().update(|state| {
             state.check_open()?;
-            let (now, mut deliveries) = (Tokio.now(), Vec::with_capacity(records.len()));
+            let now = Tokio.now();
+            let mut deliveries = Vec::with_capacity(records.len());
             for mut record in records {
                 if record.timestamp == 0 {
                     record.timestamp = wall_clock_ms();

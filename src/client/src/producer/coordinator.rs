@@ -55,7 +55,8 @@ impl<R: Runtime> Client<R> {
             timeout: self.config.timeout,
             producer: ProducerId { id: -1, epoch: -1 },
         };
-        let (mut owned, partitions) = (unowned.clone(), std::slice::from_ref(partition));
+        let mut owned = unowned.clone();
+        let partitions = std::slice::from_ref(partition);
         owned.producer = retry!(self, |client| unowned.next_epoch(client).await).await?;
         retry!(self, |client| owned
             .add_partitions(client, partitions)
@@ -135,12 +136,14 @@ impl TransactionSession {
         let mut result = Ok(());
         for topic in &response.results_by_topic_v3_and_below {
             for partition in &topic.results_by_partition {
-                let (index, code) = (partition.partition_index, partition.partition_error_code);
+                let index = partition.partition_index;
+                let code = partition.partition_error_code;
                 let what = format!("adding {}-{index} to the transaction", topic.name.0);
                 // This code only says that another partition has failed.
-                match code == ErrorCode::OperationNotAttempted.code() {
-                    true => result = self.check(code, &what),
-                    false => self.check(code, &what)?,
+                if code == ErrorCode::OperationNotAttempted.code() {
+                    result = self.check(code, &what);
+                } else {
+                    self.check(code, &what)?
                 }
             }
         }
@@ -204,9 +207,10 @@ impl TransactionSession {
             .with_producer_epoch(self.producer.epoch)
             .with_committed(commits);
         let code = self.call(client, 3, request).await?.error_code;
-        match commits {
-            true => self.check(code, "committing the transaction"),
-            false => self.check(code, "aborting the transaction"),
+        if commits {
+            self.check(code, "committing the transaction")
+        } else {
+            self.check(code, "aborting the transaction")
         }
     }
 }

@@ -131,9 +131,10 @@ impl<R: Runtime> Producer<R> {
             .choose_partition(topic, partition, record)?;
         let is_full = self.accumulator.is_full(&partition, record)
             || self.buffered_bytes + record.bytes() > BUFFERED_BYTES_MAX;
-        let delivered = match is_full {
-            true => self.flush().await?,
-            false => Vec::new(),
+        let delivered = if is_full {
+            self.flush().await?
+        } else {
+            Vec::new()
         };
         let now = self.client.runtime.now();
         self.accumulator.append(partition, record, (), now);
@@ -146,7 +147,8 @@ impl<R: Runtime> Producer<R> {
     /// # Errors
     /// Returns the first error. Other batches may have been written, and all buffered records are discarded.
     pub async fn flush(&mut self) -> Result<Vec<Delivered>, Error> {
-        let (params, accumulator) = (&self.params, &mut self.accumulator);
+        let params = &self.params;
+        let accumulator = &mut self.accumulator;
         let written = retry!(&mut self.client, |client| {
             while !accumulator.is_empty() {
                 write(client, params, accumulator).await?;

@@ -116,7 +116,8 @@ impl TransactionalProducer {
                 timeout: config.timeout,
                 producer: ProducerId { id: -1, epoch: -1 },
             };
-            let (batching, pipeline) = (config.producer, config.pipeline);
+            let batching = config.producer;
+            let pipeline = config.pipeline;
             let producer = BackgroundProducer::with_session(
                 client,
                 &batching,
@@ -189,7 +190,8 @@ impl TransactionalProducer {
             if offsets.is_empty() {
                 return Ok(());
             }
-            let (shared, session) = (self.shared(), &self.session);
+            let shared = self.shared();
+            let session = &self.session;
             shared.state().is_transaction_started = true;
             let sent = retry_shared!(shared, |client| {
                 session.add_group(client, &member.group).await?;
@@ -284,9 +286,10 @@ impl TransactionalProducer {
                         | ErrorCode::InvalidProducerIdMapping
                 )
             );
-        Err(match is_fatal {
-            true => self.set_fatal(cause),
-            false => Error::AbortRequired(Box::new(cause)),
+        Err(if is_fatal {
+            self.set_fatal(cause)
+        } else {
+            Error::AbortRequired(Box::new(cause))
         })
     }
 
@@ -295,7 +298,8 @@ impl TransactionalProducer {
     }
 
     async fn next_epoch(&mut self) -> Result<(), Error> {
-        let (shared, session) = (self.shared(), &self.session);
+        let shared = self.shared();
+        let session = &self.session;
         let granted = retry_shared!(shared, |client| session.next_epoch(client).await).await?;
         self.session.producer = granted;
         shared.update(|state| {

@@ -166,7 +166,8 @@ fn dropped_request_closes_its_connection_on_every_engine() {
 
 #[test]
 fn environment_takes_precedence_over_aws_profiles() {
-    let (server, home) = (FakeS3::start(), tempfile::tempdir().unwrap());
+    let server = FakeS3::start();
+    let home = tempfile::tempdir().unwrap();
     let dir = home.path().join(".aws");
     std::fs::create_dir(&dir).unwrap();
     let credentials = "[default]\naws_access_key_id=first\naws_secret_access_key=x\n\
@@ -246,12 +247,11 @@ fn requests_do_not_wait_behind_other_lanes() {
             [Lane::Journal, Lane::Takeover].map(|it| store.in_lane(it).unwrap());
         requests.extend((0..64).map(|_| takeover.get("manifest", 0..1)));
         let put = journal.put("data", Vec::new(), PutMode::Create);
-        let (silent, count) = (silent.try_clone().unwrap(), requests.len() + 1);
+        let silent = silent.try_clone().unwrap();
+        let count = requests.len() + 1;
         let accept = move || Vec::from_iter(silent.incoming().take(count));
-        let (ended, accepted) = (
-            select(select_all(requests), put),
-            pin!(spawn_blocking_io(accept)),
-        );
+        let ended = select(select_all(requests), put);
+        let accepted = pin!(spawn_blocking_io(accept));
         assert!(matches!(select(ended, accepted).await, Either::Right(_)));
     });
 }

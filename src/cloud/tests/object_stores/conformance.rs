@@ -11,7 +11,8 @@ use crate::fake_s3::FakeS3;
 use crate::{create, kind, on_shard};
 
 async fn names(store: &dyn ObjectStore, directory: &str) -> Vec<String> {
-    let (mut names, mut after) = (Vec::new(), None::<String>);
+    let mut names = Vec::new();
+    let mut after = None::<String>;
     loop {
         let page = store.list(directory, after.as_deref()).await.unwrap();
         assert!(page.objects.len() <= PAGE_OBJECTS_MAX);

@@ -36,7 +36,8 @@ impl FakeS3 {
         let shared = server.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                let (server, mut stream) = (shared.clone(), BufReader::new(stream.unwrap()));
+                let server = shared.clone();
+                let mut stream = BufReader::new(stream.unwrap());
                 std::thread::spawn(move || while server.serve(&mut stream).is_some() {});
             }
         });
@@ -134,10 +135,8 @@ impl ServerState {
                 let (first, last) = self.last_headers["range"]["bytes=".len()..]
                     .split_once('-')
                     .unwrap();
-                let (first, end) = (
-                    first.parse().unwrap(),
-                    data.len().min(last.parse::<usize>().unwrap() + 1),
-                );
+                let first = first.parse().unwrap();
+                let end = data.len().min(last.parse::<usize>().unwrap() + 1);
                 if first >= end {
                     return empty(416);
                 }
@@ -169,7 +168,8 @@ impl ServerState {
                 .get(name)
                 .map_or(0, |text: &String| text.parse::<usize>().unwrap())
         };
-        let (first, count) = (number("continuation-token"), number("max-keys"));
+        let first = number("continuation-token");
+        let count = number("max-keys");
         let mut entries = entries.skip(first);
         let mut page: String = entries.by_ref().take(count).collect();
         if entries.next().is_some() {

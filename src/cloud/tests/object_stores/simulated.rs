@@ -13,7 +13,8 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 #[test]
 fn put_and_delete_take_effect_after_a_power_cut() {
-    let (mut sim, store) = (Simulation::new(1), SimObjectStore::new());
+    let mut sim = Simulation::new(1);
+    let store = SimObjectStore::new();
     store.insert("old", "x");
     store.set_latency(MINUTE..MINUTE);
     let shared = store.clone();
@@ -31,7 +32,8 @@ fn put_and_delete_take_effect_after_a_power_cut() {
 #[test]
 fn each_fault_has_its_effect() {
     Simulation::new(1).run(async {
-        let (store, none) = (SimObjectStore::new(), ObjectFaults::default());
+        let store = SimObjectStore::new();
+        let none = ObjectFaults::default();
         for (name, faults) in [
             (
                 "before",
@@ -86,7 +88,8 @@ fn each_fault_has_its_effect() {
 #[test]
 fn seed_determines_faults_and_latency() {
     let run = |seed| {
-        let (mut sim, store) = (Simulation::new(seed), SimObjectStore::new());
+        let mut sim = Simulation::new(seed);
+        let store = SimObjectStore::new();
         store.set_faults(ObjectFaults {
             fail_before_per_1000: 500,
             ..ObjectFaults::default()

@@ -119,9 +119,10 @@ impl ActiveController {
     async fn decide(&self, request: ControllerRequest) -> (ControllerResponse, u64) {
         let is_large =
             request.has_more_items_than(INLINE_ITEMS_MAX, self.controller.borrow().state().image());
-        let _large_turn = match is_large {
-            true => Some(self.large_turn.acquire(1).await),
-            false => None,
+        let _large_turn = if is_large {
+            Some(self.large_turn.acquire(1).await)
+        } else {
+            None
         };
         let _turn = self.turn.acquire(1).await;
         self.controller.borrow_mut().set_time(since_origin(now()));
@@ -191,7 +192,8 @@ impl ActiveController {
                 self.queued.notified().await;
                 continue;
             }
-            let (id, base_version) = (random_u64(), self.committed_version.get());
+            let id = random_u64();
+            let base_version = self.committed_version.get();
             if let Err(error) = raft
                 .propose(records_entry(id, base_version, &records))
                 .await
@@ -209,7 +211,9 @@ impl ActiveController {
     }
 
     fn next_entry(&self) -> Vec<Bytes> {
-        let (mut queue, mut records, mut bytes) = (self.queue.borrow_mut(), Vec::new(), 0);
+        let mut queue = self.queue.borrow_mut();
+        let mut records = Vec::new();
+        let mut bytes = 0;
         while let Some(batch) =
             queue.pop_front_if(|batch| bytes == 0 || bytes + batch.bytes <= ENTRY_BYTES_TARGET)
         {
@@ -266,7 +270,8 @@ fn log_broker_changes(records: &[MetadataRecord], reason: Option<&str>) {
     for record in records {
         match record {
             MetadataRecord::SetBroker(broker) => {
-                let (id, epoch) = (broker.identity.id, broker.epoch);
+                let id = broker.identity.id;
+                let epoch = broker.epoch;
                 let state = match (broker.is_fenced, broker.is_shutting_down) {
                     (true, _) => "fenced",
                     (false, true) => "shutting down",

@@ -120,7 +120,8 @@ pub(super) async fn run(
 }
 
 fn log_change(change: &Change) {
-    let ((topic, partition), reason) = (&change.partition, change.reason);
+    let (topic, partition) = &change.partition;
+    let reason = change.reason;
     match &change.action {
         Action::Reassign(replicas) => {
             count(Counter::BalancerMovesStarted);

@@ -56,7 +56,8 @@ pub(crate) async fn check_voters(
     let voters = quorum.configured_voters.iter();
     let probes = join_all(voters.map(|voter| probe(quorum, peers, voter))).await;
     check_cluster_id(quorum, &probes)?;
-    let (local, is_new) = (&quorum.storage, quorum.cluster_id.get().is_none());
+    let local = &quorum.storage;
+    let is_new = quorum.cluster_id.get().is_none();
     let settings = probes.iter().flatten().map(|peer| peer.storage.clone());
     let mut conflicting = settings.filter(|remote| local.conflicts_with(remote, is_new));
     if let Some(remote) = conflicting.nth(probes.len() / 2) {

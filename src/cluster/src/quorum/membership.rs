@@ -110,7 +110,8 @@ pub(super) fn is_caught_up(status: &QuorumStatus, id: MemberId) -> bool {
 
 /// Makes an observer a voter, once it has caught up.
 pub(super) async fn add_voter(raft: &RaftNode, id: MemberId) -> Result<(), MetadataError> {
-    let (node_id, status) = (id.node_id, raft.status());
+    let node_id = id.node_id;
+    let status = raft.status();
     let mut voters = voters(&status);
     if voters.iter().any(|voter| voter.node_id == node_id) {
         return Err(MetadataError::DuplicateVoter(node_id));

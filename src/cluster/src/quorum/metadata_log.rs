@@ -126,7 +126,8 @@ impl CommittedMetadata {
     /// Applies all records of an entry or none.
     fn apply_records(&self, body: &[u8]) -> Result<(), MetadataError> {
         let mut from = Reader::new(body);
-        let (id, base_version) = (from.u64()?, from.u64()?);
+        let id = from.u64()?;
+        let base_version = from.u64()?;
         let is_current = |state: &MetadataState| {
             state.image().version() == base_version || mutant::is(Mutant::StaleDecisionApplied)
         };

@@ -107,7 +107,8 @@ pub(crate) struct QuorumParams<'a> {
 impl Quorum {
     /// Opens the metadata log. If it is corrupt and there are other voters, the node continues as a new member.
     pub(crate) async fn open(params: QuorumParams<'_>) -> Result<Self, ClusterError> {
-        let (config, node_id) = (params.config, params.node_id);
+        let config = params.config;
+        let node_id = params.node_id;
         let mut voters = config.voters.clone();
         voters.sort_by_key(|voter| voter.node_id);
         let transport = PeerTransport {
@@ -466,9 +467,10 @@ impl Quorum {
         let mut silent_checks = 0;
         loop {
             sleep(self.session_timeout() / 10).await;
-            silent_checks = match self.has_peer_request.take() {
-                true => 0,
-                false => silent_checks + 1,
+            silent_checks = if self.has_peer_request.take() {
+                0
+            } else {
+                silent_checks + 1
             };
             if silent_checks == SILENT_CHECKS_MAX {
                 silent_checks = 0;
@@ -483,7 +485,8 @@ impl Quorum {
     }
 
     async fn create_initial_state(&self) {
-        let (cluster_id, empty) = (Uuid::from_bytes(random_uuid()), self.metadata.empty_state());
+        let cluster_id = Uuid::from_bytes(random_uuid());
+        let empty = self.metadata.empty_state();
         let state = empty.into_cluster(cluster_id, self.raft.id().node_id, 1);
         let state = state.expect("empty metadata has no views of a bucket");
         if let Err(error) = self.raft.propose(initial_entry(&state)).await {

@@ -19,7 +19,8 @@ pub(crate) async fn restored_state(
     plan: &ClusterPlan,
     alone: MetadataState,
 ) -> Result<MetadataState, ClusterError> {
-    let (voters, node_id) = (&params.config.voters, params.node_id);
+    let voters = &params.config.voters;
+    let node_id = params.node_id;
     let ids = voters.iter().map(|voter| voter.node_id);
     let others: Vec<i32> = ids.filter(|id| *id != node_id).collect();
     if others.len() == voters.len() {

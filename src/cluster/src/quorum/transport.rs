@@ -125,9 +125,10 @@ impl PeerLink {
     }
 
     async fn connect(&self, uses_configured: bool) -> Result<PeerConnection, PeerError> {
-        let address = match uses_configured {
-            true => self.configured.clone(),
-            false => self.recorded.clone(),
+        let address = if uses_configured {
+            self.configured.clone()
+        } else {
+            self.recorded.clone()
         };
         let address =
             address.ok_or_else(|| PeerError::Rejected("invalid member address".to_owned()))?;

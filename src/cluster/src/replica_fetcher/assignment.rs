@@ -135,7 +135,8 @@ impl Assignment {
         }
         let delay = replica.backoff.next_delay();
         if let Some(suppressed) = self.log_limiter.admit(error, delay, at) {
-            let (partition, leader) = (replica.partition.name(), self.id.leader_id);
+            let partition = replica.partition.name();
+            let leader = self.id.leader_id;
             tracing::warn!(%partition, leader, %error, suppressed, "cannot replicate partition; retrying");
         }
         let key = (at + delay, replica.partition.tp());

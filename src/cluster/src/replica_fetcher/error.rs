@@ -136,11 +136,10 @@ mod tests {
 
     #[test]
     fn logs_transient_errors_only_if_they_persist_and_all_errors_at_a_limited_rate() {
-        let (limiter, start) = (LogLimiter::default(), Instant::from_nanos(0));
-        let (transient, invalid) = (
-            FetchError::Stale,
-            FetchError::InvalidResponse(String::new()),
-        );
+        let limiter = LogLimiter::default();
+        let start = Instant::from_nanos(0);
+        let transient = FetchError::Stale;
+        let invalid = FetchError::InvalidResponse(String::new());
         assert_eq!(limiter.admit(&transient, BACKOFF_MIN, start), None);
         assert_eq!(limiter.admit(&invalid, BACKOFF_MIN, start), Some(0));
         assert_eq!(limiter.admit(&invalid, BACKOFF_MIN, start), None);

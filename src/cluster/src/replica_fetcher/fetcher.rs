@@ -149,7 +149,8 @@ impl Fetcher {
         for wait in waits {
             results.push(async { Ok(wait?.await?) }.await);
         }
-        let (mut moved, at) = (Vec::new(), now());
+        let mut moved = Vec::new();
+        let at = now();
         for (replica, stored) in replicas.into_iter().zip(results) {
             match stored.and_then(|()| replica.follow_offsets()) {
                 Ok(true) => moved.push(replica),
@@ -326,7 +327,8 @@ impl Fetcher {
 
     /// Returns whether pipelined fetches may follow a response with `record_bytes`.
     fn may_pipeline(&self, record_bytes: usize) -> bool {
-        let (broker, share) = (&self.shared.broker, self.shared.memory.share_bytes());
+        let broker = &self.shared.broker;
+        let share = self.shared.memory.share_bytes();
         self.assignment.id.is_in_sync
             && record_bytes as u64
                 <= pipeline::RESPONSE_BYTES_MAX.min(share / pipeline::DEPTH_MAX as u64)
@@ -386,8 +388,10 @@ impl Fetcher {
     /// Returns the parameters of the next request and the size limit of its response, or `None` if this broker is not
     /// registered.
     fn request_params(&self) -> Option<(RequestParams, ResponseLimits)> {
-        let (shared, image) = (&self.shared, self.shared.broker.image());
-        let (settings, broker_id) = (image.settings(), shared.broker.local_broker_id());
+        let shared = &self.shared;
+        let image = self.shared.broker.image();
+        let settings = image.settings();
+        let broker_id = shared.broker.local_broker_id();
         let share = if shared.broker.is_disk_full() {
             0
         } else {
@@ -430,7 +434,8 @@ impl Fetcher {
     }
 
     async fn back_off(&self, error: &FetchError) {
-        let (assignment, delay) = (&self.assignment, self.backoff.next_delay());
+        let assignment = &self.assignment;
+        let delay = self.backoff.next_delay();
         if let Some(suppressed) = assignment.log_limiter.admit(error, delay, now()) {
             let leader = assignment.id.leader_id;
             tracing::warn!(leader, %error, suppressed, "cannot fetch from leader; retrying");
@@ -442,15 +447,20 @@ impl Fetcher {
     /// has changed.
     async fn apply(&mut self, fetched: Vec<Fetched>, is_pipelined: bool) -> Vec<Rc<Replica>> {
         let mut changed = Vec::new();
-        let (at, mut spent_bytes, mut throttled_bytes) = (now(), 0, 0);
+        let at = now();
+        let mut spent_bytes = 0;
+        let mut throttled_bytes = 0;
         for (replica, position, data) in fetched {
             if self.is_throttled(&replica) {
                 throttled_bytes += data.records.as_ref().map_or(0, bytes::Bytes::len);
             }
             let before = replica.end_position();
-            let action = replica.check_current().and_then(|()| match is_pipelined {
-                true => pipelined_action_for(before, data),
-                false => action_for(position, replica.may_have_gaps(), data),
+            let action = replica.check_current().and_then(|()| {
+                if is_pipelined {
+                    pipelined_action_for(before, data)
+                } else {
+                    action_for(position, replica.may_have_gaps(), data)
+                }
             });
             match async {
                 self.apply_partition(&replica, action?, &mut spent_bytes)
@@ -475,7 +485,8 @@ impl Fetcher {
         action: Action,
         spent_bytes: &mut usize,
     ) -> Result<(), FetchError> {
-        let (partition, tp) = (&replica.partition, replica.partition.tp());
+        let partition = &replica.partition;
+        let tp = replica.partition.tp();
         let truncation = match action {
             Action::Append {
                 leader,

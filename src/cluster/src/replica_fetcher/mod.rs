@@ -55,7 +55,8 @@ pub fn run_replica_fetchers(
 ) -> LocalBoxFuture<'static, ()> {
     let local = broker.clone();
     let connect = move |leader: BrokerRegistration, shard| {
-        let (peers, cluster_id) = (peers.clone(), local.quorum_id());
+        let peers = peers.clone();
+        let cluster_id = local.quorum_id();
         async move { peers.connect_to_broker(cluster_id, &leader, shard).await }.boxed_local()
     };
     Box::pin(run(broker, Box::new(connect), memory_bytes))

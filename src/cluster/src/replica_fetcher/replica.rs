@@ -59,9 +59,10 @@ impl Replica {
         let leader = self.partition.followed_leader();
         let is_current = self.state.get() != ReplicaState::Removed
             && leader.is_some_and(|leader| leader.leader_epoch == self.leader_epoch);
-        match is_current || mutant::is(Mutant::StaleFetchResponseApplied) {
-            true => Ok(()),
-            false => Err(FetchError::Stale),
+        if is_current || mutant::is(Mutant::StaleFetchResponseApplied) {
+            Ok(())
+        } else {
+            Err(FetchError::Stale)
         }
     }
 
@@ -87,15 +88,17 @@ impl Replica {
     /// Checks that an earlier [`Self::end_position`] may be acknowledged.
     pub(super) fn check_stored(&self, position: Position) -> Result<(), FetchError> {
         self.check_current()?;
-        match position.offset <= self.partition.stored_end() {
-            true => Ok(()),
-            false => Err(FetchError::Stale),
+        if position.offset <= self.partition.stored_end() {
+            Ok(())
+        } else {
+            Err(FetchError::Stale)
         }
     }
 
     /// Returns whether the balancer is adding this replica, or the follower's replication throttle has a rate and lists it.
     pub(super) fn is_throttled(&self, broker: &Broker) -> bool {
-        let (broker_id, index) = (broker.local_broker_id(), self.partition.tp().partition);
+        let broker_id = broker.local_broker_id();
+        let index = self.partition.tp().partition;
         let rate = broker.image().settings().replica_fetch.follower_bytes_per_s;
         let is_listed = self
             .partition
@@ -169,7 +172,8 @@ impl Replica {
 
     /// Returns the truncation without which the log would reject a valid batch. It removes no records.
     fn truncation_before(&self, header: &BatchHeader) -> Option<Truncation> {
-        let (partition, end) = (&self.partition, self.partition.log_end());
+        let partition = &self.partition;
+        let end = self.partition.log_end();
         if header.base_offset < end {
             // The log is empty, and starts inside the batch.
             Some(Truncation::RestartAt(header.base_offset))

@@ -44,7 +44,8 @@ pub(super) fn action_for(
     is_compacted: bool,
     data: PartitionData,
 ) -> Result<Action, FetchError> {
-    let (log_start, high_watermark) = (data.log_start_offset, data.high_watermark);
+    let log_start = data.log_start_offset;
+    let high_watermark = data.high_watermark;
     let is_empty = position.log_start == position.offset;
     match data.error_code {
         error_code::NONE => {}
@@ -60,15 +61,17 @@ pub(super) fn action_for(
         }
         code => return Err(FetchError::ErrorCode(code)),
     }
-    let (epoch, end_offset) = (data.diverging_epoch.epoch, data.diverging_epoch.end_offset);
+    let epoch = data.diverging_epoch.epoch;
+    let end_offset = data.diverging_epoch.end_offset;
     if end_offset >= 0 {
         let diverges = epoch < position.last_epoch
             || epoch == position.last_epoch && end_offset < position.offset;
-        return match diverges && position.last_epoch >= 0 {
-            true => Ok(Action::Diverged { epoch, end_offset }),
-            false => Err(FetchError::InvalidResponse(format!(
+        return if diverges && position.last_epoch >= 0 {
+            Ok(Action::Diverged { epoch, end_offset })
+        } else {
+            Err(FetchError::InvalidResponse(format!(
                 "epoch {epoch} ending at offset {end_offset} does not diverge from {position:?}"
-            ))),
+            )))
         };
     }
     if !is_offset(log_start) || high_watermark < 0 {
@@ -113,13 +116,15 @@ fn valid_batches(
     leader: LeaderOffsets,
     is_compacted: bool,
 ) -> Result<Vec<BatchRange>, FetchError> {
-    let (mut end, mut last_epoch) = (position.offset, position.last_epoch);
+    let mut end = position.offset;
+    let mut last_epoch = position.last_epoch;
     let mut valid = Vec::new();
     for batch in batches(records) {
         let batch = batch
             .map_err(|error| FetchError::InvalidResponse(format!("at offset {end}: {error}")))?;
         let header = &batch.header;
-        let (base, epoch) = (header.base_offset, header.partition_leader_epoch);
+        let base = header.base_offset;
+        let epoch = header.partition_leader_epoch;
         let continues = match base.cmp(&end) {
             std::cmp::Ordering::Equal => true,
             // Only compaction leaves gaps, and only among committed records. A new leader's high watermark can be stale.
@@ -137,7 +142,8 @@ fn valid_batches(
                 "a batch at offset {base} in epoch {epoch} does not follow offset {end} in epoch {last_epoch}"
             )));
         }
-        (end, last_epoch) = (header.next_offset(), epoch);
+        end = header.next_offset();
+        last_epoch = epoch;
         valid.push(batch);
     }
     Ok(valid)
@@ -145,12 +151,13 @@ fn valid_batches(
 
 /// Rejects a batch with an invalid CRC. Yields while it checks a large batch.
 pub(super) async fn verify_crc(header: &BatchHeader, batch: &[u8]) -> Result<(), FetchError> {
-    match crc_is_valid_in_steps(batch, yield_now).await {
-        true => Ok(()),
-        false => Err(FetchError::InvalidResponse(format!(
+    if crc_is_valid_in_steps(batch, yield_now).await {
+        Ok(())
+    } else {
+        Err(FetchError::InvalidResponse(format!(
             "the batch at offset {} has an invalid CRC",
             header.base_offset
-        ))),
+        )))
     }
 }
 

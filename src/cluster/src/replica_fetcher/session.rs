@@ -168,7 +168,8 @@ impl<T: Clone> FetchSession<T> {
     ) -> Result<Vec<(T, Position, PartitionData)>, FetchError> {
         let invalid = |what: &str| FetchError::InvalidResponse(what.to_owned());
         let is_incremental = request.session_epoch > 0;
-        (self.id, self.accepted_id) = (0, 0);
+        self.id = 0;
+        self.accepted_id = 0;
         match response.error_code {
             error_code::NONE => {}
             error_code::FETCH_SESSION_ID_NOT_FOUND | error_code::INVALID_FETCH_SESSION_EPOCH
@@ -181,7 +182,8 @@ impl<T: Clone> FetchSession<T> {
         if is_incremental && ![0, request.session_id].contains(&response.session_id) {
             return Err(invalid("it belongs to another fetch session"));
         }
-        let (mut seen, mut matched) = (BTreeSet::new(), Vec::new());
+        let mut seen = BTreeSet::new();
+        let mut matched = Vec::new();
         for topic in response.responses {
             for data in topic.partitions {
                 let tp = TopicPartition::new(topic.topic_id, data.partition_index);
@@ -212,7 +214,8 @@ impl<T: Clone> FetchSession<T> {
         {
             return Err(invalid("it has more bytes than requested"));
         }
-        (self.id, self.accepted_id) = (response.session_id, response.session_id);
+        self.id = response.session_id;
+        self.accepted_id = response.session_id;
         Ok(matched)
     }
 }

@@ -78,7 +78,9 @@ struct Queue<C: Call> {
 impl<C: Call> Queue<C> {
     /// Removes the next calls whose callers are still waiting.
     fn take_batch(&self) -> (Vec<C>, Vec<ResultSender<C::Output>>) {
-        let (mut calls, mut results, mut partitions) = (Vec::new(), Vec::new(), 0);
+        let mut calls = Vec::new();
+        let mut results = Vec::new();
+        let mut partitions = 0;
         while calls.len() < BATCH_CALLS_MAX
             && partitions < BATCH_PARTITIONS_MAX
             && let Some((call, result)) = self.calls.borrow_mut().pop_front()
@@ -163,7 +165,8 @@ impl<C: Call> CallQueues<C> {
 
     /// Sends the calls of a queue until it has been empty for [`IDLE_MAX`].
     async fn run_sender(self: Rc<Self>, key: QueueKey, queue: Rc<Queue<C>>) {
-        let (broker_id, mut connection) = (key.0, None);
+        let broker_id = key.0;
+        let mut connection = None;
         loop {
             let (calls, results) = queue.take_batch();
             if calls.is_empty() {

@@ -92,7 +92,8 @@ fn rejects_more_elements_than_the_budget_allows() {
         };
         assert!(decode_subscription(&subscription.encode(1)).is_err());
     }
-    let (member, mut shared) = (with_empty_names(100_000), ElementBudget::for_group());
+    let member = with_empty_names(100_000);
+    let mut shared = ElementBudget::for_group();
     let fits = [(); 3].map(|()| Subscription::decode(&member, &mut shared).is_ok());
     assert_eq!(fits, [true, true, false]);
 }

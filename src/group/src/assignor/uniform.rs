@@ -111,7 +111,8 @@ impl DraftAssignment {
             return;
         }
         let all = self.free.len() + self.loads.iter().sum::<usize>();
-        let (min_quota, mut extra) = (all / members, all % members);
+        let min_quota = all / members;
+        let mut extra = all % members;
         let mut quotas = vec![min_quota; members];
         let above_quota = (0..members).filter(|&index| self.loads[index] > min_quota);
         let others = (0..members).filter(|&index| self.loads[index] <= min_quota);

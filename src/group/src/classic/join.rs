@@ -175,9 +175,10 @@ impl ClassicGroup {
         if rebalances {
             self.update(step, id, join);
             self.wait_in_join(step, id, to);
-            let reason = match changed {
-                true => "member's subscription or owned partitions changed",
-                false => "leader rejoined",
+            let reason = if changed {
+                "member's subscription or owned partitions changed"
+            } else {
+                "leader rejoined"
             };
             return self.rebalance_or_complete(step, id, reason);
         }

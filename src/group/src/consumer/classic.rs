@@ -179,7 +179,8 @@ impl ConsumerGroup {
         context: &Context<'_>,
         request: &SyncGroup,
     ) -> Result<Synced, GroupError> {
-        let (id, instance) = (&request.member, request.instance.as_ref());
+        let id = &request.member;
+        let instance = request.instance.as_ref();
         let member = self.classic_member(id, instance, request.generation)?;
         let classic = classic_of(member);
         let name = classic.protocols.first().map(|(name, _)| name);
@@ -192,7 +193,8 @@ impl ConsumerGroup {
         if type_differs || name_differs {
             return Err(GroupError::InconsistentGroupProtocol);
         }
-        let (timeout, session) = (member.meta.rebalance_timeout_ms, classic.session_timeout_ms);
+        let timeout = member.meta.rebalance_timeout_ms;
+        let session = classic.session_timeout_ms;
         if self.epoch > member.epoch && member.state != MemberState::UnrevokedPartitions {
             let at = after(context.inputs, timeout);
             self.timers.set_if_none(id, DeadlineKind::Join, at);
@@ -216,7 +218,8 @@ impl ConsumerGroup {
         request: &Heartbeat,
         out: &mut Vec<Record>,
     ) -> Result<(), GroupError> {
-        let (id, instance) = (&request.member, request.instance.as_ref());
+        let id = &request.member;
+        let instance = request.instance.as_ref();
         let member = self.classic_member(id, instance, request.generation)?;
         let session = after(context.inputs, classic_of(member).session_timeout_ms);
         self.timers.set(id, DeadlineKind::Session, session);

@@ -65,7 +65,8 @@ impl ConsumerGroup {
         let mut group = ConsumerGroup::new(state.group.clone());
         group.epoch = state.generation;
         group.target_epoch = state.generation;
-        let (mut already_assigned, mut budget) = (BTreeSet::new(), ElementBudget::for_group());
+        let mut already_assigned = BTreeSet::new();
+        let mut budget = ElementBudget::for_group();
         for classic in &state.members {
             let member =
                 upgrade_member(context, state, classic, &mut already_assigned, &mut budget)?;

@@ -382,7 +382,8 @@ impl ConsumerGroup {
 
     /// Removes a member and its target assignment, and emits their tombstones.
     pub(super) fn remove(&mut self, id: &Arc<str>, out: &mut Vec<Record>) {
-        let (group, member) = (self.id.clone(), id.clone());
+        let group = self.id.clone();
+        let member = id.clone();
         out.push(
             Key::CurrentMember {
                 group: group.clone(),
@@ -606,7 +607,8 @@ impl ConsumerGroup {
             members + targets + regexes + owned,
             "memory accounting of the group is wrong"
         );
-        let (mut owned, mut subscriber_counts) = (0, BTreeMap::new());
+        let mut owned = 0;
+        let mut subscriber_counts = BTreeMap::new();
         for member in self.members.values() {
             for name in member.meta.topic_names.iter() {
                 *subscriber_counts.entry(name.clone()).or_default() += 1;

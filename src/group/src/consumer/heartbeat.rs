@@ -312,9 +312,10 @@ impl ConsumerGroup {
         let regex_changed = self.update_regex(context, &member.meta, &meta, matches, out);
         let changed = regex_changed || member.meta.topic_names != meta.topic_names;
         if changed {
-            let reason = match is_new {
-                true => state_log::MEMBER_JOINED,
-                false => "member's subscription changed",
+            let reason = if is_new {
+                state_log::MEMBER_JOINED
+            } else {
+                "member's subscription changed"
             };
             state_log::rebalance_started(&self.id, Some(&member.id), reason);
         }

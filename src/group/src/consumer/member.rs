@@ -203,7 +203,8 @@ pub(super) fn target_record(group: &Arc<str>, member: &Arc<str>, target: &Partit
             epochs: None,
         })
         .collect();
-    let (group, member) = (group.clone(), member.clone());
+    let group = group.clone();
+    let member = member.clone();
     Key::TargetMember { group, member }.record(TargetMemberValue { topics }.encode())
 }
 

@@ -28,7 +28,8 @@ impl ConsumerGroup {
         meta: &ConsumerMemberValue,
         matched: &[Arc<str>],
     ) -> Result<(), GroupError> {
-        let (id, before) = (&found.member.id, &found.member.meta);
+        let id = &found.member.id;
+        let before = &found.member.meta;
         let is_new = found.replaces.is_none() && !self.members.contains_key(id);
         if !is_new && meta == before {
             return Ok(());

@@ -265,7 +265,8 @@ impl Model {
         client.last_reported = Some(client.owned_partitions.clone());
         check_heartbeat(&request, &self.config).unwrap();
         for _ in 0..1 + u64::from(self.rng.one_in(10)) {
-            let (mut request, topics) = (request.clone(), self.topics.by_name.clone());
+            let mut request = request.clone();
+            let topics = self.topics.by_name.clone();
             self.call(Some((at, self.requests)), move |group, context, out| {
                 let mut reply = group.heartbeat(context, &request, out);
                 if let Err(GroupError::UnresolvedRegex(regex)) = reply {
@@ -518,7 +519,8 @@ impl Model {
         for member in self.group.members.values() {
             let before = self.epochs.insert(member.id.clone(), member.epoch);
             let before = before.unwrap_or(0);
-            let (is_monotonic, is_static_leave) = (member.epoch >= before, member.epoch == -2);
+            let is_monotonic = member.epoch >= before;
+            let is_static_leave = member.epoch == -2;
             assert!(
                 is_monotonic || is_static_leave,
                 "epoch of member {} decreased from {before}",
@@ -540,7 +542,8 @@ impl Model {
         }
         let records = self.pending.iter().flat_map(|(records, _, _)| records);
         let replayed = self.rebuilt(&mut self.durable.iter().chain(records));
-        let (mut one, mut other) = (Vec::new(), Vec::new());
+        let mut one = Vec::new();
+        let mut other = Vec::new();
         self.group.snapshot(&mut one);
         replayed.snapshot(&mut other);
         assert_eq!(one, other, "replay produced a different group");

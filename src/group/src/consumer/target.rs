@@ -152,7 +152,8 @@ impl ConsumerGroup {
             }
         }
         self.partition_counts = computed.partition_counts;
-        (self.awaits_job, self.reserved_bytes) = (false, 0);
+        self.awaits_job = false;
+        self.reserved_bytes = 0;
         self.set_target_epoch(computed.epoch, out);
         state_log::assigned(&self.id, computed.epoch, self.members.len());
     }

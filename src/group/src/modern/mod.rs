@@ -299,9 +299,10 @@ impl Groups {
         let Some((record_type, id, name)) = store::decode_key(&record.key)? else {
             return Ok(());
         };
-        let empty: Box<dyn ModernGroup> = match record_type.is_of_share_group() {
-            true => Box::new(ShareGroup::new(&id)),
-            false => Box::new(StreamsGroup::new(&id)),
+        let empty: Box<dyn ModernGroup> = if record_type.is_of_share_group() {
+            Box::new(ShareGroup::new(&id))
+        } else {
+            Box::new(StreamsGroup::new(&id))
         };
         if !matches!(self.find(&id), Some(Group::Modern(group)) if group.base().kind == empty.base().kind)
         {

@@ -104,7 +104,8 @@ impl Groups {
         self.reserve_memory(step, &commit.group, topic, offset.partition, &value)?;
         step.record(key(&commit.group, topic, offset.partition).record(value.encode()));
         self.ensure(&commit.group);
-        let (group, partition) = (&commit.group, offset.partition);
+        let group = &commit.group;
+        let partition = offset.partition;
         if let Some(transaction) = commit.transaction {
             let producer_id = transaction.producer_id;
             step.outcome.transaction = Some((producer_id, transaction.epoch));

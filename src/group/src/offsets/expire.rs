@@ -172,7 +172,8 @@ impl Groups {
                 continue;
             };
             let records = &mut step.outcome.records;
-            let (pending, topics) = (&self.pending, step.topics);
+            let pending = &self.pending;
+            let topics = step.topics;
             let is_done = self.offsets.remove_where(
                 &mut scan,
                 &mut left,
@@ -243,7 +244,9 @@ impl Groups {
         let Some(offset_key) = self.pending.next_partition(after).cloned() else {
             return self.next_scan_position(None).map(DeletionScan::Committed);
         };
-        let (group, topic, partition) = (&offset_key.0, &offset_key.1, offset_key.2);
+        let group = &offset_key.0;
+        let topic = &offset_key.1;
+        let partition = offset_key.2;
         let committed = self.offsets.find(group, topic, partition);
         if committed.is_none_or(|value| is_of_deleted_topic(step.topics, topic, value))
             && !self.pending.has(step.topics, group, topic, partition)
@@ -265,7 +268,9 @@ impl Groups {
         mut scan: ScanPosition,
         left: &mut ScanBudget,
     ) -> Option<DeletionScan> {
-        let (pending, topics, group) = (&self.pending, step.topics, scan.group.clone());
+        let pending = &self.pending;
+        let topics = step.topics;
+        let group = scan.group.clone();
         let should_remove = |topic: &Arc<str>, partition, value: &OffsetValue| {
             is_of_deleted_topic(topics, topic, value)
                 && !pending.has(topics, &group, topic, partition)

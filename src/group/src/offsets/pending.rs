@@ -82,12 +82,13 @@ impl Pending {
     /// Returns the partitions for which a group has pending offsets.
     pub(crate) fn partitions(&self, group: &str) -> impl Iterator<Item = (&Arc<str>, i32)> {
         let from: OffsetKey = (Arc::from(group), Arc::from(""), i32::MIN);
-        let all = match self.by_partition.is_empty() {
-            true => None,
-            false => Some(
+        let all = if self.by_partition.is_empty() {
+            None
+        } else {
+            Some(
                 self.by_partition
                     .range((Bound::Included(from), Bound::Unbounded)),
-            ),
+            )
         };
         let all = all.into_iter().flatten();
         let in_group = all.take_while(move |((key_group, ..), _)| **key_group == *group);

@@ -78,13 +78,11 @@ impl Groups {
             &request.member_id,
             request.rack_id.as_deref(),
         )?;
-        let (joins, names) = (
-            request.member_epoch == 0,
-            request
-                .subscribed_topic_names
-                .as_deref()
-                .unwrap_or_default(),
-        );
+        let joins = request.member_epoch == 0;
+        let names = request
+            .subscribed_topic_names
+            .as_deref()
+            .unwrap_or_default();
         require(
             request.member_epoch >= -1,
             "The member epoch must be -1 or more.",
@@ -113,7 +111,8 @@ impl ShareGroup {
         identity: &Identity,
         request: &ShareGroupHeartbeatRequest,
     ) -> Result<ShareGroupHeartbeatResponse, GroupError> {
-        let (id, epoch) = (&request.member_id, request.member_epoch);
+        let id = &request.member_id;
+        let epoch = request.member_epoch;
         self.base.check_epoch(
             step,
             epoch,
@@ -242,7 +241,8 @@ impl ShareGroup {
     /// Brings a member to the group's epoch. Each topic's partitions go round-robin to its subscribers, or the subscribers to
     /// the partitions if there are more of them. Nothing has to be revoked first, because records are locked individually.
     fn assign(&mut self, step: &mut Step<'_>, id: &Arc<str>) {
-        let (member, epoch) = (&self.members[id], self.base.epoch.epoch);
+        let member = &self.members[id];
+        let epoch = self.base.epoch.epoch;
         if member.current.epoch == epoch {
             return;
         }

@@ -308,7 +308,8 @@ impl DeliveryWindow {
         let mut has_changed = false;
         self.update(offsets, |run| {
             if run.state == State::Available {
-                (run.state, has_changed) = (State::Finished, true);
+                run.state = State::Finished;
+                has_changed = true;
             }
         });
         self.version += u64::from(has_changed);
@@ -348,8 +349,8 @@ impl DeliveryWindow {
             if throttle.is_some() && fetch.has_records {
                 return false;
             }
-            let (count, delivery_count) =
-                (throttle.unwrap_or(count), run.deliveries.saturating_add(1));
+            let count = throttle.unwrap_or(count);
+            let delivery_count = run.deliveries.saturating_add(1);
             let state = State::Held(Lock {
                 holder: fetch.holder,
                 deadline: now + rules.lock_duration,

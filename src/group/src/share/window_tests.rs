@@ -57,9 +57,10 @@ fn record_that_crashes_its_consumers_is_the_only_dead_letter() {
     while let offsets = fetch(&mut window, 0, 500, false)
         && !offsets.is_empty()
     {
-        match offsets.contains(&11) {
-            true => window.release(&RULES, |_, _| true),
-            false => assert!(offsets.iter().all(|it| acknowledge(&mut window, 0, *it, 1))),
+        if offsets.contains(&11) {
+            window.release(&RULES, |_, _| true)
+        } else {
+            assert!(offsets.iter().all(|it| acknowledge(&mut window, 0, *it, 1)))
         }
     }
     assert_eq!(
@@ -120,8 +121,9 @@ proptest! {
 }
 
 fn check_history(steps: Vec<(i32, u64, i64, i8)>) {
-    let (mut window, mut held, mut finished) =
-        (DeliveryWindow::default(), BTreeMap::new(), BTreeSet::new());
+    let mut window = DeliveryWindow::default();
+    let mut held = BTreeMap::new();
+    let mut finished = BTreeSet::new();
     for (operation, holder, number, kind) in steps {
         let offset = window.start() + number;
         match operation {

@@ -39,11 +39,9 @@ pub(super) fn assign(
         }
     }
     let holders_of = |task: &Task| holders.get(task).into_iter().flatten().copied();
-    let (quota, mut extras, mut owners) = (
-        tasks.len() / members.len(),
-        tasks.len() % members.len(),
-        BTreeMap::new(),
-    );
+    let quota = tasks.len() / members.len();
+    let mut extras = tasks.len() % members.len();
+    let mut owners = BTreeMap::new();
     for is_active in [true, false] {
         for task in &tasks {
             let mut candidates =
@@ -129,7 +127,8 @@ mod tests {
     #[test]
     fn growing_group_stays_balanced_and_moves_tasks_only_to_the_new_member() {
         let subtopologies = BTreeMap::from([("0".into(), (7, false)), ("1".into(), (12, true))]);
-        let (processes, mut targets) = (["a", "a", "b", "c", "b", "d"].map(Text::from), Vec::new());
+        let processes = ["a", "a", "b", "c", "b", "d"].map(Text::from);
+        let mut targets = Vec::new();
         for count in 1..=processes.len() {
             targets.push(Tasks::default());
             let next = assign(

@@ -92,19 +92,21 @@ impl StreamsGroup {
         identity: &Identity,
         request: &Request,
     ) -> Result<StreamsHeartbeatReply, GroupError> {
-        let (id, epoch) = (&request.member_id, request.member_epoch);
+        let id = &request.member_id;
+        let epoch = request.member_epoch;
         let owned = request
             .active_tasks
             .as_ref()
             .zip(request.standby_tasks.as_ref())
             .map(|(active, standby)| Tasks::new(active, standby));
         let known = self.members.get(id).map(|it| {
-            match owned
+            if owned
                 .as_ref()
                 .is_some_and(|owned| owned.without(&it.assigned).is_empty())
             {
-                true => (it.epoch, it.previous_epoch),
-                false => (it.epoch, it.epoch),
+                (it.epoch, it.previous_epoch)
+            } else {
+                (it.epoch, it.epoch)
             }
         });
         self.base.check_epoch(step, epoch, known)?;
@@ -125,9 +127,10 @@ impl StreamsGroup {
         if step.inputs.is_disk_full {
             // The member repeats what it has reported.
             known.inspect(|_| self.base.touch(step, id, None));
-            return match epoch > 0 && owned.is_none() {
-                true => Ok(self.reply(step, request, false)),
-                false => Err(GroupError::CoordinatorNotAvailable),
+            return if epoch > 0 && owned.is_none() {
+                Ok(self.reply(step, request, false))
+            } else {
+                Err(GroupError::CoordinatorNotAvailable)
             };
         }
         let has_changed = epoch >= 0 && self.update_member(step, identity, request)?;
@@ -162,10 +165,8 @@ impl StreamsGroup {
         identity: &Identity,
         request: &Request,
     ) -> Result<bool, GroupError> {
-        let (id, topology) = (
-            &request.member_id,
-            request.topology.as_ref().map(validated).transpose()?,
-        );
+        let id = &request.member_id;
+        let topology = request.topology.as_ref().map(validated).transpose()?;
         let stored = self.members.get(id).map(|it| &it.metadata);
         let old = stored
             .filter(|_| topology.is_none())
@@ -184,7 +185,8 @@ impl StreamsGroup {
             user_endpoint: request.user_endpoint.clone().or(old.user_endpoint),
             client_tags: request.client_tags.clone().unwrap_or(old.client_tags),
         };
-        let (has_changed, bytes) = (stored != Some(&metadata), metadata.encoded(0).len());
+        let has_changed = stored != Some(&metadata);
+        let bytes = metadata.encoded(0).len();
         require(
             stored.is_none_or(|it| it.process_id == metadata.process_id),
             "A member cannot move to another process.",
@@ -210,7 +212,8 @@ impl StreamsGroup {
             self.base
                 .store
                 .put(step, RecordType::StreamsTopology, "", &topology);
-            (self.topology, self.metadata_version) = (topology, None);
+            self.topology = topology;
+            self.metadata_version = None;
         }
         if self.members.is_empty() {
             self.delayed_until =
@@ -232,10 +235,8 @@ impl StreamsGroup {
         step: &mut Step<'_>,
         has_new_member: bool,
     ) -> Result<(), GroupError> {
-        let (standbys, version) = (
-            self.base.setting(step, "num.standby.replicas"),
-            Some(step.topics.version()),
-        );
+        let standbys = self.base.setting(step, "num.standby.replicas");
+        let version = Some(step.topics.version());
         let mut hash = self.base.epoch.metadata_hash;
         if self.metadata_version != version {
             self.configured = ConfiguredTopology::new(&self.topology, step.topics)?;
@@ -281,11 +282,13 @@ impl StreamsGroup {
 
     /// Moves a member towards its target. Returns whether its tasks have changed.
     fn reconcile(&mut self, step: &mut Step<'_>, id: &Arc<str>, owned: Option<&Tasks>) -> bool {
-        let (member, epoch) = (&self.members[id], self.target.epoch.max(1));
+        let member = &self.members[id];
+        let epoch = self.target.epoch.max(1);
         if member.is_reconciled(epoch) {
             return false;
         }
-        let (before, mut blocked) = (member.assigned.clone(), Tasks::default());
+        let before = member.assigned.clone();
+        let mut blocked = Tasks::default();
         for (_, other) in self.members.iter().filter(|(other, _)| *other != id) {
             for tasks in [&other.assigned, &other.revoked] {
                 blocked

@@ -194,11 +194,10 @@ impl Member {
     }
 
     pub(super) fn restore(&mut self, value: CurrentValue) {
-        (self.epoch, self.previous_epoch) = (value.epoch, value.previous_epoch);
-        (self.assigned, self.revoked) = (
-            Tasks::new(&[], &value.standby),
-            Tasks::new(&[], &value.revoked_standby),
-        );
+        self.epoch = value.epoch;
+        self.previous_epoch = value.previous_epoch;
+        self.assigned = Tasks::new(&[], &value.standby);
+        self.revoked = Tasks::new(&[], &value.revoked_standby);
         self.active_since.clear();
         for (tasks, stored) in [
             (&mut self.assigned, value.active),

@@ -215,7 +215,8 @@ impl ModernGroup for StreamsGroup {
         topic: Uuid,
         partition: i32,
     ) -> Result<(), GroupError> {
-        let (epoch, in_transaction) = (commit.generation_or_epoch, commit.transaction.is_some());
+        let epoch = commit.generation_or_epoch;
+        let in_transaction = commit.transaction.is_some();
         if epoch < 0 && (self.members.is_empty() || in_transaction && commit.member.is_empty()) {
             return Ok(());
         }
@@ -246,7 +247,8 @@ impl ModernGroup for StreamsGroup {
     }
 
     fn check_invariants(&self) {
-        let (mut active, mut copies) = (BTreeSet::new(), BTreeSet::new());
+        let mut active = BTreeSet::new();
+        let mut copies = BTreeSet::new();
         for member in self.members.values() {
             assert!(
                 member.active_since.keys().all(|task| active.insert(task)),

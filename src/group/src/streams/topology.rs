@@ -130,8 +130,9 @@ pub(super) struct ConfiguredTopology {
 
 impl ConfiguredTopology {
     pub(super) fn new(topology: &Topology, topics: &dyn Topics) -> Result<Self, GroupError> {
-        let (mut configured, parts, mut absent) =
-            (Self::default(), &topology.subtopologies, BTreeSet::new());
+        let mut configured = Self::default();
+        let parts = &topology.subtopologies;
+        let mut absent = BTreeSet::new();
         for name in parts.iter().flat_map(|it| &it.source_topics) {
             match topics.by_name(name) {
                 Some(topic) => _ = configured.partitions.insert(name.clone(), topic.partitions),
@@ -278,7 +279,8 @@ impl ConfiguredTopology {
                 .iter()
                 .chain(&it.state_changelog_topics)
         }) {
-            let (name, partitions) = (&topic.name, self.partitions[&topic.name]);
+            let name = &topic.name;
+            let partitions = self.partitions[&topic.name];
             match topics.by_name(name).map(|it| it.partitions) {
                 None => {
                     _ = missing.insert(

@@ -50,7 +50,8 @@ pub(super) async fn truncation_for(
     fetch: &PartitionFetch,
     partition_data: &PartitionData,
 ) -> PartitionResult<Truncation> {
-    let (fetch_state, diverging) = (&fetch.fetch_state, &partition_data.diverging_epoch);
+    let fetch_state = &fetch.fetch_state;
+    let diverging = &partition_data.diverging_epoch;
     match partition_data.error_code {
         error_code::NONE if diverging.end_offset >= 0 => Ok(Ok(
             fetch_state.truncation_for(diverging.epoch, diverging.end_offset)
@@ -61,12 +62,13 @@ pub(super) async fn truncation_for(
             let end = list_offset(connection, fetch, LATEST).await?;
             // Without topic IDs, a shorter source log may belong to a re-created topic.
             let may_be_other_topic = fetch_state.source_id().is_nil();
-            Ok(start.and_then(
-                |start| match start > fetch.position.offset || may_be_other_topic {
-                    true => Ok(Truncation::RestartAt(start)),
-                    false => Ok(fetch_state.truncation_for(fetch.position.last_epoch, end?)),
-                },
-            ))
+            Ok(start.and_then(|start| {
+                if start > fetch.position.offset || may_be_other_topic {
+                    Ok(Truncation::RestartAt(start))
+                } else {
+                    Ok(fetch_state.truncation_for(fetch.position.last_epoch, end?))
+                }
+            }))
         }
         code => Ok(Err(LinkError::of_code(code))),
     }
@@ -123,9 +125,10 @@ pub(super) fn check_loss(
     | Truncation::RestartAt(offset)) = back;
     let replica = &fetch.fetch_state.replica;
     let is_allowed = (follows_loss || replica.is_empty()) && !replica.uses_tiering();
-    match offset >= replica.log_end() || is_allowed || mutant::is(Mutant::SourceLossFollowed) {
-        true => Ok(()),
-        false => Err(LinkError::SourceLoss(replica.log_end())),
+    if offset >= replica.log_end() || is_allowed || mutant::is(Mutant::SourceLossFollowed) {
+        Ok(())
+    } else {
+        Err(LinkError::SourceLoss(replica.log_end()))
     }
 }
 
@@ -147,7 +150,8 @@ pub(super) async fn truncate(fetch: &PartitionFetch, back: Truncation) -> Result
     replica
         .truncate(position.end(), back, position.leader.epoch)
         .await?;
-    let (before, after) = (position.offset, replica.log_end());
+    let before = position.offset;
+    let after = replica.log_end();
     if (after, replica.end().epoch) == (before, position.last_epoch) {
         return Err(LinkError::Diverged(before));
     }

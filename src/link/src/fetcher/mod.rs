@@ -65,7 +65,8 @@ pub(crate) async fn run(shard: Rc<ShardLink>, node: i32) {
         node,
         session: Session::default(),
     };
-    let (mut connection, mut last_logged) = (None, None);
+    let mut connection = None;
+    let mut last_logged = None;
     let config = fetcher.shard.config();
     while let Some(fetch_states) = fetcher.shard.led_by(node)
         && fetcher.shard.routes().is_some()
@@ -185,7 +186,8 @@ impl Fetcher {
         is_complete: bool,
         requested_at: Instant,
     ) -> Result<(), LinkError> {
-        let (mut fetched_batches, mut others) = (Vec::new(), Vec::new());
+        let mut fetched_batches = Vec::new();
+        let mut others = Vec::new();
         for (fetch, partition_data) in fetches.iter().zip(partition_responses) {
             match (
                 fetch.claim().filter(|_| fetch.is_verified()),
@@ -246,10 +248,8 @@ impl Fetcher {
         }
         let deadline = now() + REPLICATION_WAIT_MAX;
         for fetched in fetched_batches {
-            let (fetch_state, replica) = (
-                &fetched.fetch.fetch_state,
-                &fetched.fetch.fetch_state.replica,
-            );
+            let fetch_state = &fetched.fetch.fetch_state;
+            let replica = &fetched.fetch.fetch_state.replica;
             let synced = replica.sync().await;
             fetch_state.record_response(Some(fetched.source), requested_at);
             _ = replica
@@ -324,7 +324,8 @@ fn match_responses<'a>(
 ) -> Vec<Option<&'a PartitionData>> {
     let mut found = BTreeMap::new();
     for topic in &response.responses {
-        let (id, name) = (topic.topic_id, topic.topic.as_str());
+        let id = topic.topic_id;
+        let name = topic.topic.as_str();
         for partition_data in &topic.partitions {
             found.insert((id, name, partition_data.partition_index), partition_data);
         }
@@ -382,7 +383,8 @@ impl<'a> FetchedBatches<'a> {
 
     /// Returns whether the mirror has lagged for too long. Records a warning if that is not known.
     async fn have_tombstones_expired(&self) -> Result<bool, LinkError> {
-        let (fetch_state, end) = (&self.fetch.fetch_state, self.fetch.position.offset);
+        let fetch_state = &self.fetch.fetch_state;
+        let end = self.fetch.position.offset;
         let tombstones = fetch_state.tombstone_clock().check(&fetch_state.replica);
         if matches!(tombstones, Tombstones::Uncertain) {
             fetch_state.warn(|it| it.compacted = Some(end)).await?;
@@ -393,7 +395,8 @@ impl<'a> FetchedBatches<'a> {
 
     /// Appends the validated batches. `spent` counts the bytes appended since the task last yielded.
     async fn append(&self, spent: &mut usize) -> Result<(), LinkError> {
-        let (fetch_state, replica) = (&self.fetch.fetch_state, &self.fetch.fetch_state.replica);
+        let fetch_state = &self.fetch.fetch_state;
+        let replica = &self.fetch.fetch_state.replica;
         let mut end = self.fetch.position.end();
         replica.check_at(end)?;
         // Advance the log start offset first, so that a full disk regains the space freed by the source's retention.

@@ -43,7 +43,8 @@ impl Fetcher {
         fetches: &[PartitionFetch],
         version: i16,
     ) -> Result<bool, LinkError> {
-        let (mut were_verified, mut pending) = (true, Vec::new());
+        let mut were_verified = true;
+        let mut pending = Vec::new();
         for fetch in fetches.iter().filter(|it| !it.is_verified()) {
             were_verified = false;
             if version < DIVERGENCE_FROM
@@ -113,7 +114,8 @@ impl Fetcher {
             let Some(_claim) = fetch.claim() else {
                 continue;
             };
-            let (fetch_state, end) = (&fetch.fetch_state, fetch.position.offset);
+            let fetch_state = &fetch.fetch_state;
+            let end = fetch.position.offset;
             let compared = compare_last_batch(&self.shard.broker, fetch, *data, version, deadline);
             let result = match compared.await {
                 Ok(Comparison::Passed) => Ok(()),
@@ -158,7 +160,8 @@ async fn compare_last_batch(
         }
         return Ok(Comparison::NoBatch);
     };
-    let (header, offset) = (batch.header, fetch.position.offset - 1);
+    let header = batch.header;
+    let offset = fetch.position.offset - 1;
     verify_crc(&header, &records[batch.range]).await?;
     let is_other_epoch = header.partition_leader_epoch != fetch.position.last_epoch;
     let own = match header.base_offset <= offset {
@@ -183,7 +186,8 @@ async fn last_header(
     fetch: &PartitionFetch,
     deadline: Instant,
 ) -> Result<Option<BatchHeader>, LinkError> {
-    let (replica, offset) = (&fetch.fetch_state.replica, fetch.position.offset - 1);
+    let replica = &fetch.fetch_state.replica;
+    let offset = fetch.position.offset - 1;
     let local = replica.local_header_at(offset).await?;
     let Some(bucket) = broker
         .bucket()

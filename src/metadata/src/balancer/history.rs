@@ -36,7 +36,8 @@ pub(super) struct PartitionHistory {
 
 impl History {
     pub(super) fn update(&mut self, seen: &Observation) {
-        let (now, cooldown) = (seen.now, seen.image.settings().balancer.cooldown);
+        let now = seen.now;
+        let cooldown = seen.image.settings().balancer.cooldown;
         // The first round has nothing to average with.
         let smoothing = match self.last_round.replace(now).map(|last| now - last) {
             Some(elapsed) if elapsed < cooldown => elapsed.div_duration_f64(cooldown),
@@ -131,11 +132,13 @@ mod tests {
     #[test]
     fn cooldown_doubles_with_each_move_up_to_a_limit_and_resets_after_a_long_rest() {
         const COOLDOWN: Duration = Duration::from_secs(1);
-        let (mut history, mut now) = (PartitionHistory::default(), Duration::ZERO);
+        let mut history = PartitionHistory::default();
+        let mut now = Duration::ZERO;
         let mut waits = Vec::new();
         for (broker, rest) in (1..).zip([0; 10].into_iter().chain([200])) {
             now += COOLDOWN * rest;
-            let (replicas, moved_at) = (BrokerIds::from_slice(&[broker]), now);
+            let replicas = BrokerIds::from_slice(&[broker]);
+            let moved_at = now;
             history.track_moves(
                 &PartitionState::new(replicas.clone(), replicas, 0),
                 now,

@@ -108,7 +108,8 @@ impl<'a> Round<'a> {
             self.report_full_disks();
             brokers = self.broker_loads();
         }
-        let (moves, obstacles) = (self.moves, self.obstacles.0);
+        let moves = self.moves;
+        let obstacles = self.obstacles.0;
         let state = if obstacles.iter().any(|it| it.is_blocking) {
             BalancerState::Blocked
         } else if !moves.is_empty() || !self.changes.is_empty() {
@@ -359,7 +360,8 @@ impl<'a> Round<'a> {
 
     /// Returns whether a partition is in sync and has not moved recently. A replica on a full disk cannot be in sync.
     fn is_settled(&self, partition: Partition<'_>) -> bool {
-        let (state, history) = (partition.state, &self.history.partitions[&partition.id()]);
+        let state = partition.state;
+        let history = &self.history.partitions[&partition.id()];
         let mut replicas = state.replicas.iter();
         replicas.all(|id| state.isr.contains(id) || self.is_over_disk_limit(*id))
             && !history.is_cooling_down(self.seen.now, self.config.cooldown)
@@ -414,7 +416,8 @@ impl<'a> Round<'a> {
     fn plan(&self, goal: Goal<'_>, may_move: impl Fn(Partition<'_>) -> bool) -> Plan {
         let mut brokers = BTreeMap::new();
         for broker in self.cluster.brokers() {
-            let (id, rack) = (broker.identity.id, broker.identity.rack.clone());
+            let id = broker.identity.id;
+            let rack = broker.identity.rack.clone();
             let disk = self.disk(id);
             let is_usable = broker.is_active()
                 && disk.is_some()
@@ -432,7 +435,8 @@ impl<'a> Round<'a> {
         }
         let mut current = BTreeMap::new();
         for partition in partitions(self.seen) {
-            let (id, state) = (partition.id(), partition.state);
+            let id = partition.id();
+            let state = partition.state;
             for added in &state.adding_replicas {
                 if let Some(disk) = brokers.get_mut(added).and_then(|it| it.disk.as_mut()) {
                     disk.used_bytes += self.remaining_bytes(partition, *added);
@@ -484,7 +488,8 @@ impl<'a> Round<'a> {
             (it.state.isr.len(), self.load(*it).in_bytes_per_s as u64)
         });
         for (partition, target) in moves {
-            let (state, rate) = (partition.state, self.load(partition).in_bytes_per_s);
+            let state = partition.state;
+            let rate = self.load(partition).in_bytes_per_s;
             let added = target.iter().filter(|id| !state.replicas.contains(id));
             let involved = added.flat_map(|id| [*id, state.leader]);
             let mut busy = involved.clone().filter_map(|id| write_rates.get(&id));
@@ -518,7 +523,8 @@ impl<'a> Round<'a> {
             );
         }
         for partition in partitions(self.seen) {
-            let (load, replicas) = (self.load(partition), partition.target());
+            let load = self.load(partition);
+            let replicas = partition.target();
             for (position, id) in replicas.iter().enumerate() {
                 let traffic = load.replica_traffic(position, replicas.len());
                 loads.entry(*id).and_modify(|total| {

@@ -106,7 +106,8 @@ fn check_lags(overrides: &Overrides, settings: &BrokerSettings) -> Result<(), Me
         return Ok(());
     }
     let config = TopicConfig::resolve(settings, overrides);
-    let (least, most) = (config.compaction_lag_min_ms, config.compaction_lag_max_ms);
+    let least = config.compaction_lag_min_ms;
+    let most = config.compaction_lag_max_ms;
     if least > most {
         return Err(MetadataError::InvalidConfig(format!(
             "conflict topic config setting {min} ({least}) > {max} ({most})"

@@ -237,7 +237,8 @@ impl BrokerSettings {
         scope: BrokerScope,
         values: BTreeMap<String, String>,
     ) -> Self {
-        let (mut all, mut this) = (self.dynamic_default.clone(), self.dynamic_broker.clone());
+        let mut all = self.dynamic_default.clone();
+        let mut this = self.dynamic_broker.clone();
         match scope {
             BrokerScope::AllBrokers => all = values,
             BrokerScope::ThisBroker => this = values,

@@ -77,9 +77,12 @@ pub(super) fn check(name: &str, key: &str, value: &str) -> Result<(), MetadataEr
         return Ok(());
     };
     // Java matches algorithm names case-insensitively.
-    let is_builtin = |builtin: &&str| match key.ends_with(".algorithm") {
-        true => builtin.eq_ignore_ascii_case(value),
-        false => *builtin == value,
+    let is_builtin = |builtin: &&str| {
+        if key.ends_with(".algorithm") {
+            builtin.eq_ignore_ascii_case(value)
+        } else {
+            *builtin == value
+        }
     };
     if value.is_empty() || builtins.iter().any(is_builtin) {
         return Ok(());

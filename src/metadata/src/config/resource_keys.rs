@@ -320,10 +320,8 @@ impl Alteration {
         };
         check_operations(&operations)?;
         for (name, operation, value) in operations {
-            let (current, mut text) = (
-                values.remove(&name).unwrap_or_default(),
-                value.unwrap_or_default(),
-            );
+            let current = values.remove(&name).unwrap_or_default();
+            let mut text = value.unwrap_or_default();
             if operation == DELETE {
                 continue;
             }
@@ -335,9 +333,10 @@ impl Alteration {
                 text = merged_list(&name, Some(key.kind), operation, &current, &text)?;
             }
             let value = key.parse_stored(&text).map_err(|error| {
-                match resource.kind != ResourceKind::CLIENT_METRICS {
-                    true => error,
-                    false => MetadataError::InvalidRequest(error.to_string()),
+                if resource.kind != ResourceKind::CLIENT_METRICS {
+                    error
+                } else {
+                    MetadataError::InvalidRequest(error.to_string())
                 }
             })?;
             check_value(&name, &value, image.settings())

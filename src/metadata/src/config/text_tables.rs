@@ -29,7 +29,10 @@ fn rows(table: &'static str) -> impl Iterator<Item = BrokerKey> {
 fn row(line: &'static str, why: &'static str) -> BrokerKey {
     let mut columns = line.split(' ');
     let mut column = || columns.next().expect("row has at least four columns");
-    let (name, kind, default, allowed) = (column(), kind(column()), column(), column());
+    let name = column();
+    let kind = kind(column());
+    let default = column();
+    let allowed = column();
     let mut key = Key::no_effect(name, kind, default, check(kind, allowed), why);
     key.default = match default {
         "null" => None,

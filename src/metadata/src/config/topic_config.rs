@@ -213,18 +213,20 @@ impl Resolver<'_> {
 
     fn segment_bytes(&self) -> i32 {
         let bytes = i32::try_from(self.number("segment.bytes")).expect("key has type INT");
-        match self.is_diskless() {
-            true => bytes.min(DISKLESS_SEGMENT_BYTES_MAX),
-            false => bytes,
+        if self.is_diskless() {
+            bytes.min(DISKLESS_SEGMENT_BYTES_MAX)
+        } else {
+            bytes
         }
     }
 
     fn local_retention_ms(&self) -> i64 {
         let ms = self.local_retention("local.retention.ms", "retention.ms");
         let is_limited = self.is_diskless() && self.number("local.retention.ms") == -2;
-        match is_limited && !(0..DISKLESS_LOCAL_RETENTION_MS).contains(&ms) {
-            true => DISKLESS_LOCAL_RETENTION_MS,
-            false => ms,
+        if is_limited && !(0..DISKLESS_LOCAL_RETENTION_MS).contains(&ms) {
+            DISKLESS_LOCAL_RETENTION_MS
+        } else {
+            ms
         }
     }
 

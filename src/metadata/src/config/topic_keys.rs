@@ -32,7 +32,8 @@ impl Key {
     }
 
     const fn default_from(self, name: &'static str) -> TopicKey {
-        let (null, doc) = (false, self.doc);
+        let null = false;
+        let doc = self.doc;
         let broker = Some(BrokerDefault { name, null, doc });
         TopicKey { key: self, broker }
     }

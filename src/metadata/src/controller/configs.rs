@@ -64,7 +64,8 @@ impl Controller {
         &self,
         change: &ConfigChange,
     ) -> Result<Option<MetadataRecord>, MetadataError> {
-        let (resource, settings) = (&change.resource, self.state.image().settings());
+        let resource = &change.resource;
+        let settings = self.state.image().settings();
         match resource.kind {
             ResourceKind::Topic => {
                 let topic = self.topic_to_alter(&resource.name)?;
@@ -138,11 +139,10 @@ impl Controller {
         &self,
         change: &ConfigChange,
     ) -> Result<Option<MetadataRecord>, MetadataError> {
-        let (resource, image) = (change.resource.clone(), self.state.image());
-        let (current, values) = (
-            image.resource_overrides(&resource),
-            change.alteration.of_resource(&resource, image)?,
-        );
+        let resource = change.resource.clone();
+        let image = self.state.image();
+        let current = image.resource_overrides(&resource);
+        let values = change.alteration.of_resource(&resource, image)?;
         RESOURCE_CONFIGS.check(
             image.resource_usage,
             image.resource_usage_with(&resource, &values),

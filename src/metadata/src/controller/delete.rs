@@ -29,7 +29,8 @@ impl Controller {
                 outcomes.push(DeletedTopic::from_key(key.clone(), Err(error)));
             }
         }
-        let (mut deleted, mut records) = (BTreeSet::new(), Vec::new());
+        let mut deleted = BTreeSet::new();
+        let mut records = Vec::new();
         let rejected: BTreeSet<TopicKey> =
             outcomes.iter().map(|outcome| outcome.key.clone()).collect();
         for key in keys.iter().filter(|key| !rejected.contains(key)) {

@@ -48,11 +48,12 @@ impl Controller {
     ) -> Result<i16, String> {
         let (fixed_name, fixed) = KAFKA_METADATA_VERSION;
         if name == fixed_name {
-            return match level == fixed {
-                true => Ok(fixed),
-                false => Err(format!(
+            return if level == fixed {
+                Ok(fixed)
+            } else {
+                Err(format!(
                     "It is fixed at {fixed}. The metadata format is {METADATA_FORMAT_FEATURE}."
-                )),
+                ))
             };
         }
         let mut supported = supported_features(self.state.image().settings());

@@ -120,7 +120,8 @@ fn one_user_cannot_exhaust_the_tokens_of_others() {
 #[test]
 fn expired_tokens_are_evicted_at_the_total_limit() {
     let nth = |index| token(index, &name(index, 5), &name(index, 5), &[]);
-    let (mut controller, full) = (controller(), limits::TOKENS.max.count);
+    let mut controller = controller();
+    let full = limits::TOKENS.max.count;
     apply(
         &mut controller,
         (0..full).map(nth).map(SecurityRecord::SetToken),
@@ -137,7 +138,8 @@ fn expired_tokens_are_evicted_at_the_total_limit() {
 #[test]
 fn acls_are_limited_per_field_and_in_total() {
     let create = |acls| code(&controller().create_acls(acls, &mut Vec::new()));
-    let (long, short) = (name(0, NAME_BYTES_MAX + 1), acl(name(0, NAME_BYTES_MAX)));
+    let long = name(0, NAME_BYTES_MAX + 1);
+    let short = acl(name(0, NAME_BYTES_MAX));
     let principal = Acl {
         principal: long.clone(),
         ..short.clone()
@@ -224,7 +226,8 @@ fn credentials_are_limited_within_one_request() {
 #[test]
 fn quotas_are_limited_within_one_request() {
     let first_error = |bytes| {
-        let (controller, mut usage) = (controller(), limits::Usage::default());
+        let controller = controller();
+        let mut usage = limits::Usage::default();
         (0..200_000).find_map(|index| {
             let entity = Entity {
                 client: Some(EntityName::One(name(index, bytes))),
@@ -300,7 +303,8 @@ fn topic_configs_are_limited_per_value_and_over_all_topics() {
         let operations = Alteration::Operations(vec![(key.to_owned(), operation, value(bytes))]);
         alter(&mut controller, ResourceKind::Topic, "t0", operations)
     };
-    let (set, append) = (0, 2);
+    let set = 0;
+    let append = 2;
     assert_eq!(
         change(KEY, append, 1_000),
         crate::error_code::INVALID_CONFIG

@@ -21,7 +21,8 @@ const LINKS_MAX: usize = 32;
 
 impl Controller {
     pub(super) fn check_link_alteration(&self, change: &ConfigChange) -> Result<(), MetadataError> {
-        let (image, name) = (self.state.image(), &change.resource.name);
+        let image = self.state.image();
+        let name = &change.resource.name;
         let reject = |message| Err(MetadataError::InvalidConfig(message));
         if check_topic_name(name).is_err() {
             return reject(
@@ -94,7 +95,8 @@ impl Controller {
         fingerprints: &BTreeSet<u64>,
         records: &mut Vec<MetadataRecord>,
     ) -> Result<(), MetadataError> {
-        let (image, resource) = (self.state.image(), imports_resource(link));
+        let image = self.state.image();
+        let resource = imports_resource(link);
         image.link(link)?;
         if fingerprints.len() > IMPORTS_MAX {
             return Err(MetadataError::InvalidRequest(format!(
@@ -296,13 +298,16 @@ impl Controller {
 
     /// Stops mirroring, in leader epochs above those of all mirrored batches.
     fn begin_promotion(&mut self, topic: &Topic, records: &mut Vec<MetadataRecord>) {
-        let (epochs, generation) = (self.leader_epochs(topic), self.generation);
+        let epochs = self.leader_epochs(topic);
+        let generation = self.generation;
         if !mutant::is(Mutant::PromotionKeepsEpoch) {
             let next = (0..).zip(epochs.iter().map(|epoch| epoch.saturating_add(1)));
             self.raise_leader_epochs(topic, next, records);
         }
         self.edit_origin(topic.id, records, |origin| {
-            (origin.epochs, origin.epoch_floor, origin.held) = (epochs, 0, None);
+            origin.epochs = epochs;
+            origin.epoch_floor = 0;
+            origin.held = None;
             origin.phase = Phase::Promoting { generation };
         });
     }

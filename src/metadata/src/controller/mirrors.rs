@@ -169,7 +169,8 @@ impl Controller {
         new_topic_id: Uuid,
         records: &mut Vec<MetadataRecord>,
     ) -> Result<(), MetadataError> {
-        let (image, origin) = (self.state.image(), &mut source.origin);
+        let image = self.state.image();
+        let origin = &mut source.origin;
         let link = Arc::clone(image.link(&origin.link)?);
         check_topic_name(&source.name)?;
         check_name("source cluster ID", &origin.cluster_id)?;
@@ -187,7 +188,9 @@ impl Controller {
                 "The source topic has invalid leader epochs.".to_owned(),
             ));
         }
-        (origin.phase, origin.held, origin.epoch_floor) = (Phase::Following, None, 0);
+        origin.phase = Phase::Following;
+        origin.held = None;
+        origin.epoch_floor = 0;
         origin.source = link.bootstrap.as_str().into();
         source.overrides.retain(|name, _| !is_local_config(name));
         let topic = image.topic(&source.name).cloned();
@@ -277,7 +280,8 @@ impl Controller {
         overrides.extend(local.filter(|(name, _)| is_local_config(name) && name != FROZEN_CONFIG));
         self.check_tiering(&name, &topic.overrides, &overrides)?;
         self.check_topic_config_size(&topic.overrides, &overrides)?;
-        let (id, partitions) = (topic.id, partition_count(&origin));
+        let id = topic.id;
+        let partitions = partition_count(&origin);
         if self.is_clustered() && partitions > topic.partitions {
             let states = self.place_added_partitions(topic, partitions, None)?;
             self.write(MetadataRecord::SetPartitions { id, partitions }, records);
@@ -287,7 +291,8 @@ impl Controller {
             current
                 .epochs
                 .extend(origin.epochs.iter().skip(current.epochs.len()));
-            (current.link, current.source) = (origin.link, origin.source);
+            current.link = origin.link;
+            current.source = origin.source;
             if !origin.topic_id.is_nil() && origin.topic_id != id {
                 current.topic_id = origin.topic_id;
             }
@@ -386,9 +391,10 @@ impl Controller {
 pub(super) fn check_alterable(topic: &Topic, new: &Overrides) -> Result<(), MetadataError> {
     let [old_copied, new_copied] =
         [&topic.overrides, new].map(|all| all.iter().filter(|(name, _)| !is_local_config(name)));
-    match old_copied.eq(new_copied) && !topic.config.is_frozen {
-        true => Ok(()),
-        false => topic.check_writable(),
+    if old_copied.eq(new_copied) && !topic.config.is_frozen {
+        Ok(())
+    } else {
+        topic.check_writable()
     }
 }
 

@@ -28,7 +28,8 @@ impl Controller {
             overrides,
         } in topics
         {
-            let (id, origin) = (origin.topic_id, Arc::new(origin));
+            let id = origin.topic_id;
+            let origin = Arc::new(origin);
             let Some(current) = image.topic_by_id(id) else {
                 records.push(MetadataRecord::CreateMirror {
                     id,

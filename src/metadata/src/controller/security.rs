@@ -190,9 +190,10 @@ impl Controller {
         for (user, mechanism) in deletions {
             let change = check_user(&user, mechanism).and_then(|mechanism| {
                 let key = (Arc::clone(&user), mechanism);
-                match security.credentials.contains_key(&key) {
-                    true => Ok(SecurityRecord::SetCredential(key.0, mechanism, None)),
-                    false => Err(SecurityError::NoSuchCredential),
+                if security.credentials.contains_key(&key) {
+                    Ok(SecurityRecord::SetCredential(key.0, mechanism, None))
+                } else {
+                    Err(SecurityError::NoSuchCredential)
                 }
             });
             decide(user, change);
@@ -368,7 +369,9 @@ impl Controller {
 
 /// Splits ACLs into batches that each fit one metadata log entry.
 fn acl_batches(acls: impl IntoIterator<Item = Acl>) -> Vec<Vec<Acl>> {
-    let (mut batches, mut batch, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut batches = Vec::new();
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     for acl in acls {
         bytes += limits::acl_bytes(&acl);
         batch.push(acl);
@@ -449,8 +452,9 @@ fn check_quota(key: QuotaKey, value: f64) -> SecurityResult<()> {
             "Proposed value for {name} is too large for {kind}."
         ));
     }
-    match value.fract() > 1e-6 {
-        true => reject(format!("{name} cannot be a fractional value.")),
-        false => Ok(()),
+    if value.fract() > 1e-6 {
+        reject(format!("{name} cannot be a fractional value."))
+    } else {
+        Ok(())
     }
 }

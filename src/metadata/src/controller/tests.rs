@@ -411,7 +411,8 @@ fn a_topic_deleted_by_name_and_id_at_once_is_deleted_once() {
     let mut world = World::new();
     world.create_one(topic("t")).unwrap();
     let id = world.controller.state().image().topic("t").unwrap().id;
-    let (by_name, by_id) = (TopicKey::Name("t".into()), TopicKey::Id(id));
+    let by_name = TopicKey::Name("t".into());
+    let by_id = TopicKey::Id(id);
     let outcomes = world.delete(&[by_name.clone(), by_id.clone()]);
     assert_eq!(outcomes[0].0, by_name);
     assert_eq!(

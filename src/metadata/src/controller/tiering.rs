@@ -74,7 +74,8 @@ impl Controller {
         topic: &Topic,
         records: &mut Vec<MetadataRecord>,
     ) -> Result<(), MetadataError> {
-        let (image, config) = (self.state.image(), &topic.config);
+        let image = self.state.image();
+        let config = &topic.config;
         let has_bucket = config.remote_storage_enable || image.settings().has_remote_storage();
         if !has_bucket {
             return Ok(());

@@ -44,10 +44,8 @@ impl LinkConfig {
     /// # Errors
     /// `InvalidConfig`, naming a key that is invalid or missing.
     pub fn parse(values: &Overrides) -> Result<Self, MetadataError> {
-        let (bootstrap, secret): (String, String) = (
-            value(values, "bootstrap.servers")?,
-            value(values, "secret")?,
-        );
+        let bootstrap: String = value(values, "bootstrap.servers")?;
+        let secret: String = value(values, "secret")?;
         if bootstrap.is_empty() {
             return Err(invalid("bootstrap.servers", "expected HOST:PORT,..."));
         }

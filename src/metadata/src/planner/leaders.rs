@@ -39,9 +39,10 @@ impl Leaders {
         for follower in &partition.replicas[1..] {
             let pair = (partition.replicas[0], *follower);
             let partitions = self.handovers.entry(pair).or_default();
-            match is_listed && placement.may_lead(index, *follower) {
-                true => partitions.insert(index),
-                false => partitions.remove(&index),
+            if is_listed && placement.may_lead(index, *follower) {
+                partitions.insert(index)
+            } else {
+                partitions.remove(&index)
             };
         }
     }

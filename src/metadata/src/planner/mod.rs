@@ -145,7 +145,8 @@ pub fn plan(
     current: &BTreeMap<PartitionName, PlannedPartition>,
     goal: Goal<'_>,
 ) -> Plan {
-    let (mut placement, mut plan) = (Placement::new(brokers, current, goal), Plan::default());
+    let mut placement = Placement::new(brokers, current, goal);
+    let mut plan = Plan::default();
     let all = 0..placement.partitions.len();
     let movable = Vec::from_iter(all.filter(|it| !placement.partitions[*it].input.is_pinned));
     for &partition in &movable {

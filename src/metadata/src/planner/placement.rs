@@ -100,9 +100,10 @@ impl<'a> Placement<'a> {
         let placed = &self.partitions[partition];
         let entry = (placed.original.contains(&broker), partition);
         let hosted = self.hosted.entry(broker).or_default();
-        match is_hosted {
-            true => hosted.insert(entry),
-            false => hosted.remove(&entry),
+        if is_hosted {
+            hosted.insert(entry)
+        } else {
+            hosted.remove(&entry)
         };
         let change = if is_hosted { 1 } else { -1 };
         self.counts.add(placed.topic, broker, change);
@@ -140,7 +141,8 @@ impl<'a> Placement<'a> {
     /// a rack shares it with no other.
     fn rack_cost(&self, partition: usize, broker: i32, ignored: i32) -> (usize, bool) {
         let replicas = self.partitions[partition].replicas.iter().copied();
-        let (others, rack) = (replicas.filter(|id| *id != ignored), self.rack(broker));
+        let others = replicas.filter(|id| *id != ignored);
+        let rack = self.rack(broker);
         let in_rack = others
             .clone()
             .filter(|id| rack.is_some() && self.rack(*id) == rack);
@@ -200,13 +202,14 @@ impl<'a> Placement<'a> {
     fn unplaced(&self, partition: usize, needed: usize, available: usize) -> Unplaced {
         let placed = &self.partitions[partition];
         let partition = placed.name.clone();
-        match self.usable.iter().all(|id| placed.replicas.contains(id)) {
-            true => Unplaced::TooFewBrokers {
+        if self.usable.iter().all(|id| placed.replicas.contains(id)) {
+            Unplaced::TooFewBrokers {
                 partition,
                 needed,
                 available,
-            },
-            false => Unplaced::NoSpace { partition },
+            }
+        } else {
+            Unplaced::NoSpace { partition }
         }
     }
 
@@ -220,9 +223,10 @@ impl<'a> Placement<'a> {
                 None => available -= 1,
             }
         }
-        match available == original.len() {
-            true => Ok(()),
-            false => Err(self.unplaced(partition, original.len(), available)),
+        if available == original.len() {
+            Ok(())
+        } else {
+            Err(self.unplaced(partition, original.len(), available))
         }
     }
 
@@ -283,7 +287,8 @@ impl<'a> Placement<'a> {
         let pairs = usable
             .iter()
             .flat_map(|from| usable.iter().map(move |to| (*from, *to)));
-        let (mut pairs, mut has_moved): (Vec<_>, _) = (pairs.collect(), false);
+        let mut pairs: Vec<_> = pairs.collect();
+        let mut has_moved = false;
         loop {
             let differences = pairs
                 .iter()

@@ -127,7 +127,8 @@ fn replication_factor_is_raised_and_lowered() {
     let factor = |factor| Goal::Rebalance {
         replication_factor: Some(factor),
     };
-    let (brokers, one) = (brokers("abc"), round_robin(&[("a", 6), ("b", 48)], 1, 1));
+    let brokers = brokers("abc");
+    let one = round_robin(&[("a", 6), ("b", 48)], 1, 1);
     let mut three = applied(&brokers, &one, factor(3));
     assert_eq!(counts(&three, 3, 3), [54; 3]);
     assert_eq!(counts(&three, 3, 1), [18; 3]);
@@ -158,7 +159,8 @@ fn drain_copies_only_the_replicas_of_that_broker() {
 
 #[test]
 fn drain_fails_without_a_usable_replacement() {
-    let (mut brokers, before) = (brokers("----"), round_robin(&[("a", 3)], 3, 3));
+    let mut brokers = brokers("----");
+    let before = round_robin(&[("a", 3)], 3, 3);
     brokers.get_mut(&4).unwrap().is_usable = false;
     let error = changes(&brokers, &before, Goal::Drain(&[3])).unwrap_err();
     assert!(matches!(

@@ -197,9 +197,10 @@ impl BrokerWeights {
     fn take(&mut self, placement: &mut Placement<'_>, partition: usize, step: Step) {
         let Step { from, to, weight } = step;
         let replicas = &mut placement.partitions[partition].replicas;
-        match replicas.contains(&to) {
-            true => replicas.sort_by_key(|id| *id != to),
-            false => placement.replace(partition, from, to),
+        if replicas.contains(&to) {
+            replicas.sort_by_key(|id| *id != to)
+        } else {
+            placement.replace(partition, from, to)
         }
         let weights = &mut self.by_broker;
         weights

@@ -289,8 +289,10 @@ impl MetadataState {
         let mut state = Self::new(Arc::new(settings));
         state.image.raise_next_producer_id(next_producer_id);
         for _ in 0..from.count(TOPIC_BYTES_MIN)? {
-            let (id, name) = (from.uuid()?, Arc::from(from.str()?));
-            let (partitions, created_generation) = (from.i32()?, from.u64()?);
+            let id = from.uuid()?;
+            let name = Arc::from(from.str()?);
+            let partitions = from.i32()?;
+            let created_generation = from.u64()?;
             let overrides = from.string_map()?;
             if is_cluster {
                 check_stored_topic(&overrides)?;

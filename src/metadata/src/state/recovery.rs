@@ -73,13 +73,15 @@ impl MetadataState {
         self.image.cluster_mut()?.recovered_quorums.push(quorum_id);
         if others.len() + 1 >= REPLICATING_VOTERS_MIN {
             // A topic that is created before the others have joined must not default to one replica.
-            let (settings, scope) = (self.image.settings(), BrokerScope::AllBrokers);
+            let settings = self.image.settings();
+            let scope = BrokerScope::AllBrokers;
             let mut defaults = settings.dynamic(scope).clone();
             defaults.insert(REPLICATED_MARKER.to_owned(), "true".to_owned());
             let settings = settings.with_dynamic(scope, defaults);
             self.image.set_settings(Arc::new(settings));
         }
-        let (mut followers, mut placed) = (others.iter().copied().cycle(), 0);
+        let mut followers = others.iter().copied().cycle();
+        let mut placed = 0;
         let topics: Vec<_> = self.image.topics().cloned().collect();
         for topic in topics {
             let factor = factors.get(&topic.id).copied().unwrap_or(1);
@@ -119,7 +121,8 @@ fn recovered_state(topic: &Topic, old: &PartitionState, survivor: i32) -> Partit
         ..PartitionState::new(old.replicas.clone(), BrokerIds::new(), leader_epoch)
     };
     if old.replicas.contains(&survivor) {
-        (state.elr, state.last_known_leader) = (smallvec![survivor], survivor);
+        state.elr = smallvec![survivor];
+        state.last_known_leader = survivor;
         // Replicas that are being added do not count toward `min.insync.replicas`, so the survivor can commit alone.
         state.adding_replicas = others;
     }

@@ -36,10 +36,8 @@ pub(crate) fn cluster_config(settings: &Settings) -> Result<Option<ClusterConfig
             words(text, &[("true", true), ("false", false)])
         })
     };
-    let (convert, restored_from_backup) = (
-        switch("convert-to-cluster")?,
-        switch("restored-from-backup")?,
-    );
+    let convert = switch("convert-to-cluster")?;
+    let restored_from_backup = switch("restored-from-backup")?;
     let Some(voters) = settings.parse("voters", voters)? else {
         let values = [
             "cluster-listen",
@@ -99,10 +97,8 @@ pub(crate) fn voters(text: &str) -> Result<Vec<Voter>, String> {
             .split_once('@')
             .ok_or_else(|| format!("expected ID@HOST:PORT, not `{item}`"))?;
         let in_item = |reason| format!("in `{item}`, {reason}");
-        let (node_id, address) = (
-            number(id, 0, i32::MAX).map_err(in_item)?,
-            address(at).map_err(in_item)?,
-        );
+        let node_id = number(id, 0, i32::MAX).map_err(in_item)?;
+        let address = address(at).map_err(in_item)?;
         if voters.iter().any(|other| other.node_id == node_id) {
             return Err(format!("node ID {node_id} appears twice"));
         }
@@ -176,12 +172,13 @@ fn own_address(
 }
 
 fn default_listen(advertise: &Address) -> Result<SocketAddr, String> {
-    match is_loopback(&advertise.host) {
-        true => parse_listen_address(&advertise.to_string()),
-        false => Ok(SocketAddr::new(
+    if is_loopback(&advertise.host) {
+        parse_listen_address(&advertise.to_string())
+    } else {
+        Ok(SocketAddr::new(
             wildcard_for(&advertise.host),
             advertise.port,
-        )),
+        ))
     }
 }
 
@@ -203,7 +200,8 @@ fn set_timing(settings: &Settings, config: &mut ClusterConfig) -> Result<(), Set
             *time = Duration::from_millis(ms.map_err(|reason| settings.reject(name, reason))?);
         }
     }
-    let (heartbeat, session) = (config.heartbeat_interval, config.session_timeout);
+    let heartbeat = config.heartbeat_interval;
+    let session = config.session_timeout;
     if session >= heartbeat * HEARTBEATS_PER_SESSION_MIN {
         return Ok(());
     }
@@ -294,7 +292,8 @@ mod tests {
     #[test]
     fn voter_entry_gives_the_cluster_and_client_addresses() {
         let config = config(&format!("{VOTERS} node-id=2 rack=b")).unwrap();
-        let (cluster, listener) = (config.cluster.unwrap(), &config.listeners[0]);
+        let cluster = config.cluster.unwrap();
+        let listener = &config.listeners[0];
         assert_eq!(cluster.advertise.to_string(), "h2:9093");
         assert_eq!(cluster.listen.to_string(), "0.0.0.0:9093");
         assert_eq!(listener.listen.to_string(), "0.0.0.0:9092");

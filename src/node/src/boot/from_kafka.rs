@@ -154,7 +154,8 @@ fn translate_controller_listener(settings: &mut Settings) -> Result<(), Settings
             && let Some(address) = known.controller_address(list)
             && settings.value(own).is_none()
         {
-            let (address, source) = (with_host(address, &default_host), source.clone());
+            let address = with_host(address, &default_host);
+            let source = source.clone();
             settings.put(own, address, source);
         }
     }

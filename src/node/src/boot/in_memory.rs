@@ -34,9 +34,10 @@ pub(crate) fn is_enabled(settings: &Settings) -> Result<bool, SettingsError> {
 /// Applies the defaults of `in-memory`, and rejects the settings that contradict it.
 pub(super) fn apply_defaults(settings: &mut Settings) -> Result<(), SettingsError> {
     if !is_enabled(settings)? {
-        return match settings.is_set(SIZE) {
-            true => Err(settings.reject(SIZE, "requires in-memory".to_owned())),
-            false => Ok(()),
+        return if settings.is_set(SIZE) {
+            Err(settings.reject(SIZE, "requires in-memory".to_owned()))
+        } else {
+            Ok(())
         };
     }
     for name in ["data-dir", "wal-dir", "staging-dir"] {

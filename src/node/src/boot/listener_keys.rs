@@ -92,12 +92,13 @@ impl<'a> Scope<'a> {
 }
 
 fn check_scope(settings: &Settings, name: &str, key: &str, scope: Scope<'_>) -> Result<(), String> {
-    let is_served = scope
-        .listener
-        .is_some_and(|listener| match key.starts_with("ssl.") {
-            true => listener.tls.is_some(),
-            false => listener.sasl.is_some(),
-        });
+    let is_served = scope.listener.is_some_and(|listener| {
+        if key.starts_with("ssl.") {
+            listener.tls.is_some()
+        } else {
+            listener.sasl.is_some()
+        }
+    });
     if !is_served {
         settings.warn(
             name,

@@ -278,9 +278,10 @@ fn tls(
         key_password: listener_settings
             .text("ssl.key.password")
             .map(|text| Secret(text.to_owned())),
-        trust: match has_own_truststore {
-            true => truststore.or(client_ca),
-            false => client_ca.or(truststore),
+        trust: if has_own_truststore {
+            truststore.or(client_ca)
+        } else {
+            client_ca.or(truststore)
         },
         client_auth,
         versions: list("ssl.enabled.protocols").unwrap_or_default(),
@@ -355,7 +356,8 @@ fn oauth_jaas_options(
 
 fn sasl(listener_settings: &ListenerSettings<'_>, uses_tls: bool) -> Result<Sasl, SettingsError> {
     let default = if uses_tls { SCRAM_AND_PLAIN } else { SCRAM };
-    let (mut mechanisms, mut session_max) = (Vec::new(), BTreeMap::new());
+    let mut mechanisms = Vec::new();
+    let mut session_max = BTreeMap::new();
     for name in items(listener_settings.text(MECHANISMS).unwrap_or(default)) {
         let Some(mechanism) = Mechanism::from_name(name) else {
             let supported = Mechanism::ALL.map(Mechanism::name).join(", ");
@@ -368,9 +370,10 @@ fn sasl(listener_settings: &ListenerSettings<'_>, uses_tls: bool) -> Result<Sasl
             session_max.insert(mechanism, Duration::from_millis(session_ms));
         }
     }
-    let oauth = match mechanisms.contains(&Mechanism::OAuthBearer) {
-        true => oauth(listener_settings)?,
-        false => OAuth::default(),
+    let oauth = if mechanisms.contains(&Mechanism::OAuthBearer) {
+        oauth(listener_settings)?
+    } else {
+        OAuth::default()
     };
     Ok(Sasl {
         mechanisms,

@@ -78,9 +78,10 @@ impl Listeners {
             }
             listeners.push(listener);
         }
-        match listeners.is_empty() {
-            true => Err("at least one client listener is required".to_owned()),
-            false => Ok(listeners),
+        if listeners.is_empty() {
+            Err("at least one client listener is required".to_owned())
+        } else {
+            Ok(listeners)
         }
     }
 

@@ -36,10 +36,8 @@ mod tests {
     #[test]
     fn a_required_scope_is_applied_or_is_an_error() {
         let scopes = |rest: &str| {
-            let (mut expected, jaas) = (
-                Expected::default(),
-                "M required unsecuredValidatorRequiredScope",
-            );
+            let mut expected = Expected::default();
+            let jaas = "M required unsecuredValidatorRequiredScope";
             let module = tailwater_settings::jaas::parse(&format!("{jaas}{rest};")).ok()?;
             configure(&mut expected, &module.options).ok()?;
             Some(expected.required_scopes.join(","))

@@ -39,7 +39,8 @@ fn own_cores(system: &System, inputs: &CheckInputs) -> Finding {
     let Some(allowed) = allowed.and_then(|text| cores(&text)) else {
         return Finding::not_readable(CORES, "Cpus_allowed_list of /proc/self/status");
     };
-    let (shards, shard_cores) = (inputs.cpus.len(), inputs.cores());
+    let shards = inputs.cpus.len();
+    let shard_cores = inputs.cores();
     let observed = format!(
         "{} on CPUs {}; available to this process: {}",
         counted(shards, "shard"),
@@ -94,7 +95,8 @@ fn siblings(system: &System, inputs: &CheckInputs) -> Finding {
 
 fn governor(system: &System, inputs: &CheckInputs) -> Finding {
     let path = |cpu: &usize| format!("/sys/devices/system/cpu/cpu{cpu}/cpufreq/scaling_governor");
-    let (mut slow, mut name) = (Vec::new(), String::new());
+    let mut slow = Vec::new();
+    let mut name = String::new();
     for cpu in &inputs.cores() {
         let Some(governor) = system.read(&path(cpu)) else {
             let observed = format!("{} (usually absent in virtual machines)", path(cpu));

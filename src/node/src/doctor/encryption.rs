@@ -17,7 +17,8 @@ pub(super) fn run_checks(config: &ServerConfig, settings: &Settings) -> Vec<Find
     let Some(keys) = &config.encryption else {
         return Vec::new();
     };
-    let (data_dir, id) = (&config.data_dir, keys.current_id());
+    let data_dir = &config.data_dir;
+    let id = keys.current_id();
     let is_initialized = data_dir.join("root").exists();
     let mut findings = vec![match is_initialized.then(|| check_keys(data_dir, keys)) {
         None => Finding::ok(
@@ -37,7 +38,8 @@ pub(super) fn run_checks(config: &ServerConfig, settings: &Settings) -> Vec<Find
 }
 
 fn check_key_file(file: &Path, data_dir: &Path) -> Option<Finding> {
-    let (key, shown) = (std::fs::metadata(file).ok()?, file.display());
+    let key = std::fs::metadata(file).ok()?;
+    let shown = file.display();
     if key.mode() & 0o077 != 0 {
         return Some(Finding::problem(
             CHECK,

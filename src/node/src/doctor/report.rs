@@ -14,9 +14,10 @@ const CHECK_WIDTH: usize = 19;
 
 /// Formats one line per check, followed by its fix and reason, and a summary line.
 pub(crate) fn text(inputs: &CheckInputs, findings: &[Finding]) -> String {
-    let placement = match inputs.is_pinned {
-        true => format!("on CPUs {}", list(&inputs.cpus)),
-        false => "without CPU pinning".to_owned(),
+    let placement = if inputs.is_pinned {
+        format!("on CPUs {}", list(&inputs.cpus))
+    } else {
+        "without CPU pinning".to_owned()
     };
     let mut text = format!(
         "{} {placement}, data at {}\n",
@@ -24,7 +25,8 @@ pub(crate) fn text(inputs: &CheckInputs, findings: &[Finding]) -> String {
         inputs.data_dir.display()
     );
     for finding in findings {
-        let (status, check) = (finding.status.word(), finding.check);
+        let status = finding.status.word();
+        let check = finding.check;
         // Writing to a `String` cannot fail.
         let _ = writeln!(
             text,

@@ -137,7 +137,8 @@ pub(crate) fn cores(text: &str) -> Option<BTreeSet<usize>> {
     for part in text.split(',').filter(|part| !part.trim().is_empty()) {
         let part = part.trim();
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last): (usize, usize) = (first.parse().ok()?, last.parse().ok()?);
+        let first: usize = first.parse().ok()?;
+        let last: usize = last.parse().ok()?;
         cores.extend(first..=last);
     }
     Some(cores)

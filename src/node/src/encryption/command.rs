@@ -178,6 +178,7 @@ fn rotate_bucket(url: &str, cluster_id: Option<Uuid>, keys: &MasterKeys) -> Resu
 }
 
 fn print_rotated(location: impl std::fmt::Display, count: u64, keys: &MasterKeys) {
-    let (count, id) = (counted(count, "key"), keys.current_id());
+    let count = counted(count, "key");
+    let id = keys.current_id();
     println!("{location}: rewrapped {count} with master key {id}; none needs the previous key");
 }

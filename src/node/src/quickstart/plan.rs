@@ -147,12 +147,13 @@ impl Plan {
     /// Returns the commands that start the broker from `file` and try it.
     pub(super) fn next_steps(&self, file: &Path) -> String {
         let secure_dir = format!("{}/{SECURE_DIR_NAME}", self.data_dir);
-        let (secure, connect) = match self.is_secure {
-            true => (
+        let (secure, connect) = if self.is_secure {
+            (
                 " --secure",
                 format!("-F {}", quoted(&format!("{secure_dir}/client.properties"))),
-            ),
-            false => ("", format!("-b {}", quoted(&self.address.to_string()))),
+            )
+        } else {
+            ("", format!("-b {}", quoted(&self.address.to_string())))
         };
         let mut text = String::new();
         if let Some(Membership {
@@ -163,15 +164,16 @@ impl Plan {
             && self.is_secure
         {
             // Writing to a `String` cannot fail.
-            let _ = match first_voter == node_id {
-                true => writeln!(
+            let _ = if first_voter == node_id {
+                writeln!(
                     text,
                     "Start this node first, then copy {secure_dir} into the other nodes' data directories.\n"
-                ),
-                false => writeln!(
+                )
+            } else {
+                writeln!(
                     text,
                     "First start node {first_voter}, and copy `{SECURE_DIR_NAME}` from its data directory to {secure_dir}.\n"
-                ),
+                )
             };
         }
         let file = quoted(&file.to_string_lossy());
@@ -180,7 +182,8 @@ impl Plan {
             "Start the broker (add `--services console` for the web console):\n  tailwater serve --config {file}{secure}\n"
         );
         if let Some(Membership { voters, .. }) = &self.membership {
-            let (voters, security) = (quoted(voters), if self.is_secure { "tls" } else { "none" });
+            let voters = quoted(voters);
+            let security = if self.is_secure { "tls" } else { "none" };
             let _ = writeln!(
                 text,
                 "Set up and start each other node. The cluster forms once all voters run:\n  \

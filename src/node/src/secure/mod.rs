@@ -74,9 +74,10 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
     let mut secure = Secure {
         dir,
         services_user: None,
-        address: match host.contains(':') {
-            true => format!("[{host}]:{port}"),
-            false => format!("{host}:{port}"),
+        address: if host.contains(':') {
+            format!("[{host}]:{port}")
+        } else {
+            format!("{host}:{port}")
         },
     };
     let others = text("super.users").filter(|users| !users.is_empty());
@@ -307,11 +308,10 @@ impl Secure {
 
     /// Returns the names and contents of the client configuration files.
     fn client_settings(&self, password: &str) -> [(&'static str, String); 3] {
-        let (address, ca) = (&self.address, self.dir.join("ca.pem").display().to_string());
-        let (java_ca, java_password) = (
-            properties::escape(&ca),
-            properties::escape(&jaas::quote(password)),
-        );
+        let address = &self.address;
+        let ca = self.dir.join("ca.pem").display().to_string();
+        let java_ca = properties::escape(&ca);
+        let java_password = properties::escape(&jaas::quote(password));
         let of_java = format!(
             "bootstrap.servers={address}\n\
              security.protocol=SASL_SSL\n\
@@ -344,7 +344,8 @@ impl Secure {
 
     /// Returns the usage instructions that are printed after startup.
     pub(crate) fn next(&self) -> String {
-        let (dir, address) = (self.dir.display(), &self.address);
+        let dir = self.dir.display();
+        let address = &self.address;
         format!(
             "\nKafka clients now need TLS and SASL. The admin password is in {dir}/admin.password;\n\
              client configuration files, readable only by their owner, are in the same directory:\n  \

@@ -88,7 +88,8 @@ pub(super) fn prepare(
     if services.is_empty() {
         return Ok(None);
     }
-    let (file, password) = (dir.join("services.properties"), derive(USER));
+    let file = dir.join("services.properties");
+    let password = derive(USER);
     let properties = format!(
         "security.protocol=SASL_SSL\nsasl.mechanism=SCRAM-SHA-512\nsasl.username={USER}\nsasl.password={password}\n"
     );

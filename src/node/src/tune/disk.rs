@@ -65,7 +65,8 @@ impl DiskSpeed {
     /// Returns the provisioned limit of a resource, which shows as reads and writes that are within 2% of each other.
     /// Hardware reads faster than it writes, so one limit would not describe it.
     pub(super) fn limit(&self, resource: IoResource) -> Option<u64> {
-        let (writes, reads) = (self.writes[resource], self.reads[resource]);
+        let writes = self.writes[resource];
+        let reads = self.reads[resource];
         Some(writes.min(reads))
             .filter(|limit| writes.abs_diff(reads) <= limit / 50 && *limit >= resource.limit_min())
     }
@@ -80,7 +81,8 @@ fn aligned(data: &mut [u8], len: usize) -> &mut [u8] {
 }
 
 fn durable_write(file: &File, block: &[u8], duration: Duration) -> io::Result<Duration> {
-    let (mut times, end) = (Vec::new(), Instant::now() + duration);
+    let mut times = Vec::new();
+    let end = Instant::now() + duration;
     for position in (0..FILE_BYTES).step_by(BLOCK_BYTES) {
         let began = Instant::now();
         file.write_all_at(block, position)?;
@@ -100,7 +102,9 @@ fn rate(data: &[u8], len: usize, duration: Duration, operation: &Operation<'_>) 
     let began = Instant::now();
     let counted = began + duration / 2..began + duration;
     let work = || {
-        let (mut data, random, mut count) = (data.to_vec(), RandomState::new(), 0);
+        let mut data = data.to_vec();
+        let random = RandomState::new();
+        let mut count = 0;
         for index in (0_u64..).take_while(|_| Instant::now() < counted.end) {
             let position = random.hash_one(index) % FILE_BYTES / len as u64 * len as u64;
             operation(aligned(&mut data, len), position)?;

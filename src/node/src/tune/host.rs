@@ -38,7 +38,8 @@ impl Change {
 
 /// Returns the changes for shards on `cpus`. Settings that the host does not have are left out.
 pub(super) fn plan(system: &System, cpus: &[usize]) -> Vec<Change> {
-    let (cpus, mut changes) = (BTreeSet::from_iter(cpus.iter().copied()), Vec::new());
+    let cpus = BTreeSet::from_iter(cpus.iter().copied());
+    let mut changes = Vec::new();
     let mut set = |path: String, to: &str, reason| {
         if let Some(from) = system.read(&path).filter(|from| from != to) {
             changes.push(Change {
@@ -185,9 +186,10 @@ fn write_all<'a>(
         Some(format!("cannot set {path} to {value}: {error}"))
     };
     let failures: Vec<_> = values.filter_map(failure).collect();
-    match failures.is_empty() {
-        true => Ok(()),
-        false => Err(failures.join("\n")),
+    if failures.is_empty() {
+        Ok(())
+    } else {
+        Err(failures.join("\n"))
     }
 }
 

@@ -150,9 +150,10 @@ impl Tune {
             cpu_count: BTreeSet::from_iter(&config.cpus).len(),
             host_changes: &changes,
         };
-        match self.format.is_json() {
-            true => print_line!("{:#}", report.to_json()),
-            false => report.print_toml(),
+        if self.format.is_json() {
+            print_line!("{:#}", report.to_json())
+        } else {
+            report.print_toml()
         }
         if !config.is_pinned && !changes.is_empty() {
             eprintln!("warning: the host settings are meant for pinned shards");
@@ -252,9 +253,10 @@ fn shards(wal: &DiskSpeed, cpus: usize) -> (usize, String) {
 
 /// Returns the poll mode for acknowledgements that take this long, and the verdict on what polling saves.
 fn poll_mode(latency: Duration) -> (&'static str, &'static str) {
-    match latency < POLLING_PAYS_BELOW {
-        true => ("adaptive", "are noticeable"),
-        false => ("park", "are not worth its CPU time"),
+    if latency < POLLING_PAYS_BELOW {
+        ("adaptive", "are noticeable")
+    } else {
+        ("park", "are not worth its CPU time")
     }
 }
 

@@ -121,16 +121,18 @@ impl FollowerProgress {
             now,
         );
         // A member has all committed records, even if it has not fetched in this epoch yet.
-        let end_offset = match self.is_in_sync() {
-            true => self.end_offset.max(inputs.high_watermark),
-            false => self.end_offset,
+        let end_offset = if self.is_in_sync() {
+            self.end_offset.max(inputs.high_watermark)
+        } else {
+            self.end_offset
         };
         let Some(took) = track(&mut self.behind_others, end_offset, others_end, now) else {
             return false;
         };
-        match inputs.timeouts.stall_max.is_some_and(|max| took >= max) {
-            true => self.record_stall(took, now),
-            false => self.consecutive_stalls = 0,
+        if inputs.timeouts.stall_max.is_some_and(|max| took >= max) {
+            self.record_stall(took, now)
+        } else {
+            self.consecutive_stalls = 0;
         }
         took < JOIN_WAIT_MAX
     }

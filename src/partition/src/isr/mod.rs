@@ -285,11 +285,13 @@ impl Isr {
 
     /// Decides whether a follower outside the maximal ISR is proposed, or is awaited by the high watermark.
     fn update_outsider(&mut self, index: usize, is_close: bool, inputs: &IsrInputs<'_>) {
-        let (now, is_below_min) = (inputs.now, self.is_below_min());
+        let now = inputs.now;
+        let is_below_min = self.is_below_min();
         // The high watermark of a new leader may be stale. All committed records are below the start of its epoch.
-        let required_end = match mutant::is(Mutant::IsrJoinedBeforeEpochStart) {
-            true => inputs.high_watermark,
-            false => inputs.high_watermark.max(self.epoch_start),
+        let required_end = if mutant::is(Mutant::IsrJoinedBeforeEpochStart) {
+            inputs.high_watermark
+        } else {
+            inputs.high_watermark.max(self.epoch_start)
         };
         let follower = &mut self.followers[index];
         let active_epoch = (inputs.active_epoch)(follower.id);
@@ -323,9 +325,12 @@ impl Isr {
 
     fn members(&self, is_member: impl Fn(&FollowerProgress) -> bool) -> ProposedIsr {
         let followers = self.followers.iter().filter(|follower| is_member(follower));
-        let followers = followers.map(|follower| match follower.is_in_sync() {
-            true => (follower.id, -1),
-            false => (follower.id, follower.broker_epoch),
+        let followers = followers.map(|follower| {
+            if follower.is_in_sync() {
+                (follower.id, -1)
+            } else {
+                (follower.id, follower.broker_epoch)
+            }
         });
         [(self.leader, -1)].into_iter().chain(followers).collect()
     }

@@ -132,7 +132,8 @@ impl ProducerStates {
         let Some(producer) = self.producers.get(&id) else {
             return self.check_unknown(header);
         };
-        let (first, last) = (header.base_sequence, header.last_sequence());
+        let first = header.base_sequence;
+        let last = header.last_sequence();
         if header.producer_epoch == producer.epoch
             && let Some(batch) = producer.batch_of(first, last)
         {
@@ -360,7 +361,9 @@ impl ProducerStates {
         }
         let mut states = Self::default();
         for _ in 0..from.count(ENTRY_BYTES_MIN)? {
-            let (id, epoch, last_used_ms) = (from.i64()?, from.i16()?, from.i64()?);
+            let id = from.i64()?;
+            let epoch = from.i16()?;
+            let last_used_ms = from.i64()?;
             let open_from = Some(from.i64()?).filter(|first| *first >= 0);
             let mut last_marker = LastMarker::default();
             last_marker.offset = from.i64()?;

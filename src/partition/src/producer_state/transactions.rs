@@ -151,13 +151,14 @@ impl ProducerStates {
                 // Make the client retry, so that the batch is verified again.
                 return Err(ProducerError::VerificationExpired);
             }
-            return match verification.begins_at_zero && header.base_sequence != 0 {
-                true => Err(ProducerError::OutOfOrderSequence {
+            return if verification.begins_at_zero && header.base_sequence != 0 {
+                Err(ProducerError::OutOfOrderSequence {
                     producer_id: header.producer_id,
                     got: header.base_sequence,
                     last: -1,
-                }),
-                false => Ok(()),
+                })
+            } else {
+                Ok(())
             };
         };
         producer.last_marker.check_guard(verification.guard)
@@ -212,7 +213,8 @@ impl ProducerStates {
         if mutant::is(Mutant::DelayedMarkerAccepted) {
             return Ok(None);
         }
-        let (last, is_from_coordinator) = (producer.last_marker, marker.decision_end != 0);
+        let last = producer.last_marker;
+        let is_from_coordinator = marker.decision_end != 0;
         // A standalone broker's coordinator cannot have been replaced, whatever epoch an administrator's marker had.
         if marker.coordinator_epoch < last.coordinator_epoch
             && (is_in_cluster || !is_from_coordinator)

@@ -125,7 +125,8 @@ mod tests {
     /// Returns batches of two offsets each from three producers, with transactions, markers and epoch bumps.
     fn history(count: i64) -> Vec<BatchSummary> {
         let batch = |index: i64| {
-            let (producer_id, step) = (index % 3, index / 3);
+            let producer_id = index % 3;
+            let step = index / 3;
             let ends = producer_id > 0 && step % 8 == 7;
             let sequence = i32::try_from(step * 2).unwrap();
             BatchSummary {

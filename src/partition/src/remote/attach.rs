@@ -92,7 +92,9 @@ impl Partition {
         manifest: &Manifest,
         log_start: i64,
     ) -> Result<(), TieringError> {
-        let (log, version, log_end) = (self.log(), self.version(), self.log_end());
+        let log = self.log();
+        let version = self.version();
+        let log_end = self.log_end();
         let producers = self
             .load_producers(bucket, manifest, log.is_replicated())
             .await?;

@@ -31,8 +31,11 @@ pub(crate) enum BucketCheck {
 impl Partition {
     /// Returns the check that an elected replica has yet to pass. An ordinary failover needs none.
     pub(crate) fn pending_bucket_check(&self, replica: &Replica) -> Option<BucketCheck> {
-        let (state, image, topic) = (&replica.state, replica.context.image(), self.topic());
-        let (conflict, is_alone) = (image.settings().bucket_conflict, state.isr.len() == 1);
+        let state = &replica.state;
+        let image = replica.context.image();
+        let topic = self.topic();
+        let conflict = image.settings().bucket_conflict;
+        let is_alone = state.isr.len() == 1;
         if state.leader_epoch <= replica.bucket_checked_epoch
             || self.is_diskless()
             || conflict == BucketConflict::Detached
@@ -77,7 +80,8 @@ impl Partition {
     /// [`TieringError::BucketConflict`] until the controller has recorded the conflict. Also fails like
     /// [`Self::attach_remote`]. The caller must retry, or [skip the check](Self::skip_optional_bucket_check).
     pub async fn check_bucket_and_lead(&self, bucket: &Bucket) -> Result<(), TieringError> {
-        let (version, loading) = (self.version(), Box::pin(self.load_for_comparison(bucket)));
+        let version = self.version();
+        let loading = Box::pin(self.load_for_comparison(bucket));
         let manifest = match self.awaited_bucket_check() {
             None => None,
             Some(BucketCheck::Required) => loading.await?,
@@ -183,7 +187,8 @@ impl Partition {
         let Some(replica) = self.replica() else {
             return Ok(false);
         };
-        let (image, reset) = (replica.context.image().clone(), replica.state.reset);
+        let image = replica.context.image().clone();
+        let reset = replica.state.reset;
         drop(replica);
         let is_recordable = image.cluster().is_some();
         let is_tiered = manifest.kind == ManifestKind::Tiered && !self.topic().config.compact;
@@ -228,10 +233,8 @@ impl Partition {
                 && self.lacks_records_of(manifest, upto)
                 && !is_restored_by(self.leader_epoch());
             self.is_behind_bucket.set(is_behind);
-            let (number, reason) = (
-                manifest.number,
-                "it has records that this broker's log does not have",
-            );
+            let number = manifest.number;
+            let reason = "it has records that this broker's log does not have";
             return if is_behind {
                 Err(TieringError::ForeignManifest { number, reason })
             } else {
@@ -267,10 +270,8 @@ impl Partition {
     }
 
     fn lacks_records_of(&self, manifest: &Manifest, upto: i64) -> bool {
-        let (start, end) = (
-            manifest.log_start.max(self.log_start()),
-            manifest.end_offset(),
-        );
+        let start = manifest.log_start.max(self.log_start());
+        let end = manifest.end_offset();
         let diverges_at = if manifest.kind == ManifestKind::Tiered && !self.topic().config.compact {
             self.common_end_with(manifest, upto)
         } else {

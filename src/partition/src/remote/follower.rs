@@ -47,9 +47,10 @@ impl FollowerTiering {
         }
         let before = offsets();
         Box::pin(follow_manifest(partition, bucket)).await?;
-        self.wait_intervals = match offsets() == before {
-            true => (self.wait_intervals * 2).clamp(1, WAIT_INTERVALS_MAX),
-            false => 0,
+        self.wait_intervals = if offsets() == before {
+            (self.wait_intervals * 2).clamp(1, WAIT_INTERVALS_MAX)
+        } else {
+            0
         };
         let wait_ms = bucket
             .config()
@@ -63,7 +64,8 @@ impl FollowerTiering {
 /// Acts on the latest manifest. Neither the recorded manifest nor the topic's configuration justifies a deletion by
 /// itself, because a follower's view of both can be old.
 async fn follow_manifest(partition: &Partition, bucket: &Bucket) -> Result<(), TieringError> {
-    let (log, version) = (partition.log(), partition.version());
+    let log = partition.log();
+    let version = partition.version();
     let recorded = partition.remote_summary().unwrap_or_default();
     if mutant::is(Mutant::FollowerDeletesWithoutManifest) {
         log.set_remote(RemoteSummary {

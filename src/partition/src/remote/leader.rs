@@ -76,12 +76,14 @@ impl LeaderTiering {
             partition.check_version(self.version)?;
         } else if !self.is_reconciled {
             // A new session also lets other replicas tell new segments from those before tiering was disabled.
-            (self.writer, self.is_purged) = (None, false);
+            self.writer = None;
+            self.is_purged = false;
         } else {
             partition.apply_local_retention().await?;
         }
         if mode == TieringMode::Compacted {
-            (self.writer, self.is_purged) = (None, false);
+            self.writer = None;
+            self.is_purged = false;
             partition.log().clear_remote();
             return Ok(partition.log().sync_remote().await?);
         }
@@ -166,7 +168,8 @@ impl LeaderTiering {
         if let Some(stream) = self.partition.journal_stream() {
             self.partition.check_version(self.version)?;
             let writer = Box::pin(self.partition.diskless_writer(&stream, self.version)).await?;
-            (self.is_reconciled, self.first_segment) = (true, None);
+            self.is_reconciled = true;
+            self.first_segment = None;
             return Ok(Some(writer));
         }
         let latest = self.bucket.load_manifest(self.partition.tp()).await?;
@@ -234,7 +237,8 @@ impl LeaderTiering {
     /// Returns the log start offset that `retention.ms` and `retention.bytes` call for among the remote segments. Storage
     /// applies them to a log that is entirely local.
     async fn retained_from(&mut self, manifest: &Manifest) -> Result<i64, TieringError> {
-        let (partition, tp) = (&self.partition, self.partition.tp());
+        let partition = &self.partition;
+        let tp = self.partition.tp();
         let (deletes, retention_ms, retention_bytes) = {
             let config = &partition.topic().config;
             (

@@ -207,9 +207,10 @@ impl Partition {
     /// Closes the active segment of a tiered partition if it is old enough to be uploaded. Does not use the bucket.
     pub fn roll_for_upload(&self, bucket: &Bucket) {
         if self.tiering_mode() == TieringMode::Copy {
-            let roll_ms = match self.is_diskless() {
-                true => bucket.config().diskless_roll_ms(),
-                false => bucket.config().roll_ms,
+            let roll_ms = if self.is_diskless() {
+                bucket.config().diskless_roll_ms()
+            } else {
+                bucket.config().roll_ms
             };
             let roll_ms = i64::try_from(roll_ms).unwrap_or(i64::MAX);
             self.log()
@@ -263,7 +264,8 @@ impl Partition {
 
     /// Durably advances the log start offset to the local log start offset.
     async fn drop_remote_only_records(&self) -> Result<(), TieringError> {
-        let (log, offset) = (self.log(), self.local_log_start());
+        let log = self.log();
+        let offset = self.local_log_start();
         if log.has_remote_only_records() {
             tracing::info!(partition = %self.name(), log_start = offset, "remote records were deleted; the log now starts at its first local segment");
             log.advance_log_start(offset)?;
@@ -282,9 +284,10 @@ impl Partition {
     /// Checks that the replica is available and still at `version`. The result holds until the next await.
     fn check_version(&self, version: ReplicaVersion) -> Result<(), PartitionError> {
         self.check_available()?;
-        match self.version() == version {
-            true => Ok(()),
-            false => Err(PartitionError::WrongRole),
+        if self.version() == version {
+            Ok(())
+        } else {
+            Err(PartitionError::WrongRole)
         }
     }
 }

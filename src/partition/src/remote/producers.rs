@@ -31,7 +31,8 @@ impl Partition {
             }),
             None => None,
         };
-        let (end, now_ms) = (manifest.end_offset(), wall_clock_ms());
+        let end = manifest.end_offset();
+        let now_ms = wall_clock_ms();
         Ok(ProducerStates::recover(snapshot.as_deref(), &[], end, now_ms, is_replica)?.0)
     }
 
@@ -42,7 +43,8 @@ impl Partition {
         manifest: &Manifest,
         segment: &RemoteSegment,
     ) -> Result<Bytes, TieringError> {
-        let (tp, start) = (self.tp(), segment.base_offset);
+        let tp = self.tp();
+        let start = segment.base_offset;
         let mut snapshot = None;
         if start > manifest.log_start
             && let Some(previous) = bucket.find_segment(tp, manifest, start - 1).await?

@@ -67,9 +67,10 @@ impl Partition {
         let is_lost = self.log().has_remote_only_records()
             && latest.is_none_or(|latest| latest.number < expected);
         self.is_manifest_lost.set(is_lost);
-        match is_lost {
-            true => Err(TieringError::ManifestLost { expected }),
-            false => Ok(()),
+        if is_lost {
+            Err(TieringError::ManifestLost { expected })
+        } else {
+            Ok(())
         }
     }
 
@@ -81,7 +82,9 @@ impl Partition {
         cut_from: Option<i64>,
         append: Vec<RemoteSegment>,
     ) -> Result<(), TieringError> {
-        let (log, log_start, epochs) = (self.log(), self.log_start(), self.leader_epochs());
+        let log = self.log();
+        let log_start = self.log_start();
+        let epochs = self.leader_epochs();
         if !mutant::is(Mutant::ManifestTrimmedBeforeLogStartDurable) {
             log.wait_log_start_durable(log_start).await?;
         }
@@ -207,7 +210,8 @@ impl Reconciliation<'_> {
                 reason,
             })
         };
-        let (epoch, is_standalone) = (self.version.leader_epoch, self.is_standalone());
+        let epoch = self.version.leader_epoch;
+        let is_standalone = self.is_standalone();
         let recorded = self.partition.remote_summary();
         // A fence that seemed to fail may have taken effect, but then nothing was committed in its session.
         let is_other_session = ![*self.session, latest.number].contains(&latest.session);
@@ -238,9 +242,10 @@ impl Reconciliation<'_> {
         let log = self.partition.log();
         let expected = log.remote().map_or(0, |summary| summary.manifest);
         let lacks_records = log.has_remote_only_records() && kept_end < Some(log.local_log_start());
-        match lacks_records && (self.is_standalone() || latest.number == expected) {
-            true => Err(TieringError::ManifestLost { expected }),
-            false => Ok(()),
+        if lacks_records && (self.is_standalone() || latest.number == expected) {
+            Err(TieringError::ManifestLost { expected })
+        } else {
+            Ok(())
         }
     }
 
@@ -252,7 +257,8 @@ impl Reconciliation<'_> {
         mut kept_end: Option<i64>,
         recorded: u64,
     ) -> Result<(), TieringError> {
-        let (partition, manifest) = (self.partition, Rc::clone(writer.manifest()));
+        let partition = self.partition;
+        let manifest = Rc::clone(writer.manifest());
         let local_start = partition.local_log_start();
         if self.diverges(&manifest, kept_end) {
             count(Counter::RemoteTruncations);

@@ -36,7 +36,8 @@ pub async fn take_over(
     marks: &dyn MarkStore,
     partitions: &[Rc<Partition>],
 ) -> Vec<(Rc<Partition>, TieringError)> {
-    let (mut takeovers, mut failed) = (BTreeMap::new(), Vec::new());
+    let mut takeovers = BTreeMap::new();
+    let mut failed = Vec::new();
     let mut begun = stream::iter(partitions)
         .map(|it| async move { (it, Box::pin(Takeover::begin(it, journal, marks)).await) })
         .buffer_unordered(CONCURRENT_PARTITIONS);
@@ -94,7 +95,8 @@ async fn mark_and_serve(
 ) -> Vec<(Rc<Partition>, TieringError)> {
     let updates = takeovers.iter().map(|it| it.update).collect();
     let accepted = marks.record_marks(updates).await.unwrap_or_default();
-    let (mut failed, mut work) = (Vec::new(), YieldBudget::default());
+    let mut failed = Vec::new();
+    let mut work = YieldBudget::default();
     for (index, unmarked) in takeovers.into_iter().enumerate() {
         let partition = unmarked.takeover.partition;
         let result = match accepted.get(index) {
@@ -130,16 +132,18 @@ impl<'a> Takeover<'a> {
         marks: &dyn MarkStore,
     ) -> Result<Self, TieringError> {
         let bucket = &journal.bucket().in_lane(Lane::Takeover);
-        let (tp, epoch) = (partition.tp(), partition.leader_epoch());
+        let tp = partition.tp();
+        let epoch = partition.leader_epoch();
         let mark = marks.journal_mark(tp);
         let latest = bucket.load_manifest_unless_empty(tp).await?;
         partition.check_takes_over(epoch)?;
         partition.check_predecessor(latest.as_deref(), journal)?;
         let is_new = latest.is_none() && partition.log_end() == 0;
         let expected = mark.manifest;
-        let damage = match latest.as_ref().map_or(0, |it| it.number) < expected {
-            true => Some(partition.accept_loss(TieringError::ManifestLost { expected })?),
-            false => None,
+        let damage = if latest.as_ref().map_or(0, |it| it.number) < expected {
+            Some(partition.accept_loss(TieringError::ManifestLost { expected })?)
+        } else {
+            None
         };
         let fence = |latest| ManifestWriter::fence(bucket, tp, latest, epoch, ManifestKind::Tiered);
         let mut writer = fence(latest).await?;
@@ -199,7 +203,8 @@ impl<'a> Takeover<'a> {
         journal: &Rc<Journal>,
         closed: Vec<JournalRef>,
     ) -> Result<Option<UnmarkedTakeover<'a>>, TieringError> {
-        let (partition, weak) = (self.partition, Rc::downgrade(self.partition));
+        let partition = self.partition;
+        let weak = Rc::downgrade(self.partition);
         let diskless = partition
             .diskless
             .as_ref()
@@ -207,7 +212,8 @@ impl<'a> Takeover<'a> {
         // The high watermark must reach the log end offset as soon as the partition serves.
         partition.sync().await?;
         self.check_current()?;
-        let (found_end, committed_end) = (partition.log_end(), self.mark.end_offset);
+        let found_end = partition.log_end();
+        let committed_end = self.mark.end_offset;
         if found_end < committed_end {
             self.add_damage(TieringError::JournalLost {
                 found_end,
@@ -278,7 +284,8 @@ impl Partition {
         for batch in batches(bytes) {
             let batch = batch.map_err(|error| PartitionError::Storage(error.to_string()))?;
             self.check_available()?;
-            let (base_offset, log_start) = (batch.header.base_offset, self.log_start());
+            let base_offset = batch.header.base_offset;
+            let log_start = self.log_start();
             // DeleteRecords can leave the log start offset inside a batch.
             let contains_start = base_offset < log_start && log_start == self.log_end();
             if contains_start {
@@ -298,16 +305,18 @@ impl Partition {
 
     /// Returns `damage` if the topic allows unclean elections, and otherwise fails with it.
     fn accept_loss(&self, damage: TieringError) -> Result<TieringError, TieringError> {
-        match self.topic().config.unclean_leader_election {
-            true => Ok(damage),
-            false => Err(damage),
+        if self.topic().config.unclean_leader_election {
+            Ok(damage)
+        } else {
+            Err(damage)
         }
     }
 
     fn check_takes_over(&self, leader_epoch: i32) -> Result<(), PartitionError> {
-        match self.needs_takeover() && self.leader_epoch() == leader_epoch {
-            true => Ok(()),
-            false => Err(PartitionError::WrongRole),
+        if self.needs_takeover() && self.leader_epoch() == leader_epoch {
+            Ok(())
+        } else {
+            Err(PartitionError::WrongRole)
         }
     }
 
@@ -362,7 +371,9 @@ impl Partition {
         if let Some(writer) = self.diskless.as_ref().and_then(|it| it.writer.take()) {
             return Ok(writer);
         }
-        let (bucket, tp, epoch) = (stream.journal().bucket(), self.tp(), version.leader_epoch);
+        let bucket = stream.journal().bucket();
+        let tp = self.tp();
+        let epoch = version.leader_epoch;
         let latest = bucket.load_manifest(tp).await?;
         self.check_version(version)?;
         let is_own = |it: &Rc<Manifest>| {

@@ -35,7 +35,8 @@ impl Partition {
     /// # Errors
     /// Fails like [`Self::upload_range`], or if the commit does.
     pub async fn upload_to_end(&self, writer: &mut ManifestWriter) -> Result<(), TieringError> {
-        let (from, version) = (writer.manifest().end_offset(), self.version());
+        let from = writer.manifest().end_offset();
+        let version = self.version();
         if from >= self.log_end() {
             return Ok(());
         }
@@ -51,7 +52,8 @@ impl Partition {
         upto: i64,
         producer_expiration_ms: i64,
     ) -> Result<RemoteSegment, TieringError> {
-        let (log, version) = (self.log(), self.version());
+        let log = self.log();
+        let version = self.version();
         self.check_available()?;
         let newest_ms = log
             .segment_newest_ms(upto - 1)

@@ -34,7 +34,8 @@ impl Clock {
 
     /// Changes the scale without making the time jump. Returns whether it was different.
     pub(crate) fn set_scale(scale: u32) -> bool {
-        let (before, now) = (Self::current(), now());
+        let before = Self::current();
+        let now = now();
         if before.scale != scale {
             shard_local::<Cell<Self>>().set(Self {
                 shard_ns: now.as_nanos().cast_signed(),

@@ -41,14 +41,16 @@ pub(super) async fn write(
 ) -> io::Result<()> {
     let len = u32::try_from(payload.len()).map_err(io::Error::other)?;
     let header = [len, checksum(len, payload)].map(u32::to_le_bytes);
-    let (mut header, mut rest) = (header.as_flattened(), payload);
+    let mut header = header.as_flattened();
+    let mut rest = payload;
     while !header.is_empty() || !rest.is_empty() {
         let (piece, after) = rest.split_at(rest.len().min(IO_BYTES_MAX - header.len()));
         let padded = (header.len() + piece.len()).next_multiple_of(BLOCK_BYTES);
         let buffer = DmaBuf::gathered(padded, 0, [header, piece]).freeze();
         file.write(class, position, &buffer).await?;
         position += padded as u64;
-        (header, rest) = (&[], after);
+        header = &[];
+        rest = after;
     }
     Ok(())
 }

@@ -85,7 +85,8 @@ impl Log {
         while let Ok(kind) = r.u8() {
             match kind {
                 APPEND => {
-                    let (entry, last) = (Entry::decode(r)?, self.last());
+                    let entry = Entry::decode(r)?;
+                    let last = self.last();
                     let id = entry.log_id;
                     let follows = id.index == last.next_index() && Some(id) > last;
                     require(r, follows, "entry position")?;
@@ -101,7 +102,8 @@ impl Log {
 
     /// Returns the frames of a file that holds only the current entries. They are encoded on demand.
     fn frames(&self) -> impl Iterator<Item = Vec<u8>> + use<> {
-        let (mut purged, mut entries) = (self.purged, self.entries.clone());
+        let mut purged = self.purged;
+        let mut entries = self.entries.clone();
         std::iter::from_fn(move || {
             let mut w = Writer::default();
             if let Some(purged) = purged.take() {

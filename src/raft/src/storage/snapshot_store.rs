@@ -96,7 +96,8 @@ async fn write_replacement(dir: &Path, snapshot: &Snapshot) -> io::Result<()> {
     let mut header = Writer::default();
     header.u16(VERSION);
     snapshot.meta.encode(&mut header);
-    let (header, class) = (header.as_slice(), IoClass::Maintenance);
+    let header = header.as_slice();
+    let class = IoClass::Maintenance;
     let file = frame::create_replacement(dir, SNAPSHOT).await?;
     frame::write(&file, class, 0, header).await?;
     frame::write(&file, class, frame::size(header), &snapshot.snapshot).await?;

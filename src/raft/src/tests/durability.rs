@@ -66,7 +66,8 @@ async fn verify(q: Quorum, reported: Rc<Reported>, absent: i32) {
 #[test]
 fn crash_at_each_io_loses_nothing_acknowledged() {
     for nth in 1.. {
-        let (mut sim, reported) = (Simulation::new(7), Rc::<Reported>::default());
+        let mut sim = Simulation::new(7);
+        let reported = Rc::<Reported>::default();
         let moment = [CutMoment::Submitted, CutMoment::Completed][nth % 2];
         let kind = [CutKind::PowerCut, CutKind::PowerCut, CutKind::Kill][nth % 3];
         sim.cut_at_io(nth as u64, moment, kind);

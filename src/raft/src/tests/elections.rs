@@ -189,7 +189,8 @@ fn new_leader_finishes_a_change_of_voters() {
         q.add_learner(4).await;
         q.caught_up(4).await;
         let [a, b] = others(old);
-        let (node, voters) = (q.node(old), [a, b, 4].map(|n| q.node(n).id()));
+        let node = q.node(old);
+        let voters = [a, b, 4].map(|n| q.node(n).id());
         q.blocked.borrow_mut().extend([a, b, 4].map(|n| (n, old)));
         let change = spawn(
             "change",

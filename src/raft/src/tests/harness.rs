@@ -136,7 +136,8 @@ impl Quorum {
             election_timeout: ms(150),
             entries_per_snapshot: self.entries_per_snapshot.get(),
         };
-        let (state, transport) = (Rc::<Entries>::default(), Rc::new((self.clone(), n)));
+        let state = Rc::<Entries>::default();
+        let transport = Rc::new((self.clone(), n));
         let node = RaftNode::open(&dir_of(n), n, config, state.clone(), transport).await?;
         let running = Running {
             node: node.clone(),
@@ -270,7 +271,8 @@ struct MemoryLink {
 impl MemoryLink {
     async fn exchange(&mut self, request: Bytes) -> Result<Bytes, String> {
         assert!(request.len() <= REQUEST_BYTES_MAX);
-        let (quorum, to) = (&self.quorum, self.to.id.node_id);
+        let quorum = &self.quorum;
+        let to = self.to.id.node_id;
         if !std::mem::take(&mut self.is_connected) {
             sleep(quorum.connect_delay.get()).await;
         }

@@ -57,9 +57,12 @@ fn impossible_requests_are_rejected_without_effect() {
         let [n, other] = others(leader);
         q.propose("a").await;
         q.caught_up(n).await;
-        let (node, ids) = (q.node(n), [q.node(leader).id()]);
-        let (term, end) = (node.status().term, node.status().applied);
-        let (vote, last) = (Vote::new(term, ids[0]), Some(log_id(term, end - 1)));
+        let node = q.node(n);
+        let ids = [q.node(leader).id()];
+        let term = node.status().term;
+        let end = node.status().applied;
+        let vote = Vote::new(term, ids[0]);
+        let last = Some(log_id(term, end - 1));
         let no_voters = Entry {
             log_id: log_id(term, end),
             payload: EntryPayload::Membership(membership(&[])),
@@ -110,7 +113,8 @@ fn random_request(term: u64, end: u64, ids: &[MemberId]) -> (Vote, Body) {
         }
         entry
     });
-    let (entries, committed) = (entries.collect(), end + pick(4));
+    let entries = entries.collect();
+    let committed = end + pick(4);
     let body = match pick(10) {
         0 => snapshot(id, voters, &[0; 4]),
         1 => Body::PreVote { last },
@@ -137,7 +141,8 @@ fn random_requests_neither_stop_a_member_nor_corrupt_its_files() {
         run(seed, async |q| {
             q.entries_per_snapshot.set(6);
             q.form(3).await;
-            let (node, ids) = (q.node(2), [1, 2, 3].map(|n| q.node(n).id()));
+            let node = q.node(2);
+            let ids = [1, 2, 3].map(|n| q.node(n).id());
             q.isolate(2);
             for _ in 0..150 {
                 let status = node.status();

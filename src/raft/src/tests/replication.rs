@@ -34,7 +34,8 @@ fn followers_and_learners_apply_an_entry_before_the_next_heartbeat() {
 
 #[test]
 fn idle_quorum_of_thirty_members_does_no_disk_io() {
-    let (mut sim, formed) = (Simulation::new(1), Rc::new(Cell::new(false)));
+    let mut sim = Simulation::new(1);
+    let formed = Rc::new(Cell::new(false));
     let signal = formed.clone();
     boot(&mut sim, async move |q| {
         q.form(3).await;

@@ -65,7 +65,8 @@ impl<'a> GzipSource<'a> {
                 self.begin_member()?;
                 continue;
             };
-            let (read, written) = (inflate.total_in(), inflate.total_out());
+            let read = inflate.total_in();
+            let written = inflate.total_out();
             let status = inflate
                 .decompress(self.rest, self.chunk, FlushDecompress::None)
                 .map_err(|error| Codec::Gzip.error(error.to_string()))?;

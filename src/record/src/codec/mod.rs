@@ -343,7 +343,8 @@ impl<'a> Decompressor<'a> {
     /// Like [`Decompressor::consume`], but also returns the consumed bytes.
     pub(crate) fn take(&mut self, bytes: usize) -> &[u8] {
         self.consume(bytes);
-        let (at, end) = (self.at - bytes, self.at);
+        let at = self.at - bytes;
+        let end = self.at;
         let chunk = match &self.source {
             Source::Plain(payload) => payload,
             Source::Gzip(source) => source.chunk(),

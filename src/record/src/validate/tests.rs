@@ -521,11 +521,9 @@ fn stepwise_validation_pauses_per_chunk_and_has_the_same_result() {
         let builder = BatchBuilder::new().compression(Compression::of(codec));
         let one_record = builder.record(value(&vec![7; 1 << 20])).build().to_vec();
         for (bytes, is_valid) in [(valid, true), (miscounted, false), (one_record, true)] {
-            let (pauses, rules, mut workspace) = (
-                std::cell::Cell::new(0),
-                ValidationRules::default(),
-                Workspace::new(),
-            );
+            let pauses = std::cell::Cell::new(0);
+            let rules = ValidationRules::default();
+            let mut workspace = Workspace::new();
             let pause = || async { pauses.set(pauses.get() + 1) };
             let polled = std::pin::pin!(validate_in_steps(
                 &bytes,

@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn evicts_at_both_limits_and_expires() {
-        let (cache, now) = (ExpiringCache::default(), Instant::now());
+        let cache = ExpiringCache::default();
+        let now = Instant::now();
         let after = |seconds: usize| Duration::from_secs(1 + seconds as u64);
         (0..=ENTRIES_MAX).for_each(|key| cache.insert(key, key, 1, now, after(key)));
         assert_eq!((cache.get(&0, now), cache.get(&1, now)), (None, Some(1)));

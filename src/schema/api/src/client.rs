@@ -281,7 +281,8 @@ impl RegistryClient {
             return self.schema(id);
         }
         let id = self.version(subject, None)?.id;
-        let (weight, now) = (subject.len(), Instant::now());
+        let weight = subject.len();
+        let now = Instant::now();
         self.latest_ids
             .insert(key, id, weight, now, LOOKUP_LIFETIME);
         self.schema(id)
@@ -324,7 +325,8 @@ impl RegistryClient {
             let count = closure.names.len();
             check_limit("the number of referenced schemas", count, DEPENDENCIES_MAX)?;
             // A soft-deleted schema may reference one that was deleted after it.
-            let (subject, version) = (escape(&reference.subject), reference.version);
+            let subject = escape(&reference.subject);
+            let version = reference.version;
             let path = format!("/subjects/{subject}/versions/{version}?deleted=true");
             let source: SchemaSource = self.call(Method::GET, &path, String::new())?;
             closure.bytes += source.schema.len();

@@ -33,9 +33,10 @@ pub fn subject_name(topic: &str, is_key: bool) -> String {
 
 /// Returns the name of the record header that may hold the schema id of the key or the value.
 pub fn schema_id_header(is_key: bool) -> &'static str {
-    match is_key {
-        true => "__key_schema_id",
-        false => "__value_schema_id",
+    if is_key {
+        "__key_schema_id"
+    } else {
+        "__value_schema_id"
     }
 }
 

@@ -136,7 +136,8 @@ impl<'a> Checker<'a> {
     }
 
     fn checks_of(&mut self, (reader_id, writer_id): Pair) -> Vec<Check<'a>> {
-        let (reader, writer) = (&self.reader[reader_id], &self.writer[writer_id]);
+        let reader = &self.reader[reader_id];
+        let writer = &self.writer[writer_id];
         let mut checks = Vec::new();
         let is_same_kind = discriminant(&reader.kind) == discriminant(&writer.kind);
         if is_same_kind && !self.names_match(reader, writer) {
@@ -145,9 +146,12 @@ impl<'a> Checker<'a> {
         match (&reader.kind, &writer.kind) {
             (_, Kind::Union(branches)) => {
                 let branches = branches.iter().enumerate();
-                checks.extend(branches.map(|(index, &branch)| match is_same_kind {
-                    true => Check::WriterBranch(index, (reader_id, branch)),
-                    false => Check::Nested(Segment::Branch(index), (reader_id, branch)),
+                checks.extend(branches.map(|(index, &branch)| {
+                    if is_same_kind {
+                        Check::WriterBranch(index, (reader_id, branch))
+                    } else {
+                        Check::Nested(Segment::Branch(index), (reader_id, branch))
+                    }
                 }));
             }
             (Kind::Union(branches), _) => {
@@ -277,7 +281,8 @@ impl<'a> Checker<'a> {
 
     /// Returns a problem's kind, its path relative to the pair, and its description.
     fn describe(&self, pair: Pair, problem: Problem<'_>) -> (&'static str, String, String) {
-        let (reader, writer) = (&self.reader[pair.0], &self.writer[pair.1]);
+        let reader = &self.reader[pair.0];
+        let writer = &self.writer[pair.1];
         match problem {
             Problem::Type => (
                 "TYPE_MISMATCH",

@@ -11,7 +11,8 @@ const STEPS_MAX: usize = 4 << 20;
 
 /// Checks the defaults of the records that the schema itself defines.
 pub(crate) fn check(schema: &AvroSchema) -> Result<(), SchemaError> {
-    let (types, mut steps) = (&schema.types, 0);
+    let types = &schema.types;
+    let mut steps = 0;
     for this in types.starting_at(schema.first_own) {
         let Kind::Record(record) = &this.kind else {
             continue;

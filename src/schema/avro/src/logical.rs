@@ -85,7 +85,8 @@ pub(crate) fn format_decimal(bytes: &[u8], scale: u8) -> Option<String> {
     let is_negative = bytes.first().is_some_and(|&byte| byte >= 0x80);
     let shift_in = |value: i128, &byte| Some(value.checked_mul(256)? | i128::from(byte));
     let unscaled = bytes.iter().try_fold(-i128::from(is_negative), shift_in)?;
-    let (sign, scale) = (if is_negative { "-" } else { "" }, usize::from(scale));
+    let sign = if is_negative { "-" } else { "" };
+    let scale = usize::from(scale);
     let mut text = format!("{sign}{:01$}", unscaled.unsigned_abs(), scale + 1);
     if scale > 0 {
         text.insert(text.len() - scale, '.');

@@ -367,12 +367,13 @@ fn check_name_size(name: &str) -> Result<()> {
 fn check_identifier(name: &str, what: &str) -> Result<()> {
     check_name_size(name)?;
     let starts_well = name.starts_with(|first: char| first.is_alphabetic() || first == '_');
-    match starts_well && name.chars().all(|one| one.is_alphanumeric() || one == '_') {
-        true => Ok(()),
-        false => invalid(format!(
+    if starts_well && name.chars().all(|one| one.is_alphanumeric() || one == '_') {
+        Ok(())
+    } else {
+        invalid(format!(
             "the {what} {} must consist of letters, digits and underscores, and not start with a digit",
             quote(name)
-        )),
+        ))
     }
 }
 
@@ -382,7 +383,9 @@ fn strip_comments(text: &str) -> Cow<'_, str> {
         return Cow::Borrowed(text);
     }
     let mut stripped = String::new();
-    let (mut copied, mut position, mut in_string) = (0, 0, false);
+    let mut copied = 0;
+    let mut position = 0;
+    let mut in_string = false;
     while let Some(rest @ [_, ..]) = text.as_bytes().get(position..) {
         let comment_bytes = match rest {
             [b'/', b'/', ..] if !in_string => text[position..].find('\n').or(Some(rest.len())),

@@ -243,9 +243,10 @@ fn java_double(value: f64) -> String {
         return format!("{value:?}");
     }
     let text = format!("{value:E}");
-    match text.contains('.') {
-        true => text,
-        false => text.replace('E', ".0E"),
+    if text.contains('.') {
+        text
+    } else {
+        text.replace('E', ".0E")
     }
 }
 

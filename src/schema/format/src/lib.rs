@@ -96,8 +96,9 @@ pub fn check_sizes(text: &str, dependencies: &[Dependency<'_>]) -> Result<(), Sc
 /// # Errors
 /// [`SchemaError::LimitExceeded`], which names `what`.
 pub fn check_limit(what: &'static str, value: usize, limit: usize) -> Result<(), SchemaError> {
-    match value <= limit {
-        true => Ok(()),
-        false => Err(SchemaError::LimitExceeded { what, limit }),
+    if value <= limit {
+        Ok(())
+    } else {
+        Err(SchemaError::LimitExceeded { what, limit })
     }
 }

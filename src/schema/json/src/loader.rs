@@ -216,7 +216,8 @@ impl<'a> Loader<'a> {
         children: &Children<'_>,
     ) -> Result<(), SchemaError> {
         let mut node = std::mem::take(&mut self.nodes[id]);
-        (node.draft, node.keywords) = (scope.draft, keywords);
+        node.draft = scope.draft;
+        node.keywords = keywords;
         let text = serde_json::to_string(&node.keywords).expect("JSON values can be serialized");
         self.keyword_bytes.spend(text.len())?;
         let mut hasher = DefaultHasher::new();
@@ -416,9 +417,13 @@ fn set_subschemas(node: &mut Node, children: &Children<'_>) {
     let one = |keyword| all(keyword).next().map(|child| child.1);
     let list = |keyword| all(keyword).map(|child| child.1).collect::<Vec<_>>();
     let named = |keyword| all(keyword).map(|child| (child.0.to_owned(), child.1));
-    (node.all_of, node.any_of, node.one_of) = (list("allOf"), list("anyOf"), list("oneOf"));
-    (node.not, node.condition) = (one("not"), one("if"));
-    (node.then, node.otherwise) = (one("then"), one("else"));
+    node.all_of = list("allOf");
+    node.any_of = list("anyOf");
+    node.one_of = list("oneOf");
+    node.not = one("not");
+    node.condition = one("if");
+    node.then = one("then");
+    node.otherwise = one("else");
     node.properties = named("properties").collect();
     node.additional_properties = one("additionalProperties");
     node.unevaluated_properties = one("unevaluatedProperties");
@@ -426,11 +431,14 @@ fn set_subschemas(node: &mut Node, children: &Children<'_>) {
     for (name, id) in named("dependencies").chain(named("dependentSchemas")) {
         node.dependent_schemas.entry(name).or_default().push(id);
     }
-    (node.contains, node.unevaluated_items) = (one("contains"), one("unevaluatedItems"));
+    node.contains = one("contains");
+    node.unevaluated_items = one("unevaluatedItems");
     if one("prefixItems").is_some() {
-        (node.tuple, node.additional_items) = (list("prefixItems"), one("items"));
+        node.tuple = list("prefixItems");
+        node.additional_items = one("items");
     } else if node.keywords.get("items").is_some_and(Value::is_array) {
-        (node.tuple, node.additional_items) = (list("items"), one("additionalItems"));
+        node.tuple = list("items");
+        node.additional_items = one("additionalItems");
     } else {
         node.items = one("items");
     }

@@ -15,8 +15,11 @@ pub(crate) struct Compact {
 /// Removes whitespace and limits nesting. It does not check the syntax.
 pub(crate) fn compact(json: &str, depth_name: &'static str) -> Result<Compact, SchemaError> {
     let mut text = String::with_capacity(json.len());
-    let (mut members, mut depth, mut copied) = (0, 0_usize, 0);
-    let (mut in_string, mut escaped) = (false, false);
+    let mut members = 0;
+    let mut depth = 0_usize;
+    let mut copied = 0;
+    let mut in_string = false;
+    let mut escaped = false;
     for (position, byte) in json.bytes().enumerate() {
         match byte {
             _ if escaped => escaped = false,
@@ -90,12 +93,13 @@ pub(crate) fn equality_key(value: &Value) -> String {
 
 /// Shortens untrusted text for a message.
 pub(crate) fn excerpt(text: &str) -> String {
-    match text.len() <= EXCERPT_BYTES_MAX {
-        true => text.to_owned(),
-        false => format!(
+    if text.len() <= EXCERPT_BYTES_MAX {
+        text.to_owned()
+    } else {
+        format!(
             "{}...",
             &text[..text.floor_char_boundary(EXCERPT_BYTES_MAX)]
-        ),
+        )
     }
 }
 

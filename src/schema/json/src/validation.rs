@@ -406,10 +406,8 @@ impl Validation<'_> {
                 .filter(|_| node.draft >= Draft::Draft201909)?
                 .as_f64()
         };
-        let (min, max) = (
-            bound("minContains").unwrap_or(1.0),
-            bound("maxContains").unwrap_or(f64::INFINITY),
-        );
+        let min = bound("minContains").unwrap_or(1.0);
+        let max = bound("maxContains").unwrap_or(f64::INFINITY);
         self.require(count >= min, || {
             format!("{count} items match contains, but at least {min} must")
         })?;

@@ -20,7 +20,8 @@ pub(crate) fn compare(
 ) -> Result<Vec<Incompatibility>, SchemaError> {
     let mut comparison = Comparison::default();
     if reader.package_name() != writer.package_name() {
-        let (new, old) = (reader.package_name(), writer.package_name());
+        let new = reader.package_name();
+        let old = writer.package_name();
         let description = format!("the reader's package is '{new}' and the writer's is '{old}'");
         comparison.report("PACKAGE_CHANGED", "#/", description);
     }
@@ -28,7 +29,8 @@ pub(crate) fn compare(
     // Types may be recursive and their chains long, so the pairs are a work list.
     let mut next = 0;
     while let Some(pair) = comparison.pairs.get(next) {
-        let (reader, writer) = (pair.reader.clone(), pair.writer.clone());
+        let reader = pair.reader.clone();
+        let writer = pair.writer.clone();
         for message in [&reader, &writer] {
             comparison.steps += 1 + message.fields().len() + message.child_messages().len();
         }
@@ -172,7 +174,8 @@ impl Comparison {
         }
         for oneof in reader.oneofs() {
             // The writer sets at most one of the members only if they are one field, or come from one oneof.
-            let (mut independent, mut origins) = (0, BTreeSet::new());
+            let mut independent = 0;
+            let mut origins = BTreeSet::new();
             for old in oneof
                 .fields()
                 .filter_map(|new| writer.get_field(new.number()))
@@ -251,7 +254,9 @@ impl Comparison {
     }
 
     fn report_types(&mut self, kind: &'static str, new: &FieldDescriptor, old: &FieldDescriptor) {
-        let (name, new_type, old_type) = (new.name(), describe_type(new), describe_type(old));
+        let name = new.name();
+        let new_type = describe_type(new);
+        let old_type = describe_type(old);
         let description =
             format!("the field '{name}' is {new_type} in the reader and {old_type} in the writer");
         self.report(kind, &field_path(new), description);
@@ -267,7 +272,8 @@ impl Comparison {
             for (user, field) in std::mem::take(&mut self.pairs[position].users) {
                 pending.push(user);
                 if let Some(field) = field {
-                    let (name, kind) = (field.name(), self.pairs[position].reader.full_name());
+                    let name = field.name();
+                    let kind = self.pairs[position].reader.full_name();
                     let description = format!(
                         "the reader's '{kind}' in the field '{name}' cannot read the writer's"
                     );

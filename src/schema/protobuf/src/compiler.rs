@@ -77,11 +77,12 @@ impl Compiler {
             return Ok(first);
         }
         let second = self.compile_text(&first.canonical)?;
-        match second.canonical == first.canonical {
-            true => Ok(second),
-            false => Err(invalid_schema(
+        if second.canonical == first.canonical {
+            Ok(second)
+        } else {
+            Err(invalid_schema(
                 "it cannot be written as .proto text without changing its meaning",
-            )),
+            ))
         }
     }
 

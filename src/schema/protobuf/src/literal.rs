@@ -27,9 +27,10 @@ pub(crate) fn identifier(name: &str) -> Result<&str, SchemaError> {
         && name
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-    match is_valid {
-        true => Ok(name),
-        false => Err(invalid_schema(format!("{name:?} is not a valid name"))),
+    if is_valid {
+        Ok(name)
+    } else {
+        Err(invalid_schema(format!("{name:?} is not a valid name")))
     }
 }
 
@@ -41,14 +42,15 @@ pub(crate) fn dotted_name(name: &str) -> Result<&str, SchemaError> {
 
 pub(crate) fn type_name(name: &str) -> Result<&str, SchemaError> {
     dotted_name(name.strip_prefix('.').unwrap_or(name))?;
-    match KEYWORDS
+    if KEYWORDS
         .split(' ')
         .any(|keyword| name.split('.').next() == Some(keyword))
     {
-        true => Err(invalid_schema(format!(
+        Err(invalid_schema(format!(
             "the type name '{name}' must be fully qualified"
-        ))),
-        false => Ok(name),
+        )))
+    } else {
+        Ok(name)
     }
 }
 
@@ -185,7 +187,8 @@ pub(crate) fn options(
             value,
         )
     });
-    let (mut printed, mut bytes) = (Vec::new(), 0);
+    let mut printed = Vec::new();
+    let mut bytes = 0;
     for (name, kind, value) in standard.chain(custom) {
         for element in elements(value, &kind, names)? {
             bytes += name.len() + element.len();
@@ -204,9 +207,10 @@ fn uninterpreted(option: Node<'_>, names: &mut EnumNames) -> Result<(String, Str
     let part = |part: Node<'_>| {
         let name = part.string("name_part");
         dotted_name(name.strip_prefix('.').unwrap_or(name))?;
-        Ok(match part.flag("is_extension") {
-            true => format!("({name})"),
-            false => name.to_owned(),
+        Ok(if part.flag("is_extension") {
+            format!("({name})")
+        } else {
+            name.to_owned()
         })
     };
     let parts: Vec<_> = option
@@ -230,7 +234,8 @@ fn uninterpreted(option: Node<'_>, names: &mut EnumNames) -> Result<(String, Str
 
 /// Returns each element of a repeated field or map, or the one value of another field, in the text format.
 fn elements(value: &Value, kind: &Kind, names: &mut EnumNames) -> Result<Vec<String>, SchemaError> {
-    let (mut printed, mut bytes) = (Vec::new(), 0);
+    let mut printed = Vec::new();
+    let mut bytes = 0;
     let mut push = |element: String| {
         bytes += element.len();
         printed.push(element);

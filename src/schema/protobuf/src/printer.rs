@@ -141,13 +141,13 @@ impl<'a> Scope<'a> {
             .strip_prefix(&self.name)
             .and_then(|rest| rest.strip_prefix('.'));
         let name = local.unwrap_or(full_name);
-        let declares = messages
-            .get(name)
-            .copied()
-            .filter(|&(_, message)| match is_group(node) {
-                true => name.to_ascii_lowercase() == node.name(),
-                false => is_map(node, message),
-            });
+        let declares = messages.get(name).copied().filter(|&(_, message)| {
+            if is_group(node) {
+                name.to_ascii_lowercase() == node.name()
+            } else {
+                is_map(node, message)
+            }
+        });
         match declares {
             Some((index, _)) => {
                 messages.remove(name);
@@ -320,7 +320,8 @@ impl Printer {
                 .filter_map(Value::as_i32)
                 .collect::<BTreeSet<_>>()
         };
-        let (public, weak) = (indexes("public_dependency"), indexes("weak_dependency"));
+        let public = indexes("public_dependency");
+        let weak = indexes("weak_dependency");
         let imports = file.strings("dependency").zip(0..).map(|(path, index)| {
             let weak = if weak.contains(&index) { "weak " } else { "" };
             (
@@ -526,10 +527,8 @@ impl Printer {
             (one.int("number"), one.name())
         });
         for value in node.nodes("value").take(1).chain(others) {
-            let (name, options) = (
-                identifier(value.name())?,
-                self.option_list(value, Vec::new())?,
-            );
+            let name = identifier(value.name())?;
+            let options = self.option_list(value, Vec::new())?;
             if matches!(name, "option" | "reserved") {
                 return Err(invalid_schema(format!(
                     "an enum value cannot be named '{name}'"

@@ -134,7 +134,9 @@ pub(crate) fn read_indexes(
 /// Checks the size, nesting and number of values of JSON text, before anything is allocated for it.
 fn check_json(json: &str) -> Result<(), SchemaError> {
     check_limit(RECORD_SIZE, json.len(), RECORD_BYTES_MAX)?;
-    let (mut depth, mut values, mut in_string) = (0_usize, 0, false);
+    let mut depth = 0_usize;
+    let mut values = 0;
+    let mut in_string = false;
     // The encoder measures a value again for each message around it.
     let mut steps = 0;
     let mut bytes = json.bytes();

@@ -44,9 +44,10 @@ pub(crate) fn sanitize(text: &str) -> Result<String, SchemaError> {
         };
         rest = &rest[length..];
     }
-    match scanner.has_words {
-        true => Ok(scanner.output),
-        false => Err(invalid_schema("the schema is empty")),
+    if scanner.has_words {
+        Ok(scanner.output)
+    } else {
+        Err(invalid_schema("the schema is empty"))
     }
 }
 

@@ -99,13 +99,16 @@ impl<'a> Reader<'a> {
     }
 
     fn entries(&mut self) -> Result<Entries, StoreError> {
-        let (_magic, version) = (self.take(4)?, self.integer(4)?);
+        let _magic = self.take(4)?;
+        let version = self.integer(4)?;
         if !matches!(version, 1 | 2) {
             return Err(StoreError::MalformedJks);
         }
         let mut entries = Entries::default();
         for _ in 0..self.integer(4)? {
-            let (kind, _alias, _timestamp) = (self.integer(4)?, self.sized(2)?, self.take(8)?);
+            let kind = self.integer(4)?;
+            let _alias = self.sized(2)?;
+            let _timestamp = self.take(8)?;
             match kind {
                 PRIVATE_KEY_ENTRY => {
                     let key = StoredKey::Jks(self.sized(4)?.to_vec());

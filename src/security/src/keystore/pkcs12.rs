@@ -90,9 +90,12 @@ pub(super) fn decrypt_key(
         SEQUENCE,
         &[SHROUDED_KEY_BAG, &encode(EXPLICIT_0, &[encrypted])],
     );
-    let archive = open(&[], &[&bag], password).map_err(|error| match is_unsupported(&error) {
-        true => StoreError::UnsupportedKeyEncryption,
-        false => StoreError::KeyPasswordWrong,
+    let archive = open(&[], &[&bag], password).map_err(|error| {
+        if is_unsupported(&error) {
+            StoreError::UnsupportedKeyEncryption
+        } else {
+            StoreError::KeyPasswordWrong
+        }
     })?;
     let bag = archive.keys.first().ok_or(StoreError::MalformedKey)?;
     Ok(PrivatePkcs8KeyDer::from(bag.key.as_der().to_vec()).into())

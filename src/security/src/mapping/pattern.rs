@@ -65,12 +65,14 @@ impl Pattern {
     /// after another match counts.
     pub(super) fn replace_all(&self, input: &str, replacement: &Replacement) -> String {
         let mut output = String::new();
-        let (mut copied, mut start) = (0, 0);
+        let mut copied = 0;
+        let mut start = 0;
         while let Some(captures) = self.unanchored.captures_at(input, start) {
             let found = captures.get_match();
             output.push_str(&input[copied..found.start()]);
             replacement.expand(&captures, &mut output);
-            (copied, start) = (found.end(), found.end());
+            copied = found.end();
+            start = found.end();
             if found.is_empty() {
                 let Some(next) = input[start..].chars().next() else {
                     break;

@@ -22,7 +22,8 @@ pub(super) fn validate_signed(
 ) -> Result<Verified, InvalidToken> {
     // Kafka compares whole seconds here.
     let seconds = |name| Ok(time_ms(claims, name)?.map(|ms| ms.div_euclid(1000)));
-    let (now, skew) = (now_ms / 1000, clock_skew_ms(expected) / 1000);
+    let now = now_ms / 1000;
+    let skew = clock_skew_ms(expected) / 1000;
     let expires = seconds("exp")?.ok_or(InvalidToken("the token has no exp claim"))?;
     let issued = seconds("iat")?.ok_or(InvalidToken("the token has no iat claim"))?;
     let not_before = seconds("nbf")?.unwrap_or(i64::MIN);

@@ -188,7 +188,8 @@ impl KeySet {
         algorithm: Algorithm,
     ) -> Result<Option<&Key>, InvalidToken> {
         let field = |name| header.string(name, "the kid, alg or x5t header is not a string");
-        let (id, name) = (field("kid")?, field("alg")?);
+        let id = field("kid")?;
+        let name = field("alg")?;
         let [sha1, sha256] = THUMBPRINTS.map(field);
         let thumbprints = [sha1?, sha256?].map(|text| text.and_then(decode_base64));
         let matches = |key: &&Key| {

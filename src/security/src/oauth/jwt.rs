@@ -49,11 +49,12 @@ impl<'a> Jwt<'a> {
             .header
             .string("cty", "the cty header is not a string")?;
         let content = content.unwrap_or_default().to_ascii_lowercase();
-        match is_critical || is_unencoded || matches!(&*content, "jwt" | "application/jwt") {
-            true => Err(InvalidToken(
+        if is_critical || is_unencoded || matches!(&*content, "jwt" | "application/jwt") {
+            Err(InvalidToken(
                 "the token's crit, b64 or cty header is not supported",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 }

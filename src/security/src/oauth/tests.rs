@@ -79,7 +79,8 @@ fn accepts_a_token_from_nbf_until_exp_with_the_clock_skew() {
 
 #[test]
 fn rejects_an_audience_when_none_is_expected() {
-    let (provider, mut claims) = (Provider::new(), claims());
+    let provider = Provider::new();
+    let mut claims = claims();
     claims["aud"] = json!("payroll-app");
     let validator = provider.validator(expected());
     let error = validator.verify(&provider.token(&claims), NOW_MS);
@@ -94,7 +95,8 @@ fn splits_a_groups_string_only_if_it_is_the_scope() {
         ("groups", json!("a b"), &["Group:a b"]),
         ("scope", json!("a b"), &["Group:a", "Group:b"]),
     ] {
-        let (mut expected, mut claims) = (expected(), claims());
+        let mut expected = expected();
+        let mut claims = claims();
         (expected.groups_claim, claims[claim]) = (claim.to_owned(), value);
         let validator = provider.validator(expected);
         let verified = validator.verify(&provider.token(&claims), NOW_MS).unwrap();
@@ -105,7 +107,8 @@ fn splits_a_groups_string_only_if_it_is_the_scope() {
 
 #[test]
 fn rejects_other_signers_algorithms_and_oversized_tokens() {
-    let (provider, mut large) = (Provider::new(), claims());
+    let provider = Provider::new();
+    let mut large = claims();
     let validator = provider.validator(expected());
     large["padding"] = json!("x".repeat(64 * 1024));
     let mut tokens = vec![Provider::new().token(&claims()), provider.token(&large)];
@@ -130,7 +133,8 @@ fn a_kid_needs_a_key_with_that_id_and_otherwise_asks_for_a_refresh() {
 #[test]
 fn an_empty_jwks_revokes_the_keys_and_a_corrupt_one_keeps_them() {
     let provider = Provider::new();
-    let (validator, token) = (provider.validator(expected()), provider.token(&claims()));
+    let validator = provider.validator(expected());
+    let token = provider.token(&claims());
     for corrupt in [r#""hunter2""#, r#"{"keys":"hunter2"}"#, "hunter2"] {
         let error = validator.replace_keys(corrupt.as_bytes()).unwrap_err();
         assert!(!error.contains("hunter2"), "{error}");

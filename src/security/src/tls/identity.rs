@@ -29,23 +29,24 @@ impl Identities {
     ) -> Result<Self, String> {
         let entries = key_store.entries()?;
         let is_one_store = chain_store == key_store;
-        let certificates = match is_one_store {
-            true => entries.certificates,
-            false => {
-                let other = chain_store.entries()?;
-                let chains = other.keys.into_iter().flat_map(|entry| entry.chain);
-                chains.chain(other.certificates).collect()
-            }
+        let certificates = if is_one_store {
+            entries.certificates
+        } else {
+            let other = chain_store.entries()?;
+            let chains = other.keys.into_iter().flat_map(|entry| entry.chain);
+            chains.chain(other.certificates).collect()
         };
         let has_chain = is_one_store && entries.keys.iter().any(|entry| !entry.chain.is_empty());
         if certificates.is_empty() && !has_chain {
             return Err(format!("there is no certificate in {}", chain_store.name()));
         }
-        let (mut identities, mut first_error) = (Vec::new(), None);
+        let mut identities = Vec::new();
+        let mut first_error = None;
         for entry in &entries.keys {
-            let chain = match is_one_store && !entry.chain.is_empty() {
-                true => &entry.chain,
-                false => &certificates,
+            let chain = if is_one_store && !entry.chain.is_empty() {
+                &entry.chain
+            } else {
+                &certificates
             };
             let identity = key_store.private_key(entry, key_password).and_then(|key| {
                 certify(&key, chain, crypto)
@@ -159,7 +160,8 @@ fn explain_unusable(
     chain_store: &Keystore,
     key_store: &Keystore,
 ) -> String {
-    let (chain_name, key_name) = (chain_store.name(), key_store.name());
+    let chain_name = chain_store.name();
+    let key_name = key_store.name();
     let Some(certificate) = chain.first().and_then(|der| parse_certificate(der)) else {
         return format!("the certificate in {chain_name} is missing or malformed");
     };

@@ -145,7 +145,8 @@ fn file(dir: &tempfile::TempDir, bytes: &[u8], password: &str) -> Keystore {
 
 #[test]
 fn truststore_with_a_private_key_trusts_its_trusted_entries_and_not_the_keys_ca() {
-    let (x, y) = (ca("X"), ca("Y"));
+    let x = ca("X");
+    let y = ca("Y");
     let broker = leaf("broker", &x);
     let certificate =
         |cert: &TestCertificate| p12_keystore::Certificate::from_der(&cert.der).unwrap();

@@ -93,11 +93,13 @@ impl Trust {
         let adapters: Vec<&dyn SignatureVerificationAlgorithm> =
             adapters.iter().map(|adapter| adapter as _).collect();
         let parsed = EndEntityCert::try_from(&end_entity.der).map_err(certificate_error)?;
-        let check_issuers =
-            |path: &VerifiedPath<'_>| match any_intermediate(path, |ca| !may_issue(ca)) {
-                true => Err(webpki::Error::EndEntityUsedAsCa),
-                false => Ok(()),
-            };
+        let check_issuers = |path: &VerifiedPath<'_>| {
+            if any_intermediate(path, |ca| !may_issue(ca)) {
+                Err(webpki::Error::EndEntityUsedAsCa)
+            } else {
+                Ok(())
+            }
+        };
         let path = parsed
             .verify_for_usage(
                 &adapters,
@@ -140,10 +142,8 @@ fn check_validity(
     certificate: &X509Certificate<'_>,
     now: UnixTime,
 ) -> Result<(), CertificateError> {
-    let (validity, now) = (
-        certificate.validity(),
-        i64::try_from(now.as_secs()).unwrap_or(i64::MAX),
-    );
+    let validity = certificate.validity();
+    let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     if now < validity.not_before.timestamp() {
         return Err(CertificateError::NotValidYet);
     }

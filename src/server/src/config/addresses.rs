@@ -181,7 +181,8 @@ impl ListenerConfig {
                 self.listen
             ));
         }
-        let (listen, base) = (self.listen.port(), direct.port_base);
+        let listen = self.listen.port();
+        let base = direct.port_base;
         let last = last_port("shard-port-base", base, shards)?;
         if base != 0 && (base..=last).contains(&listen) {
             return refuse(format!(

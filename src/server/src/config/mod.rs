@@ -299,7 +299,8 @@ impl ServerConfig {
 
     /// Logs a warning if `socket.request.max.bytes` was set above what a shard's memory allows.
     pub(crate) fn warn_if_request_bytes_clamped(&self) {
-        let (value, limit) = (self.limits.request_bytes_max, self.request_bytes_max());
+        let value = self.limits.request_bytes_max;
+        let limit = self.request_bytes_max();
         if self.broker.contains_key(REQUEST_BYTES_MAX) && value > limit {
             tracing::warn!(
                 key = REQUEST_BYTES_MAX,

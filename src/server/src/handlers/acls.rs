@@ -42,9 +42,10 @@ const UNKNOWN: Rejection = (INVALID_REQUEST, "Unknown patternFilter or entryFilt
 /// Returns the error if no authorizer is configured, or the client lacks permission for `operation` on the cluster.
 fn rejection(shard: &Shard, context: &RequestContext, operation: Operation) -> Option<Rejection> {
     let authorizer = context.authorizer(shard);
-    match authorizer.has_rules() {
-        false => Some(DISABLED),
-        true => (!authorizer.authorize_cluster(operation)).then_some(DENIED),
+    if authorizer.has_rules() {
+        (!authorizer.authorize_cluster(operation)).then_some(DENIED)
+    } else {
+        Some(DISABLED)
     }
 }
 

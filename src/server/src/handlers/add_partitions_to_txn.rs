@@ -57,13 +57,14 @@ pub(crate) async fn handle(
             .with_producer_id(request.v3_and_below_producer_id)
             .with_producer_epoch(request.v3_and_below_producer_epoch)
             .with_topics(request.v3_and_below_topics);
-        let results = match authorizer
+        let results = if authorizer
             .authorize_transactional_id(Operation::Write, &transaction.transactional_id)
         {
-            true => one(shard, authorizer, version, transaction).await,
-            false => reply(transaction.topics, |_, _| {
+            one(shard, authorizer, version, transaction).await
+        } else {
+            reply(transaction.topics, |_, _| {
                 TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-            }),
+            })
         };
         response.with_results_by_topic_v3_and_below(results)
     })
@@ -98,9 +99,10 @@ async fn one(
             if denied.contains(name) {
                 return TOPIC_AUTHORIZATION_FAILED;
             }
-            match exists(name, partition) {
-                true => OPERATION_NOT_ATTEMPTED,
-                false => UNKNOWN_TOPIC_OR_PARTITION,
+            if exists(name, partition) {
+                OPERATION_NOT_ATTEMPTED
+            } else {
+                UNKNOWN_TOPIC_OR_PARTITION
             }
         });
     }
@@ -122,12 +124,11 @@ async fn one(
             }
         }
     });
-    let missing = match shard.serves_peers {
-        true => {
-            let missing = timeout(PEER_WAIT_MAX, missing).await;
-            missing.unwrap_or(Err(TransactionError::ConcurrentTransactions))
-        }
-        false => missing.await,
+    let missing = if shard.serves_peers {
+        let missing = timeout(PEER_WAIT_MAX, missing).await;
+        missing.unwrap_or(Err(TransactionError::ConcurrentTransactions))
+    } else {
+        missing.await
     };
     match missing {
         Err(error) => reply(topics, |_, _| code(error, version, FENCED_FROM)),
@@ -135,9 +136,10 @@ async fn one(
             let is_missing = missing
                 .get(name)
                 .is_some_and(|indexes| indexes.contains(&partition));
-            match is_missing {
-                true => TransactionError::TransactionAbortable.code(),
-                false => NONE,
+            if is_missing {
+                TransactionError::TransactionAbortable.code()
+            } else {
+                NONE
             }
         }),
     }

@@ -85,7 +85,8 @@ async fn alter(
     validate_only: bool,
 ) -> impl Iterator<Item = ConfigOutcome> {
     let authorizer = context.authorizer(shard);
-    let (mut allowed, mut decided) = (Vec::new(), Vec::new());
+    let mut allowed = Vec::new();
+    let mut decided = Vec::new();
     let mut work = YieldBudget::default();
     for mut change in changes {
         work.spend(1 + change.alteration.values().len()).await;
@@ -113,9 +114,10 @@ async fn alter(
         }
     }
     // Log levels must also be changeable while there is no controller.
-    let outcomes = match allowed.is_empty() {
-        true => Vec::new(),
-        false => shard.broker.alter_configs(allowed, validate_only).await,
+    let outcomes = if allowed.is_empty() {
+        Vec::new()
+    } else {
+        shard.broker.alter_configs(allowed, validate_only).await
     };
     refresh::renew_certificates(&shard.broker, &shard.security.listener_securities).await;
     outcomes.into_iter().chain(decided)
@@ -128,11 +130,9 @@ async fn authorize_dead_letters(
     context: &RequestContext,
     change: &mut ConfigChange,
 ) -> Result<(), BrokerError> {
-    let (authorizer, access, values) = (
-        context.authorizer(shard),
-        &context.session.access,
-        change.alteration.values(),
-    );
+    let authorizer = context.authorizer(shard);
+    let access = &context.session.access;
+    let values = change.alteration.values();
     let value_of = |key| {
         values
             .iter()
@@ -170,10 +170,8 @@ async fn authorize_dead_letters(
             return Err(BrokerError::DeadLetterTopicDenied(target.to_owned()));
         }
     }
-    let (key, owner) = (
-        DEAD_LETTER_OWNER_CONFIG.to_owned(),
-        (!target.is_empty()).then(|| encode_owner(&access.principal(), access.host())),
-    );
+    let key = DEAD_LETTER_OWNER_CONFIG.to_owned();
+    let owner = (!target.is_empty()).then(|| encode_owner(&access.principal(), access.host()));
     match &mut change.alteration {
         Alteration::Replace(entries) => entries.extend(owner.is_some().then_some((key, owner))),
         Alteration::Operations(operations) => {

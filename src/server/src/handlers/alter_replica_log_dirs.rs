@@ -24,7 +24,8 @@ pub(crate) async fn handle(
     let is_allowed = context
         .authorizer(shard)
         .authorize_cluster(Operation::Alter);
-    let (broker, image) = (&shard.broker, shard.broker.image());
+    let broker = &shard.broker;
+    let image = shard.broker.image();
     let result = |(is_log_dir, topic): (bool, AlterReplicaLogDirTopic)| {
         let known = image.topic(&topic.name);
         let partitions = topic.partitions.iter().map(|&index| {

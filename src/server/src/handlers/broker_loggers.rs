@@ -46,7 +46,8 @@ pub(super) fn alter(
     let Alteration::Operations(operations) = &change.alteration else {
         return Err(InvalidRequest("Log levels need IncrementalAlterConfigs.".to_owned()).into());
     };
-    let (known, mut levels) = (loggers.list(), BTreeMap::new());
+    let known = loggers.list();
+    let mut levels = BTreeMap::new();
     for (logger, operation, value) in operations {
         if !known.contains_key(logger) {
             return Err(InvalidConfig(format!("Logger {logger:.255} does not exist!")).into());

@@ -190,9 +190,10 @@ pub(crate) async fn alter(
         .collect_yielding()
         .await;
     let validate_only = request.validate_only;
-    let altered = match alterations.is_empty() {
-        true => Ok(Vec::new()),
-        false => shard.broker.alter_quotas(alterations, validate_only).await,
+    let altered = if alterations.is_empty() {
+        Ok(Vec::new())
+    } else {
+        shard.broker.alter_quotas(alterations, validate_only).await
     };
     let mut altered = altered.map(Vec::into_iter);
     let entries = request.entries.into_iter().zip(read).map(|(entry, read)| {

@@ -36,9 +36,10 @@ pub(crate) async fn handle(
     };
     drop(permit);
     stages.stamp_done();
-    let held = match response.len() > SMALL_FRAME_BYTES_MAX {
-        true => Some(shard.replies.reserve(response.len() as u64, false).await),
-        false => None,
+    let held = if response.len() > SMALL_FRAME_BYTES_MAX {
+        Some(shard.replies.reserve(response.len() as u64, false).await)
+    } else {
+        None
     };
     context.reply(
         Some(encode_response(&context.header, error_code, response)),

@@ -102,7 +102,8 @@ pub(super) fn endpoints<'a>(
 /// Runs `futures` a few at a time, so that their number does not multiply memory, and returns their results in order.
 pub(super) async fn join_in_chunks<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
     const CONCURRENT_MAX: usize = 64;
-    let (mut futures, mut results) = (futures.peekable(), Vec::new());
+    let mut futures = futures.peekable();
+    let mut results = Vec::new();
     let mut work = YieldBudget::default();
     while futures.peek().is_some() {
         results.extend(join_all(futures.by_ref().take(CONCURRENT_MAX)).await);
@@ -164,20 +165,22 @@ pub(super) fn authorize_cluster(
     authorizer: &Authorizer<'_>,
     operation: Operation,
 ) -> Result<(), BrokerError> {
-    match authorizer.authorize_cluster(operation) {
-        true => Ok(()),
-        false => Err(BrokerError::ClusterDenied),
+    if authorizer.authorize_cluster(operation) {
+        Ok(())
+    } else {
+        Err(BrokerError::ClusterDenied)
     }
 }
 
 /// Rejects a name that no topic can have, before it is copied once for each of its partitions.
 pub(super) fn check_name_length(name: &str) -> Result<(), BrokerError> {
     const NAME_BYTES_MAX: usize = 249;
-    match name.len() > NAME_BYTES_MAX {
-        true => Err(MetadataError::InvalidTopic(format!(
+    if name.len() > NAME_BYTES_MAX {
+        Err(MetadataError::InvalidTopic(format!(
             "A topic name is longer than {NAME_BYTES_MAX} characters."
         ))
-        .into()),
-        false => Ok(()),
+        .into())
+    } else {
+        Ok(())
     }
 }

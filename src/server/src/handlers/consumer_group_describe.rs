@@ -39,9 +39,10 @@ pub(crate) async fn handle(
         .await;
     let responses = request_each(shard, context, groups, Request::ConsumerDescribe).await;
     let groups = responses.map(|(id, response)| {
-        let operations = match request.include_authorized_operations {
-            true => authorizer.operations(ResourceType::Group, &id),
-            false => AUTHORIZED_OPERATIONS_OMITTED,
+        let operations = if request.include_authorized_operations {
+            authorizer.operations(ResourceType::Group, &id)
+        } else {
+            AUTHORIZED_OPERATIONS_OMITTED
         };
         match response {
             Ok(Reply::ConsumerDescribed(Ok(group))) if can_describe(&authorizer, &group) => {

@@ -46,10 +46,8 @@ async fn send(
     shard: &Shard,
     heartbeat: ConsumerHeartbeat,
 ) -> Result<ConsumerHeartbeatReply, GroupError> {
-    let (group, request) = (
-        heartbeat.group.clone(),
-        Request::ConsumerHeartbeat(heartbeat),
-    );
+    let group = heartbeat.group.clone();
+    let request = Request::ConsumerHeartbeat(heartbeat);
     match shard.broker.call_group_coordinator(group, request).await? {
         Reply::ConsumerHeartbeat(result) => result,
         other => unexpected_response(&other),

@@ -176,10 +176,8 @@ async fn change(
         return (DELEGATION_TOKEN_AUTH_DISABLED, NO_TIME);
     };
     // The token ID cannot be derived from an HMAC, so compare against every token's HMAC on a worker thread.
-    let (tokens, hmac) = (
-        shard.broker.image().security().tokens.clone(),
-        hmac.to_vec(),
-    );
+    let tokens = shard.broker.image().security().tokens.clone();
+    let hmac = hmac.to_vec();
     let found = spawn_blocking(move || {
         let is_it = |id: &&Arc<str>| same_secret(&Token::hmac(id, &secret.0), &hmac);
         tokens.keys().find(is_it).cloned()
@@ -290,9 +288,10 @@ pub(crate) async fn describe(
 
 /// Returns the requester's principal type and name, or empty strings in versions without these fields.
 fn requester_fields(context: &RequestContext, requester: &str) -> (StrBytes, StrBytes) {
-    match context.header.version >= REQUESTER_FROM {
-        true => fields(requester),
-        false => Default::default(),
+    if context.header.version >= REQUESTER_FROM {
+        fields(requester)
+    } else {
+        Default::default()
     }
 }
 

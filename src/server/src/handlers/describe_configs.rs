@@ -35,12 +35,11 @@ pub(crate) async fn handle(
     context: &RequestContext,
     request: DescribeConfigsRequest,
 ) -> Response {
-    let (synonyms, documentation) = (request.include_synonyms, request.include_documentation);
+    let synonyms = request.include_synonyms;
+    let documentation = request.include_documentation;
     let authorizer = context.authorizer(shard);
-    let (budget, mut work) = (
-        shard.large_responses.budget(context),
-        YieldBudget::default(),
-    );
+    let budget = shard.large_responses.budget(context);
+    let mut work = YieldBudget::default();
     let mut results = Vec::with_capacity(request.resources.len());
     let mut problems: Option<ConfigEntry> = None;
     for resource in request.resources {
@@ -92,9 +91,10 @@ pub(crate) async fn handle(
         for (resource, outcome) in outcomes {
             let result = response(resource, outcome);
             work.spend(KEYS_PER_RESOURCE + result.configs.len()).await;
-            results.push(match budget.try_charge(weight(&result)) {
-                true => result,
-                false => too_large(result.resource_type, result.resource_name),
+            results.push(if budget.try_charge(weight(&result)) {
+                result
+            } else {
+                too_large(result.resource_type, result.resource_name)
             });
         }
     }

@@ -34,9 +34,10 @@ pub(crate) async fn handle(
     let responses = request_each(shard, context, groups, Request::Describe).await;
     let is_requested = request.include_authorized_operations;
     let groups = responses.map(|(id, response)| {
-        let operations = match is_requested {
-            true => authorizer.operations(ResourceType::Group, &id),
-            false => AUTHORIZED_OPERATIONS_OMITTED,
+        let operations = if is_requested {
+            authorizer.operations(ResourceType::Group, &id)
+        } else {
+            AUTHORIZED_OPERATIONS_OMITTED
         };
         let described = match response {
             Ok(Reply::Described(described)) => described,

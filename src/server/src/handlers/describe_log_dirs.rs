@@ -56,7 +56,8 @@ async fn describe(
     if wants_traffic {
         response = PartitionTraffic::add_to(response, &traffic(shard, &dir).await?);
     }
-    let (image, mut result) = (shard.broker.image(), reply(dir));
+    let image = shard.broker.image();
+    let mut result = reply(dir);
     if image
         .settings()
         .value(CORDON_CONFIG)
@@ -69,10 +70,8 @@ async fn describe(
 
 /// Returns the traffic of each partition of `dir`, in order.
 async fn traffic(shard: &Shard, dir: &LogDir) -> Result<Vec<PartitionTraffic>, BrokerError> {
-    let (rates, image) = (
-        shard.broker.partition_traffic().await?,
-        shard.broker.image(),
-    );
+    let rates = shard.broker.partition_traffic().await?;
+    let image = shard.broker.image();
     let mut all = Vec::new();
     for (name, partitions) in &dir.topics {
         let of_topic = image.topic(name).and_then(|topic| rates.get(&topic.id));

@@ -28,12 +28,11 @@ pub(crate) async fn handle(
             .iter()
             .map(move |index| (found, *index))
     });
-    let (requested, budget) = (
-        requested.collect_yielding().await,
-        shard.large_responses.budget(context),
-    );
+    let requested = requested.collect_yielding().await;
+    let budget = shard.large_responses.budget(context);
     let mut results = shard.broker.producers(requested, &budget).await.into_iter();
-    let (mut topics, mut work) = (Vec::new(), YieldBudget::default());
+    let mut topics = Vec::new();
+    let mut work = YieldBudget::default();
     for topic in request.topics {
         let name_check = check_topic_name(&topic.name).map_err(BrokerError::from);
         let partitions = topic.partition_indexes.iter().map(|partition| {

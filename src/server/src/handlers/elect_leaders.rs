@@ -105,7 +105,8 @@ async fn elect(
     if let Err(error) = &elected {
         authorizer.audit_change(error.code(), || Change::Interrupted);
     }
-    let (mut results, mut work) = (Results::new(), YieldBudget::default());
+    let mut results = Results::new();
+    let mut work = YieldBudget::default();
     for ((name, partition), outcome) in elected? {
         work.spend(1).await;
         let outcome = outcome.map_err(BrokerError::from);

@@ -106,7 +106,8 @@ async fn handle_follower(
     request: WireRequest,
     stages: &mut Stages,
 ) -> Reply {
-    let (header, session) = (&context.header, &context.session);
+    let header = &context.header;
+    let session = &context.session;
     let replica = ReplicaId {
         broker_id: request.replica_id,
         broker_epoch: request.replica_epoch,
@@ -278,9 +279,10 @@ fn response(
         });
         response.topic(named, partitions);
     }
-    let endpoints = match leaders.is_empty() {
-        true => Vec::new(),
-        false => endpoints(shard, leaders.iter()),
+    let endpoints = if leaders.is_empty() {
+        Vec::new()
+    } else {
+        endpoints(shard, leaders.iter())
     };
     response.end(&endpoints)
 }

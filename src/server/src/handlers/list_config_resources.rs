@@ -25,10 +25,8 @@ pub(crate) async fn handle(
     context: &RequestContext,
     request: ListConfigResourcesRequest,
 ) -> Response {
-    let (authorizer, response) = (
-        context.authorizer(shard),
-        ListConfigResourcesResponse::default(),
-    );
+    let authorizer = context.authorizer(shard);
+    let response = ListConfigResourcesResponse::default();
     if !authorizer.authorize_cluster(Operation::DescribeConfigs) {
         return Response::ListConfigResources(
             response.with_error_code(CLUSTER_AUTHORIZATION_FAILED),
@@ -50,14 +48,12 @@ pub(crate) async fn handle(
     wanted.retain(|it| types.is_empty() || types.contains(&it.number()));
     // Kafka's clients do not know links, so those are listed only on request.
     wanted.extend(Some(ResourceKind::LINK).filter(|it| types.contains(&it.number())));
-    let (image, brokers) = (
-        authorizer.image(),
-        Vec::from_iter(
-            shard
-                .advertised_nodes(authorizer.image())
-                .into_iter()
-                .map(|it| it.id.to_string()),
-        ),
+    let image = authorizer.image();
+    let brokers = Vec::from_iter(
+        shard
+            .advertised_nodes(authorizer.image())
+            .into_iter()
+            .map(|it| it.id.to_string()),
     );
     let brokers = [ResourceKind::BROKER_LOGGER, ResourceKind::Broker]
         .into_iter()

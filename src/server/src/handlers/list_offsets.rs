@@ -64,13 +64,12 @@ pub(crate) async fn handle(
             timestamp: partition.timestamp,
         });
     }
-    let (broker, isolation) = (&shard.broker, isolation(request.isolation_level));
+    let broker = &shard.broker;
+    let isolation = isolation(request.isolation_level);
     let is_for_replica = request.replica_id.0 == DEBUGGING_REPLICA_ID;
     let timeout_ms = u64::try_from(request.timeout_ms).ok().filter(|ms| *ms > 0);
-    let (isolation, wait_max) = (
-        (!is_for_replica).then_some(isolation),
-        timeout_ms.map(Duration::from_millis),
-    );
+    let isolation = (!is_for_replica).then_some(isolation);
+    let wait_max = timeout_ms.map(Duration::from_millis);
     let responses = broker
         .list_offsets_within(isolation, queries, wait_max)
         .await;

@@ -90,7 +90,8 @@ async fn listed(
             Ok(matched) => {
                 // Acquire the large-response permit while still holding the regex permit, which until then limits how
                 // many lists of matches are in memory.
-                let (replies, lags) = (&shard.large_responses, context.lags.get());
+                let replies = &shard.large_responses;
+                let lags = context.lags.get();
                 replies
                     .acquire_permit(context, ResponseClass::FromOthers, lags)
                     .await;

@@ -167,9 +167,10 @@ struct TopicDescriber<'a> {
 
 impl TopicDescriber<'_> {
     fn operations(&self, name: &str) -> i32 {
-        match self.operations {
-            true => self.authorizer.operations(ResourceType::Topic, name),
-            false => AUTHORIZED_OPERATIONS_OMITTED,
+        if self.operations {
+            self.authorizer.operations(ResourceType::Topic, name)
+        } else {
+            AUTHORIZED_OPERATIONS_OMITTED
         }
     }
 
@@ -181,13 +182,16 @@ impl TopicDescriber<'_> {
                 .with_topic_id(*id);
             match image.topic_by_id(*id) {
                 None => nameless.with_error_code(UNKNOWN_TOPIC_ID),
-                Some(topic) => match self
-                    .authorizer
-                    .authorize_topic(Operation::Describe, &topic.name)
-                {
-                    true => self.known(&image, topic),
-                    false => nameless.with_error_code(TOPIC_AUTHORIZATION_FAILED),
-                },
+                Some(topic) => {
+                    if self
+                        .authorizer
+                        .authorize_topic(Operation::Describe, &topic.name)
+                    {
+                        self.known(&image, topic)
+                    } else {
+                        nameless.with_error_code(TOPIC_AUTHORIZATION_FAILED)
+                    }
+                }
             }
         };
         ids.iter().map(reply).collect_weighted(partitions).await
@@ -252,9 +256,10 @@ impl TopicDescriber<'_> {
                 None => MetadataResponseTopic::default()
                     .with_error_code(rejection.unwrap_or_else(|| unknown_code(name)))
                     .with_name(Some(TopicName::from(name.clone())))
-                    .with_topic_authorized_operations(match is_denied {
-                        true => AUTHORIZED_OPERATIONS_OMITTED,
-                        false => self.operations(name),
+                    .with_topic_authorized_operations(if is_denied {
+                        AUTHORIZED_OPERATIONS_OMITTED
+                    } else {
+                        self.operations(name)
                     }),
             }
         };

@@ -50,12 +50,13 @@ pub(crate) async fn handle(
     for topic in &request.topics {
         work.spend(1).await;
         let name = name_of(&image, version, topic);
-        let name = name.and_then(
-            |name| match authorizer.authorize_topic(Operation::Read, &name) {
-                true => Ok(name),
-                false => Err(GroupError::TopicDenied),
-            },
-        );
+        let name = name.and_then(|name| {
+            if authorizer.authorize_topic(Operation::Read, &name) {
+                Ok(name)
+            } else {
+                Err(GroupError::TopicDenied)
+            }
+        });
         for partition in &topic.partitions {
             work.spend(1).await;
             offsets.add(&image, &name, |topic| offset(topic, partition));
@@ -80,7 +81,8 @@ pub(crate) async fn handle(
 
 /// Sends the commit to the coordinator and returns an error code per offset.
 async fn committed(shard: &Shard, version: i16, commit: CommitOffsets) -> Vec<i16> {
-    let (group, count) = (commit.group.clone(), commit.offsets.len());
+    let group = commit.group.clone();
+    let count = commit.offsets.len();
     let results = match shard
         .broker
         .call_group_coordinator(group, Request::Commit(commit))

@@ -70,13 +70,14 @@ pub(crate) async fn handle(
     let id_of = |name: &str| image.topic(name).map(|topic| topic.id);
     let groups = groups.into_iter().zip(denied).map(|(group, denied)| {
         let mut reply = || responses.next().expect("each request has a response");
-        let fetched = match denied {
-            true => Err(GroupError::Denied),
-            false => match reply() {
+        let fetched = if denied {
+            Err(GroupError::Denied)
+        } else {
+            match reply() {
                 Ok(Reply::Fetched(fetched)) => fetched,
                 Ok(other) => unexpected_response(&other),
                 Err(error) => Err(error),
-            },
+            }
         };
         let is_denied = |topic: &OffsetFetchRequestTopics| match names.get(&topic.topic_id) {
             Some(name) => !is_authorized(name),

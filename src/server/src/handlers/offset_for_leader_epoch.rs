@@ -23,9 +23,10 @@ pub(crate) async fn handle(
     let is_broker =
         authorizer.has_rules() && authorizer.is_allowed_on_cluster(Operation::ClusterAction);
     let queries = request.topics.iter().flat_map(|topic| {
-        let found = match is_broker {
-            true => image.resolve_name(&topic.topic),
-            false => authorizer.topic_named(Operation::Describe, &topic.topic),
+        let found = if is_broker {
+            image.resolve_name(&topic.topic)
+        } else {
+            authorizer.topic_named(Operation::Describe, &topic.topic)
         };
         topic.partitions.iter().map(move |partition| EpochQuery {
             topic: found,

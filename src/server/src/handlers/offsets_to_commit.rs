@@ -51,9 +51,10 @@ impl OffsetsToCommit {
         self,
         submit: impl AsyncFnOnce(Vec<OffsetToCommit>) -> Vec<i16>,
     ) -> Vec<i16> {
-        let committed = match self.offsets.is_empty() {
-            true => Vec::new(),
-            false => submit(self.offsets).await,
+        let committed = if self.offsets.is_empty() {
+            Vec::new()
+        } else {
+            submit(self.offsets).await
         };
         let mut committed = committed.into_iter();
         let code = |rejection: Option<GroupError>| match rejection {

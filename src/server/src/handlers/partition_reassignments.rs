@@ -34,8 +34,10 @@ pub(crate) async fn alter(
     request: AlterPartitionReassignmentsRequest,
 ) -> Response {
     let outcomes = reassign(shard, context, &request).await;
-    let (authorizer, mut work) = (context.authorizer(shard), YieldBudget::default());
-    let (mut topics, mut position) = (Vec::new(), 0);
+    let authorizer = context.authorizer(shard);
+    let mut work = YieldBudget::default();
+    let mut topics = Vec::new();
+    let mut position = 0;
     for topic in request.topics {
         let mut partitions = Vec::new();
         for partition in &topic.partitions {
@@ -126,7 +128,8 @@ pub(crate) async fn list(
     if response.error_code != NONE {
         return Response::ListPartitionReassignments(response);
     }
-    let (image, mut work) = (shard.broker.image(), YieldBudget::default());
+    let image = shard.broker.image();
+    let mut work = YieldBudget::default();
     let mut topics = Vec::new();
     if let Some(requested) = request.topics {
         let mut by_name = BTreeMap::<_, BTreeSet<i32>>::new();

@@ -67,9 +67,10 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
             .sum(),
     );
     for topic in &mut request.topics {
-        let found = match is_denied {
-            true => TopicTarget::DeniedTransaction,
-            false => authorizer.topic(Operation::Write, &topic.topic),
+        let found = if is_denied {
+            TopicTarget::DeniedTransaction
+        } else {
+            authorizer.topic(Operation::Write, &topic.topic)
         };
         for partition in &mut topic.partitions {
             let records = partition.records.take().unwrap_or_default();
@@ -87,7 +88,8 @@ pub(crate) fn poll_reply(
     cx: &mut Context<'_>,
     pipelined_responses: &mut BytesMut,
 ) -> Poll<()> {
-    let (incoming, reply) = (&mut in_flight.request, &mut in_flight.reply);
+    let incoming = &mut in_flight.request;
+    let reply = &mut in_flight.reply;
     let (Some(Request::Produce(request)), Some(produce)) = (&incoming.body, &mut incoming.produce)
     else {
         return Poll::Ready(());
@@ -174,9 +176,10 @@ fn write(
         parts.next().is_none(),
         "the broker returns exactly one result per partition"
     );
-    match leaders.is_empty() {
-        true => response.end(wait_ms, &[]),
-        false => response.end(wait_ms, &endpoints(shard, leaders.iter())),
+    if leaders.is_empty() {
+        response.end(wait_ms, &[])
+    } else {
+        response.end(wait_ms, &endpoints(shard, leaders.iter()))
     }
 }
 

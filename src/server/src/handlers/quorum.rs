@@ -54,7 +54,8 @@ pub(crate) async fn describe(
         ))
     };
     let described: Result<_, BrokerError> = described.await;
-    let (code, error_message) = (code_of(&described), message(&described));
+    let code = code_of(&described);
+    let error_message = message(&described);
     Response::DescribeQuorum(
         described
             .unwrap_or_default()
@@ -86,9 +87,10 @@ fn reply(quorum: &QuorumDescription) -> DescribeQuorumResponse {
     };
     let replica = |member: &QuorumMember| {
         let is_caught_up = member.log_end_offset >= quorum.high_watermark;
-        let last_contact_ms = match member.node_id == quorum.leader_id {
-            true => wall_clock_ms(),
-            false => member.last_contact_ms,
+        let last_contact_ms = if member.node_id == quorum.leader_id {
+            wall_clock_ms()
+        } else {
+            member.last_contact_ms
         };
         ReplicaState::default()
             .with_replica_id(member.node_id.into())
@@ -128,7 +130,8 @@ pub(crate) async fn add_voter(
     context: &RequestContext,
     request: AddRaftVoterRequest,
 ) -> Response {
-    let (node_id, directory) = (request.voter_id, request.voter_directory_id);
+    let node_id = request.voter_id;
+    let directory = request.voter_directory_id;
     let added = async {
         check_voter_change(shard, context, request.cluster_id.as_ref())?;
         let add = AddVoterRequest { node_id, directory };
@@ -154,7 +157,8 @@ pub(crate) async fn remove_voter(
     context: &RequestContext,
     request: RemoveRaftVoterRequest,
 ) -> Response {
-    let (node_id, directory) = (request.voter_id, request.voter_directory_id);
+    let node_id = request.voter_id;
+    let directory = request.voter_directory_id;
     let removed = async {
         check_voter_change(shard, context, request.cluster_id.as_ref())?;
         let remove = RemoveVoterRequest { node_id, directory };

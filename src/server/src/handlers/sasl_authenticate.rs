@@ -148,7 +148,8 @@ async fn authenticate(
 fn report_success(shard: &Shard, context: &RequestContext) {
     count(Counter::AuthenticationSuccesses);
     if let Some(audit) = &shard.security.audit {
-        let (access, attempt) = (&context.session.access, context.session.sasl.attempt());
+        let access = &context.session.access;
+        let attempt = context.session.sasl.attempt();
         let by_token = access.principal().by_token;
         let token_id = if by_token { &*attempt.name } else { "" };
         let action = Action::Authenticate(attempt.mechanism, None);
@@ -159,7 +160,8 @@ fn report_success(shard: &Shard, context: &RequestContext) {
 /// Counts, logs and audits a failed authentication.
 fn report_failure(shard: &Shard, context: &RequestContext, failure: &AuthFailure) {
     count(Counter::AuthenticationFailures);
-    let (session, attempt) = (&context.session, context.session.sasl.attempt());
+    let session = &context.session;
+    let attempt = context.session.sasl.attempt();
     let error = format_args!("{} ({})", failure.message, failure.reason);
     shard
         .security

@@ -168,13 +168,11 @@ fn respond(
     shard: &Shard,
     result: Result<ShareOutcome, GroupError>,
 ) -> (ShareFetchResponse, Option<ResponseReservation>) {
-    let ((error_code, error_message), outcome) =
-        (error_fields(&result), result.unwrap_or_default());
-    let (image, mut responses, mut leaders) = (
-        shard.broker.image(),
-        Vec::<ShareFetchedTopic>::new(),
-        Vec::new(),
-    );
+    let (error_code, error_message) = error_fields(&result);
+    let outcome = result.unwrap_or_default();
+    let image = shard.broker.image();
+    let mut responses = Vec::<ShareFetchedTopic>::new();
+    let mut leaders = Vec::new();
     for (tp, mut partition) in outcome.partitions {
         if [partition.error_code, partition.acknowledge_error_code]
             .iter()

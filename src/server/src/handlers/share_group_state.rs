@@ -213,8 +213,8 @@ pub(crate) async fn read(
                             leader_epoch,
                         }| {
         let result = access.read((topic, partition), leader_epoch).await;
-        let ((error_code, error_message), state) =
-            (error_fields(&result), result.unwrap_or_default());
+        let (error_code, error_message) = error_fields(&result);
+        let state = result.unwrap_or_default();
         m::PartitionState {
             partition,
             error_code,
@@ -249,8 +249,8 @@ pub(crate) async fn summarize(
         let result = access
             .call((topic, partition), StateOperation::Inspect)
             .await;
-        let ((error_code, error_message), state) =
-            (error_fields(&result), result.unwrap_or_default());
+        let (error_code, error_message) = error_fields(&result);
+        let state = result.unwrap_or_default();
         let ShareState {
             state_epoch,
             leader_epoch,

@@ -113,11 +113,10 @@ pub(crate) async fn describe_offsets(
     context: &RequestContext,
     Flexible(request): Flexible<m::DescribeShareGroupOffsetsRequest>,
 ) -> Response {
-    let (authorizer, budget) = (
-        context.authorizer(shard),
-        shard.large_responses.budget(context),
-    );
-    let (deadline, mut groups) = (now() + LEADER_WAIT_MAX, Vec::new());
+    let authorizer = context.authorizer(shard);
+    let budget = shard.large_responses.budget(context);
+    let deadline = now() + LEADER_WAIT_MAX;
+    let mut groups = Vec::new();
     for query in request.groups {
         let group_id = query.group_id.clone();
         let result = Box::pin(group_offsets(
@@ -150,7 +149,8 @@ async fn group_offsets(
     query: m::ShareOffsetsQuery,
     wait_max: Duration,
 ) -> Result<Vec<m::ShareTopicOffsets>, GroupError> {
-    let (group, image) = (&query.group_id, authorizer.image());
+    let group = &query.group_id;
+    let image = authorizer.image();
     admit(authorizer, SHARE_FEATURE, Operation::Describe, group)?;
     let reply = shard
         .broker
@@ -223,13 +223,14 @@ async fn group_offsets(
 
 /// Returns the ID and the partition count of a topic that the client may read.
 fn readable(authorizer: &Authorizer<'_>, name: &str) -> Result<(Uuid, i32), GroupError> {
-    match authorizer.authorize_topic(Operation::Read, name) {
-        true => authorizer
+    if authorizer.authorize_topic(Operation::Read, name) {
+        authorizer
             .image()
             .topic(name)
             .map(|it| (it.id, it.partitions))
-            .ok_or(GroupError::UnknownTopicOrPartition),
-        false => Err(GroupError::TopicDenied),
+            .ok_or(GroupError::UnknownTopicOrPartition)
+    } else {
+        Err(GroupError::TopicDenied)
     }
 }
 
@@ -241,10 +242,8 @@ async fn change_offsets(
     if !(1..=1024).contains(&group.len()) {
         return Err(GroupError::InvalidGroupId);
     }
-    let (broker, request) = (
-        &shard.broker,
-        Request::ChangeShareOffsets(group.clone(), change.clone()),
-    );
+    let broker = &shard.broker;
+    let request = Request::ChangeShareOffsets(group.clone(), change.clone());
     let before = offsets_of(
         broker
             .call_group_coordinator(group.clone(), request)
@@ -264,7 +263,8 @@ pub(crate) async fn alter_offsets(
     Flexible(request): Flexible<m::AlterShareGroupOffsetsRequest>,
 ) -> Response {
     let result = async {
-        let (authorizer, mut offsets) = (context.authorizer(shard), BTreeMap::new());
+        let authorizer = context.authorizer(shard);
+        let mut offsets = BTreeMap::new();
         admit(
             &authorizer,
             SHARE_FEATURE,
@@ -284,9 +284,10 @@ pub(crate) async fn alter_offsets(
                      }| {
                         let (error_code, error_message) =
                             error_fields(&topic.clone().and_then(|(id, count)| {
-                                match (0..count).contains(&partition_index) {
-                                    true => Ok(offsets.insert((id, partition_index), start_offset)),
-                                    false => Err(GroupError::UnknownTopicOrPartition),
+                                if (0..count).contains(&partition_index) {
+                                    Ok(offsets.insert((id, partition_index), start_offset))
+                                } else {
+                                    Err(GroupError::UnknownTopicOrPartition)
                                 }
                             }));
                         m::PartitionResult {

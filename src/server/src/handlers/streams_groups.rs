@@ -45,9 +45,8 @@ async fn try_heartbeat(
     context: &RequestContext,
     request: Box<m::StreamsGroupHeartbeatRequest>,
 ) -> Result<m::StreamsGroupHeartbeatResponse, GroupError> {
-    let (authorizer, topics) = (context.authorizer(shard), || {
-        request.topology.iter().flat_map(topology_topics)
-    });
+    let authorizer = context.authorizer(shard);
+    let topics = || request.topology.iter().flat_map(topology_topics);
     admit(
         &authorizer,
         STREAMS_FEATURE,

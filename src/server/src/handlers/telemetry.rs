@@ -55,10 +55,8 @@ async fn is_selected(
         &context.session,
         context.session.telemetry.software.borrow().clone(),
     );
-    let (client_id, port) = (
-        context.client_id.as_deref().unwrap_or_default(),
-        session.peer().map_or(0, |it| it.port()),
-    );
+    let client_id = context.client_id.as_deref().unwrap_or_default();
+    let port = session.peer().map_or(0, |it| it.port());
     let values = [
         kafka_uuid(instance),
         client_id.to_owned(),
@@ -101,7 +99,9 @@ pub(super) fn subscriptions(
 }
 
 async fn subscription(shard: &Shard, context: &RequestContext, instance: Uuid) -> Subscription {
-    let (image, mut prefixes, mut intervals) = (shard.broker.image(), BTreeSet::new(), Vec::new());
+    let image = shard.broker.image();
+    let mut prefixes = BTreeSet::new();
+    let mut intervals = Vec::new();
     for (resource, values) in subscriptions(&image) {
         let value = |key| values.get(key).map_or("", String::as_str);
         if Box::pin(is_selected(shard, context, instance, value("match"))).await {
@@ -171,10 +171,8 @@ async fn try_push(
     context: &RequestContext,
     request: PushTelemetryRequest,
 ) -> Result<(), i16> {
-    let (instance, last_push) = (
-        request.client_instance_id,
-        &context.session.telemetry.last_push,
-    );
+    let instance = request.client_instance_id;
+    let last_push = &context.session.telemetry.last_push;
     let found = subscription(shard, context, instance).await;
     let interval = milliseconds(found.interval_ms);
     let checks = [

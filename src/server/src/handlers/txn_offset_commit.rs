@@ -56,9 +56,10 @@ pub(crate) async fn handle(
     }
     let mut offsets = OffsetsToCommit::default();
     for topic in &request.topics {
-        let name = match authorizer.authorize_topic(Operation::Read, &topic.name) {
-            true => Ok(owned(&topic.name)),
-            false => Err(GroupError::TopicDenied),
+        let name = if authorizer.authorize_topic(Operation::Read, &topic.name) {
+            Ok(owned(&topic.name))
+        } else {
+            Err(GroupError::TopicDenied)
         };
         for partition in &topic.partitions {
             offsets.add(&image, &name, |topic| offset(topic, partition));

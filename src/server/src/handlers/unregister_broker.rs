@@ -16,7 +16,8 @@ pub(crate) async fn handle(
     context: &RequestContext,
     request: UnregisterBrokerRequest,
 ) -> Response {
-    let (authorizer, broker_id) = (context.authorizer(shard), request.broker_id.0);
+    let authorizer = context.authorizer(shard);
+    let broker_id = request.broker_id.0;
     let unregistered = async {
         authorize_cluster(&authorizer, Operation::Alter)?;
         Ok(shard

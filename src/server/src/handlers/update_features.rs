@@ -69,13 +69,11 @@ async fn update(
             (update.max_version_level, may_downgrade),
         );
     }
-    let (update, wait_max) = (
-        Update {
-            updates: updates.clone(),
-            validate_only: request.validate_only,
-        },
-        milliseconds(request.timeout_ms),
-    );
+    let update = Update {
+        updates: updates.clone(),
+        validate_only: request.validate_only,
+    };
+    let wait_max = milliseconds(request.timeout_ms);
     let updated = async { Ok(shard.broker.call_controller(update, wait_max).await??) }.await;
     for (name, (level, _)) in updates.into_iter().filter(|_| !request.validate_only) {
         authorizer.audit_change(code_of(&updated), || {

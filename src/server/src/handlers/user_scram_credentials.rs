@@ -56,7 +56,8 @@ pub(crate) async fn describe(
             .with_mechanism(mechanism.code())
             .with_iterations(credential.iterations);
         if let Some(key) = &candidate {
-            let (is_match, salt) = (same_secret(key, &credential.stored_key), &*credential.salt);
+            let is_match = same_secret(key, &credential.stored_key);
+            let salt = &*credential.salt;
             info = CredentialCheck { is_match, salt }.add_to(info);
         }
         known.entry(user).or_default().push(info);
@@ -108,21 +109,20 @@ pub(crate) async fn alter(
         salt: entry.salt.to_vec(),
         salted: entry.salted_password.to_vec(),
     });
-    let (deletions, upsertions): (Vec<(Arc<str>, i8)>, Vec<_>) = (
-        deletions.collect_yielding().await,
-        upsertions.collect_yielding().await,
-    );
+    let deletions: Vec<(Arc<str>, i8)> = deletions.collect_yielding().await;
+    let upsertions: Vec<_> = upsertions.collect_yielding().await;
     let names = deletions.iter().map(|(name, _)| name);
     let names = names
         .chain(upsertions.iter().map(|entry| &entry.user))
         .cloned();
     let names: BTreeSet<Arc<str>> = names.collect_yielding().await;
-    let altered = match context
+    let altered = if context
         .authorizer(shard)
         .authorize_cluster(Operation::Alter)
     {
-        true => shard.broker.alter_credentials(deletions, upsertions).await,
-        false => Err(BrokerError::ClusterDenied),
+        shard.broker.alter_credentials(deletions, upsertions).await
+    } else {
+        Err(BrokerError::ClusterDenied)
     };
     let result = |user: Arc<str>, outcome: Result<(), BrokerError>| {
         AlterUserScramCredentialsResult::default()

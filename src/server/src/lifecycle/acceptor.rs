@@ -85,7 +85,8 @@ impl ShardMain {
         &self,
         addrs: Vec<SocketAddr>,
     ) -> Result<Vec<SocketAddr>, (SocketAddr, std::io::Error)> {
-        let (mut listeners, mut listening) = (Vec::new(), Vec::new());
+        let mut listeners = Vec::new();
+        let mut listening = Vec::new();
         for addr in addrs {
             let listener = bind(addr).await.map_err(|error| (addr, error))?;
             listening.push(listener.local_addr().map_err(|error| (addr, error))?);
@@ -102,7 +103,8 @@ impl ShardMain {
             self.context.opened.triggered().await;
             let listeners = self.acceptor.direct_listeners.take();
             let accepting = listeners.into_iter().enumerate().map(|(index, listener)| {
-                let (this, mesh) = (&self, &mesh);
+                let this = &self;
+                let mesh = &mesh;
                 accept(listener, async move |accepted, peer| {
                     this.admit_direct(mesh, accepted, peer, index).await;
                 })
@@ -142,12 +144,14 @@ impl ShardMain {
         let Some(image) = self.image() else {
             return Ok(());
         };
-        let (settings, quotas) = (image.settings(), &image.security().quotas);
+        let settings = image.settings();
+        let quotas = &image.security().quotas;
         let rate_limits = ConnectionRateLimits {
             all: settings.connection_rate_max,
-            of_address: match quotas.is_empty() {
-                true => None,
-                false => quotas.of_address(&address.to_canonical().to_string()),
+            of_address: if quotas.is_empty() {
+                None
+            } else {
+                quotas.of_address(&address.to_canonical().to_string())
             },
             window: settings.quota_window,
         };

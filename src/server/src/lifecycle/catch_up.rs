@@ -54,15 +54,18 @@ mod tests {
     fn counts_only_own_replicas_that_can_rejoin_an_isr() {
         let mut adding = state(&[2, 1], &[2]);
         adding.adding_replicas.push(1);
-        let (offline, foreign) = (state(&[1, 2], &[]), state(&[2, 3], &[2]));
-        let (behind, in_sync) = (state(&[1, 2], &[2]), state(&[1, 2], &[1]));
+        let offline = state(&[1, 2], &[]);
+        let foreign = state(&[2, 3], &[2]);
+        let behind = state(&[1, 2], &[2]);
+        let in_sync = state(&[1, 2], &[1]);
         let states = [adding, offline, foreign, behind, in_sync];
         assert_eq!(CatchUp::new(1).update(true, states.iter()), 1);
     }
 
     #[test]
     fn stays_caught_up_until_fenced() {
-        let (behind, in_sync) = ([state(&[1, 2], &[2])], [state(&[1, 2], &[2, 1])]);
+        let behind = [state(&[1, 2], &[2])];
+        let in_sync = [state(&[1, 2], &[2, 1])];
         let mut catch_up = CatchUp::new(1);
         assert_eq!(catch_up.update(true, behind.iter()), 1);
         assert_eq!(catch_up.update(true, in_sync.iter()), 0);

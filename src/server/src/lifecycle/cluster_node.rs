@@ -100,7 +100,8 @@ pub(super) struct ClusterShard {
 impl ClusterShard {
     /// Connects the broker of `clients`, this shard's server for a client listener, to the other nodes.
     pub(super) fn start(context: &ClusterContext, clients: &Shard, memory: ClusterMemory) -> Self {
-        let (broker, peers) = (&clients.broker, &context.security.connector);
+        let broker = &clients.broker;
+        let peers = &context.security.connector;
         connect_transaction_channel(broker, peers.clone());
         connect_share_channel(broker, peers.clone());
         connect_link_client(broker, peers.clone());
@@ -175,7 +176,8 @@ impl ShardMain {
             }
         };
         let _sent = started.send(Ok(info));
-        let (node, status) = (&running.node, &self.cluster().status);
+        let node = &running.node;
+        let status = &self.cluster().status;
         let failed = async { Err(node.failed().await.to_string()) };
         let stopped = async {
             shutdown.triggered().await;
@@ -204,7 +206,8 @@ impl ShardMain {
         &self,
         mesh: &Mesh<Message, ShardResponse>,
     ) -> Result<(RunningNode, Vec<Listener>, StartInfo), StartError> {
-        let (context, cluster) = (&self.context, self.cluster());
+        let context = &self.context;
+        let cluster = self.cluster();
         let addr = cluster.config.listen;
         let listen = |error| StartError::Listen { addr, error };
         let listener = bind(addr).await.map_err(listen)?;
@@ -244,7 +247,8 @@ impl ShardMain {
         let node = node.map_err(|error| StartError::Cluster(error.to_string()))?;
         info.cluster_id = node.cluster_id().map(kafka_uuid);
         info.cluster = Some(self.cluster_info(addr));
-        let (mesh, shards) = (mesh.clone(), context.shards);
+        let mesh = mesh.clone();
+        let shards = context.shards;
         let dispatch = async move |accepted, shard: ShardId| {
             // Connections need no ordering, so the reply is not awaited.
             drop(
@@ -263,7 +267,8 @@ impl ShardMain {
     }
 
     fn cluster_info(&self, addr: SocketAddr) -> ClusterInfo {
-        let (config, cluster) = (&self.context.config, self.cluster());
+        let config = &self.context.config;
+        let cluster = self.cluster();
         ClusterInfo {
             node_id: config.node_id,
             rack: config.broker.get("broker.rack").cloned(),
@@ -319,8 +324,10 @@ impl ShardMain {
 
     /// Keeps [`NodeStatus::is_ready`] and [`NodeStatus::replicas_catching_up`] current. Never returns.
     async fn track_readiness(&self, broker: &Broker, node: &Node) {
-        let (status, id) = (&self.cluster().status, self.context.config.node_id);
-        let (mut catch_up, mut version) = (CatchUp::new(id), None);
+        let status = &self.cluster().status;
+        let id = self.context.config.node_id;
+        let mut catch_up = CatchUp::new(id);
+        let mut version = None;
         let mut update = || {
             let image = broker.image();
 

@@ -178,7 +178,8 @@ impl ShardMain {
 
     /// Serves this shard's part of every scrape of `/metrics`, until the future is dropped.
     async fn serve_metrics(self: Rc<Self>, me: ShardId) {
-        let (config, queries) = (&self.context.config, self.context.metrics_queries.clone());
+        let config = &self.context.config;
+        let queries = self.context.metrics_queries.clone();
         let report = async || {
             let Some(Booted { broker, storage }) = self.booted() else {
                 return Vec::new();
@@ -308,11 +309,13 @@ impl ShardMain {
         &self,
         mesh: &Mesh<Message, ShardResponse>,
     ) -> Result<(Vec<Listener>, StartInfo, Recovery), StartError> {
-        let (context, config) = (&self.context, &self.context.config);
+        let context = &self.context;
+        let config = &self.context.config;
         // Bind before touching the data directory, so that an address in use changes nothing on disk. Clients wait in
         // the backlog until the first accept.
         let shard_addrs = listen_at_shards(mesh, config.shard_addrs()).await?;
-        let (mut listeners, mut addrs) = (Vec::new(), Vec::new());
+        let mut listeners = Vec::new();
+        let mut addrs = Vec::new();
         for listener_config in &config.listeners {
             let addr = listener_config.listen;
             let listen = |error| StartError::Listen { addr, error };

@@ -49,9 +49,10 @@ pub(crate) fn summary(config: &ServerConfig, staged: u16) -> String {
     let dir = dir.display();
     let kept =
         "acks=1 records are buffered in memory that survives a process crash, but not a reboot";
-    match usize::from(staged) == shards {
-        true => format!("{dir}: {kept}"),
-        false => format!("{dir}: {kept} (on {staged} of {shards} shards; no space for more)"),
+    if usize::from(staged) == shards {
+        format!("{dir}: {kept}")
+    } else {
+        format!("{dir}: {kept} (on {staged} of {shards} shards; no space for more)")
     }
 }
 

@@ -52,7 +52,8 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
     let config = storage_config(&context.config, &context.settings);
     let failed = |error: StorageError| StartError::Storage(error.to_string());
     let is_standalone = recovers_as_standalone(&context.config, &config).await?;
-    let (node_id, shards) = (context.config.node_id, context.shards);
+    let node_id = context.config.node_id;
+    let shards = context.shards;
     let settings = context.settings.clone();
     let mut state: Option<MetadataState> = None;
     let known_topics = |replay: &MetadataReplay| {
@@ -60,9 +61,10 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
             .map_err(|error| error.to_string())?;
         Ok(recovery_topics(state.insert(replayed)))
     };
-    let recovered = match is_standalone {
-        true => recover_storage(&config, node_id, shards, known_topics).await,
-        false => recover_cluster_node(&config, node_id, shards).await,
+    let recovered = if is_standalone {
+        recover_storage(&config, node_id, shards, known_topics).await
+    } else {
+        recover_cluster_node(&config, node_id, shards).await
     };
     let recovered = recovered.map_err(failed)?;
     if let Some(Err(error)) = state

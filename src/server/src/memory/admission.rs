@@ -63,7 +63,8 @@ impl Admission {
 
     /// Releases the frame's memory and the working memory, once a coordinator has taken over the request.
     pub(crate) fn release_request(&mut self) {
-        (self.frame, self.working) = (None, None);
+        self.frame = None;
+        self.working = None;
     }
 
     /// Records the permit for a large request from a lagging client (one that is slow to read its responses).
@@ -92,7 +93,9 @@ impl Admission {
 
     /// Releases the frame and the permits once the response is encoded, and keeps the response's memory instead.
     pub(crate) fn responded(&mut self, response: Option<ResponseReservation>) {
-        (self.frame, self.lagging_permit, self.build_permit) = (None, None, None);
+        self.frame = None;
+        self.lagging_permit = None;
+        self.build_permit = None;
         self.response = response;
     }
 
@@ -116,7 +119,8 @@ mod tests {
     fn dropped_request_releases_all_resources() {
         Simulation::new(1).run(async {
             const ALL: u64 = 8 << 20;
-            let (requests, replies) = (RequestMemory::new(ALL), ResponseMemory::new(ALL));
+            let requests = RequestMemory::new(ALL);
+            let replies = ResponseMemory::new(ALL);
             let permits = Semaphore::new(1);
             let taken = || {
                 (

@@ -241,7 +241,8 @@ mod tests {
             let large = memory.charge(7 * MIB, &usage).await;
             let served: Rc<RefCell<Vec<&str>>> = Rc::default();
             for (name, bytes) in [("large", 6 * MIB), ("small", SMALL_FRAME_BYTES_MAX)] {
-                let (memory, served) = (memory.clone(), Rc::clone(&served));
+                let memory = memory.clone();
+                let served = Rc::clone(&served);
                 spawn("frame", async move {
                     let held = memory.charge(bytes, &Rc::default()).await;
                     served.borrow_mut().push(name);
@@ -286,7 +287,8 @@ mod tests {
             let served = Rc::new(Cell::new(0));
             // Each huge frame stalls for the minimum stall timeout.
             for _ in 0..2_000 {
-                let (memory, served) = (memory.clone(), Rc::clone(&served));
+                let memory = memory.clone();
+                let served = Rc::clone(&served);
                 spawn("giant", async move {
                     let held = memory.charge(7 * MIB, &Rc::default()).await;
                     sleep(Duration::from_millis(100)).await;
@@ -315,7 +317,8 @@ mod tests {
             let done = Rc::new(Cell::new(0));
             // Each frame needs most of the pool, so partial reservations would deadlock.
             for _ in 0..50 {
-                let (memory, done) = (memory.clone(), Rc::clone(&done));
+                let memory = memory.clone();
+                let done = Rc::clone(&done);
                 spawn("frame", async move {
                     let held = memory.charge(5 * MIB, &Rc::default()).await;
                     sleep(Duration::from_millis(10)).await;

@@ -114,7 +114,8 @@ impl ConnectionRegistry {
         if self.len() < unauthenticated_max {
             return true;
         }
-        let (at, open) = (now(), self.open.borrow());
+        let at = now();
+        let open = self.open.borrow();
         let served = || {
             open.values()
                 .filter(|control| control.order() == ConnectionCommand::Serve)

@@ -58,7 +58,8 @@ mod tests {
         let polls = Rc::new(Cell::new(0));
         let counts = Rc::clone(&polls);
         simulation.boot(1, move |_| {
-            let (counts, taken) = (Rc::clone(&counts), Rc::new(Cell::new(0)));
+            let counts = Rc::clone(&counts);
+            let taken = Rc::new(Cell::new(0));
             async move {
                 let listener = Listener::bind(addr).unwrap();
                 // Wait until all clients have connected.

@@ -45,7 +45,8 @@ pub(crate) async fn accept_peers(
 }
 
 async fn read_preamble(accepted: &Accepted) -> io::Result<ShardId> {
-    let (mut bytes, mut arrived) = ([0; PREAMBLE_BYTES], 0);
+    let mut bytes = [0; PREAMBLE_BYTES];
+    let mut arrived = 0;
     let mut pause = PREAMBLE_PAUSE_MIN;
     while arrived < PREAMBLE_BYTES {
         match accepted.try_read(&mut bytes[arrived..]) {

@@ -234,7 +234,8 @@ mod tests {
 
     /// Simulates a connection that polls its socket whenever it is woken, and stays blocked.
     fn spawn_polling(control: &Rc<ConnectionControl>) {
-        let (control, ever) = (Rc::clone(control), Instant::from_nanos(0));
+        let control = Rc::clone(control);
+        let ever = Instant::from_nanos(0);
         let polling = std::future::poll_fn(move |cx| {
             control.register(cx);
             let waits = [&control.usage.reading, &control.usage.writing];

@@ -464,9 +464,10 @@ impl Tls {
         // Ciphertext is longer than its plaintext, so this never reports more than the socket has accepted.
         let written = inner.promised.saturating_sub(inner.unsent.len());
         inner.promised -= written;
-        match written > 0 || flushed.is_ready() {
-            true => Poll::Ready(Ok(written)),
-            false => Poll::Pending,
+        if written > 0 || flushed.is_ready() {
+            Poll::Ready(Ok(written))
+        } else {
+            Poll::Pending
         }
     }
 

@@ -75,7 +75,8 @@ pub(crate) fn decode(
     // The field numbers of opentelemetry/proto/metrics/v1/metrics.proto.
     const METRICS: &[u64] = &[1, 2, 2];
     const POINTS: [&[u64]; 2] = [&[5, 1], &[7, 1]];
-    let (mut series, mut omitted) = (ClientSeries::new(), 0);
+    let mut series = ClientSeries::new();
+    let mut omitted = 0;
     visit(message, METRICS, &mut |metric| {
         let name = text_at(metric, &[1])?;
         POINTS
@@ -99,7 +100,8 @@ pub(crate) fn decode(
 }
 
 fn decode_point(point: &[u8]) -> Option<(String, f64)> {
-    let (mut attributes, mut value) = (String::new(), f64::NAN);
+    let mut attributes = String::new();
+    let mut value = f64::NAN;
     visit(point, &[4], &mut |it| {
         it.try_into().ok().map(|it| value = f64::from_le_bytes(it))
     })?;

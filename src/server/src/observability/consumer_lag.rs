@@ -130,8 +130,10 @@ impl LagCollector {
 
     /// Returns a zero lag for each group and topic, and the queries for each leader. Empties [`Self::oldest`].
     async fn plan(&self, committed: Vec<TopicOffsets>) -> (Vec<GroupLag>, BTreeMap<i32, Queries>) {
-        let (image, mut oldest) = (self.broker.image(), self.oldest.take());
-        let (mut groups, mut by_leader) = (Vec::new(), BTreeMap::<i32, Queries>::new());
+        let image = self.broker.image();
+        let mut oldest = self.oldest.take();
+        let mut groups = Vec::new();
+        let mut by_leader = BTreeMap::<i32, Queries>::new();
         let mut work = ScrapePacer::default();
         for entry in committed {
             let Some(topic) = image.topic(&entry.topic) else {
@@ -160,12 +162,14 @@ impl LagCollector {
         leader: i32,
         queries: &[(usize, LagQuery)],
     ) -> Vec<Option<PartitionLag>> {
-        let (mut lags, mut read_time) = (Vec::new(), READ_TIME_MAX);
+        let mut lags = Vec::new();
+        let mut read_time = READ_TIME_MAX;
         let client = self.client.as_ref().filter(|_| leader != self.node_id);
         let ask = async {
             for chunk in queries.chunks(LAG_QUERIES_MAX) {
                 let chunk: Vec<_> = chunk.iter().map(|(_, query)| *query).collect();
-                let (broker, started) = (&self.broker, now());
+                let broker = &self.broker;
+                let started = now();
                 let found = match client {
                     Some(client) => {
                         Box::pin(client.partition_lags(broker, leader, &chunk, read_time)).await

@@ -74,7 +74,8 @@ pub(crate) fn start(target: Duration, storage: Storage) {
 async fn run(pressure: impl Fn() -> WalPressure) {
     let acknowledgements = metrics().acknowledgements;
     let mut controller = BackgroundIoThrottle::new();
-    let (mut before, mut checks) = (acknowledgements.total(), 0);
+    let mut before = acknowledgements.total();
+    let mut checks = 0;
     loop {
         let is_freeing = match pressure() {
             WalPressure::Low => false,
@@ -162,7 +163,8 @@ mod tests {
     /// share. The producer's acknowledgement latency is its write latency.
     fn backfilled(target: Duration, pressure: WalPressure, class: IoClass) -> (u64, u32) {
         const CREATE: OpenOptions = OpenOptions::CREATE;
-        let (read, share) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
+        let read = Rc::new(Cell::new(0));
+        let share = Rc::new(Cell::new(0));
         let reported = Rc::new(RefCell::new((Rc::clone(&read), Rc::clone(&share))));
         let mut simulation = Simulation::new(7);
         simulation.boot(1, move |me| {
@@ -199,7 +201,8 @@ mod tests {
 
     #[test]
     fn backfill_is_throttled_when_target_is_missed() {
-        let (never, always) = (Duration::from_secs(1), Duration::from_nanos(1));
+        let never = Duration::from_secs(1);
+        let always = Duration::from_nanos(1);
         let (met, all) = backfilled(never, WalPressure::Low, IoClass::ColdRead);
         let (missed, least) = backfilled(always, WalPressure::Low, IoClass::ColdRead);
         assert_eq!((all, least), (FULL_SHARE, SHARE_MIN));
@@ -211,7 +214,8 @@ mod tests {
     fn nearly_full_wal_is_flushed_at_full_speed() {
         let always = Duration::from_nanos(1);
         let read = |pressure| backfilled(always, pressure, IoClass::Maintenance).0;
-        let (held, lifted) = (read(WalPressure::Low), read(WalPressure::High));
+        let held = read(WalPressure::Low);
+        let lifted = read(WalPressure::High);
         assert!(held < lifted / 2, "{held} and {lifted}");
         let never = Duration::from_secs(1);
         let free = backfilled(never, WalPressure::Low, IoClass::Maintenance).0;

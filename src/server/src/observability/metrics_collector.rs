@@ -155,8 +155,8 @@ impl MetricsCollector {
         let Some(image) = images.max_by_key(|image| image.version()) else {
             return totals;
         };
-        (totals.topic_count, totals.partition_count) =
-            (image.topic_count(), image.partition_count());
+        totals.topic_count = image.topic_count();
+        totals.partition_count = image.partition_count();
         let mut topics = BTreeMap::<Uuid, TopicSeries>::new();
         for topic in image.topics() {
             topics.entry(topic.id).or_default().name = Arc::clone(&topic.name);
@@ -201,7 +201,8 @@ impl MetricsCollector {
         }
         totals.topics = self.topic_selection.update(&topics, self.limits.topics_max);
         totals.topics_omitted = self.topic_selection.omitted_count();
-        let (partitions, partitions_max) = (&mut totals.partitions, self.limits.partitions_max);
+        let partitions = &mut totals.partitions;
+        let partitions_max = self.limits.partitions_max;
         totals.partitions_omitted = partitions.len().saturating_sub(partitions_max);
         partitions.sort_unstable_by_key(|(_, log)| (Reverse(log.size_bytes), log.tp));
         partitions.truncate(partitions_max);

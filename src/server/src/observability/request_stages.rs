@@ -77,9 +77,10 @@ impl Stages {
     /// Records a completed produce. A local one reuses the broker's completion time instead of reading the clock.
     pub(crate) fn stamp_produced(&mut self, times: ProduceTimes) {
         self.produce = times;
-        match times.sent_ns == 0 && times.done_ns > 0 {
-            true => self.done_ns = times.done_ns,
-            false => self.stamp_done(),
+        if times.sent_ns == 0 && times.done_ns > 0 {
+            self.done_ns = times.done_ns;
+        } else {
+            self.stamp_done()
         }
     }
 
@@ -158,9 +159,10 @@ impl StageWalker {
 
     fn produce(&mut self, produce: &ProduceTimes) {
         self.until(Stage::Validate, produce.sent_ns);
-        let taken = match produce.sent_ns > 0 {
-            true => Stage::CrossShard,
-            false => Stage::Validate,
+        let taken = if produce.sent_ns > 0 {
+            Stage::CrossShard
+        } else {
+            Stage::Validate
         };
         self.until(taken, produce.taken_ns);
         self.until(Stage::Append, produce.appended_ns);
@@ -171,9 +173,10 @@ impl StageWalker {
             self.until(Stage::Replication, produce.replicated_ns);
             self.times.set_slowest_node(produce.slowest_follower);
         }
-        match produce.awaited_journal {
-            true => self.until(Stage::Journal, produce.done_ns),
-            false => self.until(Stage::Wakeup, produce.done_ns),
+        if produce.awaited_journal {
+            self.until(Stage::Journal, produce.done_ns)
+        } else {
+            self.until(Stage::Wakeup, produce.done_ns)
         }
     }
 }
@@ -240,7 +243,8 @@ mod tests {
     fn replication_stage_follows_the_fsync_and_names_the_follower() {
         let mut replicated = produce(0);
         assert_eq!(stages(replicated).times().slowest_node(), None);
-        (replicated.replicated_ns, replicated.slowest_follower) = (970, 3);
+        replicated.replicated_ns = 970;
+        replicated.slowest_follower = 3;
         let times = stages(replicated).times();
         assert_eq!(times.of(Stage::Replication), Some(70));
         assert_eq!(times.of(Stage::Wakeup), Some(30));

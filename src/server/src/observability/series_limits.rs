@@ -112,7 +112,8 @@ impl TopicSelection {
             let bytes = topic.traffic.bytes_in + topic.traffic.bytes_out;
             (Reverse(bytes), &topic.name)
         });
-        let (mut series, mut other_bytes) = (Vec::new(), 0);
+        let mut series = Vec::new();
+        let mut other_bytes = 0;
         let mut other_remote: Option<RemoteTotals> = None;
         for (id, topic) in topics {
             let in_other = omitted_before.get(id).copied().unwrap_or_default();
@@ -170,7 +171,8 @@ impl GroupSelection {
         self.selected = existing.filter(|it| self.selected.contains(it)).collect();
         let mut known: Vec<_> = lags.iter().filter(|lag| lag.records.is_some()).collect();
         known.sort_by_key(|&lag| (Reverse(lag.records), &lag.group, &lag.topic));
-        let (mut series, mut omitted) = (Vec::new(), 0);
+        let mut series = Vec::new();
+        let mut omitted = 0;
         let mut other = GroupLag::zero(OTHER.into(), OTHER.into());
         for lag in known {
             // The text format has no escape for most control characters.

@@ -27,14 +27,17 @@ pub struct ShareProgress {
 
 /// Returns the progress, and the number of groups or topics whose coordinator or leaders did not respond in time.
 pub(super) async fn collect(broker: &Broker) -> (Vec<ShareProgress>, usize) {
-    let (deadline, image, mut all, mut unknown) =
-        (now() + LOOKUP_TIME_MAX, broker.image(), Vec::new(), 0);
+    let deadline = now() + LOOKUP_TIME_MAX;
+    let image = broker.image();
+    let mut all = Vec::new();
+    let mut unknown = 0;
     for group in broker.share_groups().await {
         let call =
             broker.call_group_coordinator(group.clone(), Request::ShareOffsets(group.clone()));
-        let reply = match now() < deadline {
-            true => timeout(deadline - now(), call).await.ok(),
-            false => None,
+        let reply = if now() < deadline {
+            timeout(deadline - now(), call).await.ok()
+        } else {
+            None
         };
         let Some(Ok(Reply::ShareOffsets(Ok(offsets)))) = reply else {
             unknown += 1;

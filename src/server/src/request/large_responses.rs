@@ -158,9 +158,10 @@ impl LargeResponses {
             self.bytes_last.set(bytes as u64);
             held = Some(self.memory.reserve(bytes as u64, lags()).await);
         }
-        let result = match bytes > INLINE_ENCODE_BYTES_MAX {
-            true => spawn_blocking(move || response.encode()).await,
-            false => response.encode(),
+        let result = if bytes > INLINE_ENCODE_BYTES_MAX {
+            spawn_blocking(move || response.encode()).await
+        } else {
+            response.encode()
         };
         context.admission.borrow_mut().release_working();
         Some((encoded(header, result)?, held))

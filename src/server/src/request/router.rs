@@ -68,7 +68,8 @@ impl Service for Router {
     type Request = Incoming;
 
     fn decode(&self, frame: Frame) -> Result<Box<InFlightRequest<Incoming>>, CloseReason> {
-        let (session, mut bytes) = (&self.session, frame.bytes);
+        let session = &self.session;
+        let mut bytes = frame.bytes;
         let frame_bytes = bytes.len();
         // After SaslHandshake v0, SASL messages have no request header. Treat them as SaslAuthenticate requests.
         let is_bare = session.sasl.expects_bare_message();
@@ -78,7 +79,8 @@ impl Service for Router {
             let read = RequestFrame::decode(&bytes)?;
             self.admit(read.header.api)?;
             session.sasl.admit(read.header.api)?;
-            let (header, client_id) = (read.header, session.client_id(read.client_id));
+            let header = read.header;
+            let client_id = session.client_id(read.client_id);
             // Skip the header, leaving the body.
             bytes.advance(read.body_offset);
             (header, client_id)
@@ -193,7 +195,8 @@ fn stage_of_handler<'a>(
     handler: impl AsyncFnOnce(&RequestContext, Request, &mut Stages) -> Reply + 'a,
 ) -> OrderedStage<'a, Incoming> {
     Box::pin(async move {
-        let (request, stages) = (&mut in_flight.request, &mut in_flight.stages);
+        let request = &mut in_flight.request;
+        let stages = &mut in_flight.stages;
         let body = request.body.take().expect("a request begins once");
         in_flight.reply = handler(&request.context, body, stages).await;
         // Drop the client ID, because no memory reservation covers it any more.
@@ -205,13 +208,15 @@ fn stage_of_handler<'a>(
 impl Router {
     /// Rejects an API that this listener does not serve, like an unknown one.
     fn admit(&self, api: ApiKey) -> Result<(), WireError> {
-        let is_served = match self.shard.serves_peers {
-            true => PEER_APIS.contains(&api),
-            false => api != ApiKey::ClusterRpc,
+        let is_served = if self.shard.serves_peers {
+            PEER_APIS.contains(&api)
+        } else {
+            api != ApiKey::ClusterRpc
         };
-        match is_served {
-            true => Ok(()),
-            false => Err(WireError::UnknownApi { api_key: api.key() }),
+        if is_served {
+            Ok(())
+        } else {
+            Err(WireError::UnknownApi { api_key: api.key() })
         }
     }
 
@@ -222,7 +227,8 @@ impl Router {
         context: &RequestContext,
         bytes: Bytes,
     ) -> Result<Box<UndecodedBody>, WireError> {
-        let (shard, header) = (&self.shard, &context.header);
+        let shard = &self.shard;
+        let header = &context.header;
         let partitions = shard.broker.image().partition_count();
         let limit = shard.request_memory.working_bytes_max(partitions);
         let estimate = prevalidate::working_bytes(header.api, header.version, &bytes, limit);
@@ -265,7 +271,8 @@ impl Router {
         context: &RequestContext,
         body: UndecodedBody,
     ) -> Result<Request, WireError> {
-        let (shard, header) = (&self.shard, context.header);
+        let shard = &self.shard;
+        let header = context.header;
         if self.transport.lags() {
             shard.large_responses.admit_lagging(context).await;
         }
@@ -275,9 +282,10 @@ impl Router {
             .charge_working(body.working_bytes, usage)
             .await;
         context.admission.borrow_mut().take_working(working);
-        match body.working_bytes > INLINE_DECODE_BYTES_MAX {
-            true => spawn_blocking(move || Request::decode(&header, body.bytes)).await,
-            false => Request::decode(&header, body.bytes),
+        if body.working_bytes > INLINE_DECODE_BYTES_MAX {
+            spawn_blocking(move || Request::decode(&header, body.bytes)).await
+        } else {
+            Request::decode(&header, body.bytes)
         }
     }
 
@@ -298,7 +306,8 @@ impl Router {
 
     /// Handles a request whose handler is in the API table.
     async fn handle(&self, context: &RequestContext, body: Request, stages: &mut Stages) -> Reply {
-        let (header, large) = (&context.header, &self.shard.large_responses);
+        let header = &context.header;
+        let large = &self.shard.large_responses;
         if matches!(body, Request::UnsupportedApiVersions) {
             self.shard.errors.count(header.api, UNSUPPORTED_VERSION);
             return context.reply(handlers::api_versions::unsupported(header), None);

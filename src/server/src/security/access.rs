@@ -46,9 +46,10 @@ impl Access {
 
     /// Returns the name to which limits per user apply: the principal, or the address of an anonymous client.
     pub(crate) fn limit_key(&self) -> std::sync::Arc<str> {
-        match self.is_known() {
-            true => self.principal().full().clone(),
-            false => self.host.to_string().into(),
+        if self.is_known() {
+            self.principal().full().clone()
+        } else {
+            self.host.to_string().into()
         }
     }
 
@@ -279,9 +280,10 @@ impl Authorizer<'_> {
 
     /// Authorizes and resolves a topic by name, like [`Authorizer::topic`].
     pub(crate) fn topic_named(&self, operation: Operation, name: &str) -> TopicTarget {
-        match self.authorize_topic(operation, name) {
-            true => self.image.resolve_name(name),
-            false => TopicTarget::Denied,
+        if self.authorize_topic(operation, name) {
+            self.image.resolve_name(name)
+        } else {
+            TopicTarget::Denied
         }
     }
 

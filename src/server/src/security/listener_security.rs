@@ -154,7 +154,8 @@ impl ListenerSecurity {
     /// Returns the JWKS URL if the keys need reloading: the refresh interval has passed, the last load failed, or a
     /// token used an unknown key.
     pub(crate) fn keys_due(&self, at: Instant) -> Option<String> {
-        let (tokens, sasl) = (self.tokens.as_ref()?, self.sasl.as_ref()?);
+        let tokens = self.tokens.as_ref()?;
+        let sasl = self.sasl.as_ref()?;
         let url = sasl.oauth.keys_url.as_ref()?;
         let is_due = match *lock(&self.keys_read) {
             None => true,

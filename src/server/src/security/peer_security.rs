@@ -84,7 +84,8 @@ impl PeerSecurity {
         });
         let connector = PeerConnector::new(config.node_id, sasl);
         if let Some((client, server)) = client_tls.as_ref().zip(listener.tls()) {
-            let (client, host) = (client.load()?, &cluster.advertise.host);
+            let client = client.load()?;
+            let host = &cluster.advertise.host;
             check_handshake(Arc::clone(&client), server, host).map_err(|reason| {
                 format!(
                     "other nodes would reject this node's TLS certificate: {reason}; it must be valid for {host}, and its CA must be in --cluster-ca"

@@ -87,7 +87,8 @@ impl RequestContext {
             ApiKey::DeleteTopics => 5,
             _ => 3,
         };
-        let (window, at) = (image.settings().mutation_window, now().as_nanos());
+        let window = image.settings().mutation_window;
+        let at = now().as_nanos();
         let wait = bucket.wait(window, at);
         if wait > Duration::ZERO && self.header.version >= rejects_from {
             quotas.waits(wait);
@@ -103,7 +104,8 @@ impl RequestContext {
         if site_of_user(self.session.access.principal().name()).is_none() {
             return;
         }
-        let (image, session) = (shard.broker.image(), &self.session);
+        let image = shard.broker.image();
+        let session = &self.session;
         let waits = [QuotaKey::Produce, QuotaKey::Fetch, QuotaKey::Request]
             .into_iter()
             .filter_map(|key| session.quotas.quota(&image, self, shard, key))

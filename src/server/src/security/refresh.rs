@@ -81,9 +81,10 @@ pub(crate) async fn create_first_user_in_cluster(
 pub(crate) async fn create_missing_acls(broker: &Broker, acls: &[Acl]) -> Result<(), BrokerError> {
     let mut missing = acls.to_vec();
     missing.retain(|acl| !broker.image().security().acls.contains(acl));
-    match missing.is_empty() {
-        true => Ok(()),
-        false => broker.create_acls(missing).await,
+    if missing.is_empty() {
+        Ok(())
+    } else {
+        broker.create_acls(missing).await
     }
 }
 
@@ -96,7 +97,8 @@ async fn store_credential(
     salt: Vec<u8>,
 ) -> Result<Result<(), BrokerError>, BrokerError> {
     let salted = spawn_blocking({
-        let (password, salt) = (user.password.clone(), salt.clone());
+        let password = user.password.clone();
+        let salt = salt.clone();
         move || {
             scram.salted(
                 password.0.as_bytes(),
@@ -206,7 +208,8 @@ pub(crate) async fn check(
             if !of.is_empty() && of != prefix(listener_security) {
                 continue;
             }
-            let (listener, file) = (Arc::clone(listener_security), file.clone());
+            let listener = Arc::clone(listener_security);
+            let file = file.clone();
             let loaded = spawn_blocking(move || listener.try_keystore(&file)).await;
             loaded.map_err(|reason| {
                 BrokerError::Metadata(MetadataError::InvalidConfig(format!("{name}: {reason}")))

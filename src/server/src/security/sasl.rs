@@ -276,7 +276,8 @@ impl SaslAuthenticator {
         let image = shard.broker.image();
         let scram = image.security().mechanisms_of(user).next();
         let scram = scram.unwrap_or(Scram::Sha256);
-        let (account, password) = (image.security().account(user, scram), password.to_owned());
+        let account = image.security().account(user, scram);
+        let password = password.to_owned();
         let verify = move || account.verify_password(scram, &password);
         let identity = Identity {
             principal: shard
@@ -399,7 +400,8 @@ fn finish_scram(
             identity.expires_ms = Some(valid_token(shard, &id).ok_or(REVOKED)?.expires_ms);
         }
         CredentialSource::User(account) => {
-            let (image, name) = (shard.broker.image(), identity.principal.name());
+            let image = shard.broker.image();
+            let name = identity.principal.name();
             if image.security().account(name, exchange.mechanism()) != account {
                 return Err(REVOKED);
             }

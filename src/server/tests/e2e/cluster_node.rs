@@ -126,7 +126,8 @@ struct TestNode {
 /// Starts a node, which does not wait for the others.
 fn start(simulation: &mut Simulation, config: ServerConfig) -> TestNode {
     let (context, started) = ServerContext::new(config).unwrap();
-    let (shutdown, status) = (context.shutdown(), context.node_status().unwrap());
+    let shutdown = context.shutdown();
+    let status = context.node_status().unwrap();
     let process = simulation.boot(2, move |me| Arc::clone(&context).run(me));
     run_until(simulation, || {
         started
@@ -177,7 +178,8 @@ fn unsafe_or_unsupported_configurations_are_rejected() {
         change(&mut config);
         ServerContext::new(config).err().unwrap().to_string()
     };
-    let (plain, secure) = (|| node_config(1, 3), || secured(node_config(1, 3), &tls));
+    let plain = || node_config(1, 3);
+    let secure = || secured(node_config(1, 3), &tls);
     let direct = ShardDirect {
         port_base: 0,
         advertise: None,
@@ -372,7 +374,8 @@ fn three_nodes_advertise_live_brokers_and_need_a_quorum_to_create_topics() {
     });
     simulation.kill(second.process);
     run(&mut simulation, async {
-        let (client, began) = (Client::connect().await, now());
+        let client = Client::connect().await;
+        let began = now();
         for _ in 0..10 {
             let metadata = client.call(12, &auto_create("u")).await;
             assert_eq!(metadata.topics[0].error_code, LEADER_NOT_AVAILABLE);
@@ -390,7 +393,8 @@ fn only_the_cluster_secret_authenticates_a_peer_and_it_authenticates_no_client()
     run(&mut simulation, async move {
         let as_client = async |id, sasl| {
             let mut config = Config::new(Vec::new());
-            (config.tls, config.sasl) = (Some(client_tls(&tls)), sasl);
+            config.tls = Some(client_tls(&tls));
+            config.sasl = sasl;
             let mut connection = Connection::open(&OnShard, &at(client_port(id)), &config).await?;
             connection.call(12, &auto_create("t")).await
         };

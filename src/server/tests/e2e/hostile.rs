@@ -157,7 +157,8 @@ fn small() -> ServerConfig {
 
 /// Measures the latency of a 3 MiB request, ignoring its result.
 async fn large_request() -> Duration {
-    let (client, before) = (Client::connect().await, now());
+    let client = Client::connect().await;
+    let before = now();
     let too_large = Bytes::from(vec![0; 3 << 20]);
     client.call(PRODUCE, &produce("t", 0, -1, too_large)).await;
     now() - before

@@ -20,7 +20,8 @@ fn connection_over_limit_is_closed_immediately() {
     config.limits.connections_max = 3;
     let mut cluster = Cluster::start(1, config);
     cluster.client(|first| async move {
-        let (second, third) = (Client::connect().await, Client::connect().await);
+        let second = Client::connect().await;
+        let third = Client::connect().await;
         assert!(is_served(&first).await && is_served(&second).await && is_served(&third).await);
         let fourth = Client::connect().await;
         assert!(!is_served(&fourth).await);

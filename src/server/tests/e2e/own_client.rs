@@ -70,7 +70,8 @@ fn producer_survives_broker_restarts_without_duplicates() {
         let topic = create("t", 3).await;
         let mut producer = Producer::new(connect().await, ProducerConfig::default());
         for number in 0..RECORDS {
-            let (record, partition) = (record(number), (number % 3) as i32);
+            let record = record(number);
+            let partition = (number % 3) as i32;
             let sent = producer.send(&topic, Some(partition), &record).await;
             sent.expect("the producer retries until it succeeds");
             producer

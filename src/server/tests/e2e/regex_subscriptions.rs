@@ -181,7 +181,8 @@ fn members_with_the_same_regex_get_only_their_own_topics_also_after_a_restart() 
         set_up().await;
         let grant = allow("alice", ResourceType::Topic, "pub");
         admin().await.add_acls(&[grant]).await.unwrap();
-        let (root, alice) = (&mut connect("admin").await, &mut connect("alice").await);
+        let root = &mut connect("admin").await;
+        let alice = &mut connect("alice").await;
         let mut first = Member::join(root, "first", "[ps].*").await;
         let mut second = Member::join(alice, "second", "[ps].*").await;
         assert_eq!(first.topics(root).await, ["secret"]);
@@ -190,7 +191,8 @@ fn members_with_the_same_regex_get_only_their_own_topics_also_after_a_restart() 
     });
     let mut cluster = Cluster::start_on(cluster.kill(), config());
     cluster.client(|_| async move {
-        let (root, alice) = (&mut connect("admin").await, &mut connect("alice").await);
+        let root = &mut connect("admin").await;
+        let alice = &mut connect("alice").await;
         let epoch = second.epoch;
         assert_eq!(second.topics(alice).await, ["public"]);
         assert_eq!(first.topics(root).await, ["secret"]);
@@ -259,7 +261,8 @@ fn list_transactions_limits_patterns_and_matches_only_visible_ids() {
         set_up().await;
         let grant = allow("alice", ResourceType::TransactionalId, "own");
         admin().await.add_acls(&[grant]).await.unwrap();
-        let (root, alice) = (&mut connect("admin").await, &mut connect("alice").await);
+        let root = &mut connect("admin").await;
+        let alice = &mut connect("alice").await;
         let find = FindCoordinatorRequest::default().with_key(text("own"));
         root.call(3, &find.with_key_type(1)).await.unwrap();
         sleep(Duration::from_millis(100)).await;

@@ -37,7 +37,8 @@ fn small_requests_overtake_requests_that_wait_for_patterns_or_working_memory() {
         for _ in 0..SLOW_CLIENTS + 2 {
             others.push(Client::connect().await);
         }
-        let (large_metadata, large_list) = (others.pop().unwrap(), others.pop().unwrap());
+        let large_metadata = others.pop().unwrap();
+        let large_list = others.pop().unwrap();
         let finished = Cell::new(0);
         let slow = others.iter().map(async |other| {
             other.call(2, &list_transactions(0)).await;

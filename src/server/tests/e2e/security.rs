@@ -286,7 +286,8 @@ fn session_expires_without_reauthentication() {
     cluster.client(|_| async {
         let config = of(Some(by_scram("admin", "admin's")));
         let open = || Connection::open(&OnShard, &config.bootstrap[0], &config);
-        let (mut expiring, mut reauthenticating) = (open().await.unwrap(), open().await.unwrap());
+        let mut expiring = open().await.unwrap();
+        let mut reauthenticating = open().await.unwrap();
         for _ in 0..12 {
             sleep(Duration::from_secs(3)).await;
             reauthenticating
@@ -427,7 +428,8 @@ fn client_certificate_determines_principal() {
         .push(rcgen::DnType::CommonName, "alice");
     let certificate = params.self_signed(&authority).unwrap().pem();
     let text = |text: &str| Keystore::Text(secret(text));
-    let (chain, key) = (text(&certificate), text(&authority.serialize_pem()));
+    let chain = text(&certificate);
+    let key = text(&authority.serialize_pem());
     let mut config = secured_config(&[("super.users", "User:alice")]);
     config.security.first_user = None;
     config.listeners[0].sasl = None;
@@ -451,7 +453,8 @@ fn client_certificate_determines_principal() {
         config.tls = Some(tls.load().unwrap());
         config
     };
-    let (shown, hidden) = (of(Some((chain.clone(), key))), of(None));
+    let shown = of(Some((chain.clone(), key)));
+    let hidden = of(None);
     let mut cluster = Cluster::start(69, config);
     cluster.client(|_| async move {
         assert!(Client::connect(OnShard, hidden).await.is_err());
@@ -503,7 +506,8 @@ fn fetch_and_connection_rate_quotas_are_enforced() {
         let mut consumer =
             tailwater_client::Consumer::new(connect_as("admin", "admin's").await.unwrap());
         consumer.assign(&all, 0, 0);
-        let (began, mut read) = (now(), 0);
+        let began = now();
+        let mut read = 0;
         while read < 30 {
             let fetched = consumer.poll(Duration::from_millis(500)).await.unwrap();
             read += fetched.iter().map(|of| of.records.len()).sum::<usize>();

@@ -234,16 +234,16 @@ impl QueryEvents {
     }
 
     fn read(&mut self) -> Result<QueryEvent> {
-        let (mut line, limit) = (Vec::new(), self.event_bytes_max);
+        let mut line = Vec::new();
+        let limit = self.event_bytes_max;
         let read = (&mut self.body).take(limit).read_until(b'\n', &mut line);
         read.map_err(|error| AnalyticsError::Incomplete(error.to_string()))?;
         if !line.ends_with(b"\n") {
-            return Err(AnalyticsError::Incomplete(
-                match line.len() as u64 == limit {
-                    true => format!("a batch of rows exceeds {limit} bytes"),
-                    false => "the service closed the connection".to_owned(),
-                },
-            ));
+            return Err(AnalyticsError::Incomplete(if line.len() as u64 == limit {
+                format!("a batch of rows exceeds {limit} bytes")
+            } else {
+                "the service closed the connection".to_owned()
+            }));
         }
         match serde_json::from_slice(&line) {
             Ok(QueryEvent::Error(failure)) => {

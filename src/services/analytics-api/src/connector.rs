@@ -29,9 +29,12 @@ pub fn connector_config(object: &Value) -> Result<ConnectorConfig, String> {
     let entries = entries
         .iter()
         .filter(|it| !it.1.is_null())
-        .map(|(key, value)| match value.is_array() || value.is_object() {
-            true => Err(format!("the value of {key} must be a string")),
-            false => Ok((key.clone(), setting_text(value))),
+        .map(|(key, value)| {
+            if value.is_array() || value.is_object() {
+                Err(format!("the value of {key} must be a string"))
+            } else {
+                Ok((key.clone(), setting_text(value)))
+            }
         });
     entries.collect()
 }

@@ -42,7 +42,8 @@ impl JobSpec {
         name: &str,
         settings: JobSettings,
     ) -> serde_json::Result<Self> {
-        let (mut spec, mut output) = (json!({ "name": name }), json!({}));
+        let mut spec = json!({ "name": name });
+        let mut output = json!({});
         for (key, value) in settings {
             if kind == JobKind::Pipeline {
                 check_pipeline_part(&key, &value)?;

@@ -111,7 +111,8 @@ impl SignInAttempts {
         user: &str,
     ) -> Option<impl Send + use<>> {
         self.last_guess(source, user)?;
-        let (address, (name, client)) = (limit_key(source.address), self.key(source, user));
+        let address = limit_key(source.address);
+        let (name, client) = self.key(source, user);
         let overdue = Instant::now() + OVERDUE_AFTER;
         let of_client = self
             .turns
@@ -126,7 +127,8 @@ impl SignInAttempts {
 
     /// Counts an attempt before its result is known, so that concurrent attempts are limited too.
     pub fn count(&self, source: SignInSource, user: &str, now: Instant) {
-        let (client, user) = (limit_key(source.address), self.key(source, user));
+        let client = limit_key(source.address);
+        let user = self.key(source, user);
         let mut all = lock(&self.by_address);
         all.retain(|_, attempts| {
             attempts
@@ -173,7 +175,8 @@ mod tests {
 
     #[tokio::test]
     async fn guesses_take_turns_and_delay_no_other_name_or_address() {
-        let (attempts, guesser) = (SignInAttempts::default(), source(1, Some(1)));
+        let attempts = SignInAttempts::default();
+        let guesser = source(1, Some(1));
         let waits = |source, user| {
             attempts
                 .wait_for_turn(source, user)
@@ -198,7 +201,8 @@ mod tests {
 
     #[test]
     fn full_table_evicts_the_oldest_address() {
-        let (attempts, start) = (SignInAttempts::default(), Instant::now());
+        let attempts = SignInAttempts::default();
+        let start = Instant::now();
         let address = |index: usize| IpAddr::from(u32::try_from(index).unwrap().to_be_bytes());
         let later = start + Duration::from_secs(1);
         lock(&attempts.by_address).extend((0..ADDRESSES_MAX).map(|index| {

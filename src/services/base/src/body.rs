@@ -29,10 +29,12 @@ pub(crate) async fn read(
     if capacity_max > bytes_max {
         return Err(ServiceError::BodyTooLarge(bytes_max));
     }
-    let (mut bytes, mut permit) = (Vec::new(), budget.try_acquire_many(user, 0).ok_or(FULL)?);
+    let mut bytes = Vec::new();
+    let mut permit = budget.try_acquire_many(user, 0).ok_or(FULL)?;
     while let Some(chunk) = next_chunk(body).await {
         let chunk = chunk.map_err(|_| ServiceError::BodyMalformed)?;
-        let (needed, reserved) = (bytes.len() + chunk.len(), permit.units());
+        let needed = bytes.len() + chunk.len();
+        let reserved = permit.units();
         if needed > capacity_max {
             return Err(ServiceError::BodyTooLarge(bytes_max));
         }

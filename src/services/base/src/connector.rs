@@ -78,7 +78,8 @@ impl Connector {
     /// Returns a connector for all callers with these credentials, except for those that it [excludes](Self::excluded_hosts).
     pub(crate) fn for_callers(&self, sasl: Option<SaslCredentials>) -> Self {
         let mut config = self.config.clone();
-        (config.sasl, config.forwarded_for) = (sasl, Some(UNNAMED_HOST));
+        config.sasl = sasl;
+        config.forwarded_for = Some(UNNAMED_HOST);
         Self {
             known: self.known.clone(),
             ..Self::new(config)

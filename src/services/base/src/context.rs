@@ -110,7 +110,8 @@ impl ServiceContext {
         address: SocketAddr,
     ) -> Result<Arc<Self>, ServiceError> {
         let mechanisms = supported_mechanisms(&format!("{name} service"), &config.sasl_mechanisms)?;
-        let (has_tls, authenticates) = (config.tls.is_some(), !mechanisms.is_empty());
+        let has_tls = config.tls.is_some();
+        let authenticates = !mechanisms.is_empty();
         let host_check = HostCheck::new(
             &config.kafka,
             &config.host_names,
@@ -120,7 +121,8 @@ impl ServiceContext {
         );
         let kafka = client_config(name, config.kafka);
         let logins = Logins::new(name, Connector::new(kafka), mechanisms, config.audit);
-        let (metrics, clients) = (Metrics::new(&logins), Arc::<ClientTable>::default());
+        let metrics = Metrics::new(&logins);
+        let clients = Arc::<ClientTable>::default();
         if config.is_gateway {
             clients.register_metrics(&mut lock(&metrics.registry));
         }
@@ -208,9 +210,11 @@ impl ServiceContext {
     /// Returns the service itself as a caller, with the credentials of `identity`. It is never revoked.
     #[must_use]
     pub fn own_caller(&self, identity: &Config) -> Caller {
-        let (logins, mut kafka) = (Arc::clone(&self.logins), self.logins.kafka.clone());
+        let logins = Arc::clone(&self.logins);
+        let mut kafka = self.logins.kafka.clone();
         kafka.config.sasl.clone_from(&identity.sasl);
-        let (id, name) = (LoginId([u8::MAX; 32]), logins.service.to_owned());
+        let id = LoginId([u8::MAX; 32]);
+        let name = logins.service.to_owned();
         Caller {
             login: Arc::new(Login::new(id, name, kafka, logins.verify_interval)),
             logins,
@@ -312,8 +316,8 @@ impl ServiceContext {
         };
         let pipeline = Arc::new(Pipeline::new(Arc::clone(&self), router, options, timeouts));
         let new_handler = move || {
-            let (pipeline, connection) =
-                (Arc::clone(&pipeline), Arc::new(ConnectionAuth::default()));
+            let pipeline = Arc::clone(&pipeline);
+            let connection = Arc::new(ConnectionAuth::default());
             move |request| Box::pin(Arc::clone(&pipeline).handle(Arc::clone(&connection), request))
         };
         let transport = Transport {

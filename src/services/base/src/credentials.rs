@@ -57,7 +57,8 @@ pub fn sasl_credentials(mechanism: &str, user: &str, secret: &str) -> Option<Sas
     {
         return None;
     }
-    let (user, password) = (user.to_owned(), Secret(secret.to_owned()));
+    let user = user.to_owned();
+    let password = Secret(secret.to_owned());
     Some(match Scram::from_name(mechanism) {
         Some(mechanism) => SaslCredentials::Scram {
             mechanism,
@@ -114,11 +115,12 @@ pub(crate) fn from_password(
     password: &str,
     mechanisms: &[&str],
 ) -> Result<HeaderValue, ServiceError> {
-    let authorization = match mechanisms.contains(&BEARER)
+    let authorization = if mechanisms.contains(&BEARER)
         && claims(password).is_some_and(|claims| claims.is_object())
     {
-        true => format!("Bearer {password}"),
-        false => format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))),
+        format!("Bearer {password}")
+    } else {
+        format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
     };
     authorization.try_into().map_err(|_| MALFORMED)
 }

@@ -54,9 +54,10 @@ impl From<Error> for ServiceError {
         let is_rejection =
             |error: &Error| error.error_code() == Some(ErrorCode::SaslAuthenticationFailed);
         let is_rejected = error.attempts().any(is_rejection);
-        match is_rejected {
-            true => Self::REJECTED,
-            false => Self::Kafka(Box::new(error)),
+        if is_rejected {
+            Self::REJECTED
+        } else {
+            Self::Kafka(Box::new(error))
         }
     }
 }

@@ -87,7 +87,8 @@ impl Login {
 
     /// Returns a login with the same credentials, and with clients and state of its own.
     pub(crate) fn duplicate(&self, id: LoginId) -> Self {
-        let (name, kafka) = (self.name.clone(), self.kafka.clone());
+        let name = self.name.clone();
+        let kafka = self.kafka.clone();
         Self {
             principal: self.principal.clone(),
             authorization: self.authorization.clone(),

@@ -159,10 +159,8 @@ impl Logins {
         let authorization = credentials::authorization(headers)?;
         let malformed = |error: &ServiceError| self.record_failure("", address, "", error);
         let (scheme, encoded) = credentials::split(&authorization).inspect_err(malformed)?;
-        let (id, source) = (
-            self.id_of(&[&[scheme as u8], encoded.as_bytes()]),
-            SignInSource::new(address, headers),
-        );
+        let id = self.id_of(&[&[scheme as u8], encoded.as_bytes()]);
+        let source = SignInSource::new(address, headers);
         let parse = || Credentials::parse(scheme, encoded, &self.mechanisms).inspect_err(malformed);
         let cached = lock(&self.table).cached(id);
         // The limit also applies to cached passwords, because the cache could otherwise be used to test guesses. A
@@ -233,7 +231,8 @@ impl Logins {
         credentials: Credentials,
         source: SignInSource,
     ) -> Result<Attempt, ServiceError> {
-        let (now, mut table) = (Instant::now(), lock(&self.table));
+        let now = Instant::now();
+        let mut table = lock(&self.table);
         if let Some(attempt) = table.attempts.get(&id) {
             return Ok(attempt.clone());
         }
@@ -246,14 +245,13 @@ impl Logins {
             return Ok(std::future::ready(Ok(Arc::clone(login))).boxed().shared());
         }
         let rejection = table.rejections.get(&id);
-        let (is_repeat, is_early) = (
-            rejection.is_some(),
-            rejection.is_some_and(|rejection| now < rejection.retry),
-        );
+        let is_repeat = rejection.is_some();
+        let is_early = rejection.is_some_and(|rejection| now < rejection.retry);
         let is_expired = credentials.expires_ms.is_some_and(|at| at <= now_ms());
         // Such a guess counts even if the broker never sees it.
         let is_tested = !is_repeat && table.has_other_password(&credentials);
-        let (scheme, name) = (credentials.scheme, &credentials.name);
+        let scheme = credentials.scheme;
+        let name = &credentials.name;
         let count = || self.limiter.count(source, &limiter_name(scheme, name), now);
         if is_tested {
             count();
@@ -321,9 +319,10 @@ impl Logins {
         for (mechanism, sasl) in candidates {
             let is_token = matches!(sasl, SaslCredentials::Scram { by_token: true, .. });
             let kafka = self.kafka.for_callers(Some(sasl));
-            let connected = match queued.is_likely_guess() {
-                true => kafka.connect_unless_rejected().await,
-                false => kafka.connect().await.map_err(ServiceError::unverified),
+            let connected = if queued.is_likely_guess() {
+                kafka.connect_unless_rejected().await
+            } else {
+                kafka.connect().await.map_err(ServiceError::unverified)
             };
             match connected {
                 Ok(client) => {
@@ -331,7 +330,8 @@ impl Logins {
                     self.audit
                         .authentication(&self.actor(&name, source.address), mechanism);
                     let mut login = Login::new(id, name, kafka, self.verify_interval);
-                    (login.authorization, login.expires_ms) = (Some(authorization), expires_ms);
+                    login.authorization = Some(authorization);
+                    login.expires_ms = expires_ms;
                     if is_token {
                         login.principal = client.token_owner().unwrap_or(UNKNOWN_OWNER).to_owned();
                     }
@@ -354,7 +354,8 @@ impl Logins {
         id: LoginId,
         outcome: Result<Login, ServiceError>,
     ) -> Result<Arc<Login>, ServiceError> {
-        let (now, mut table) = (Instant::now(), lock(&self.table));
+        let now = Instant::now();
+        let mut table = lock(&self.table);
         table.attempts.remove(&id);
         table.logins.remove(&id);
         let has_room =

@@ -133,7 +133,8 @@ impl WorkerMemory {
 
     /// Measures the worker. Returns its size in bytes, or `None` if it must end to keep the limit.
     pub(crate) fn measure(id: u32) -> Option<usize> {
-        let (bytes, mut usage) = (resident_bytes(id), lock(&USAGE));
+        let bytes = resident_bytes(id);
+        let mut usage = lock(&USAGE);
         usage.workers.get_mut(&id)?.1 = bytes;
         (usage.measure().victim() != Some(id)).then_some(bytes)
     }

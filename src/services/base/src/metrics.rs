@@ -117,13 +117,15 @@ pub(crate) async fn label_route(request: Request, next: Next) -> Response {
 /// Returns a matched path with the names of its parameters in place of their values. Returns `None` unless each
 /// parameter is exactly one segment, so that the result has nothing that the client chose.
 fn template(path: &str, params: &[(&str, &str)]) -> Option<String> {
-    let (mut template, mut names) = (String::with_capacity(path.len()), params.iter());
+    let mut template = String::with_capacity(path.len());
+    let mut names = params.iter();
     for segment in path.split('/').skip(1) {
         template.push('/');
         let is_value = segment.contains('%') || params.iter().any(|(_, value)| *value == segment);
-        match is_value {
-            true => template.extend(["{", names.next()?.0, "}"]),
-            false => template.push_str(segment),
+        if is_value {
+            template.extend(["{", names.next()?.0, "}"])
+        } else {
+            template.push_str(segment)
         }
     }
     let is_plain = template

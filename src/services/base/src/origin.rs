@@ -70,9 +70,10 @@ pub(crate) fn cross_origin(
     if allowed.iter().any(matches) {
         return Ok(Some(value.clone()));
     }
-    match is_same_origin(origin, header_text(headers, header::HOST)) {
-        true => Ok(None),
-        false => Err(ServiceError::CrossOrigin(service)),
+    if is_same_origin(origin, header_text(headers, header::HOST)) {
+        Ok(None)
+    } else {
+        Err(ServiceError::CrossOrigin(service))
     }
 }
 

@@ -86,10 +86,14 @@ impl Permissions {
     }
 
     fn cached(&self, topics: &[&str]) -> Vec<Option<Vec<Operation>>> {
-        let (now, cache) = (Instant::now(), lock(&self.topics));
-        let get = |topic: &&str| match is_legal_topic_name(topic) {
-            true => cache.get(*topic)?.0.get(now),
-            false => Some(Vec::new()),
+        let now = Instant::now();
+        let cache = lock(&self.topics);
+        let get = |topic: &&str| {
+            if is_legal_topic_name(topic) {
+                cache.get(*topic)?.0.get(now)
+            } else {
+                Some(Vec::new())
+            }
         };
         topics.iter().map(get).collect()
     }
@@ -100,7 +104,8 @@ impl Permissions {
         topics: &[&str],
     ) -> Result<Vec<Vec<Operation>>, ServiceError> {
         let mut slot = self.client.lock().await;
-        let (cached, requested) = (self.cached(topics), Instant::now());
+        let cached = self.cached(topics);
+        let requested = Instant::now();
         let missing = topics
             .iter()
             .zip(&cached)
@@ -149,7 +154,8 @@ impl Permissions {
             if let Some(operations) = cached() {
                 return Ok(operations);
             }
-            let (requested, client) = (Instant::now(), connected(&mut slot, kafka).await?);
+            let requested = Instant::now();
+            let client = connected(&mut slot, kafka).await?;
             let operations = client
                 .cluster_operations()
                 .await

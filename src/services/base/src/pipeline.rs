@@ -59,13 +59,14 @@ impl Pipeline {
         connection: Arc<ConnectionAuth>,
         request: Request<Incoming>,
     ) -> Response {
-        let (started, method) = (Instant::now(), request.method().clone());
+        let started = Instant::now();
+        let method = request.method().clone();
         let (mut parts, body) = request.into_parts();
         if let Some(uri) = without_trailing_slash(&parts.uri) {
             parts.uri = uri;
         }
-        let (mut body, waits_to_send) =
-            (Body::new(body), parts.headers.contains_key(header::EXPECT));
+        let mut body = Body::new(body);
+        let waits_to_send = parts.headers.contains_key(header::EXPECT);
         let (origin, outcome) = match self.check_origin(&parts.headers) {
             Ok(origin) => {
                 let responded = AssertUnwindSafe(self.respond(&connection, parts, &mut body));
@@ -116,7 +117,8 @@ impl Pipeline {
         mut parts: Parts,
         body: &mut Body,
     ) -> Result<Response, ServiceError> {
-        let (context, path) = (&self.context, parts.uri.path());
+        let context = &self.context;
+        let path = parts.uri.path();
         if parts.method == Method::OPTIONS
             && parts
                 .headers

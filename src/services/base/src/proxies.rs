@@ -52,7 +52,8 @@ impl TrustedProxies {
         if !self.contains(peer) {
             return Ok(peer);
         }
-        let (mut buffer, mut consumed) = (vec![0; PROXY_HEADER_BYTES_MAX], 0);
+        let mut buffer = vec![0; PROXY_HEADER_BYTES_MAX];
+        let mut consumed = 0;
         loop {
             let end = consumed + stream.peek(&mut buffer[consumed..]).await?;
             if !SIGNATURES.iter().any(|it| buffer.starts_with(it)) {

@@ -114,7 +114,8 @@ pub(crate) async fn accept<H, F>(
         limits.connections_per_address_max,
         open,
     );
-    let (mut connections, mut shutdown) = (JoinSet::new(), pin!(shutdown));
+    let mut connections = JoinSet::new();
+    let mut shutdown = pin!(shutdown);
     let stopping = watch::Sender::new(());
     loop {
         let accepted = tokio::select! {
@@ -210,7 +211,8 @@ impl Connection {
             match timeout(self.limits.header_timeout, stream.is_http()).await {
                 Ok(Ok(true)) => {}
                 Ok(Ok(false)) => {
-                    let (address, permit) = (self.peer.0, self.permit);
+                    let address = self.peer.0;
+                    let permit = self.permit;
                     return serve(Socket {
                         stream,
                         address,

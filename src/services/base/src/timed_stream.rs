@@ -46,7 +46,8 @@ impl TimedStream {
         written: Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         if written.is_ready() {
-            (self.last_active, self.blocked) = (Instant::now(), None);
+            self.last_active = Instant::now();
+            self.blocked = None;
             return written;
         }
         let limit = self.write_timeout;

@@ -47,9 +47,10 @@ impl Cancellation {
     /// # Errors
     /// Fails once the caller has disconnected or timed out.
     pub fn check(&self) -> Result<(), ServiceError> {
-        match self.0.load(Ordering::Relaxed) {
-            true => Err(ServiceError::TimedOut),
-            false => Ok(()),
+        if self.0.load(Ordering::Relaxed) {
+            Err(ServiceError::TimedOut)
+        } else {
+            Ok(())
         }
     }
 }

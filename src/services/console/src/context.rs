@@ -79,7 +79,8 @@ pub(crate) struct Console {
 impl Console {
     pub(crate) fn new(mut config: ConsoleConfig, address: SocketAddr) -> io::Result<Self> {
         let mechanisms = supported_mechanisms("console", &config.sasl_mechanisms)?;
-        let (has_tls, authenticates) = (config.tls.is_some(), !mechanisms.is_empty());
+        let has_tls = config.tls.is_some();
+        let authenticates = !mechanisms.is_empty();
         let host_check = HostCheck::new(
             &config.kafka,
             &config.host_names,
@@ -118,11 +119,12 @@ impl Console {
 
     /// Fails unless users may read and produce records.
     pub(crate) fn check_shows_messages(&self) -> Result<()> {
-        match self.config.shows_messages {
-            true => Ok(()),
-            false => Err(ConsoleError::Disabled(
+        if self.config.shows_messages {
+            Ok(())
+        } else {
+            Err(ConsoleError::Disabled(
                 "This console does not show or produce messages. Start it with `--console-messages` to allow that.",
-            )),
+            ))
         }
     }
 
@@ -257,11 +259,12 @@ impl Context {
     }
 
     pub(crate) fn check_may_describe_cluster(&self) -> Result<()> {
-        match self.may_describe_cluster {
-            true => Ok(()),
-            false => Err(ConsoleError::Forbidden(
+        if self.may_describe_cluster {
+            Ok(())
+        } else {
+            Err(ConsoleError::Forbidden(
                 "This requires the DESCRIBE permission on the cluster.".to_owned(),
-            )),
+            ))
         }
     }
 }
@@ -300,7 +303,8 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn abandoned_analytics_requests_count_towards_the_limit() {
-        let (mut console, session) = (console("PLAIN").unwrap(), Session::new(None));
+        let mut console = console("PLAIN").unwrap();
+        let session = Session::new(None);
         console.config.analytics = AnalyticsClient::new("http://127.0.0.1:1", None).ok();
         let mut senders = Vec::new();
         for _ in 0..ANALYTICS_REQUESTS_PER_USER_MAX {

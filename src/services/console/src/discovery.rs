@@ -76,7 +76,8 @@ async fn discover(
     session: &Session,
     settings: &AdminDiscovery,
 ) -> Result<BTreeMap<i32, Arc<AdminApi>>> {
-    let (mut found, mut instances) = (BTreeMap::new(), BTreeSet::new());
+    let mut found = BTreeMap::new();
+    let mut instances = BTreeSet::new();
     for api in &console.admin_apis.configured {
         instances.insert(api.json::<NodeIdentity>("/v1/node").await?.instance);
     }
@@ -106,9 +107,10 @@ async fn connect(
 ) -> Option<Arc<AdminApi>> {
     let api = AdminApi::new(AdminEndpoint {
         address: listener.address(advertised),
-        tls: match listener.uses_tls {
-            true => Some(settings.tls.clone()?),
-            false => None,
+        tls: if listener.uses_tls {
+            Some(settings.tls.clone()?)
+        } else {
+            None
         },
         token: settings.token.clone().map(|secret| secret.0),
     });

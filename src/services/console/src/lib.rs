@@ -77,7 +77,8 @@ pub async fn serve(
     listener: tokio::net::TcpListener,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<()> {
-    let (tls, proxies) = (config.tls.clone(), config.trusted_proxies.clone());
+    let tls = config.tls.clone();
+    let proxies = config.trusted_proxies.clone();
     let console = Arc::new(context::Console::new(config, listener.local_addr()?)?);
     tokio::select! {
         () = serve_router(listener, tls, proxies, routes::router(Arc::clone(&console)), LIMITS) => {}

@@ -136,7 +136,8 @@ async fn submit(
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
-    let (fields, mut home) = (Location::of_uri(&uri).with_form(&body), Location::new("/"));
+    let fields = Location::of_uri(&uri).with_form(&body);
+    let mut home = Location::new("/");
     let Some(session) = session_of(&console, &headers) else {
         return to_sign_in(&home);
     };

@@ -96,7 +96,8 @@ async fn poll(api: &AdminApi) -> Result<Sample> {
 /// Records the samples of all brokers. Both slices have one entry per admin API.
 fn record(history: &History, baselines: &mut [Baselines], current: &[Option<Sample>]) {
     let at_ms = now_ms();
-    let (mut cluster, mut topics) = (BTreeMap::new(), BTreeMap::new());
+    let mut cluster = BTreeMap::new();
+    let mut topics = BTreeMap::new();
     for (baselines, sample) in baselines.iter_mut().zip(current) {
         let Some(now) = sample else {
             continue;
@@ -186,7 +187,8 @@ pub(crate) fn labels_and_value(mut text: &str) -> Option<(BTreeMap<&str, String>
     let mut labels = BTreeMap::new();
     while !text.starts_with('}') {
         let (name, rest) = text.split_once("=\"")?;
-        let (mut value, mut chars) = (String::new(), rest.chars());
+        let mut value = String::new();
+        let mut chars = rest.chars();
         loop {
             value.push(match chars.next()? {
                 '"' => break,

@@ -43,7 +43,8 @@ impl<T: Clone> Recent<T> {
     }
 
     pub(crate) fn insert(&self, value: T) -> String {
-        let (id, mut all) = (random_id(), lock(&self.0));
+        let id = random_id();
+        let mut all = lock(&self.0);
         all.push_front((id.clone(), Instant::now(), value));
         all.truncate(RECENT_MAX);
         id
@@ -151,7 +152,8 @@ impl Sessions {
                 all.remove(&id);
             }
         }
-        let (id, session) = (random_id(), Arc::new(session));
+        let id = random_id();
+        let session = Arc::new(session);
         all.insert(
             id.clone(),
             SessionEntry {
@@ -185,7 +187,8 @@ impl Sessions {
 pub(crate) async fn expire_periodically(sessions: &Sessions) {
     loop {
         sleep(Duration::from_secs(10)).await;
-        let (now, mut all) = (Instant::now(), lock(&sessions.signed_in));
+        let now = Instant::now();
+        let mut all = lock(&sessions.signed_in);
         all.retain(|_, entry| entry.is_valid(now));
         let signed_in = all.values().map(|entry| &entry.session);
         signed_in
@@ -209,7 +212,8 @@ mod tests {
 
     #[test]
     fn session_ends_when_idle_or_old() {
-        let (sessions, start) = (Sessions::new(true), Instant::now());
+        let sessions = Sessions::new(true);
+        let start = Instant::now();
         let [idle, busy] = ["a", "b"].map(|user| sessions.start(session(user), start));
         assert!(sessions.resume("", start).is_none());
         assert!(sessions.resume(&idle, start + IDLE_MAX).is_none());
@@ -220,7 +224,8 @@ mod tests {
 
     #[test]
     fn one_user_cannot_evict_the_sessions_of_others() {
-        let (sessions, now) = (Sessions::new(true), Instant::now());
+        let sessions = Sessions::new(true);
+        let now = Instant::now();
         let first = sessions.start(session("first"), now);
         for _ in 0..SESSIONS_MAX {
             sessions.start(session("greedy"), now + Duration::from_secs(1));

@@ -22,9 +22,10 @@ use crate::session::{LIFETIME_MAX, Session};
 use crate::view::{form, layout};
 
 pub(crate) async fn show(State(console): State<Arc<Console>>, uri: Uri) -> Response {
-    match console.requires_sign_in() {
-        true => page(&console, &Location::of_uri(&uri), StatusCode::OK, None),
-        false => Redirect::to("/").into_response(),
+    if console.requires_sign_in() {
+        page(&console, &Location::of_uri(&uri), StatusCode::OK, None)
+    } else {
+        Redirect::to("/").into_response()
     }
 }
 
@@ -60,19 +61,20 @@ pub(crate) async fn submit(
     if let Err(error) = console.connect(&session).await.map_err(ConsoleError::from) {
         let reason = escape::one_line(&error.to_string());
         tracing::warn!(user, %client, reason, "console sign-in failed");
-        return match error.is_authentication_failure() {
-            true => page(
+        return if error.is_authentication_failure() {
+            page(
                 &console,
                 &fields,
                 StatusCode::UNAUTHORIZED,
                 Some("The broker rejected these credentials."),
-            ),
-            false => page(
+            )
+        } else {
+            page(
                 &console,
                 &fields,
                 error.explain().status,
                 Some(&format!("{}: {reason}", error.explain().title)),
-            ),
+            )
         };
     }
     tracing::info!(user, %client, "console sign-in");

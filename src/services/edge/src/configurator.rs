@@ -231,10 +231,8 @@ impl Configurator {
 
     /// Replaces the stored state atomically and durably.
     async fn store(&mut self, state: StoredState) -> Result<()> {
-        let (directory, bytes) = (
-            self.directory.clone(),
-            serde_json::to_vec(&state).map_err(io::Error::other)?,
-        );
+        let directory = self.directory.clone();
+        let bytes = serde_json::to_vec(&state).map_err(io::Error::other)?;
         let write = move || {
             let new = directory.join(STATE_FILE).with_extension("new");
             fs::create_dir_all(&directory)?;

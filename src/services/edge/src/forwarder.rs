@@ -66,7 +66,8 @@ struct Connections {
 
 impl Forwarder<'_> {
     async fn run(mut self) {
-        let (settings, mut current) = (self.settings, None);
+        let settings = self.settings;
+        let mut current = None;
         loop {
             let mut has_backlog = false;
             self.connect_if_needed(&mut current).await;
@@ -136,7 +137,8 @@ impl Forwarder<'_> {
         if !self.is_due(&activity) {
             return false;
         }
-        let (started, sent_before) = (Instant::now(), connections.session.sent_bytes());
+        let started = Instant::now();
+        let sent_before = connections.session.sent_bytes();
         let outcome = Box::pin(self.forward(connections, name, settings)).await;
         let sent_bytes = connections.session.sent_bytes() - sent_before;
         match &outcome {
@@ -178,7 +180,8 @@ impl Forwarder<'_> {
             ..
         } = connections;
         // If the positions also hold after the fetch, the records are from the same logs.
-        let (topic, mut chunks) = (TopicBounds::load(local.client(), name).await?, Vec::new());
+        let topic = TopicBounds::load(local.client(), name).await?;
+        let mut chunks = Vec::new();
         for fetched in fetched {
             let position = &session.checkpoint.positions[name][&fetched.partition];
             match local.check(&topic, fetched.partition, position).await? {
@@ -208,10 +211,8 @@ impl Forwarder<'_> {
             checked,
             ..
         } = connections;
-        let (mut checkpoint, is_checked) = (
-            Arc::clone(&session.checkpoint),
-            checked.contains(&topic.name),
-        );
+        let mut checkpoint = Arc::clone(&session.checkpoint);
+        let is_checked = checked.contains(&topic.name);
         for (&partition, &(_, end)) in &topic.bounds {
             if checkpoint.position(&topic.name, partition).is_none() {
                 let first = Position {
@@ -260,7 +261,9 @@ impl Forwarder<'_> {
         ranges.retain(|(_, offsets)| !offsets.is_empty());
         let first = self.round.checked_rem(ranges.len()).unwrap_or(0);
         ranges.rotate_left(first);
-        let (mut all, mut budget, mut has_backlog) = (Vec::new(), self.pacer.budget_bytes, false);
+        let mut all = Vec::new();
+        let mut budget = self.pacer.budget_bytes;
+        let mut has_backlog = false;
         for (partition, offsets) in ranges {
             if budget == 0 {
                 return Ok((all, true));
@@ -319,7 +322,8 @@ fn correct(
         checkpoint.incidents.resets += 1;
         position.generation += 1;
     }
-    (position.topic_id, position.offset) = (topic.id, offset);
+    position.topic_id = topic.id;
+    position.offset = offset;
     position.fingerprints.retain(|it| it.0 < offset);
     checkpoint.add_incident(format!("{}-{partition}: {incident}", topic.name));
     checkpoint.set_position(&topic.name, partition, position)

@@ -52,17 +52,18 @@ impl Session {
         let mut config = TransactionConfig::new(upstream.site.transactional_id());
         config.timeout = timeout;
         config.producer.compression = Compression::of(settings.compression);
-        let plain = match settings
+        let plain = if settings
             .forward
             .values()
             .any(|it| it.delivery == Delivery::AtLeastOnce)
         {
-            true => Some(BackgroundProducer::start(
+            Some(BackgroundProducer::start(
                 connect(&client).await?,
                 config.producer.clone(),
                 config.pipeline.clone(),
-            )?),
-            false => None,
+            )?)
+        } else {
+            None
         };
         let transactional = TransactionalProducer::init(connect(&client).await?, config).await?;
         let mut reader = LogReader::new(connect(&client).await?);
@@ -107,7 +108,8 @@ impl Session {
         }
         let name = self.site.data_topic(topic);
         let bounds = TopicBounds::load(self.reader.client(), &name).await?.bounds;
-        let (mut checkpoint, mut has_loss) = (Checkpoint::clone(&self.checkpoint), false);
+        let mut checkpoint = Checkpoint::clone(&self.checkpoint);
+        let mut has_loss = false;
         for (_, position) in checkpoint.positions.get_mut(topic).into_iter().flatten() {
             let lost = position.written_at.take_if(|(partition, offset)| {
                 bounds.get(partition).is_none_or(|(_, end)| *end <= *offset)
@@ -136,10 +138,8 @@ impl Session {
         delivery: Delivery,
         chunks: Vec<Chunk>,
     ) -> Result<()> {
-        let (count, target) = (
-            self.open_topic(topic).await?,
-            Arc::<str>::from(self.site.data_topic(topic)),
-        );
+        let count = self.open_topic(topic).await?;
+        let target = Arc::<str>::from(self.site.data_topic(topic));
         self.begin()?;
         let plain = self
             .plain
@@ -154,7 +154,8 @@ impl Session {
             };
             pending.push((advance, deliveries));
         }
-        let (mut advances, mut has_loss) = (Vec::new(), false);
+        let mut advances = Vec::new();
+        let mut has_loss = false;
         for (mut advance, deliveries) in pending {
             let previous = self
                 .checkpoint
@@ -194,7 +195,8 @@ impl Session {
             .send_batch(&(self.site.positions_topic().into(), 0), vec![record])
             .await?;
         self.transactional.commit().await?;
-        (self.checkpoint, self.is_broken) = (Arc::new(checkpoint), false);
+        self.checkpoint = Arc::new(checkpoint);
+        self.is_broken = false;
         Ok(())
     }
 }
@@ -222,8 +224,10 @@ async fn read_checkpoint(
     let mut window = 2 * i64::from(DELTAS_MAX + 1);
     loop {
         let from = start.max(end.saturating_sub(window));
-        let (mut state, mut offset, mut is_empty, mut last_progress) =
-            (None, from, true, Instant::now());
+        let mut state = None;
+        let mut offset = from;
+        let mut is_empty = true;
+        let mut last_progress = Instant::now();
         while offset < end {
             match reader.read(topic, 0, offset..end, READ_BYTES).await? {
                 Some(fetched) => {
@@ -232,7 +236,8 @@ async fn read_checkpoint(
                         .iter()
                         .try_for_each(|record| Checkpoint::replay(&mut state, record))?;
                     is_empty &= fetched.records.is_empty();
-                    (offset, last_progress) = (fetched.next_offset, Instant::now());
+                    offset = fetched.next_offset;
+                    last_progress = Instant::now();
                 }
                 None if last_progress.elapsed() > timeout => return Err(unavailable()),
                 None => {}

@@ -144,9 +144,10 @@ impl Backoff {
 
     /// Doubles the delay after a failure, and clears it after a success.
     pub(crate) fn record(&mut self, has_succeeded: bool, delay_max: Duration) {
-        self.delay = match has_succeeded {
-            true => Duration::ZERO,
-            false => (self.delay * 2).max(Self::DELAY_MIN).min(delay_max),
+        self.delay = if has_succeeded {
+            Duration::ZERO
+        } else {
+            (self.delay * 2).max(Self::DELAY_MIN).min(delay_max)
         };
         let [random] = random_bytes();
         self.due = Some(Instant::now() + self.delay.mul_f32(0.5 + f32::from(random) / 512.0));

@@ -70,7 +70,8 @@ impl LogReader {
         let consumer = &mut self.0;
         consumer.clear();
         consumer.assign(topic, partition, offsets.start);
-        (consumer.stop_offset, consumer.poll_bytes_max) = (offsets.end, bytes);
+        consumer.stop_offset = offsets.end;
+        consumer.poll_bytes_max = bytes;
         let polled = Box::pin(consumer.poll(FETCH_WAIT)).await;
         consumer.release_buffers();
         Ok(polled?.pop())
@@ -93,7 +94,8 @@ impl LogReader {
         if position.offset < start {
             return Ok(Some(Discontinuity::Deleted(start)));
         }
-        let (mut verified_end, mut differs) = (start, position.offset > end);
+        let mut verified_end = start;
+        let mut differs = position.offset > end;
         for expected in position.fingerprints.iter().rev() {
             if !(start..end).contains(&expected.0) {
                 continue;

@@ -132,9 +132,10 @@ impl<R: Runtime> FleetAdmin<R> {
             return Err(changed_meanwhile(site));
         }
         Box::pin(self.prepare(site, update, &mut config)).await?;
-        match replace_config(&mut self.producer, site, revision, config).await? {
-            true => Ok(()),
-            false => Err(changed_meanwhile(site)),
+        if replace_config(&mut self.producer, site, revision, config).await? {
+            Ok(())
+        } else {
+            Err(changed_meanwhile(site))
         }
     }
 
@@ -233,7 +234,8 @@ impl<R: Runtime> FleetAdmin<R> {
         }
         let mut limits = file.edge.quota.partition_limits(site, &counts);
         for name in file.edge.forward.keys() {
-            let (local, topic) = (LocalTopic::new(file, name), site.data_topic(name));
+            let local = LocalTopic::new(file, name);
+            let topic = site.data_topic(name);
             let minimums = local.upstream_minimums(retention_ms);
             let minimums = minimums.each_ref().map(|(key, it)| (*key, it.as_str()));
             if existing.contains_key(&topic) {

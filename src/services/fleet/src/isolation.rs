@@ -104,7 +104,8 @@ impl UpstreamCheck {
             )))
         };
         let quotas = self.quotas.as_ref().map_err(Finding::clone)?;
-        let (quota, entity) = (SiteFile::parse(file)?.edge.quota, quota_entity(user));
+        let quota = SiteFile::parse(file)?.edge.quota;
+        let entity = quota_entity(user);
         // The quota of a user with a client ID takes precedence, and the site chooses its client IDs.
         if quotas
             .iter()

@@ -77,11 +77,13 @@ async fn latest_between<R: Runtime>(
     revision: i64,
     end: i64,
 ) -> Result<Option<(i64, SiteConfig)>> {
-    let (mut current, mut config) = (revision, None);
+    let mut current = revision;
+    let mut config = None;
     for offset in revision.saturating_add(1)..end {
         let (_, record): (_, ConfigRecord) = Box::pin(read_at(client, topic, offset)).await?;
         if record.replaces == current {
-            (current, config) = (offset, Some(record.config));
+            current = offset;
+            config = Some(record.config);
         }
     }
     Ok(config.map(|config| (current, config)))

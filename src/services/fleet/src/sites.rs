@@ -262,8 +262,8 @@ async fn read_site<R: Runtime>(
     };
     match Box::pin(read_last(client, &name.status_topic())).await {
         Ok(Some((record, status))) => {
-            (site.last_seen_ms, site.status) =
-                (Some(record.timestamp), Some(SiteStatus::truncated(status)));
+            site.last_seen_ms = Some(record.timestamp);
+            site.status = Some(SiteStatus::truncated(status));
         }
         Ok(None) => {}
         Err(error) => site.error = Some(error.to_string()),

@@ -60,11 +60,11 @@ impl<'a> LocalTopic<'a> {
     /// Records keep their timestamps, so the retentions add up. Otherwise a backlog could expire as it arrives.
     pub(crate) fn upstream_minimums(&self, retention_ms: u64) -> [(&'static str, String); 2] {
         let policies = self.values("cleanup.policy", "log.cleanup.policy");
-        let local_ms = match policies.iter().all(|it| it.contains("delete")) {
-            true => self
-                .limit("retention.ms", "log.retention.ms")
-                .unwrap_or(RETENTION_MS_DEFAULT),
-            false => u64::MAX,
+        let local_ms = if policies.iter().all(|it| it.contains("delete")) {
+            self.limit("retention.ms", "log.retention.ms")
+                .unwrap_or(RETENTION_MS_DEFAULT)
+        } else {
+            u64::MAX
         };
         let total_ms = i64::try_from(local_ms.saturating_add(retention_ms)).unwrap_or(-1);
         // The largest record must still fit with the added headers.

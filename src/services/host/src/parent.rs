@@ -111,7 +111,8 @@ pub(crate) fn broker_trust(
         },
         |given| vec![given],
     );
-    let (server, mut reason) = (tls.load()?, String::new());
+    let server = tls.load()?;
+    let mut reason = String::new();
     for trust in candidates {
         match trust
             .load()

@@ -165,7 +165,8 @@ impl ServicesPlan {
         let Some(mut enabled) = validate(service, context, security)? else {
             return Ok(false);
         };
-        let (name, settings) = (service.name(), context.settings);
+        let name = service.name();
+        let settings = context.settings;
         let (plain, secure) = service.gateway_scheme().unwrap_or(("http", "https"));
         let scheme = if enabled.endpoint.certificate.is_some() {
             secure

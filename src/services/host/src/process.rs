@@ -45,7 +45,8 @@ pub(crate) struct Stop(watch::Sender<bool>);
 impl Stop {
     /// Returns a request that is made when one of `signals` arrives.
     pub(crate) fn on_signals(signals: &[i32]) -> io::Result<Self> {
-        let (stop, mut signals) = (Self::default(), Signals::new(signals)?);
+        let stop = Self::default();
+        let mut signals = Signals::new(signals)?;
         stop.after(move || {
             signals.forever().next();
         })?;
@@ -183,7 +184,8 @@ fn start(
     stop: &Stop,
 ) -> Result<ServiceFuture, String> {
     let shutdown = Box::pin(stop.clone().requested());
-    let (peers, registry) = (shared.peers.clone(), shared.registry.clone());
+    let peers = shared.peers.clone();
+    let registry = shared.registry.clone();
     let listener = shared
         .listeners
         .remove(service.name())

@@ -32,7 +32,9 @@ pub(crate) fn service_client(
     target: &Target,
 ) -> anyhow::Result<(Config, Vec<String>, Vec<String>)> {
     let (bootstrap, given) = target.resolved()?;
-    let (mut settings, mut uses_sasl, mut mechanisms) = (Vec::new(), false, MECHANISMS_DEFAULT);
+    let mut settings = Vec::new();
+    let mut uses_sasl = false;
+    let mut mechanisms = MECHANISMS_DEFAULT;
     for setting in &given {
         let (key, value) = setting.split_once('=').unwrap_or_default();
         match (key, Protocol::from_name(&value.to_uppercase())) {

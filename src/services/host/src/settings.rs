@@ -41,7 +41,8 @@ pub(crate) fn validate(
     let Some(own_settings) = service.validate(context)? else {
         return Ok(None);
     };
-    let (settings, prefix) = (context.settings, key_prefix(service));
+    let settings = context.settings;
+    let prefix = key_prefix(service);
     let endpoint = endpoint(service.name(), prefix, settings, security)?;
     // Each `load` fails now on a file that the child could not load.
     endpoint.load_tls(prefix)?;
@@ -231,7 +232,8 @@ pub(crate) fn local_url(
     service: &EnabledService,
     listener: &TcpListener,
 ) -> Result<ServiceUrl, String> {
-    let (name, endpoint) = (&service.name, &service.endpoint);
+    let name = &service.name;
+    let endpoint = &service.endpoint;
     let address = connectable(listener.local_addr().map_err(to_message)?);
     let (Some(server), Some((chain, _))) = (endpoint.load_tls("services")?, &endpoint.certificate)
     else {
@@ -331,9 +333,10 @@ fn list(
 ) -> Result<Vec<String>, String> {
     let items = settings.parse(key, |text| {
         let items = text.split(',').map(str::trim);
-        match items.clone().all(is_valid) {
-            true => Ok(items.map(str::to_owned).collect()),
-            false => Err(expected.to_owned()),
+        if items.clone().all(is_valid) {
+            Ok(items.map(str::to_owned).collect())
+        } else {
+            Err(expected.to_owned())
         }
     });
     Ok(items.map_err(to_message)?.unwrap_or_default())

@@ -154,9 +154,10 @@ impl Shared {
 
 /// Returns the delay before the next start, given the previous delay and how long the process has run.
 fn next_delay(previous: Duration, uptime: Duration) -> Duration {
-    match uptime > BACKOFF_MAX {
-        true => BACKOFF_MIN,
-        false => (previous * 2).clamp(BACKOFF_MIN, BACKOFF_MAX),
+    if uptime > BACKOFF_MAX {
+        BACKOFF_MIN
+    } else {
+        (previous * 2).clamp(BACKOFF_MIN, BACKOFF_MAX)
     }
 }
 

@@ -37,9 +37,10 @@ impl TextCache {
         resolved: &[Resolved],
         normalize: bool,
     ) -> Result<Arc<str>, ApiError> {
-        let (form, task) = match normalize {
-            true => ("normalized", Task::Normalized),
-            false => ("canonical", Task::Canonical),
+        let (form, task) = if normalize {
+            ("normalized", Task::Normalized)
+        } else {
+            ("canonical", Task::Canonical)
         };
         let own = [form, source.schema_type.name(), &source.schema].map(str::as_bytes);
         let others = resolved.iter();
@@ -58,7 +59,8 @@ impl TextCache {
                 .concat()
                 .into(),
         };
-        let (bytes, mut generations) = (ENTRY_BYTES + text.len(), lock(&self.0));
+        let bytes = ENTRY_BYTES + text.len();
+        let mut generations = lock(&self.0);
         if generations.current_bytes + bytes > GENERATION_BYTES_MAX {
             generations.previous = std::mem::take(&mut generations.current);
             generations.current_bytes = 0;
@@ -84,7 +86,8 @@ mod tests {
             };
             cache.text(&run_here, &source, &[], false).unwrap()
         };
-        let (used, unused) = (text(1), text(2));
+        let used = text(1);
+        let unused = text(2);
         for size in 3..2 * GENERATION_BYTES_MAX / ENTRY_BYTES {
             text(size);
             assert!(Arc::ptr_eq(&used, &text(1)));

@@ -87,7 +87,8 @@ impl Candidate {
         is_new: bool,
         deadline: Instant,
     ) -> Result<Self, ApiError> {
-        let (config, mode) = (state.config(subject), state.mode(subject));
+        let config = state.config(subject);
+        let mode = state.mode(subject);
         for reference in source.references.iter_mut().filter(|it| it.version == -1) {
             let latest = state.versions(&reference.subject, false).next_back();
             let missing = || {
@@ -128,11 +129,12 @@ impl Candidate {
     }
 
     fn check_deadline(&self) -> Result<(), ApiError> {
-        match Instant::now() < self.deadline {
-            true => Ok(()),
-            false => Err(ApiError::Unavailable(
+        if Instant::now() < self.deadline {
+            Ok(())
+        } else {
+            Err(ApiError::Unavailable(
                 "comparing the schema with the subject's versions took too long".to_owned(),
-            )),
+            ))
         }
     }
 
@@ -200,7 +202,8 @@ impl Analyzer<'_> {
 
     /// Returns the stored form of `source`, which has the candidate's references.
     fn text(&self, candidate: &Candidate, source: &SchemaSource) -> Result<Arc<str>, ApiError> {
-        let (cache, dependencies) = (&self.catalog.cache, &candidate.dependencies);
+        let cache = &self.catalog.cache;
+        let dependencies = &candidate.dependencies;
         cache.text(self.run, source, dependencies, candidate.normalize)
     }
 
@@ -225,10 +228,12 @@ impl Analyzer<'_> {
         parsed: &Parsed,
         stored: &StoredSchema,
     ) -> Result<bool, ApiError> {
-        let (new, old) = (&candidate.source, &stored.source);
-        let has_same_references = match candidate.normalize {
-            true => BTreeSet::from_iter(&new.references) == BTreeSet::from_iter(&old.references),
-            false => new.references == old.references,
+        let new = &candidate.source;
+        let old = &stored.source;
+        let has_same_references = if candidate.normalize {
+            BTreeSet::from_iter(&new.references) == BTreeSet::from_iter(&old.references)
+        } else {
+            new.references == old.references
         };
         if new.schema_type != old.schema_type || !has_same_references {
             return Ok(false);
@@ -236,9 +241,10 @@ impl Analyzer<'_> {
         if old.schema == *parsed.text {
             return Ok(true);
         }
-        let known = match candidate.normalize {
-            true => &stored.normalized,
-            false => &stored.canonical,
+        let known = if candidate.normalize {
+            &stored.normalized
+        } else {
+            &stored.canonical
         };
         if known.get().is_none() {
             let digest = match self.text(candidate, old) {
@@ -307,7 +313,8 @@ impl Analyzer<'_> {
         };
         let versions = candidate.live_versions();
         let versions = versions.filter(|it| only.is_none_or(|number| number == it.number));
-        let (mut conflicts, mut room) = (Vec::new(), INCOMPATIBILITIES_MAX);
+        let mut conflicts = Vec::new();
+        let mut room = INCOMPATIBILITIES_MAX;
         for version in versions.take(count) {
             candidate.check_deadline()?;
             let mut subjects = BTreeSet::new();

@@ -136,7 +136,8 @@ impl Batch {
             Command::DeleteMode { scope } => delete_mode(state, scope),
         }?;
         for change in changes {
-            let (key, value) = (change.key(), change.value());
+            let key = change.key();
+            let value = change.value();
             if value.is_none() {
                 let aliases = state.key_aliases(&key);
                 aliases.for_each(|alias| self.push(alias.to_vec(), None));
@@ -163,7 +164,8 @@ impl Batch {
         }
         check_capacity(state.bytes() + self.bytes)?;
         check_site_capacity(state, &new.subject)?;
-        let (number, id) = (new.version_number(state)?, self.id_for(state, new)?);
+        let number = new.version_number(state)?;
+        let id = self.id_for(state, new)?;
         let version = Version {
             number,
             id,
@@ -172,7 +174,8 @@ impl Batch {
             extra: None,
         };
         let change = Change::Schema(new.subject.clone(), number, Some(version));
-        let (key, value) = (change.key(), change.value());
+        let key = change.key();
+        let value = change.value();
         let bytes = key.len() + value.as_ref().map_or(0, Vec::len);
         if bytes > RECORD_BYTES_MAX {
             return Err(ApiError::InvalidSchema(format!(
@@ -291,11 +294,12 @@ pub(crate) fn check_registration_mode(
 
 /// Checks that a state of this size may grow.
 pub(crate) fn check_capacity(bytes: usize) -> Result<(), ApiError> {
-    match bytes < STATE_BYTES_MAX {
-        true => Ok(()),
-        false => Err(ApiError::NotPermitted(format!(
+    if bytes < STATE_BYTES_MAX {
+        Ok(())
+    } else {
+        Err(ApiError::NotPermitted(format!(
             "The registry has reached its limit of {STATE_BYTES_MAX} bytes. Delete schemas permanently"
-        ))),
+        )))
     }
 }
 
@@ -316,7 +320,8 @@ fn check_site_capacity(state: &State, subject: &str) -> Result<(), ApiError> {
 
 /// Returns the tombstones for a subject's configuration and mode, which end with its last version.
 fn delete_settings(state: &State, subject: &str) -> Vec<Change> {
-    let (config, mode) = (state.own_config(subject), state.own_mode(subject));
+    let config = state.own_config(subject);
+    let mode = state.own_mode(subject);
     let config = config.map(|_| Change::Config(subject.to_owned(), None));
     let mode = mode.map(|_| Change::Mode(subject.to_owned(), None));
     config.into_iter().chain(mode).collect()
@@ -330,7 +335,8 @@ fn delete_version(
 ) -> Plan {
     let with_deleted = is_permanent || selector != VersionSelector::Latest;
     let version = state.version(subject, selector, with_deleted)?;
-    let (name, number) = (subject.to_owned(), version.number);
+    let name = subject.to_owned();
+    let number = version.number;
     check_writable(subject, state.mode(subject))?;
     match (version.is_deleted, is_permanent) {
         (true, false) => return Err(ApiError::VersionSoftDeleted(name, number)),

@@ -49,7 +49,8 @@ pub(crate) struct State {
 }
 
 fn version_bytes(subject: &str, version: &Version) -> usize {
-    let (source, contract) = (&version.schema.source, &version.schema.contract);
+    let source = &version.schema.source;
+    let contract = &version.schema.contract;
     let reference = |one: &Reference| REFERENCE_BYTES + one.name.len() + 2 * one.subject.len();
     let references: usize = source.references.iter().map(reference).sum();
     let extras = version.extra.as_deref().into_iter().chain([contract]);
@@ -138,7 +139,8 @@ impl State {
     }
 
     fn insert(&mut self, subject: &str, mut version: Version) -> Result<(), RecordError> {
-        let (id, number) = (version.id, version.number);
+        let id = version.id;
+        let number = version.number;
         self.max_id = self.max_id.max(id);
         if let Some(known) = self.schemas.get(&id) {
             let is_other = |key: &VersionKey| (&*key.0, key.1) != (subject, number);
@@ -374,7 +376,9 @@ impl State {
     /// Asserts that the indexes and the memory estimate agree with the subjects.
     #[cfg(test)]
     pub(crate) fn check_invariants(&self) {
-        let (mut ids, mut referrers, mut bytes) = (BTreeSet::new(), BTreeSet::new(), 0);
+        let mut ids = BTreeSet::new();
+        let mut referrers = BTreeSet::new();
+        let mut bytes = 0;
         for (name, subject) in &self.subjects {
             assert!(!subject.versions.is_empty());
             for version in subject.versions.values() {

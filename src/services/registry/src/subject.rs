@@ -55,9 +55,10 @@ pub(crate) fn acl_topic(subject: &str) -> String {
     let characters = subject.chars().take(TOPIC_BYTES_MAX);
     let replaced = characters.map(|one| if is_topic_character(one) { one } else { '_' });
     let topic: String = replaced.collect();
-    match is_topic_name(&topic) {
-        true => topic,
-        false => format!("{topic}_"),
+    if is_topic_name(&topic) {
+        topic
+    } else {
+        format!("{topic}_")
     }
 }
 

@@ -74,7 +74,8 @@ impl Fixture {
 
     /// Returns a registry that is loaded from the compacted log, after its tombstones have expired.
     fn compacted(&self) -> Self {
-        let (mut keys, mut restarted) = (BTreeSet::new(), Self::default());
+        let mut keys = BTreeSet::new();
+        let mut restarted = Self::default();
         let latest = self.log.iter().rev().filter(|it| keys.insert(&it.key));
         let kept: Vec<_> = latest.filter(|record| record.value.is_some()).collect();
         for record in kept.into_iter().rev() {
@@ -140,7 +141,8 @@ impl Fixture {
     }
 
     fn import(&mut self, subject: &str, source: SchemaSource, id: i32, version: i32) -> Outcome {
-        let (id, version) = (Some(id), Some(version));
+        let id = Some(id);
+        let version = Some(version);
         self.place(subject, source, Placement { id, version })
     }
 

@@ -32,7 +32,8 @@ pub(crate) struct SchemaText {
 impl SchemaText {
     pub(crate) fn new(source: &SchemaSource, resolved: &[Resolved]) -> Self {
         let dependency = |one: &Resolved| {
-            let (name, text) = (&one.reference.name, &one.schema.source.schema);
+            let name = &one.reference.name;
+            let text = &one.schema.source.schema;
             (name.clone(), text.clone())
         };
         Self {

@@ -125,7 +125,8 @@ pub(crate) fn extend(
     // Offsets can be read again.
     it.end = it.end.max(offsets.end);
     if let Some(last) = records.last().filter(|last| last.offset > it.last_offset) {
-        (it.last_offset, it.checksum) = (last.offset, checksum(last));
+        it.last_offset = last.offset;
+        it.checksum = checksum(last);
     }
     let timestamps = records.iter().map(|record| record.timestamp);
     it.timestamp_max_ms = timestamps.fold(it.timestamp_max_ms, i64::max);
@@ -137,7 +138,8 @@ fn extend_by_fetch(fingerprints: &mut Fingerprints, start: i64, fetched: &Fetche
         start: fetched.uncompacted_from,
         leader_epoch_max: fetched.leader_epoch.into(),
     };
-    let (partition, offsets) = (fetched.partition, start..fetched.next_offset);
+    let partition = fetched.partition;
+    let offsets = start..fetched.next_offset;
     extend(fingerprints, partition, offsets, &fetched.records, summary);
 }
 
@@ -152,7 +154,8 @@ impl Fingerprint {
     ) -> Self {
         // The last offset can be a transaction marker.
         let start = unread.start.max(unread.end - 2);
-        let (mut read, mut rest) = (Fingerprints::new(), start..unread.end);
+        let mut read = Fingerprints::new();
+        let mut rest = start..unread.end;
         for _ in 0..LOOKUPS_MAX {
             if rest.is_empty() {
                 break;
@@ -229,9 +232,10 @@ impl Fingerprint {
         {
             let rest = found.next_offset;
             let differs = self.contradicts(&found) || self.has_contradiction(log, rest).await?;
-            return Ok(match differs {
-                true => Comparison::Diverged,
-                false => Comparison::Consistent,
+            return Ok(if differs {
+                Comparison::Diverged
+            } else {
+                Comparison::Consistent
             });
         }
         let available =
@@ -265,7 +269,8 @@ impl Fingerprint {
         log: &mut Lookup<'_>,
         start: i64,
     ) -> Result<bool, SourceError> {
-        let (mut rest, mut from) = (start..self.end, start);
+        let mut rest = start..self.end;
+        let mut from = start;
         while !rest.is_empty() {
             match log.first_records(from..rest.end).await? {
                 Some(found) if self.contradicts(&found) => return Ok(true),
@@ -302,7 +307,8 @@ impl Lookup<'_> {
     }
 
     async fn record_at(&mut self, offset: i64) -> Result<Option<Record>, SourceError> {
-        let (client, offsets) = (&mut *self.client, [offset]);
+        let client = &mut *self.client;
+        let offsets = [offset];
         for _ in 0..LOOKUPS_MAX {
             let lookup = client.records_at(self.topic, self.partition, &offsets, 1);
             if let (mut found, []) = Box::pin(lookup).await? {
@@ -319,13 +325,15 @@ impl Lookup<'_> {
     ) -> Result<Option<Fetched>, SourceError> {
         let mut attempts_left = LOOKUPS_MAX;
         while !offsets.is_empty() {
-            let (client, range) = (&mut *self.client, offsets.clone());
+            let client = &mut *self.client;
+            let range = offsets.clone();
             let lookup =
                 client.committed_records(self.topic, self.partition, range, LOOKUP_BYTES_MAX);
             match Box::pin(lookup).await? {
                 Some(found) if !found.records.is_empty() => return Ok(Some(found)),
                 Some(found) if found.next_offset > offsets.start => {
-                    (offsets.start, attempts_left) = (found.next_offset, LOOKUPS_MAX);
+                    offsets.start = found.next_offset;
+                    attempts_left = LOOKUPS_MAX;
                 }
                 Some(_) if attempts_left > 1 => attempts_left -= 1,
                 Some(_) => return Err(self.unreadable(offsets.start)),

@@ -120,7 +120,8 @@ impl TopicReader {
         log_start: i64,
         position: i64,
     ) {
-        let (client, topic) = (self.consumer.client(), &self.topic.name);
+        let client = self.consumer.client();
+        let topic = &self.topic.name;
         if let Some(watch) = &mut self.watch
             && log_start <= position
             && fingerprints.get(&partition).map_or(0, |it| it.end_offset()) < position
@@ -162,11 +163,11 @@ impl TopicReader {
     pub fn assign(&mut self, partition: i32, offsets: Range<i64>) {
         self.ready.retain(|chunk| chunk.partition != partition);
         self.ends.insert(partition, offsets.end);
-        match offsets.is_empty() {
-            true => self.consumer.drop_partition(&self.topic.name, partition),
-            false => self
-                .consumer
-                .assign(&self.topic.name, partition, offsets.start),
+        if offsets.is_empty() {
+            self.consumer.drop_partition(&self.topic.name, partition)
+        } else {
+            self.consumer
+                .assign(&self.topic.name, partition, offsets.start)
         }
     }
 
@@ -224,7 +225,8 @@ impl TopicReader {
             .clone()
             .into_iter()
             .filter(|(_, range)| !range.is_empty());
-        let (mut oldest, mut newest) = (Vec::new(), Vec::new());
+        let mut oldest = Vec::new();
+        let mut newest = Vec::new();
         let deadline = Instant::now() + SAMPLE_TIMEOUT;
         for (partition, range) in filled.take(SAMPLE_PARTITIONS).collect::<Vec<_>>() {
             let split = range.start.max(range.end - SAMPLE_RECORDS);
@@ -336,24 +338,26 @@ impl TopicReader {
         };
         let mut positions = self.consumer.positions().iter().filter(|_| is_out_of_range);
         let cause = positions.find_map(|((topic, partition), &offset)| {
-            let (topic, partition) = (Arc::clone(topic), *partition);
+            let topic = Arc::clone(topic);
+            let partition = *partition;
             let Range {
                 start: log_start,
                 end,
             } = *current.partitions.get(&partition)?;
-            match offset < log_start {
-                true => Some(SourceError::Deleted {
+            if offset < log_start {
+                Some(SourceError::Deleted {
                     topic,
                     partition,
                     offset,
                     log_start,
-                }),
-                false => (offset > end).then_some(SourceError::Truncated {
+                })
+            } else {
+                (offset > end).then_some(SourceError::Truncated {
                     topic,
                     partition,
                     offset,
                     end,
-                }),
+                })
             }
         });
         cause.unwrap_or_else(|| error.into())

@@ -42,11 +42,12 @@ pub fn warn_of_command_line_secret(argument: &str) {
 /// Rejects a setting that contains a literal secret, which must not be stored in a profile.
 pub fn check_no_secret(setting: &str) -> Result<(), Usage> {
     let (key, value) = setting.split_once('=').unwrap_or((setting, ""));
-    match SECRETS.contains(&key) && !is_reference(value) {
-        true => Err(Usage(format!(
+    if SECRETS.contains(&key) && !is_reference(value) {
+        Err(Usage(format!(
             "a profile cannot store secrets: use {key}=file:PATH, {key}=env:NAME or {key}=command:WORDS"
-        ))),
-        false => Ok(()),
+        )))
+    } else {
+        Ok(())
     }
 }
 
@@ -241,10 +242,8 @@ impl Credentials {
         let user = user.or_else(|| option("username"));
         let password = self.secret("sasl.password")?;
         let password = password.or_else(|| option("password").map(Secret));
-        let (user, password) = (
-            user.ok_or_else(|| missing("sasl.username"))?,
-            password.ok_or_else(|| missing("sasl.password"))?,
-        );
+        let user = user.ok_or_else(|| missing("sasl.username"))?;
+        let password = password.ok_or_else(|| missing("sasl.password"))?;
         match (mechanism, Scram::from_name(mechanism)) {
             ("PLAIN", _) => Ok(SaslCredentials::Plain { user, password }),
             (_, Some(mechanism)) => Ok(SaslCredentials::Scram {

@@ -48,7 +48,8 @@ pub(super) struct Summarizer(Mutex<Window>);
 impl Summarizer {
     /// Returns whether to log `event`. If not, it is counted in a summary at the end of the window.
     pub(super) fn admit(self: &Arc<Self>, event: &Event<'_>) -> bool {
-        let (mut kind, now) = (EventKind::default(), Instant::now());
+        let mut kind = EventKind::default();
+        let now = Instant::now();
         event.record(&mut kind);
         let mut window = self.window();
         if !window.is_summary_due && window.end.is_some_and(|end| end <= now) {

@@ -113,9 +113,10 @@ impl Bypass {
                 HandOver::Discarded => drained = Drained::Partly,
             }
         }
-        match self.has_abandoned.get() {
-            true => Err(StorageError::ShuttingDown),
-            false => Ok(drained),
+        if self.has_abandoned.get() {
+            Err(StorageError::ShuttingDown)
+        } else {
+            Ok(drained)
         }
     }
 
@@ -134,7 +135,9 @@ pub(crate) fn open(shared: &Rc<StorageShard>, log: &Log, queue: &Rc<BypassQueue>
     }
     let id = shared.bypass.opened.replace(shared.bypass.opened.get() + 1);
     shared.bypass.open.borrow_mut().insert(id, Rc::clone(queue));
-    let (shared, log, queue) = (Rc::clone(shared), log.clone(), Rc::clone(queue));
+    let shared = Rc::clone(shared);
+    let log = log.clone();
+    let queue = Rc::clone(queue);
     spawn("wal-bypass", async move {
         writer::run(&shared, &log, &queue).await;
         shared.bypass.open.borrow_mut().remove(&id);

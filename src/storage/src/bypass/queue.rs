@@ -155,7 +155,8 @@ impl BypassQueue {
     /// Returns the leading batches that can share a write. There are none if the first item is a mark.
     pub(super) fn next_round(&self, limits: RoundLimits) -> Vec<QueuedBatch> {
         let items = self.items.borrow();
-        let (mut round, mut bytes) = (Vec::<QueuedBatch>::new(), 0);
+        let mut round = Vec::<QueuedBatch>::new();
+        let mut bytes = 0;
         for batch in items.iter().map_while(Queued::batch).take(limits.batches) {
             bytes += batch.body.len();
             let is_apart = |first: &QueuedBatch| {
@@ -194,9 +195,10 @@ impl BypassQueue {
     }
 
     fn outcome(&self, count: u64) -> Option<HandOver> {
-        match self.handed_over.get() >= count {
-            true => Some(HandOver::Done(self.last_wal_seq.get())),
-            false => self.discarded_from.get().map(|_| HandOver::Discarded),
+        if self.handed_over.get() >= count {
+            Some(HandOver::Done(self.last_wal_seq.get()))
+        } else {
+            self.discarded_from.get().map(|_| HandOver::Discarded)
         }
     }
 

@@ -36,12 +36,11 @@ const LINGER_STEP: Duration = Duration::from_millis(1);
 pub(super) async fn run(shared: &Rc<StorageShard>, log: &Log, queue: &BypassQueue) {
     let writer = Writer { shared, log, queue };
     while !queue.close_if_empty() {
-        let bytes_min = match is_wal_bandwidth_scarce() {
-            true => {
-                writer.linger().await;
-                shared.bypass.run_bytes_min
-            }
-            false => shared.bypass.bytes_min,
+        let bytes_min = if is_wal_bandwidth_scarce() {
+            writer.linger().await;
+            shared.bypass.run_bytes_min
+        } else {
+            shared.bypass.bytes_min
         };
         if !writer.can_continue() {
             return writer.discard();
@@ -140,7 +139,8 @@ impl Writer<'_> {
         let mut segment = lock.open(shared, log, from).await?;
         // More batches may have arrived meanwhile.
         let round = queue.next_round(shared.bypass.round_limits);
-        let (span, len) = (span_of(&round), bytes_of(&round));
+        let span = span_of(&round);
+        let len = bytes_of(&round);
         let end = span.position + len as u64;
         // A huge batch takes long without any fault of the disk.
         queue.write_began.set((len <= ROUND_BYTES_MAX).then(now));
@@ -157,7 +157,8 @@ impl Writer<'_> {
             return Ok(());
         };
         let (buf, records) = assemble(&prefix, &round).await;
-        let (file, class) = (&segment.file, IoClass::Bypass);
+        let file = &segment.file;
+        let class = IoClass::Bypass;
         let written = file.write(class, first_block, &buf).await;
         written.map_err(StorageError::io("cannot write", &segment.path))?;
         if !mutant::is(Mutant::BypassNotSynced) {
@@ -199,7 +200,8 @@ impl Writer<'_> {
 
     /// Hands the WAL the external entry of a round that is durable in its segment file.
     fn commit(&self, round: &[QueuedBatch], records: Bytes, memory_bytes: usize) {
-        let (bypass, span) = (&self.shared.bypass, span_of(round));
+        let bypass = &self.shared.bypass;
+        let span = span_of(round);
         let charges = round.iter().map(|batch| bypass.charge_of(batch.body.len()));
         self.queue
             .add_uncommitted(span, charges.sum(), memory_bytes);

@@ -225,9 +225,10 @@ async fn collect_contents(shared: &StorageShard, full: bool) -> Result<Contents,
             ..CheckpointRecord::default()
         };
         let metadata_upto = take_metadata(shared, &mut checkpoint_record, full);
-        let drained = match mutant::is(Mutant::CheckpointOvertakesBypass) {
-            true => Ok(Drained::Completely),
-            false => shared.bypass.drain().await,
+        let drained = if mutant::is(Mutant::CheckpointOvertakesBypass) {
+            Ok(Drained::Completely)
+        } else {
+            shared.bypass.drain().await
         };
         if matches!(drained, Ok(Drained::Completely)) {
             return Ok(Contents {
@@ -280,9 +281,10 @@ fn update_tombstones(
     // A standalone broker's recovery discards the leftovers of a deleted topic by itself. A cluster node's would restore
     // them, so its tombstones must also outlast relocations in flight and other shards' use of previous generations. No
     // relocation is in flight when a WAL file is freed.
-    let (lsn, has_previous) = match shared.is_cluster_node() {
-        true => (u64::MAX, shared.previous.handoff.has_previous()),
-        false => (wal_end, shared.previous.is_needed.get()),
+    let (lsn, has_previous) = if shared.is_cluster_node() {
+        (u64::MAX, shared.previous.handoff.has_previous())
+    } else {
+        (wal_end, shared.previous.is_needed.get())
     };
     let mut tombstones = shared.checkpoints.tombstones.borrow_mut();
     for (tp, timeline) in dropped {

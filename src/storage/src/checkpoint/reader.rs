@@ -63,7 +63,8 @@ pub(crate) fn parse_name(name: &str) -> Option<(Generation, u16)> {
         .strip_suffix(".a")
         .or_else(|| name.strip_suffix(".b"))?;
     let (generation, shard) = stem.split_once('-')?;
-    let (generation, shard) = (Generation(generation.parse().ok()?), shard.parse().ok()?);
+    let generation = Generation(generation.parse().ok()?);
+    let shard = shard.parse().ok()?;
     let slot = name.chars().last()?;
     (file_name(generation, shard, slot) == name).then_some((generation, shard))
 }

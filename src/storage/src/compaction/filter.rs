@@ -185,9 +185,10 @@ impl Filter {
         if header.attributes.is_control() {
             return self.apply_to_marker(header, batch, yield_budget).await;
         }
-        let found = match self.is_aborted(header) {
-            true => Some(BatchScan::default()),
-            false => self.decide(header, batch, yield_budget).await?,
+        let found = if self.is_aborted(header) {
+            Some(BatchScan::default())
+        } else {
+            self.decide(header, batch, yield_budget).await?
         };
         if found.as_ref().is_none_or(|found| found.kept > 0) && header.attributes.is_transactional()
         {
@@ -203,9 +204,10 @@ impl Filter {
         if found.kept == self.stays.len() && !found.starts_horizon {
             return Ok(BatchRetention::Keep);
         }
-        let horizon = match found.starts_horizon {
-            true => Some(self.now_ms.saturating_add(self.delete_retention_ms)),
-            false => None,
+        let horizon = if found.starts_horizon {
+            Some(self.now_ms.saturating_add(self.delete_retention_ms))
+        } else {
+            None
         };
         let rewritten = self.rewrite(header, batch, horizon, yield_budget).await?;
         // The batch was just decoded successfully. If rewriting it fails anyway, keep it unchanged.
@@ -241,9 +243,10 @@ impl Filter {
             });
         }
         if header.attributes.has_delete_horizon() {
-            return Ok(match self.is_expired(header) {
-                true => self.without_records(header),
-                false => BatchRetention::Keep,
+            return Ok(if self.is_expired(header) {
+                self.without_records(header)
+            } else {
+                BatchRetention::Keep
             });
         }
         self.stays.clear();
@@ -330,7 +333,8 @@ impl Filter {
         yield_budget: &mut YieldBudget<'_>,
     ) -> Result<Option<BatchHeader>, CleanerError> {
         let retained = {
-            let (workspace, out) = (&mut self.workspace, &mut self.out);
+            let workspace = &mut self.workspace;
+            let out = &mut self.out;
             let mut retain =
                 match BatchFilter::new(batch, header, horizon, &self.limits, workspace, out) {
                     Ok(retain) => retain,

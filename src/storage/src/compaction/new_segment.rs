@@ -145,7 +145,8 @@ impl<'a> NewSegment<'a> {
             self.log.topic_partition(),
             self.name,
         );
-        let (cluster_id, generation) = (self.shared.cluster_id, self.shared.generation);
+        let cluster_id = self.shared.cluster_id;
+        let generation = self.shared.generation;
         let index = self
             .index
             .encode(cluster_id, generation, self.name.base, self.len);

@@ -177,7 +177,8 @@ async fn load_chunk_checksums(
     source: &CleanSource,
 ) -> Result<MemIndex, CleanerError> {
     let path = index_path(&shared.config.data_dir, log.topic_partition(), source.name);
-    let (base, len) = (source.name.base, source.len);
+    let base = source.name.base;
+    let len = source.len;
     let index = MemIndex::read(&path, IoClass::Maintenance, base, len).await;
     index.ok_or_else(|| {
         let corruption = Corrupt {

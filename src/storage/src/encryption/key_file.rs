@@ -58,7 +58,8 @@ impl KeyFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             other => other.map_err(StorageError::io("cannot open", &path))?,
         };
-        let (mut found, mut damaged_copy) = (None, None);
+        let mut found = None;
+        let mut damaged_copy = None;
         let mut read_retry = ReadRetry::default();
         for position in [0, BLOCK] {
             let block = read_retry.read(&file, &path, position, BLOCK_BYTES).await;

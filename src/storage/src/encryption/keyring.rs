@@ -148,7 +148,8 @@ impl Keyring {
         // The caller may be cancelled, but the topic must stay busy until the last operation on its key file is complete.
         let outcome = Rc::new((Cell::new(None), Notify::new()));
         let finished = outcome.1.notified();
-        let (keyring, sender) = (self.clone(), Rc::clone(&outcome));
+        let keyring = self.clone();
+        let sender = Rc::clone(&outcome);
         spawn("create-topic-key", async move {
             sender.0.set(Some(keyring.create_key(topic).await));
             sender.1.notify_all();
@@ -198,9 +199,10 @@ impl FileKeys for Keyring {
         for_writing: bool,
     ) -> LocalBoxFuture<'a, io::Result<Option<Rc<FileCipher>>>> {
         Box::pin(async move {
-            let (base, topic) = match path.parent() == Some(&self.0.wal_dir) {
-                true => (&self.0.wal_dir, None),
-                false => (&self.0.data_dir, self.topic_of(path)),
+            let (base, topic) = if path.parent() == Some(&self.0.wal_dir) {
+                (&self.0.wal_dir, None)
+            } else {
+                (&self.0.data_dir, self.topic_of(path))
             };
             let Ok(relative) = path.strip_prefix(base) else {
                 return Ok(None);

@@ -119,7 +119,8 @@ impl Log {
             base_offset: offset,
             epoch,
         } = stamp;
-        let (end, last_epoch) = (self.inner.offsets.end(), self.last_epoch().unwrap_or(-1));
+        let end = self.inner.offsets.end();
+        let last_epoch = self.last_epoch().unwrap_or(-1);
         // The upper bound keeps offset arithmetic far from overflow.
         if (end..i64::MAX / 2).contains(&offset) && epoch >= last_epoch {
             return Ok(());
@@ -182,7 +183,8 @@ impl Log {
         {
             self.queue_batch(&shared, queued);
         } else {
-            let (flush, config) = (&self.inner.flush, &self.inner.config);
+            let flush = &self.inner.flush;
+            let config = &self.inner.config;
             let cached = (queued.is_cached).then(|| flush.add_cached(len, &config.borrow()));
             self.push_to_wal(&shared, self.wal_entry(Queued::Batch(queued)), cached);
         }
@@ -205,7 +207,8 @@ impl Log {
         now_ms: i64,
     ) -> LogSpan {
         let inner = &self.inner;
-        let (timeline, base) = (inner.offsets.timeline(), inner.offsets.end());
+        let timeline = inner.offsets.timeline();
+        let base = inner.offsets.end();
         let end = stamp.base_offset + i64::from(header.last_offset_delta) + 1;
         inner.epochs.record_batch(stamp.epoch, stamp.base_offset);
         let mut segments = inner.segments.borrow_mut();

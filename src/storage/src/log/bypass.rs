@@ -252,7 +252,8 @@ impl Log {
             return Ok(None);
         };
         let decoded = self.decode_external(extent, &body)?;
-        let (tp, position) = (self.inner.tp, extent.span.position);
+        let tp = self.inner.tp;
+        let position = extent.span.position;
         let in_segment = decoded.last_block_position.min(extent.end_position()) - position;
         let name = self.unflushed_segment(extent.span.segment).0;
         let path = log_path(&shared.config.data_dir, tp, name);

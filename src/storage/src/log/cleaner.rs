@@ -167,7 +167,9 @@ impl CleanerState {
         now_ms: i64,
     ) -> Option<DirtyStats> {
         let first_dirty = self.first_dirty(offsets);
-        let (mut clean, mut dirty, mut overdue) = (0, 0, false);
+        let mut clean = 0;
+        let mut dirty = 0;
+        let mut overdue = false;
         for (segment, end) in segments.closed_below(cleanable_end) {
             if end <= first_dirty {
                 clean += segment.len;

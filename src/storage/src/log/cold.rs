@@ -149,12 +149,14 @@ impl<'a> SegmentWindow<'a> {
     /// Returns chunk `n`, cut off at the read limit.
     async fn chunk(&self, n: u64) -> Result<Bytes, ReadError> {
         let begin = n * CHUNK_BYTES;
-        let (key, len) = (self.key(n), self.source.chunk_len(n));
+        let key = self.key(n);
+        let len = self.source.chunk_len(n);
         let _loading = match self.shared.cache.bytes_or_load(key, len).await {
             Ok(bytes) => return Ok(bytes.slice(..len)),
             Err(loading) => loading,
         };
-        let (tp, path) = (self.log.topic_partition(), self.path());
+        let tp = self.log.topic_partition();
+        let path = self.path();
         let file = self.shared.cache.file(tp, self.source.name, &path).await;
         let file = file.map_err(|error| self.io_error(&error))?;
         if self.log.is_dropped() || !self.log.has_segment(self.source.name) {
@@ -232,7 +234,8 @@ impl<'a> SegmentWindow<'a> {
             return Err(self.corrupted(position, "segment ends inside a record batch header"));
         }
         self.hold_until(end).await?;
-        let (mut bytes, mut filled) = ([0; HEADER_BYTES], 0);
+        let mut bytes = [0; HEADER_BYTES];
+        let mut filled = 0;
         for (chunk, part) in self.parts(position..end) {
             let len = part.len();
             bytes[filled..filled + len].copy_from_slice(&chunk[part]);
@@ -355,7 +358,8 @@ impl<'a> SegmentWindow<'a> {
 
     /// Rebuilds the index by scanning the whole segment.
     async fn rebuild_index(&mut self) -> Result<MemIndex, ReadError> {
-        let (mut index, name) = (MemIndex::default(), self.source.name);
+        let mut index = MemIndex::default();
+        let name = self.source.name;
         let mut cursor = Cursor::start_of(name);
         while cursor.position < self.source.limit {
             self.release_before(cursor.position);
@@ -400,11 +404,13 @@ impl<'a> SegmentCheck<'a> {
         offset: i64,
     ) -> Result<Self, ReadError> {
         let mut window = SegmentWindow::new(log, source)?;
-        (window.is_speculative, window.is_uncached) = (true, true);
+        window.is_speculative = true;
+        window.is_uncached = true;
         window.load_checksums().await?;
-        let cursor = match offset > source.name.base {
-            true => window.seek(offset).await?,
-            false => Cursor::start_of(source.name),
+        let cursor = if offset > source.name.base {
+            window.seek(offset).await?
+        } else {
+            Cursor::start_of(source.name)
         };
         Ok(Self { window, cursor })
     }
@@ -416,7 +422,8 @@ impl<'a> SegmentCheck<'a> {
 
     /// Validates the next batch and returns its size, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<usize>, ReadError> {
-        let (window, position) = (&mut self.window, self.cursor.position);
+        let window = &mut self.window;
+        let position = self.cursor.position;
         if position >= window.source.limit {
             return Ok(None);
         }
@@ -480,7 +487,9 @@ pub(super) async fn read_segment(
             .await?;
     }
     let mut taken_bytes = 0;
-    let (mut next, mut end_offset, mut more) = (first, from, true);
+    let mut next = first;
+    let mut end_offset = from;
+    let mut more = true;
     while next.position < source.limit {
         let header = window.header(next).await?;
         next.batch_bytes = header.total_bytes();

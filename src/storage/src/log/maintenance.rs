@@ -50,7 +50,8 @@ impl Log {
         if !inner.health.is_available() {
             return None;
         }
-        let (segments, tail) = (inner.segments.borrow(), inner.tail.borrow());
+        let segments = inner.segments.borrow();
+        let tail = inner.tail.borrow();
         let (segment, next) = segments.by_base(tail.first_unflushed_segment()?)?;
         let durable_bytes = tail.durable_position(segment.base, inner.offsets.durable())?;
         let completes = segment.closed && durable_bytes == segment.len && !self.awaits_replay();
@@ -172,7 +173,8 @@ impl Log {
             self.committed_end(),
             |_| inner.offsets.durable(),
         );
-        let (segments, config) = (inner.segments.borrow(), inner.config.borrow());
+        let segments = inner.segments.borrow();
+        let config = inner.config.borrow();
         retention::retained_from(&segments, &inner.offsets, committed, &config, now_ms)
     }
 
@@ -190,7 +192,8 @@ impl Log {
     /// `retention.ms` does not delete the segment. Reports each segment only once.
     pub(crate) fn future_timestamp_blocking_retention(&self, now_ms: i64) -> Option<i64> {
         let inner = &self.inner;
-        let (segments, config) = (inner.segments.borrow(), inner.config.borrow());
+        let segments = inner.segments.borrow();
+        let config = inner.config.borrow();
         let first = segments.first()?;
         let is_blocked = retention::is_blocked_by_future_timestamp(first, &config, now_ms);
         (is_blocked && inner.cleaner.take_future_warning(first.base)).then(|| first.newest_ms())
@@ -330,7 +333,8 @@ impl Log {
     pub(crate) fn dirty_stats(&self, now_ms: i64) -> Option<DirtyStats> {
         let compaction = self.compaction()?;
         let end = self.cleanable_end();
-        let (segments, offsets) = (self.inner.segments.borrow(), &self.inner.offsets);
+        let segments = self.inner.segments.borrow();
+        let offsets = &self.inner.offsets;
         self.inner
             .cleaner
             .dirty_stats(&segments, offsets, end, &compaction, now_ms)
@@ -342,7 +346,8 @@ impl Log {
             return Vec::new();
         };
         let end = self.cleanable_end();
-        let (segments, offsets) = (self.inner.segments.borrow(), &self.inner.offsets);
+        let segments = self.inner.segments.borrow();
+        let offsets = &self.inner.offsets;
         self.inner
             .cleaner
             .sources(&segments, offsets, end, &compaction, now_ms)
@@ -395,7 +400,8 @@ impl Log {
                 self.mark_changed();
             }
         }
-        let (segments, offsets) = (inner.segments.borrow(), &inner.offsets);
+        let segments = inner.segments.borrow();
+        let offsets = &inner.offsets;
         let mut unflushed = inner
             .tail
             .borrow()

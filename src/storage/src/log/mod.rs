@@ -134,9 +134,10 @@ impl LogInner {
     #[inline]
     fn readable(&self) -> i64 {
         let written = self.offsets.written();
-        match self.is_replica.get() {
-            true => self.tail.borrow().end_offset().unwrap_or(0).max(written),
-            false => written,
+        if self.is_replica.get() {
+            self.tail.borrow().end_offset().unwrap_or(0).max(written)
+        } else {
+            written
         }
     }
 
@@ -153,7 +154,8 @@ impl LogInner {
     /// Marks the oldest unflushed extents as flushed, as far as their segment files are durable. The log must then be in the
     /// next checkpoint, which may free the WAL entries from which the last one would replay it.
     fn release_flushed(&self) {
-        let (segments, mut tail) = (self.segments.borrow(), self.tail.borrow_mut());
+        let segments = self.segments.borrow();
+        let mut tail = self.tail.borrow_mut();
         let mut previous = None;
         while let Some(base) = tail.first_unflushed_segment()
             && previous.replace(base) != Some(base)
@@ -448,7 +450,8 @@ impl Log {
     /// Asserts the log's invariants.
     pub fn check_invariants(&self) {
         let inner = &self.inner;
-        let (durable, end) = (inner.offsets.durable(), inner.offsets.end());
+        let durable = inner.offsets.durable();
+        let end = inner.offsets.end();
         inner.offsets.check_invariants();
         inner.epochs.check_invariants();
         inner.segments.borrow().check_invariants();

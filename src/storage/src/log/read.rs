@@ -392,7 +392,8 @@ impl Log {
             *at = extent.span.end;
             return Ok(true);
         }
-        let (mut begin, mut end) = (None, 0);
+        let mut begin = None;
+        let mut end = 0;
         let mut taken_bytes = 0;
         let mut more = true;
         for batch in batches(mem) {
@@ -444,9 +445,10 @@ impl Log {
             Ok(bytes) => return Ok(Some(bytes.slice(..len))),
             Err(loading) => loading,
         };
-        let read = match extent.is_external() {
-            true => Box::pin(self.read_external(&shared, extent)).await?,
-            false => self.read_from_wal(extent).await?,
+        let read = if extent.is_external() {
+            Box::pin(self.read_external(&shared, extent)).await?
+        } else {
+            self.read_from_wal(extent).await?
         };
         let Some(bytes) = read else { return Ok(None) };
         if !extent.is_external() && !extent_is_valid(&bytes, extent, self).await {

@@ -134,7 +134,8 @@ impl Reader {
                 }
             }
             if !missing.is_empty() {
-                let (log, source) = (log.clone(), run.source.clone());
+                let log = log.clone();
+                let source = run.source.clone();
                 let load = async move { cold::load_chunks(&log, &source, missing).await };
                 spawn("read-ahead", load).detach();
             }
@@ -183,7 +184,8 @@ impl ReadAhead {
                 reader.window = grown.max(one_read).min(WINDOW_MAX);
             }
         }
-        (reader.cursor, reader.used) = (read.next, now());
+        reader.cursor = read.next;
+        reader.used = now();
         // Two readers that meet continue as one.
         let key = key_of(log, read.offsets.end);
         if let Some(other) = readers.remove(&key) {
@@ -192,9 +194,10 @@ impl ReadAhead {
         let ReadSource::Segment(source) = log.source(read.offsets.end) else {
             return;
         };
-        let position = match source.name == read.next.segment {
-            true => read.next.position,
-            false => 0,
+        let position = if source.name == read.next.segment {
+            read.next.position
+        } else {
+            0
         };
         let window = reader.window.min(cache.pins_max() / (readers.len() + 1));
         let (mut runs, _) = chunks_from(log, source, position, usize::MAX, window);
@@ -246,7 +249,9 @@ fn chunks_from(
     bytes: usize,
     chunks_max: usize,
 ) -> (Vec<ChunkRun>, usize) {
-    let (mut runs, mut bytes_left, mut chunks_left) = (Vec::new(), bytes as u64, chunks_max as u64);
+    let mut runs = Vec::new();
+    let mut bytes_left = bytes as u64;
+    let mut chunks_left = chunks_max as u64;
     while bytes_left > 0 && chunks_left > 0 {
         let len = source.limit.saturating_sub(position).min(bytes_left);
         let next = next_source(log, &source);
@@ -259,7 +264,8 @@ fn chunks_from(
             chunks_left -= count;
         }
         let Some(next) = next else { break };
-        (source, position) = (next, 0);
+        source = next;
+        position = 0;
     }
     (runs, bytes - bytes_left as usize)
 }
@@ -301,7 +307,8 @@ impl Log {
         let Some(cursor) = shared.read_ahead.cursor(self, &source, from) else {
             return true;
         };
-        let (bytes, chunks_max) = (cursor.read_bytes(max_bytes), shared.cache.pins_max());
+        let bytes = cursor.read_bytes(max_bytes);
+        let chunks_max = shared.cache.pins_max();
         let (runs, _) = chunks_from(self, source, cursor.position, bytes, chunks_max);
         !are_cached(self, &shared.cache, &runs)
     }
@@ -316,7 +323,9 @@ impl Log {
         let (ReadSource::Segment(source), Ok(shared)) = (self.source(from), self.shared()) else {
             return None;
         };
-        let (cache, read_ahead, timeline) = (&shared.cache, &shared.read_ahead, self.timeline());
+        let cache = &shared.cache;
+        let read_ahead = &shared.read_ahead;
+        let timeline = self.timeline();
         read_ahead.expire();
         let cursor = match read_ahead.cursor(self, &source, from) {
             Some(cursor) => cursor,

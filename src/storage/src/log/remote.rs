@@ -234,7 +234,8 @@ impl Log {
     ) -> i64 {
         let upto = uploaded_end.min(self.committed_end());
         let segments = self.inner.segments.borrow();
-        let (mut from, mut later_bytes) = (self.local_log_start(), segments.bytes());
+        let mut from = self.local_log_start();
+        let mut later_bytes = segments.bytes();
         for (segment, end) in segments.with_ends(self.inner.offsets.end()) {
             later_bytes -= segment.len;
             if end <= from {

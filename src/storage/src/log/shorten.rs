@@ -93,7 +93,8 @@ impl Log {
         aborted: Vec<AbortedTransaction>,
     ) -> Leftovers {
         let inner = &self.inner;
-        let (mut segments, mut tail) = (inner.segments.borrow_mut(), inner.tail.borrow_mut());
+        let mut segments = inner.segments.borrow_mut();
+        let mut tail = inner.tail.borrow_mut();
         let obsolete = segments.shorten(point.segment, point.position);
         inner.flush.release(tail.truncate(point));
         let last = segments.by_base(point.segment).map(|(segment, _)| segment);

@@ -271,14 +271,14 @@ impl Tail {
             && self.extents[index].span.end > point.end
         {
             let last = &mut self.extents[index];
-            let kept = match last.span.base < point.end {
-                true => {
-                    u32::try_from(point.position - last.span.position).expect("inside an extent")
-                }
-                false => 0,
+            let kept = if last.span.base < point.end {
+                u32::try_from(point.position - last.span.position).expect("inside an extent")
+            } else {
+                0
             };
             let before = last.wal_bytes();
-            (last.span.end, last.len) = (point.end, kept);
+            last.span.end = point.end;
+            last.len = kept;
             if !last.in_segment {
                 bytes += before - if kept == 0 { 0 } else { last.wal_bytes() };
             }

@@ -144,9 +144,10 @@ impl Log {
         if mutant::is(Mutant::ReadCrossesTruncation) {
             return Ok(());
         }
-        match self.timeline() == timeline {
-            true => Ok(()),
-            false => Err(ReadError::Truncated),
+        if self.timeline() == timeline {
+            Ok(())
+        } else {
+            Err(ReadError::Truncated)
         }
     }
 
@@ -165,9 +166,10 @@ impl Log {
         );
         let shared = self.shared()?;
         self.inner.health.begin_truncation();
-        let truncated = match self.can_shorten(&shared, target) {
-            true => Box::pin(self.shorten(&shared, target)).await,
-            false => Box::pin(self.truncate_by_copying(&shared, target)).await,
+        let truncated = if self.can_shorten(&shared, target) {
+            Box::pin(self.shorten(&shared, target)).await
+        } else {
+            Box::pin(self.truncate_by_copying(&shared, target)).await
         };
         let leftovers = truncated.map_err(|cleaner_error| {
             self.inner.health.end_truncation();
@@ -181,7 +183,8 @@ impl Log {
             checkpoint_with_retry(&shared).await?;
         }
         if !self.is_dropped() {
-            let (log, mark) = (self.wal_listener(), Mark::Truncated);
+            let log = self.wal_listener();
+            let mark = Mark::Truncated;
             let wal_seq = shared
                 .wal
                 .push(PendingEntry::Mark { log, mark, offset }, None);
@@ -274,13 +277,14 @@ impl Log {
         let base = source.name.base;
         let aborted = self.aborted_in(base, offset).await?;
         let (segment, end) = compaction::copy_below(shared, self, &source, offset).await?;
-        Ok(match end > self.log_start() {
-            true => Remainder::Prefix {
+        Ok(if end > self.log_start() {
+            Remainder::Prefix {
                 keep_below: base,
                 partial: segment.map(|segment| (segment, aborted)),
                 end,
-            },
-            false => Remainder::Nothing { at: end },
+            }
+        } else {
+            Remainder::Nothing { at: end }
         })
     }
 
@@ -313,7 +317,8 @@ impl Log {
     fn segment_around(&self, offset: i64) -> Option<CleanSource> {
         let segments = self.inner.segments.borrow();
         let (segment, next) = segments.floor(offset - 1);
-        let (segment, end) = (segment?, next.unwrap_or(self.inner.offsets.end()));
+        let segment = segment?;
+        let end = next.unwrap_or(self.inner.offsets.end());
         (offset < end).then(|| CleanSource::new(segment, end))
     }
 

@@ -32,9 +32,10 @@ impl Classification {
     /// them was durable. They come from later batches, from the checkpoint or end marker, and from the seal record that
     /// ends this WAL.
     pub(super) fn for_wal_batch(lsn: u64, durable_lsns: [u64; 3]) -> Self {
-        match durable_lsns.iter().any(|durable| *durable > lsn) {
-            true => Self::Corrupt,
-            false => Self::Torn,
+        if durable_lsns.iter().any(|durable| *durable > lsn) {
+            Self::Corrupt
+        } else {
+            Self::Torn
         }
     }
 

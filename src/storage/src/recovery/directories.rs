@@ -23,19 +23,22 @@ pub(super) async fn classify(
     topics: &BTreeMap<Uuid, RecoveryTopicInfo>,
     report: &mut RecoveryReport,
 ) -> Result<(Vec<PathBuf>, Vec<PathBuf>), StorageError> {
-    let (mut remove, mut kept) = (Vec::new(), Vec::new());
+    let mut remove = Vec::new();
+    let mut kept = Vec::new();
     for name in subdirectories(&config.data_dir).await? {
         if topic_of(&name).is_some_and(|topic| !topics.contains_key(&topic)) {
             let path = config.data_dir.join(name);
-            match is_kept(&path).await? {
-                true => kept.push(path),
-                false => remove.push(path),
+            if is_kept(&path).await? {
+                kept.push(path)
+            } else {
+                remove.push(path)
             }
         }
     }
-    let uncertain = match report.unknown_losses {
-        true => std::mem::take(&mut remove),
-        false => Vec::new(),
+    let uncertain = if report.unknown_losses {
+        std::mem::take(&mut remove)
+    } else {
+        Vec::new()
     };
     kept.extend_from_slice(&uncertain);
     report.kept_directories = kept;
@@ -50,7 +53,8 @@ pub(super) async fn move_orphans_away(
     report: &mut RecoveryReport,
 ) -> Result<Vec<PathBuf>, StorageError> {
     let recovered: BTreeSet<_> = logs.iter().map(|(tp, _)| *tp).collect();
-    let (mut remove, mut orphans) = (Vec::new(), Vec::new());
+    let mut remove = Vec::new();
+    let mut orphans = Vec::new();
     for name in subdirectories(&config.data_dir).await? {
         let path = config.data_dir.join(&name);
         match topic_of(&name) {

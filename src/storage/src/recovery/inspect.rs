@@ -72,9 +72,10 @@ pub(crate) async fn inspect(
     corruption.append(&mut replay.unattributed_losses);
     corruption.extend(keys.iter().flat_map(StoredKeys::damaged_copies));
     let is_cluster_node = dir_meta.mode.is_cluster_node();
-    let topics = match is_cluster_node {
-        true => None,
-        false => topics_of(config, &mut replay, known_topics, &mut corruption)?,
+    let topics = if is_cluster_node {
+        None
+    } else {
+        topics_of(config, &mut replay, known_topics, &mut corruption)?
     };
     let now_ms = wall_clock_ms();
     let partitions = std::mem::take(&mut replay.partitions);

@@ -215,13 +215,15 @@ async fn recover_all(
     let has_previous = state.has_checkpoints || !previous.files.is_empty();
     let handoff = StartupCoordination::new(&dir_meta, has_previous, found_loss);
     dir_lock::hold_locks(held, Arc::clone(&handoff));
-    let (files, timeline) = (Arc::new(previous.files), state.replay.new_log_timeline);
+    let files = Arc::new(previous.files);
+    let timeline = state.replay.new_log_timeline;
     let mut shard_states = empty_shard_states(&dir_meta, &files, timeline, &handoff);
     assign_to_shards(selected.logs, shards_before, &mut shard_states);
     let first = shard_states
         .first_mut()
         .expect("there is at least one shard");
-    let (generation, cluster_id) = (dir_meta.generation, dir_meta.cluster_id);
+    let generation = dir_meta.generation;
+    let cluster_id = dir_meta.cluster_id;
     first.stream = stream;
     first.root = Some(dir_meta);
     first.metadata_next = selected.metadata_next;
@@ -258,7 +260,8 @@ async fn select_logs(
     known_topics: Option<KnownTopics<'_>>,
     report: &mut RecoveryReport,
 ) -> Result<Selected, StorageError> {
-    let (replay, checkpoints) = (&mut state.replay, &state.checkpoints);
+    let replay = &mut state.replay;
+    let checkpoints = &state.checkpoints;
     let Some(known_topics) = known_topics else {
         let mut logs = assemble(replay, report);
         missing_segments::take_offline(config, checkpoints, &mut logs, report).await?;
@@ -276,9 +279,10 @@ async fn select_logs(
     }
     let discarded = replay.discard(|tp| !is_live_partition(&topics, tp));
     let logs = assemble(replay, report);
-    let unknown = match report.unknown_losses {
-        true => report.corruption.as_slice(),
-        false => &[],
+    let unknown = if report.unknown_losses {
+        report.corruption.as_slice()
+    } else {
+        &[]
     };
     missing_segments::check_replaced_segments(config, checkpoints, &logs, unknown).await?;
     let (remove, uncertain) = directories::classify(config, &topics, report).await?;

@@ -36,7 +36,8 @@ pub(super) async fn open_wals(
         synced.map_err(StorageError::io("cannot sync", path))?;
     }
     let mut wals: Vec<OldWal> = Vec::new();
-    let (mut headerless, mut unplaced) = (Vec::new(), Vec::new());
+    let mut headerless = Vec::new();
+    let mut unplaced = Vec::new();
     for (name, path, file) in found {
         let old = match open_old(dir_meta.cluster_id, name, path, file).await? {
             Opened::Whole(old) => old,

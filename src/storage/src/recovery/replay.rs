@@ -194,9 +194,10 @@ impl ScanSink for Replay {
             metadata: self.has_metadata.then_some(next),
             corruption: lost.corruption.clone(),
         });
-        let list = match lost.accounted {
-            true => &mut self.harmless_corruption,
-            false => &mut self.unattributed_losses,
+        let list = if lost.accounted {
+            &mut self.harmless_corruption
+        } else {
+            &mut self.unattributed_losses
         };
         list.push(lost.corruption.clone());
         self.lost_ranges.push(lost);
@@ -467,9 +468,10 @@ impl Replay {
         let lost = self.lost_metadata.last_key_value();
         let lost_upto = lost.map_or(0, |(number, _)| number.saturating_add(1));
         let upto = self.metadata_end.0.max(lost_upto);
-        match next < upto {
-            true => Err(self.metadata_lost(next, upto)),
-            false => Ok((entries, next)),
+        if next < upto {
+            Err(self.metadata_lost(next, upto))
+        } else {
+            Ok((entries, next))
         }
     }
 

@@ -186,12 +186,15 @@ impl OldWal {
 
     /// Returns the batches after `lsn` that have valid headers, in LSN order.
     async fn batches_after(&mut self, lsn: u64) -> Vec<LaterBatch> {
-        let (mut seen, mut without) = (Vec::new(), 0);
+        let mut seen = Vec::new();
+        let mut without = 0;
         for file in self.files.iter_mut().filter(|file| file.end_lsn() > lsn) {
-            let (began_after, found_before) = (file.start_lsn > lsn, seen.len());
-            let mut at = match began_after {
-                true => file.start_lsn,
-                false => lsn + BLOCK,
+            let began_after = file.start_lsn > lsn;
+            let found_before = seen.len();
+            let mut at = if began_after {
+                file.start_lsn
+            } else {
+                lsn + BLOCK
             };
             while at < file.search_end() {
                 match file.header_at(at).await {
@@ -209,9 +212,10 @@ impl OldWal {
             // Decide when to stop searching. Writes in flight at a crash can complete out of order, but a file is
             // started only once some batch in the previous file is durable. One file without a valid batch does not end
             // the search, because its only batch may be corrupt. After two such files there can be no more batches.
-            without = match began_after && seen.len() == found_before {
-                true => without + 1,
-                false => 0,
+            without = if began_after && seen.len() == found_before {
+                without + 1
+            } else {
+                0
             };
             if without == 2 {
                 break;
@@ -278,9 +282,10 @@ impl OldWal {
             }
             (count, blocks(bodies_end))
         };
-        let fits = match next.is_some_and(|next| file.covers(next)) {
-            true => length == rest,
-            false => length <= rest,
+        let fits = if next.is_some_and(|next| file.covers(next)) {
+            length == rest
+        } else {
+            length <= rest
         };
         let header = WalBatchHeader {
             generation: self.generation,
@@ -344,7 +349,8 @@ impl OldWal {
         found: ReadOutcome,
         sink: &mut impl ScanSink,
     ) -> bool {
-        let (known, lsn) = (walk.known, walk.lsn);
+        let known = walk.known;
+        let lsn = walk.lsn;
         if walk.ahead.is_none() {
             walk.ahead = Some(self.batches_after(lsn).await);
         }

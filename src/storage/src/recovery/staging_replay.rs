@@ -74,7 +74,8 @@ async fn read_staged(
 async fn retain_chained(wal: &mut OldWal, staged: Vec<Staged>) -> Vec<Staged> {
     let mut taken: Vec<Staged> = Vec::new();
     for wal_batch in staged {
-        let (lsn, crc) = (wal_batch.header.prev_lsn, wal_batch.header.prev_crc);
+        let lsn = wal_batch.header.prev_lsn;
+        let crc = wal_batch.header.prev_crc;
         let is_first = lsn == wal_batch.header.lsn;
         let is_next = taken
             .last()

@@ -241,9 +241,10 @@ impl ReadCache {
 
     /// Caches bytes read from a file, and returns the cached version.
     pub(crate) fn keep_bytes(&self, key: Key, bytes: Bytes) -> Bytes {
-        let kept = match bytes.len() < COPIED_BYTES {
-            true => Bytes::copy_from_slice(&bytes),
-            false => bytes,
+        let kept = if bytes.len() < COPIED_BYTES {
+            Bytes::copy_from_slice(&bytes)
+        } else {
+            bytes
         };
         // A larger value would evict all others, and then itself.
         if kept.len() <= self.bytes_max.get() {

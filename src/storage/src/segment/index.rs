@@ -194,7 +194,8 @@ impl MemIndex {
         let header =
             FileHeader::decode(FileKind::Index, std::path::Path::new(""), bytes.as_ref()).ok()?;
         let mut r = Reader::new(&header.body);
-        let (indexed_base, indexed_len) = (r.i64().ok()?, r.u62().ok()?);
+        let indexed_base = r.i64().ok()?;
+        let indexed_len = r.u62().ok()?;
         if indexed_base != base || indexed_len < segment_len {
             return None;
         }

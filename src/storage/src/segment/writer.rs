@@ -131,12 +131,14 @@ async fn write_steps(
     file: &File,
     path: &Path,
 ) -> Result<bool, StorageError> {
-    let (mut at, mut synced) = (next.from, next.from);
+    let mut at = next.from;
+    let mut synced = next.from;
     while at < next.upto {
         // An append that bypasses the WAL may be waiting for this segment.
-        let demand = match log.is_bypassing_wal() {
-            true => WriteDemand::URGENT,
-            false => shared.flush_demand(next.upto - next.from),
+        let demand = if log.is_bypassing_wal() {
+            WriteDemand::URGENT
+        } else {
+            shared.flush_demand(next.upto - next.from)
         };
         let step = file.write_step(demand, next.upto - next.from);
         let end = next.upto.min(at + step.bytes);
@@ -243,11 +245,12 @@ pub(crate) async fn collect_pieces(
     while at < end
         && let Some(extent) = log.extent_at_position(base, at)
     {
-        let rest = match extent.is_external() && extent.mem.is_none() {
-            true => read_result(log, &extent, log.read_last_block(&extent, at).await)?,
-            false => extent_bytes(log, &extent)
+        let rest = if extent.is_external() && extent.mem.is_none() {
+            read_result(log, &extent, log.read_last_block(&extent, at).await)?
+        } else {
+            extent_bytes(log, &extent)
                 .await?
-                .map(|bytes| bytes.slice(usize_of(at - extent.span.position)..)),
+                .map(|bytes| bytes.slice(usize_of(at - extent.span.position)..))
         };
         match rest {
             Some(rest) => pieces.push(advance(&mut at, end, rest)),
@@ -286,9 +289,10 @@ pub(crate) async fn entry_body(
     log: &Log,
     extent: &WalExtent,
 ) -> Result<Option<Bytes>, StorageError> {
-    match extent.is_external() {
-        true => read_result(log, extent, log.read_external_body(extent).await),
-        false => extent_bytes(log, extent).await,
+    if extent.is_external() {
+        read_result(log, extent, log.read_external_body(extent).await)
+    } else {
+        extent_bytes(log, extent).await
     }
 }
 

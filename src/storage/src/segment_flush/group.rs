@@ -71,7 +71,9 @@ async fn flush_group(shared: &StorageShard, logs: &[&Log]) -> Result<usize, Stor
     let mut writes = stream::iter(group.take_while(|(index, _)| *index == 0 || !is_awaited()))
         .map(|(_, log)| write(shared, log))
         .buffer_unordered(WRITERS);
-    let (mut handled, mut written, mut result) = (0, Vec::new(), Ok(()));
+    let mut handled = 0;
+    let mut written = Vec::new();
+    let mut result = Ok(());
     while let Some(next) = writes.next().await {
         handled += 1;
         match ignore_offline(next) {

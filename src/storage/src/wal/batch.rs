@@ -87,7 +87,8 @@ impl BatchLayout {
                 PendingEntry::Batch {
                     log, body, span, ..
                 } => {
-                    let (tp, last) = (log.topic_partition(), log.entry_in_plan());
+                    let tp = log.topic_partition();
+                    let last = log.entry_in_plan();
                     let open = entries.get_mut(last.get()).map(|entry| &mut entry.header);
                     if let Some(header) = open.filter(|header| is_continued(header, tp, span)) {
                         header.end = span.end;
@@ -106,7 +107,8 @@ impl BatchLayout {
                     }
                 }
                 PendingEntry::External(entry) => {
-                    let (tp, len) = (entry.log.topic_partition(), entry.body.len());
+                    let tp = entry.log.topic_partition();
+                    let len = entry.body.len();
                     PlannedEntry {
                         header: extent_header(EntryKind::External, tp, &entry.span, len),
                         log: Some(entry.log.clone()),
@@ -137,9 +139,10 @@ impl BatchLayout {
             .iter()
             .map(|item| {
                 let tp = item.log.topic_partition();
-                let kind = match item.is_external {
-                    true => EntryKind::External,
-                    false => EntryKind::Relocated,
+                let kind = if item.is_external {
+                    EntryKind::External
+                } else {
+                    EntryKind::Relocated
                 };
                 let header = extent_header(kind, tp, &item.span, item.body_len());
                 PlannedEntry {

@@ -129,7 +129,8 @@ impl WalEndMarker {
 
     fn decode(slot: &[u8], cluster_id: Uuid, key: (Generation, u16)) -> Option<Self> {
         let mut r = Reader::new(slot);
-        let (len, sum) = (r.u32().ok()?, r.u32().ok()?);
+        let len = r.u32().ok()?;
+        let sum = r.u32().ok()?;
         let covered = r.take(usize::try_from(len).ok()?).ok()?;
         if crc32c(covered) != sum {
             return None;
@@ -426,9 +427,10 @@ impl EndMarkerFile {
         let marker = self.ends.borrow_mut().marker(replay_lsn);
         let slot = BLOCK_BYTES as u64 + marker.seq % 2 * SLOT_BYTES as u64;
         let buf = marker.encode(self.cluster_id, self.key).freeze();
-        let written = match durably {
-            true => file.write_durable(IoClass::Maintenance, slot, &buf).await,
-            false => file.write(IoClass::Maintenance, slot, &buf).await,
+        let written = if durably {
+            file.write_durable(IoClass::Maintenance, slot, &buf).await
+        } else {
+            file.write(IoClass::Maintenance, slot, &buf).await
         };
         written.map_err(StorageError::io(
             "cannot write the WAL end marker in",

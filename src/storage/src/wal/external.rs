@@ -114,7 +114,8 @@ impl<'a> ExternalBody<'a> {
 
 fn decode_batch(r: &mut Reader<'_>) -> Option<BatchDescription> {
     let header = BatchHeader::parse(r.take(HEADER_BYTES).ok()?).ok()?;
-    let (code, coordinator_epoch) = (r.u8().ok()?, r.i32().ok()?);
+    let code = r.u8().ok()?;
+    let coordinator_epoch = r.i32().ok()?;
     let marker = match code {
         NO_MARKER => None,
         ABORT | COMMIT => Some(EndTxnMarker {

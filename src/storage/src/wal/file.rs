@@ -230,10 +230,8 @@ impl WalFile {
         if from == self.bytes {
             return Ok(None);
         }
-        let (file, demand) = (
-            self.handle(),
-            WriteDemand::for_backlog(0, from.saturating_sub(position)),
-        );
+        let file = self.handle();
+        let demand = WriteDemand::for_backlog(0, from.saturating_sub(position));
         let step = file.write_step(demand, self.bytes - from);
         let upto = self.bytes.min(from + step.bytes);
         fill_with_zeros(&file, from..upto, &|_| demand)
@@ -286,9 +284,10 @@ impl WalFile {
         };
         let block = header.encode(cluster_id, self.name.generation).freeze();
         let file = self.handle();
-        let written = match mutant::is(Mutant::WalHeaderNotSynced) {
-            true => file.write(IoClass::Maintenance, 0, &block).await,
-            false => file.write_durable(IoClass::Maintenance, 0, &block).await,
+        let written = if mutant::is(Mutant::WalHeaderNotSynced) {
+            file.write(IoClass::Maintenance, 0, &block).await
+        } else {
+            file.write_durable(IoClass::Maintenance, 0, &block).await
         };
         written.map_err(StorageError::io("cannot write the header of", &self.path))?;
         self.start_lsn.set(start_lsn);

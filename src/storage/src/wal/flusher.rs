@@ -328,12 +328,11 @@ impl Wal {
             .borrow_mut()
             .pop_relocations(self.limits.wal_batch_bytes_max);
         let mut plan = BatchLayout::from_relocations(&items);
-        let placement = match self.must_wait_to_roll(&plan) {
-            true => None,
-            false => {
-                let mut ring = self.ring.borrow_mut();
-                ring.allocate(plan.length as u64, Purpose::Freeing)
-            }
+        let placement = if self.must_wait_to_roll(&plan) {
+            None
+        } else {
+            let mut ring = self.ring.borrow_mut();
+            ring.allocate(plan.length as u64, Purpose::Freeing)
         };
         let Some(placement) = placement else {
             self.write_queue.borrow_mut().put_back_relocations(items);

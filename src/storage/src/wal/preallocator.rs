@@ -105,7 +105,8 @@ impl Wal {
                     shard: self.shard,
                     seq,
                 };
-                let (began, had) = (now(), self.ring.borrow().left_without_next());
+                let began = now();
+                let had = self.ring.borrow().left_without_next();
                 let step = |left| self.fill_demand(left, began, had);
                 WalFile::create(
                     &self.dir,

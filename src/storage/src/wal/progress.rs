@@ -124,9 +124,10 @@ impl Waiters {
             }
             Err(at) => {
                 let waker = waker.clone();
-                match at == self.waiting.len() {
-                    true => self.waiting.push_back(Waiter { key, waker }),
-                    false => self.waiting.insert(at, Waiter { key, waker }),
+                if at == self.waiting.len() {
+                    self.waiting.push_back(Waiter { key, waker })
+                } else {
+                    self.waiting.insert(at, Waiter { key, waker })
                 }
             }
         }

@@ -125,9 +125,10 @@ impl Ring {
 
     /// Returns the write position in `file`, or the file's size if it is no longer current.
     pub(crate) fn position_in(&self, file: &Rc<WalFile>) -> u64 {
-        match Rc::ptr_eq(file, self.current()) {
-            true => self.position,
-            false => file.bytes,
+        if Rc::ptr_eq(file, self.current()) {
+            self.position
+        } else {
+            file.bytes
         }
     }
 

@@ -346,7 +346,8 @@ mod tests {
 
     #[test]
     fn ignores_partial_copy_and_overwritten_batch() {
-        let (old, other) = (wal_batch(0, 3), wal_batch(3 * BLOCK_BYTES as u64, 5));
+        let old = wal_batch(0, 3);
+        let other = wal_batch(3 * BLOCK_BYTES as u64, 5);
         let new = wal_batch(RING_BYTES as u64, 3);
         for upto in [0, 1, 100, 4095, 4096, 4097, 9000, 3 * BLOCK_BYTES - 1] {
             let mut ring = empty();

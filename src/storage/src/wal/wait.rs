@@ -98,9 +98,10 @@ impl Future for WalWait {
             }
         }
         let mut progress = wal.progress.borrow_mut();
-        let (reached, waiters) = match this.durable {
-            true => (progress.durable_seq, &mut progress.durable_waiters),
-            false => (progress.written_seq, &mut progress.written_waiters),
+        let (reached, waiters) = if this.durable {
+            (progress.durable_seq, &mut progress.durable_waiters)
+        } else {
+            (progress.written_seq, &mut progress.written_waiters)
         };
         if reached >= this.wal_seq {
             return Poll::Ready(Ok(()));
@@ -120,9 +121,10 @@ impl Drop for WalWait {
     fn drop(&mut self) {
         if let (Some(wal), Some(id)) = (&self.wal, self.id) {
             let mut progress = wal.progress.borrow_mut();
-            match self.durable {
-                true => progress.durable_waiters.forget(self.wal_seq, id),
-                false => progress.written_waiters.forget(self.wal_seq, id),
+            if self.durable {
+                progress.durable_waiters.forget(self.wal_seq, id)
+            } else {
+                progress.written_waiters.forget(self.wal_seq, id)
             }
         }
     }

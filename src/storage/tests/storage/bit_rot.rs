@@ -60,7 +60,8 @@ fn last_wal_batches(world: &mut World) -> Option<WalBatches> {
     for path in wal {
         let bytes = world.sim.read_file(path).unwrap();
         let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
-        let (generation, start_lsn) = (u64_at(36), u64_at(58));
+        let generation = u64_at(36);
+        let start_lsn = u64_at(58);
         let mut wal_batches = Vec::new();
         let mut at = 4096;
         while at + 4096 <= bytes.len() {

@@ -99,7 +99,8 @@ fn slow_segment_delays_only_its_own_log() {
     let mut sim = Simulation::new(4);
     sim.faults().slow(segment_writes(), 1, 5 * SECOND);
     solo(&mut sim, &small(), |started| async move {
-        let (log, other) = (started.log(0), started.log(1));
+        let log = started.log(0);
+        let other = started.log(1);
         put(&log, LARGE);
         let behind = put(&log, 100).end_offset();
         let overtaking = fill(&started, &other, 3, 100);
@@ -119,7 +120,8 @@ fn queued_appends_count_against_the_pending_limit() {
     let mut sim = Simulation::new(5);
     sim.faults().slow(segment_writes(), 1, 5 * SECOND);
     solo(&mut sim, &small(), |started| async move {
-        let (log, storage) = (started.log(0), &started.storage);
+        let log = started.log(0);
+        let storage = &started.storage;
         put(&log, LARGE);
         while storage.has_capacity() {
             assert!(put(&log, 1000).end_offset() < 20);
@@ -162,7 +164,8 @@ pub fn check_checkpoint_during_commit(seed: u64) {
     let mut sim = Simulation::new(seed);
     let faults = sim.faults();
     solo(&mut sim, &small(), |started| async move {
-        let (log, other) = (started.log(0), started.log(1));
+        let log = started.log(0);
+        let other = started.log(1);
         until_files_are_ready().await;
         fill(&started, &other, below(20) as usize, 3000).await;
         for kind in [IoKind::Write, IoKind::Sync] {
@@ -219,7 +222,8 @@ fn batch_too_large_for_the_wal_waits_for_space_without_blocking_retention() {
     let mut sim = Simulation::new(8);
     let faults = sim.faults();
     solo(&mut sim, &small(), |started| async move {
-        let (log, storage) = (started.log(0), &started.storage);
+        let log = started.log(0);
+        let storage = &started.storage;
         fill(&started, &log, 1, 100).await;
         faults.fail_all(segment_writes(), ENOSPC);
         let mut durable = log.wait_durable(put(&log, 500_000).end_offset());
@@ -241,7 +245,8 @@ fn drop_fails_queued_appends_and_leaves_a_consistent_checkpoint() {
         sim.faults().slow(segment_writes(), 1, SECOND);
         let cut_after = Duration::from_micros(1_000_000 + 100 * nth_io);
         node(&mut sim, &small(), move |started| async move {
-            let (log, storage) = (started.log(0), &started.storage);
+            let log = started.log(0);
+            let storage = &started.storage;
             let durable = log.wait_durable(put(&log, LARGE).end_offset());
             let drop = async {
                 sleep(SECOND / 2).await;
@@ -405,7 +410,8 @@ fn corruption_anywhere_in_a_mixed_active_segment_is_never_served() {
         let problems = sim.run(verify(Path::new(DATA), None)).problems;
         assert!(!problems.is_empty(), "verify misses position {position}");
         solo(&mut sim, &small(), move |started| async move {
-            let (log, mut next) = (started.log(0), 0);
+            let log = started.log(0);
+            let mut next = 0;
             while let Ok(read) = log.read(next, 5, 1, usize::MAX).await {
                 assert!(
                     tailwater_record::crc_is_valid(&read.slices.concat()),

@@ -44,7 +44,8 @@ async fn produce(
     bytes: usize,
     duration: Duration,
 ) -> Vec<Duration> {
-    let (log, end) = (started.log(partition), now() + duration);
+    let log = started.log(partition);
+    let end = now() + duration;
     let client = async |_| {
         let mut latencies = Vec::new();
         while now() < end {
@@ -95,8 +96,10 @@ fn small_batches_are_written_once_while_bandwidth_is_scarce() {
 
 #[test]
 fn small_appends_overtake_the_pieces_of_huge_batches() {
-    let (mut sim, mut config) = (on_volume(2), config());
-    (config.disk_limits.bytes, config.wal_bytes) = (Some(VOLUME.bytes_per_s), 128 << 20);
+    let mut sim = on_volume(2);
+    let mut config = config();
+    config.disk_limits.bytes = Some(VOLUME.bytes_per_s);
+    config.wal_bytes = 128 << 20;
     let written = solo(&mut sim, &config, |started| async move {
         sleep(2 * SECOND).await;
         let (small, _) = join(

@@ -32,15 +32,19 @@ type Body = Rc<dyn Fn(ShardId, Started) -> LocalBoxFuture<'static, ()>>;
 
 /// Runs a cluster node with `body` on every shard, and returns whether it ran to completion.
 pub fn run_node(sim: &mut Simulation, config: &StorageConfig, shards: u16, body: Body) -> bool {
-    let (config, states) = (config.clone(), Rc::new(RefCell::new(BTreeMap::new())));
+    let config = config.clone();
+    let states = Rc::new(RefCell::new(BTreeMap::new()));
     let running = Rc::new(Cell::new(shards));
     let process = sim.boot(shards, move |shard| {
         let running = Rc::clone(&running);
-        let (config, states, body) = (config.clone(), Rc::clone(&states), Rc::clone(&body));
+        let config = config.clone();
+        let states = Rc::clone(&states);
+        let body = Rc::clone(&body);
         async move {
             if shard.0 == 0 {
                 let recovered = recover_cluster_node(&config, 1, shards).await.unwrap();
-                let (report, generation) = (recovered.report, recovered.generation.0);
+                let report = recovered.report;
+                let generation = recovered.generation.0;
                 let all = recovered.shard_states.into_iter();
                 let all = all.map(|state| (state, report.clone(), generation));
                 states.borrow_mut().extend((0..).zip(all));

@@ -94,7 +94,8 @@ impl World {
     }
 
     fn stop_cleanly(&mut self, shards: u16, steps: u64, rest: Duration) {
-        (self.steps, self.rest) = (steps, rest);
+        self.steps = steps;
+        self.rest = rest;
         let exit = self.run(shards);
         assert!(matches!(exit, ProcessExit::Returned), "{exit:?}");
     }
@@ -288,7 +289,8 @@ fn append(model: &Rc<RefCell<Model>>, log: &Log) {
     };
     known.batches.insert(base, batch);
     drop(model_ref);
-    let (model, log) = (Rc::clone(model), log.clone());
+    let model = Rc::clone(model);
+    let log = log.clone();
     spawn("ack", async move {
         if log.wait_durable(appended.end_offset()).await.is_ok() {
             let mut model = model.borrow_mut();
@@ -308,7 +310,8 @@ fn move_log_start(model: &Rc<RefCell<Model>>, log: &Log) {
     let known = model_ref.partitions.entry(partition).or_default();
     known.log_start_requested = known.log_start_requested.max(to);
     drop(model_ref);
-    let (model, durable) = (Rc::clone(model), log.wait_log_start_durable(to));
+    let model = Rc::clone(model);
+    let durable = log.wait_log_start_durable(to);
     spawn("log-start", async move {
         if durable.await.is_ok() {
             let mut model = model.borrow_mut();

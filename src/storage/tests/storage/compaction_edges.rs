@@ -57,7 +57,8 @@ async fn fill(started: &Started, log: &Log, batches: usize, key: impl Fn(usize) 
 
 /// Returns the base offsets of all batches.
 async fn offsets(log: &Log) -> Vec<i64> {
-    let (mut at, end) = (log.log_start(), log.durable_offset().0);
+    let mut at = log.log_start();
+    let end = log.durable_offset().0;
     let mut found = Vec::new();
     while at < end {
         let read = log.read(at, end, 1 << 20, usize::MAX).await.unwrap();
@@ -156,11 +157,13 @@ fn read_ending_in_offset_gap_terminates() {
         let log = started.log_with(0, compacted());
         fill(&started, &log, 60, |number| Some((number % 5) as u8)).await;
         sleep(Duration::from_secs(1)).await;
-        let (start, end) = (log.log_start(), log.durable_offset().0);
+        let start = log.log_start();
+        let end = log.durable_offset().0;
         let all = offsets(&log).await;
         assert!(all.len() < 40, "log must be compacted: {all:?}");
         for upto in start + 1..=end {
-            let (mut at, mut found) = (start, Vec::new());
+            let mut at = start;
+            let mut found = Vec::new();
             while at < upto {
                 let read = log.read(at, upto, 200, usize::MAX).await.unwrap();
                 assert!(read.next > at, "stuck at {at} below {upto}");
@@ -335,7 +338,8 @@ fn compacted_segment_without_index_is_not_recompacted() {
 
 /// Finds a batch after an offset gap. Returns its position and a bit whose flip moves its offset into the gap.
 fn gap(segment: &[u8]) -> Option<(u64, u8)> {
-    let (mut position, mut next) = (0, None);
+    let mut position = 0;
+    let mut next = None;
     for batch in batches(segment) {
         let header = batch.unwrap().header;
         let base = header.base_offset;

@@ -95,7 +95,8 @@ fn compare(model: &RefCell<Model>, log: &Log, bytes: &Bytes, from: i64, held: &m
     let mut next = from;
     for batch in batches(bytes) {
         let batch = batch.unwrap();
-        let (header, body) = (batch.header, &bytes[batch.range]);
+        let header = batch.header;
+        let body = &bytes[batch.range];
         assert!(crc_is_valid(body));
         assert!(
             header.last_offset() >= next,
@@ -145,7 +146,8 @@ pub async fn read_some(model: &Rc<RefCell<Model>>, log: &Log, at: i64) {
 }
 
 async fn read_all(model: &Rc<RefCell<Model>>, log: &Log) -> Option<(Held, i64)> {
-    let (mut at, end) = (log.log_start(), log.durable_offset().0);
+    let mut at = log.log_start();
+    let end = log.durable_offset().0;
     let mut held = Held::default();
     while at < end {
         let read = match log.read(at, end, 30_000, usize::MAX).await {
@@ -261,7 +263,8 @@ async fn check_times(log: &Log, held: &Held, end: i64) {
 }
 
 async fn still_present(log: &Log, end: i64, found: &RefCell<Vec<(i64, i64)>>) -> bool {
-    let (from, mut at) = (log.log_start(), log.log_start());
+    let from = log.log_start();
+    let mut at = log.log_start();
     while at < end {
         let Ok(read) = log.read(at, end, 30_000, usize::MAX).await else {
             return false;
@@ -269,7 +272,8 @@ async fn still_present(log: &Log, end: i64, found: &RefCell<Vec<(i64, i64)>>) ->
         let bytes = read.slices.concat();
         for batch in batches(&bytes) {
             let batch = batch.unwrap();
-            let (header, body) = (batch.header, &bytes[batch.range]);
+            let header = batch.header;
+            let body = &bytes[batch.range];
             let mut workspace = Workspace::new();
             let mut records =
                 RecordStream::new(body, &header, &Limits::default(), &mut workspace).unwrap();

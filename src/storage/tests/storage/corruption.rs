@@ -508,7 +508,8 @@ fn reports_corrupt_checkpoint_instead_of_the_one_it_retired() {
         .iter()
         .filter(|(path, _)| path.starts_with("/data/wal"))
     {
-        let (target, len) = (path.clone(), bytes.len() as u64);
+        let target = path.clone();
+        let len = bytes.len() as u64;
         sim.run(async move {
             let create_new = !dir::exists(&target).await.unwrap();
             let write = true;

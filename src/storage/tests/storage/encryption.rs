@@ -82,14 +82,16 @@ fn verified_batches(sim: &mut Simulation, config: StorageConfig) -> u64 {
 }
 
 fn files(sim: &mut Simulation) -> BTreeMap<PathBuf, Vec<u8>> {
-    let (mut found, mut pending) = (BTreeMap::new(), vec![PathBuf::from(DATA)]);
+    let mut found = BTreeMap::new();
+    let mut pending = vec![PathBuf::from(DATA)];
     while let Some(parent) = pending.pop() {
         let listed = parent.clone();
         for entry in sim.run(async move { dir::list(&listed).await.unwrap() }) {
             let path = parent.join(entry.name);
-            match entry.is_dir {
-                true => pending.push(path),
-                false => drop(found.insert(path.clone(), sim.read_file(&path).unwrap())),
+            if entry.is_dir {
+                pending.push(path)
+            } else {
+                drop(found.insert(path.clone(), sim.read_file(&path).unwrap()))
             }
         }
     }

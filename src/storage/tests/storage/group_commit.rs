@@ -59,7 +59,8 @@ fn issues_at_most_one_fsync_per_wal_write() {
         let (log, end) = last.unwrap();
         log.wait_durable(end).await.unwrap();
         let after = io_stats().class(IoClass::Wal);
-        let (writes, syncs) = (after.writes - before.writes, after.syncs - before.syncs);
+        let writes = after.writes - before.writes;
+        let syncs = after.syncs - before.syncs;
         assert!(syncs <= writes, "{syncs} fsyncs for {writes} WAL writes");
         assert!(writes < 4000 / 4, "{writes} WAL writes for 4000 appends");
     });

@@ -460,7 +460,8 @@ pub fn append(model: &Rc<RefCell<Model>>, log: &Log, value_bytes_max: u64) {
             durable: false,
         });
     }
-    let (model, log) = (Rc::clone(model), log.clone());
+    let model = Rc::clone(model);
+    let log = log.clone();
     spawn("ack", async move {
         if log.wait_written(appended.end_offset()).await.is_err() {
             return;
@@ -510,7 +511,8 @@ fn move_log_start(model: &Rc<RefCell<Model>>, log: &Log) {
         let requested = &mut model.partitions.entry(tp).or_default().log_start_requested;
         *requested = to.max(*requested);
     }
-    let (model, durable) = (Rc::clone(model), log.wait_log_start_durable(to));
+    let model = Rc::clone(model);
+    let durable = log.wait_log_start_durable(to);
     spawn("log-start", async move {
         if durable.await.is_ok() {
             let mut model = model.borrow_mut();
@@ -526,7 +528,8 @@ fn append_metadata(model: &Rc<RefCell<Model>>, storage: &Storage) {
     model.borrow_mut().metadata.push(entry.clone());
     let count = model.borrow().metadata.len();
     storage.append_metadata(entry);
-    let (model, durable) = (Rc::clone(model), storage.wait_metadata_durable());
+    let model = Rc::clone(model);
+    let durable = storage.wait_metadata_durable();
     spawn("metadata", async move {
         if durable.await.is_ok() {
             let durable = &mut model.borrow_mut().metadata_durable;

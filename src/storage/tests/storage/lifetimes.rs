@@ -183,7 +183,8 @@ fn flush_survives_concurrent_topic_directory_removal() {
         sim.faults().slow(removals, 9, Duration::from_millis(20));
     }
     solo(&mut sim, &small(), |started| async move {
-        let (dropped, written) = (started.log(0), started.log(1));
+        let dropped = started.log(0);
+        let written = started.log(1);
         fill(&started, &dropped, 60, 1000).await;
         while names(directory(0)).await.is_empty() {
             sleep(Duration::from_millis(10)).await;
@@ -225,7 +226,8 @@ fn verify_ignores_dropped_log() {
     for checkpoints in [1, 80] {
         let mut sim = Simulation::new(5);
         solo(&mut sim, &small(), move |started| async move {
-            let (large, little) = (started.log(0), started.log(1));
+            let large = started.log(0);
+            let little = started.log(1);
             for _ in 0..60 {
                 fill(&started, &little, 1, 100).await;
                 fill(&started, &large, 3, 8_000).await;

@@ -88,7 +88,8 @@ fn request_for_many_partitions_costs_about_one_sync() {
             }
             let after = io_stats();
             let syncs = |class| after.class(class).syncs - before.class(class).syncs;
-            let (wal, segments) = (syncs(IoClass::Wal), syncs(IoClass::SegmentFlush));
+            let wal = syncs(IoClass::Wal);
+            let segments = syncs(IoClass::SegmentFlush);
             assert!(wal <= REQUESTS + REQUESTS / 10, "{wal} WAL syncs");
             // Every log is flushed about three times. A few that are out of step with the others are synced separately.
             assert!((1..100).contains(&segments), "{segments} segment syncs");
@@ -137,7 +138,8 @@ fn closing_tails_loses_nothing_in_crashes() {
 pub fn tails_history(seed: u64) {
     // The larger group syncs the file system, and the smaller one each file.
     let partitions = [130, 70][usize::from(seed % 2 == 1)];
-    let (mut sim, config) = (Simulation::new(seed), config(512 << 10));
+    let mut sim = Simulation::new(seed);
+    let config = config(512 << 10);
     let acknowledged = Rc::new(Cell::new(0));
     let first = [CutKind::Kill, CutKind::PowerCut][usize::from(seed % 4 < 2)];
     for (kind, spread) in [(first, 337), (CutKind::PowerCut, 511)] {

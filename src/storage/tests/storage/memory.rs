@@ -35,10 +35,8 @@ async fn append_for(
         if count % 8 == 0 {
             sleep(Duration::from_micros(200)).await;
         }
-        let (held, most) = (
-            started.storage.cached_bytes(),
-            started.storage.cached_bytes_max(),
-        );
+        let held = started.storage.cached_bytes();
+        let most = started.storage.cached_bytes_max();
         assert!(held <= most, "{held} bytes of {most} after {count} batches");
         if count == 2000 {
             break;

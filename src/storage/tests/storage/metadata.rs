@@ -101,7 +101,8 @@ fn start(
     let slot = Rc::clone(&output);
     let config = config.clone();
     let process = sim.boot(1, move |_| {
-        let (slot, config) = (Rc::clone(&slot), config.clone());
+        let slot = Rc::clone(&slot);
+        let config = config.clone();
         async move {
             let recovered = recover(&config, 1, 1, |_| Ok(both())).await;
             let found = recovered.map(|found| (found.metadata.entries, found.report));

@@ -176,7 +176,8 @@ fn every_mutant_is_caught() {
     let wanted = |bug: &Mutant| only.as_ref().is_none_or(|name| *name == bug.name());
     let left: Vec<Mutant> = BUGS.into_iter().rev().filter(wanted).collect();
     assert!(!left.is_empty(), "MUTANT does not name a storage mutant");
-    let (left, rows) = (Mutex::new(left), Mutex::new(Vec::new()));
+    let left = Mutex::new(left);
+    let rows = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {

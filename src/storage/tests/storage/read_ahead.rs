@@ -56,9 +56,11 @@ fn disk_bytes() -> u64 {
 fn sequential_reader_does_not_wait_at_segment_boundaries() {
     let mut sim = with_history(200, BATCH_BYTES);
     solo(&mut sim, &with_read_cache(4 << 20), |started| async move {
-        let (log, mut next) = (open(&started), 0);
+        let log = open(&started);
+        let mut next = 0;
         for round in 0..35 {
-            let (began, needs_prefetch) = (now(), log.needs_prefetch(next, READ_BYTES));
+            let began = now();
+            let needs_prefetch = log.needs_prefetch(next, READ_BYTES);
             next = log
                 .read(next, 200, READ_BYTES, usize::MAX)
                 .await
@@ -82,10 +84,13 @@ fn window_grows_only_for_a_reader_that_waits() {
             &mut sim,
             &with_read_cache(8 << 20),
             move |started| async move {
-                let (log, mut next, mut served) = (open(&started), 0, 0);
+                let log = open(&started);
+                let mut next = 0;
+                let mut served = 0;
                 for _ in 0..20 {
                     let read = log.read(next, 300, READ_BYTES, usize::MAX).await.unwrap();
-                    (next, served) = (read.next, served + read.bytes as u64);
+                    next = read.next;
+                    served = served + read.bytes as u64;
                     sleep(pause).await;
                 }
                 sleep(PAUSE).await;
@@ -93,7 +98,8 @@ fn window_grows_only_for_a_reader_that_waits() {
             },
         )
     };
-    let (slow, fast) = (bytes_ahead(PAUSE), bytes_ahead(Duration::ZERO));
+    let slow = bytes_ahead(PAUSE);
+    let fast = bytes_ahead(Duration::ZERO);
     assert!(slow < 1 << 20, "{slow}");
     assert!((1 << 20..=6 << 20).contains(&fast), "{fast}");
 }
@@ -103,7 +109,8 @@ fn fast_reader_does_not_evict_the_windows_of_slow_readers() {
     let mut sim = with_history(400, BATCH_BYTES);
     solo(&mut sim, &with_read_cache(4 << 20), |started| async move {
         let log = open(&started);
-        let (mut next, mut served) = ([0, 30, 60, 90, 120], 0);
+        let mut next = [0, 30, 60, 90, 120];
+        let mut served = 0;
         for _ in 0..4 {
             for reader in [0, 1, 2, 3].into_iter().chain([4; 13]) {
                 let read = log
@@ -156,7 +163,8 @@ const HUGE_BYTES: usize = 9 << 20;
 
 #[test]
 fn oversized_first_batch_is_not_loaded() {
-    let (mut sim, config) = (Simulation::new(1), with_read_cache(1 << 20));
+    let mut sim = Simulation::new(1);
+    let config = with_read_cache(1 << 20);
     // Without a clean shutdown, the last batch ends in the WAL.
     solo(&mut sim, &config, |started| async move {
         fill(&started, &open(&started), 2, HUGE_BYTES).await;

@@ -102,7 +102,8 @@ fn tail_reads_are_zero_copy() {
 fn consecutive_batches_are_read_as_one_slice() {
     let mut sim = Simulation::new(3);
     solo(&mut sim, &small(), |started| async move {
-        let (a, b) = (started.log(0), started.log(1));
+        let a = started.log(0);
+        let b = started.log(1);
         sleep(Duration::from_millis(50)).await;
         let mut last = None;
         for _ in 0..10 {
@@ -186,10 +187,12 @@ fn sequential_cold_read_reads_each_chunk_once() {
         let log = started.log_with(0, config);
         fill(&started, &log, 1200, 10_000).await;
         let before = io_stats().class(IoClass::ColdRead).bytes_read;
-        let (mut next, mut came) = (0, 0);
+        let mut next = 0;
+        let mut came = 0;
         while came < 4 << 20 {
             let read = log.read(next, i64::MAX, 1 << 20, usize::MAX).await.unwrap();
-            (next, came) = (read.next, came + read.bytes as u64);
+            next = read.next;
+            came = came + read.bytes as u64;
         }
         let read = io_stats().class(IoClass::ColdRead).bytes_read - before;
         assert!(read > 3 << 20, "data must be read from disk");
@@ -223,7 +226,8 @@ pub fn check_index_bit_flip(seed: u64) {
         started.storage.shutdown().await;
     });
     sim.run_until_idle();
-    let (at, bit) = (4096 + 4 * (seed % 16), 1 << (seed % 7));
+    let at = 4096 + 4 * (seed % 16);
+    let bit = 1 << (seed % 7);
     let path = first_segment("index");
     sim.faults().corrupt(&path, at, bit).unwrap();
     solo(&mut sim, &tiny_memory(), |started| async move {

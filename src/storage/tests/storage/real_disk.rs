@@ -113,7 +113,8 @@ fn check(config: &StorageConfig) {
             ..RunConfig::new(cpus)
         },
         move |_| {
-            let (dir, found) = (dir.clone(), Arc::clone(&found));
+            let dir = dir.clone();
+            let found = Arc::clone(&found);
             async move {
                 let report = verify(&dir, None).await;
                 assert!(report.batches > 0 && report.wal_batches > 0, "{report:?}");

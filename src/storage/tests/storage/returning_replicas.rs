@@ -113,7 +113,8 @@ fn run(sim: &mut Simulation, models: &Models, shards: u16, steps: u32) -> bool {
 
 /// Restarts repeatedly with different shard counts, each time with a crash at a random I/O operation.
 pub fn history(seed: u64) {
-    let (mut sim, models) = (Simulation::new(seed), Models::default());
+    let mut sim = Simulation::new(seed);
+    let models = Models::default();
     for _ in 0..6 {
         let (nth, cut, shards) = sim.run(async {
             let nth = 1 + below([200, 2_000][below(2) as usize]);
@@ -140,7 +141,8 @@ fn returning_replica_never_mixes_with_dropped_log() {
 fn drop_and_return_survives_crash_at_every_io() {
     for (moment, kind) in CUTS {
         let is_cut = |nth: &u64| {
-            let (mut sim, models) = (Simulation::new(3), Models::default());
+            let mut sim = Simulation::new(3);
+            let models = Models::default();
             run(&mut sim, &models, 1, 12);
             sim.cut_at_io(*nth, moment, kind);
             let completed = run(&mut sim, &models, 2, 20);

@@ -93,7 +93,9 @@ fn boot_boxed(
 ) -> Process {
     let body = Rc::new(RefCell::new(Some(body)));
     sim.boot(1, move |_| {
-        let (body, config, topics) = (Rc::clone(&body), config.clone(), topics.clone());
+        let body = Rc::clone(&body);
+        let config = config.clone();
+        let topics = topics.clone();
         async move {
             let started = start(config, topics).await;
             let body = body.borrow_mut().take().unwrap();
@@ -143,7 +145,8 @@ pub fn rejected(sim: &mut Simulation, config: &StorageConfig, node_id: i32) -> S
     let slot = Rc::clone(&output);
     let config = config.clone();
     let process = sim.boot(1, move |_| {
-        let (slot, config) = (Rc::clone(&slot), config.clone());
+        let slot = Rc::clone(&slot);
+        let config = config.clone();
         async move {
             let recovered = recover(&config, node_id, 1, |_| Ok(both())).await;
             *slot.borrow_mut() = Some(recovered.err().expect("recovery must fail"));

@@ -158,7 +158,8 @@ fn mean_segment_write_bytes(has_durable_appends: bool) -> u64 {
         &mut Simulation::new(5),
         &config,
         move |started| async move {
-            let (cached, durable) = (started.log(0), started.log(1));
+            let cached = started.log(0);
+            let durable = started.log(1);
             for number in 0..250 {
                 if has_durable_appends && number % 50 == 0 {
                     append(&durable, one(100, 0), Durability::Durable).unwrap();
@@ -175,10 +176,8 @@ fn mean_segment_write_bytes(has_durable_appends: bool) -> u64 {
 
 #[test]
 fn segment_writes_are_larger_while_no_append_waits_for_disk() {
-    let (cached_only, mixed) = (
-        mean_segment_write_bytes(false),
-        mean_segment_write_bytes(true),
-    );
+    let cached_only = mean_segment_write_bytes(false);
+    let mixed = mean_segment_write_bytes(true);
     assert!(cached_only > 96 << 10, "{cached_only} bytes");
     assert!(mixed <= 32 << 10, "{mixed} bytes");
 }
@@ -216,8 +215,10 @@ fn batch_that_does_not_fit_staging_ring_waits_for_write() {
 #[test]
 fn restored_older_wal_ignores_staging_ring() {
     let mut sim = Simulation::new(3);
-    let (is_saved, may_resume) = (Rc::new(Cell::new(false)), Rc::new(Cell::new(false)));
-    let (saved, resume) = (Rc::clone(&is_saved), Rc::clone(&may_resume));
+    let is_saved = Rc::new(Cell::new(false));
+    let may_resume = Rc::new(Cell::new(false));
+    let saved = Rc::clone(&is_saved);
+    let resume = Rc::clone(&may_resume);
     let (process, _) = boot(&mut sim, &staged(), both(), move |started| async move {
         let log = started.log(0);
         fill(&started, &log, 20, 900).await;

@@ -73,7 +73,8 @@ async fn segment_files() -> i64 {
 }
 
 async fn assert_local_part_is_readable(log: &Log) {
-    let (from, end) = (log.local_log_start(), log.log_end_offset().0);
+    let from = log.local_log_start();
+    let end = log.log_end_offset().0;
     assert_eq!(
         log.read_uncached(from, end, usize::MAX).await.unwrap().next,
         end
@@ -227,7 +228,8 @@ fn attach_is_atomic_at_every_io() {
         let mut sim = with_segments(nth);
         sim.cut_at_io(nth, moment, kind);
         let completed = node(&mut sim, &small(), |started| async move {
-            let (log, epochs) = (open(&started), [(1, 0), (4, 50), (6, 100)]);
+            let log = open(&started);
+            let epochs = [(1, 0), (4, 50), (6, 100)];
             log.attach_remote(3, &epochs, uploaded(100), drop)
                 .await
                 .unwrap();

@@ -103,7 +103,8 @@ fn open(started: &Started, partition: i32) -> Log {
 }
 
 async fn content(log: &Log) -> Result<Content, ReadError> {
-    let (start, end) = (log.log_start(), log.durable_offset().0);
+    let start = log.log_start();
+    let end = log.durable_offset().0;
     let bytes = Bytes::from(
         log.read(start, end, usize::MAX, usize::MAX)
             .await?
@@ -172,9 +173,10 @@ async fn truncate_randomly(log: &Log, model: &RefCell<Model>) {
         old.below(offset)
     };
     model.borrow_mut().torn = Some(new.clone());
-    let end = match restarts {
-        true => log.restart_at(offset, drop).await,
-        false => log.truncate_to(offset, drop).await,
+    let end = if restarts {
+        log.restart_at(offset, drop).await
+    } else {
+        log.truncate_to(offset, drop).await
     };
     assert_eq!(end.unwrap(), new.end);
     let timeline = log.timeline();
@@ -188,11 +190,13 @@ async fn truncate_randomly(log: &Log, model: &RefCell<Model>) {
     if new != old {
         model.durable = new.end;
     }
-    (model.appended, model.torn) = (new, None);
+    model.appended = new;
+    model.torn = None;
 }
 
 async fn work(started: &Started, models: &Models, partition: i32, steps: u32) {
-    let (log, model) = (open(started, partition), &models[partition as usize]);
+    let log = open(started, partition);
+    let model = &models[partition as usize];
     check_start(&log, model).await;
     let _reader = spawn(
         "reader",
@@ -273,7 +277,8 @@ fn check_at_last(sim: &mut Simulation, mode: Mode, models: &Models) {
 
 /// Restarts repeatedly, each time with a crash at a random I/O operation.
 fn history_of(mode: Mode, seed: u64) {
-    let (mut sim, models) = (Simulation::new(seed), Models::default());
+    let mut sim = Simulation::new(seed);
+    let models = Models::default();
     for _ in 0..6 {
         let (nth, cut) = sim.run(async { (1 + below([150, 2_500][below(2) as usize]), below(4)) });
         let (moment, kind) = CUTS[cut as usize];
@@ -307,7 +312,8 @@ fn checkpoint_used_by_recovery_survives_power_loss() {
 fn crash_at_every_io(mode: Mode, steps: u32) {
     for (moment, kind) in CUTS {
         let is_cut = |nth: &u64| {
-            let (mut sim, models) = (Simulation::new(7), Models::default());
+            let mut sim = Simulation::new(7);
+            let models = Models::default();
             run(&mut sim, mode, &models, 15);
             sim.cut_at_io(*nth, moment, kind);
             let completed = run(&mut sim, mode, &models, steps);

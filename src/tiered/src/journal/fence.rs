@@ -57,7 +57,8 @@ pub(super) async fn store(
     id: Uuid,
     sessions: &[(TopicPartition, u64)],
 ) -> Result<u64, RemoteError> {
-    let (directory, contents) = (format!("journals/{id}/fences"), encode(sessions));
+    let directory = format!("journals/{id}/fences");
+    let contents = encode(sessions);
     let put_next = || async {
         let listed = bucket.list_cluster_objects(&directory).await?;
         let number = listed.last().and_then(|last| last.parse::<u64>().ok());

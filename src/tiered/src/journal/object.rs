@@ -47,13 +47,15 @@ pub(super) struct Section {
 impl Section {
     /// Returns the name to which the section's envelope is bound.
     fn envelope_name(&self, object: &str) -> String {
-        let (tp, session) = (self.tp, self.session);
+        let tp = self.tp;
+        let session = self.session;
         format!("{object}#{}/{}/{session}", tp.topic, tp.partition)
     }
 
     /// Checks the offsets of the section's batches, and returns the position of the first that ends above `offset`.
     fn position_of(&self, contents: &[u8], offset: i64) -> Result<usize, FormatError> {
-        let (mut position, mut next) = (0, self.offsets.start);
+        let mut position = 0;
+        let mut next = self.offsets.start;
         for batch in batches(contents) {
             let batch = batch.map_err(|_| FormatError::Inconsistent("a batch is malformed"))?;
             let header = &batch.header;

@@ -52,7 +52,8 @@ impl JournalCache {
         let cache = &self.0;
         // The name and the map's node take about as much memory as three entries.
         cache.sections.update(|sum| sum + object.sections.len() + 3);
-        let (name, sections) = (object.name.clone(), Rc::clone(&object.sections));
+        let name = object.name.clone();
+        let sections = Rc::clone(&object.sections);
         cache.indexes.borrow_mut().insert(name, sections);
         if cache.sections.get() > CACHED_SECTIONS_MAX {
             cache.indexes.take();
@@ -206,7 +207,8 @@ impl JournalReader {
     }
 
     async fn list(&mut self, scan: &mut Scan) -> Result<(), RemoteError> {
-        let (bucket, id) = (&self.bucket, scan.id);
+        let bucket = &self.bucket;
+        let id = scan.id;
         let open = Vec::from_iter(scan.partitions.iter().filter_map(|tp| {
             let entry = self.cursors[tp].entries.front()?;
             entry.end_offset.is_none().then_some((*tp, entry.session))
@@ -245,7 +247,8 @@ impl JournalReader {
                 .extend(loaded.into_iter().filter_map(Result::transpose));
         }
         let bytes_max = DOWNLOAD_BYTES_MAX.min(self.bucket.config().memory_bytes / 8) as u64;
-        let (mut objects, mut bytes) = (Vec::new(), 0);
+        let mut objects = Vec::new();
+        let mut bytes = 0;
         while bytes <= bytes_max
             && let Some(object) = scan.indexed.pop_front()
         {
@@ -288,7 +291,8 @@ impl JournalReader {
     }
 
     async fn load_index(&self, id: Uuid, number: u64) -> Result<Option<StoredObject>, RemoteError> {
-        let (name, cache) = (object_name(&self.bucket, id, number), self.cache.as_ref());
+        let name = object_name(&self.bucket, id, number);
+        let cache = self.cache.as_ref();
         if let Some(index) = cache.and_then(|it| it.0.indexes.borrow().get(&name).cloned()) {
             return Ok(Some(StoredObject::with_index(name, index)));
         }
@@ -324,7 +328,8 @@ impl JournalReader {
             match object.read(&self.bucket, section, offset).await {
                 Ok(batches) => {
                     let cursor = self.cursor(section.tp);
-                    (cursor.offset, cursor.suspected_loss) = (section.offsets.end, None);
+                    cursor.offset = section.offsets.end;
+                    cursor.suspected_loss = None;
                     self.output.push_back((section.tp, Ok(batches)));
                 }
                 Err(error) => self.fail(section.tp, error),

@@ -84,9 +84,10 @@ impl Bucket {
                     .sections
                     .iter()
                     .map(|it| references[&it.tp].needs(it));
-                let is_needed = match mutant::is(Mutant::JournalSweptForOnePartition) {
-                    false => needs.any(|is_needed| is_needed),
-                    true => needs.all(|is_needed| is_needed),
+                let is_needed = if mutant::is(Mutant::JournalSweptForOnePartition) {
+                    needs.all(|is_needed| is_needed)
+                } else {
+                    needs.any(|is_needed| is_needed)
                 };
                 if !is_needed {
                     garbage.push(object.name);

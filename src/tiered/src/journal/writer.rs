@@ -119,7 +119,8 @@ impl Journal {
         closed: Vec<JournalRef>,
         on_change: Box<dyn Fn()>,
     ) -> Result<Rc<JournalStream>, RemoteError> {
-        let (session, mut journals) = (writer.manifest().session, closed);
+        let session = writer.manifest().session;
+        let mut journals = closed;
         let end_offset = journals.last().and_then(|last| last.end_offset);
         let end_offset = end_offset.unwrap_or_else(|| writer.manifest().end_offset());
         journals.push(JournalRef {
@@ -169,9 +170,10 @@ impl Journal {
                 return object;
             }
             let changed = self.queue_changed.notified();
-            match is_due {
-                true => changed.await,
-                false => _ = timeout(due - now().min(due), changed).await,
+            if is_due {
+                changed.await
+            } else {
+                _ = timeout(due - now().min(due), changed).await;
             }
         }
     }
@@ -293,7 +295,8 @@ impl JournalStream {
     pub fn append(&self, batch: &[u8], offsets: Range<i64>, leader_epoch: i32) {
         let previous_end = self.end_offset.replace(offsets.end);
         assert_eq!(previous_end, offsets.start, "a stream has no gaps");
-        let (journal, (tp, session)) = (&self.journal, self.id);
+        let journal = &self.journal;
+        let (tp, session) = self.id;
         let mut queue = journal.queue.borrow_mut();
         let open = queue.pop_back_if(|last| !journal.is_full(last));
         let mut object = open.unwrap_or_default();

@@ -36,7 +36,8 @@ impl Block {
         aborted: Vec<AbortedTransaction>,
         check: impl Fn(&BatchHeader) -> Result<(), String>,
     ) -> Result<Self, String> {
-        let (bytes, mut buffers) = (data.len(), Vec::new());
+        let bytes = data.len();
+        let mut buffers = Vec::new();
         for part in data.chunks(BUFFER_BYTES) {
             buffers.push(DmaBuf::gathered(part.len(), 0, [part]).freeze().bytes());
             yield_now().await;
@@ -47,7 +48,9 @@ impl Block {
             batches: Vec::new(),
             aborted,
         };
-        let (mut position, mut next_offset, mut work) = (0, 0, YieldBudget::default());
+        let mut position = 0;
+        let mut next_offset = 0;
+        let mut work = YieldBudget::default();
         while position < bytes {
             let header = block.header_in(position..bytes)?;
             if header.base_offset < next_offset || header.total_bytes() > bytes - position {
@@ -57,7 +60,8 @@ impl Block {
                 ));
             }
             check(&header)?;
-            (position, next_offset) = (position + header.total_bytes(), header.next_offset());
+            position = position + header.total_bytes();
+            next_offset = header.next_offset();
             block.batches.push(BatchEnd {
                 next_offset,
                 position,
@@ -103,7 +107,8 @@ impl Block {
         limits: ReadLimits,
         out: &mut RemoteRead,
     ) -> bool {
-        let (start, ends) = (self.start_of(batches.start), &self.batches[batches]);
+        let start = self.start_of(batches.start);
+        let ends = &self.batches[batches];
         let Read {
             bytes, next: from, ..
         } = out.read;

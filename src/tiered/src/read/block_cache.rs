@@ -142,7 +142,9 @@ impl BlockCache {
     pub(super) fn fill(&mut self, key: BlockKey, block: Block, now: Instant) {
         self.charge(key, block.memory_bytes());
         let entry = self.loading(key);
-        (entry.block, entry.loaded_at, entry.used_at) = (Some(block), now, now);
+        entry.block = Some(block);
+        entry.loaded_at = now;
+        entry.used_at = now;
     }
 
     pub(super) fn remove(&mut self, key: BlockKey) {
@@ -160,7 +162,8 @@ impl BlockCache {
             .rev();
         let mut has_passed = false;
         for (_, entry) in before.take_while(|(_, entry)| entry.usage == Usage::Finished) {
-            (entry.usage, has_passed) = (Usage::Passed, true);
+            entry.usage = Usage::Passed;
+            has_passed = true;
         }
         has_passed
     }
@@ -203,11 +206,13 @@ impl BlockCache {
         limit: usize,
         is_evictable: impl Fn(&Entry) -> bool,
     ) -> bool {
-        let (mut candidates, mut needed) = (Vec::new(), self.charge_for(bytes));
+        let mut candidates = Vec::new();
+        let mut needed = self.charge_for(bytes);
         for (key, entry) in &self.entries {
-            match is_evictable(entry) {
-                true => candidates.push((entry.usage != Usage::Passed, entry.used_at, *key)),
-                false => needed += entry.charged_bytes,
+            if is_evictable(entry) {
+                candidates.push((entry.usage != Usage::Passed, entry.used_at, *key))
+            } else {
+                needed += entry.charged_bytes;
             }
         }
         if needed > limit {

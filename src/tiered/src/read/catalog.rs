@@ -37,11 +37,12 @@ impl BlockLocation {
             (entry.offset, entry.position)
         });
         let end_max = start + bytes_max as u64;
-        let fitting = match segment.bytes <= end_max {
-            true => after.len(),
-            false => after
+        let fitting = if segment.bytes <= end_max {
+            after.len()
+        } else {
+            after
                 .partition_point(|entry| entry.position <= end_max)
-                .saturating_sub(1),
+                .saturating_sub(1)
         };
         let needed = after.partition_point(|entry| entry.offset < upto);
         let (end_offset, end) = after
@@ -93,7 +94,9 @@ impl Catalog {
     }
 
     async fn manifest(&self, log: &RemoteLog) -> Result<Rc<Manifest>, RemoteError> {
-        let (bucket, tp, state) = (self.bucket.clone(), log.tp, log.owner.state());
+        let bucket = self.bucket.clone();
+        let tp = log.tp;
+        let state = log.owner.state();
         let is_latest = state.is_latest && log.stale_manifest.get() != Some(state.manifest);
         let load = async move {
             if is_latest {
@@ -148,7 +151,8 @@ impl Catalog {
         };
         for &page in &manifest.pages {
             if matches(page.base_offset, page.end_offset, page.max_timestamp) {
-                let (bucket, tp) = (self.bucket.clone(), log.tp);
+                let bucket = self.bucket.clone();
+                let tp = log.tp;
                 let load = async move { bucket.load_page(tp, &page).await.map(Rc::new) };
                 if let Some(segment) = find(&self.pages.get((tp, page), load).await?) {
                     return Ok(Some(segment));
@@ -196,12 +200,14 @@ impl Catalog {
                 aborted.push(*late);
             }
         }
-        let data = match positions.end <= head.len() as u64 {
-            true => head.slice(positions.start as usize..positions.end as usize),
-            false => self.bucket.read_range(log.tp, &segment, positions).await?,
+        let data = if positions.end <= head.len() as u64 {
+            head.slice(positions.start as usize..positions.end as usize)
+        } else {
+            self.bucket.read_range(log.tp, &segment, positions).await?
         };
         let check = |header: &BatchHeader| {
-            let (offset, epoch) = (header.last_offset(), header.partition_leader_epoch);
+            let offset = header.last_offset();
+            let epoch = header.partition_leader_epoch;
             match log.owner.epoch_at(offset) {
                 Some(expected) if expected != epoch && offsets.contains(&offset) => Err(format!(
                     "offset {offset} has leader epoch {epoch}, but {expected} in this replica's log"

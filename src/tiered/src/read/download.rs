@@ -83,7 +83,8 @@ impl Downloader {
     }
 
     async fn serve_miss(self, offset: i64) {
-        let (misses, log) = (&self.reader.misses, &self.log);
+        let misses = &self.reader.misses;
+        let log = &self.log;
         if let Err(error) = log
             .retry_if_stale(async || self.load_at(offset).await)
             .await
@@ -100,7 +101,9 @@ impl Downloader {
 
     /// Loads the block that contains `offset`, unless another task does, or its reader goes away first.
     async fn load_at(&self, offset: i64) -> Result<(), RemoteError> {
-        let (reader, catalog, tp) = (&self.reader, &self.reader.catalog, self.log.tp);
+        let reader = &self.reader;
+        let catalog = &self.reader.catalog;
+        let tp = self.log.tp;
         let search = reader.searches.acquire(1).await;
         let segment = catalog.segment_at(&self.log, offset).await?;
         // The first block is small, because a fetch waits for it.
@@ -124,7 +127,8 @@ impl Downloader {
             }
         };
         let (index, head) = join(catalog.index(tp, segment), head).await;
-        let (index, head) = (index?, head?);
+        let index = index?;
+        let head = head?;
         let location = self.locate_vacant(segment, &index, offset..i64::MAX, bytes_max);
         drop((index, search));
         let Some(location) = location else {
@@ -189,7 +193,8 @@ impl Downloader {
 
     /// Returns the block size and one reader's share of the memory, in bytes. Both shrink as readers are added.
     fn sizes(&self) -> (usize, usize) {
-        let (reader, bytes_max) = (&self.reader, self.reader.block_bytes_max);
+        let reader = &self.reader;
+        let bytes_max = self.reader.block_bytes_max;
         let share = reader
             .blocks
             .borrow()
@@ -221,7 +226,8 @@ impl Downloader {
     }
 
     async fn read_ahead(&self, offsets: Range<i64>, blocks: usize) -> Result<(), RemoteError> {
-        let (catalog, (block_bytes, share)) = (&self.reader.catalog, self.sizes());
+        let catalog = &self.reader.catalog;
+        let (block_bytes, share) = self.sizes();
         let mut window = Window {
             offsets,
             // The block that is being read takes a part of the share.
@@ -232,7 +238,8 @@ impl Downloader {
         };
         self.skip_cached(&mut window);
         // Load the indexes of all segments in the window at once, or small segments would take a round trip each.
-        let (mut indexes, mut estimate) = (FuturesOrdered::new(), window.clone());
+        let mut indexes = FuturesOrdered::new();
+        let mut estimate = window.clone();
         while estimate.has_room() {
             let segment = catalog
                 .segment_at(&self.log, estimate.offsets.start)

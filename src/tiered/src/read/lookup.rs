@@ -82,10 +82,12 @@ impl RemoteReader {
         offsets: Range<i64>,
         timestamp: i64,
     ) -> Result<Option<TimestampHit>, RemoteError> {
-        let (from, mut scan) = (offsets.start, BatchScan::new(self, log, offsets));
+        let from = offsets.start;
+        let mut scan = BatchScan::new(self, log, offsets);
         while let Some((header, slices)) = scan.next(timestamp).await? {
             let search = move || {
-                let (limits, workspace) = (Limits::default(), &mut Workspace::default());
+                let limits = Limits::default();
+                let workspace = &mut Workspace::default();
                 first_at_or_after(
                     &slices.concat(),
                     &header,
@@ -119,7 +121,8 @@ impl RemoteReader {
         log: &RemoteLog,
         mut offsets: Range<i64>,
     ) -> Result<i64, RemoteError> {
-        let (mut largest, mut work) = (0, YieldBudget::default());
+        let mut largest = 0;
+        let mut work = YieldBudget::default();
         while !offsets.is_empty()
             && let Some(segment) = self
                 .catalog
@@ -155,8 +158,10 @@ async fn largest_from(header: BatchHeader, slices: Vec<Bytes>, from: i64) -> i64
     }
     // Only the batch at the log start offset needs this binary search over timestamps.
     offload(move || {
-        let (batch, workspace) = (slices.concat(), &mut Workspace::default());
-        let (mut low, mut high) = (0, header.max_timestamp);
+        let batch = slices.concat();
+        let workspace = &mut Workspace::default();
+        let mut low = 0;
+        let mut high = header.max_timestamp;
         while low < high {
             let middle = high - (high - low) / 2;
             match first_at_or_after(&batch, &header, middle, from, &Limits::default(), workspace) {
@@ -232,7 +237,8 @@ impl<'a> BatchScan<'a> {
 
     /// Loads the next block that may have a timestamp of at least `timestamp`. Returns false if there is none.
     async fn load_next_block(&mut self, timestamp: i64) -> Result<bool, RemoteError> {
-        let (catalog, offsets) = (&self.reader.catalog, self.offsets.clone());
+        let catalog = &self.reader.catalog;
+        let offsets = self.offsets.clone();
         let Some(segment) = catalog
             .find_segment(self.log, offsets.clone(), timestamp)
             .await?

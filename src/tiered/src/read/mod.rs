@@ -122,12 +122,15 @@ impl RemoteReader {
         offsets: Range<i64>,
         limits: ReadLimits,
     ) -> Option<Result<RemoteRead, RemoteError>> {
-        let (mut blocks, now) = (self.blocks.borrow_mut(), now());
+        let mut blocks = self.blocks.borrow_mut();
+        let now = now();
         if blocks.pass(log.id, offsets.start) {
             self.memory_released.notify_all();
         }
-        let (mut out, mut at) = (RemoteRead::default(), offsets.start);
-        let (mut has_batches, mut read_ahead) = (false, None);
+        let mut out = RemoteRead::default();
+        let mut at = offsets.start;
+        let mut has_batches = false;
+        let mut read_ahead = None;
         out.read.next = at;
         while at < offsets.end
             && let Some((end, entry)) = blocks.find(log.id, at)
@@ -150,7 +153,8 @@ impl RemoteReader {
                 entry.usage = Usage::Reading;
                 break;
             }
-            (entry.usage, at) = (Usage::Finished, end);
+            entry.usage = Usage::Finished;
+            at = end;
         }
         drop(blocks);
         if let Some((offsets, count)) = read_ahead {

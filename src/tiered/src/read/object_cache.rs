@@ -66,16 +66,18 @@ impl<K: Copy + Ord + 'static, V: 'static> ObjectCache<K, V> {
         key: K,
         load: impl Future<Output = Result<Rc<V>, RemoteError>> + 'static,
     ) -> Result<Rc<V>, RemoteError> {
-        let permit = match self.contains(key) {
-            true => None,
-            false => Some(self.loads.acquire(1).await),
+        let permit = if self.contains(key) {
+            None
+        } else {
+            Some(self.loads.acquire(1).await)
         };
         let cached = self.state.borrow_mut().touch(key);
         if let Some(value) = cached {
             drop(permit);
             return value.await;
         }
-        let (state, bytes_of) = (Rc::downgrade(&self.state), self.bytes_of);
+        let state = Rc::downgrade(&self.state);
+        let bytes_of = self.bytes_of;
         let value = async move {
             let result = load.await;
             if let Some(state) = state.upgrade() {

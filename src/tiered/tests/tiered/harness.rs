@@ -177,7 +177,8 @@ pub(crate) async fn all_segments(
     bucket: &Bucket,
     manifest: &Rc<Manifest>,
 ) -> Result<Vec<RemoteSegment>, RemoteError> {
-    let (mut all, mut cursor) = (Vec::new(), bucket.segments(TP, manifest, 0));
+    let mut all = Vec::new();
+    let mut cursor = bucket.segments(TP, manifest, 0);
     while let Some(segment) = cursor.next().await? {
         all.push(segment);
     }

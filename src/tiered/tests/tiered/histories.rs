@@ -64,7 +64,8 @@ impl History {
         .await?;
         self.record(&writer);
         loop {
-            let (start, end) = (writer.manifest().log_start, writer.manifest().end_offset());
+            let start = writer.manifest().log_start;
+            let end = writer.manifest().end_offset();
             match random_u64() % 8 {
                 0 => sleep(up_to_ms(4000)).await,
                 1 => drop(writer.sweep().await?),

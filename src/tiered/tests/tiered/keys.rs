@@ -50,7 +50,8 @@ fn only_unencrypted_objects_contain_plaintext() {
 #[test]
 fn each_write_of_a_name_has_a_new_salt() {
     run(async |store| {
-        let (bucket, mut salts) = (with_keys(&store, master_keys(1, &[])), BTreeSet::new());
+        let bucket = with_keys(&store, master_keys(1, &[]));
+        let mut salts = BTreeSet::new();
         for _ in 0..3 {
             bucket
                 .put_cluster_object("metadata/1", "same".into(), PutMode::Overwrite)
@@ -132,10 +133,8 @@ fn rotation_rewrites_only_keys_and_continues_past_a_corrupt_one() {
 fn concurrent_writers_share_one_key_and_never_replace_a_lost_one() {
     run(async |store| {
         let start = async |partition| {
-            let (bucket, tp) = (
-                with_keys(&store, master_keys(1, &[])),
-                TopicPartition::new(TP.topic, partition),
-            );
+            let bucket = with_keys(&store, master_keys(1, &[]));
+            let tp = TopicPartition::new(TP.topic, partition);
             ManifestWriter::fence(&bucket, tp, None, 0, ManifestKind::Tiered).await
         };
         let writers = try_join_all((0..8).map(|partition| Box::pin(start(partition))))

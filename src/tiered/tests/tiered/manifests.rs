@@ -11,9 +11,11 @@ use crate::harness::*;
 fn random_edits_match_a_list_and_leave_no_orphans() {
     run(async |store| {
         let bucket = open(config(&store));
-        let (mut writer, mut model) = (filled(&bucket, 0).await, Vec::<RemoteSegment>::new());
+        let mut writer = filled(&bucket, 0).await;
+        let mut model = Vec::<RemoteSegment>::new();
         for _ in 0..150 {
-            let (start, end) = (writer.manifest().log_start, writer.manifest().end_offset());
+            let start = writer.manifest().log_start;
+            let end = writer.manifest().end_offset();
             let sometimes = || {
                 random_u64()
                     .is_multiple_of(4)
@@ -64,7 +66,8 @@ fn requests_and_manifest_stay_small_with_100_000_segments() {
             .await
             .unwrap();
 
-        let (before, bytes_before) = (store.requests(), counter(Counter::RemoteBytesWritten));
+        let before = store.requests();
+        let bytes_before = counter(Counter::RemoteBytesWritten);
         commit(&mut writer, vec![entry(100_000)]).await.unwrap();
         let after = store.requests();
         assert_eq!(
@@ -110,10 +113,8 @@ fn rejects_gaps_overlaps_and_segments_that_a_sweep_may_have_deleted() {
             let mut writer = filled(&bucket, 0).await;
             let swept = upload(&writer, 2..4).await.unwrap();
             writer.sweep().await.unwrap();
-            let (gap, overlap) = (
-                upload(&writer, 3..4).await.unwrap(),
-                upload(&writer, 1..4).await.unwrap(),
-            );
+            let gap = upload(&writer, 3..4).await.unwrap();
+            let overlap = upload(&writer, 1..4).await.unwrap();
             let segment = [of_earlier_session, swept, gap, overlap][case];
             assert!(matches!(
                 commit(&mut writer, vec![segment]).await,

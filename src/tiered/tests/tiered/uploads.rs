@@ -41,7 +41,8 @@ fn any_range_of_a_batch_larger_than_a_piece_takes_one_round_trip() {
                 .filter(|(start, end)| start < end)
             {
                 // A new handle has to load the key too.
-                let (bucket, began) = (open(config.clone()), now());
+                let bucket = open(config.clone());
+                let began = now();
                 let read = bucket
                     .read_range(TP, &segment, start as u64..end as u64)
                     .await
@@ -60,7 +61,8 @@ fn any_range_of_a_batch_larger_than_a_piece_takes_one_round_trip() {
 fn batches_may_span_slices_have_gaps_or_be_absent() {
     run(async |store| {
         let bucket = open(config(&store));
-        let (mut writer, mut expected) = (filled(&bucket, 0).await, Vec::new());
+        let mut writer = filled(&bucket, 0).await;
+        let mut expected = Vec::new();
         for slice_bytes in [1, 60, 61, 62, 77, 78, 1000] {
             let base = writer.manifest().end_offset();
             let mut upload = writer.begin_segment(base);

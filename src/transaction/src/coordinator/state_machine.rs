@@ -199,7 +199,8 @@ impl CoordinatorShard for TransactionCoordinatorShard {
     ) -> (Vec<Record>, Option<Arc<str>>) {
         use std::ops::Bound;
         let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(&**after));
-        let (mut chunk_bytes, mut records) = (0, Vec::new());
+        let mut chunk_bytes = 0;
+        let mut records = Vec::new();
         for (id, entry) in self.ids.range::<str, _>((from, Bound::Unbounded)) {
             let record = records::record(id, &entry.metadata);
             chunk_bytes += record.bytes();
@@ -212,7 +213,8 @@ impl CoordinatorShard for TransactionCoordinatorShard {
     }
 
     fn check_invariants(&self) {
-        let (mut bytes, mut timers) = (0, usize::from(self.expiry.is_some()));
+        let mut bytes = 0;
+        let mut timers = usize::from(self.expiry.is_some());
         for (id, entry) in &self.ids {
             bytes += estimated_bytes(id, &entry.metadata);
             timers += usize::from(entry.timeout.is_some()) + usize::from(entry.defer.is_some());

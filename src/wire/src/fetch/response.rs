@@ -151,7 +151,8 @@ impl FetchResponseWriter {
         topic: BorrowedTopicRef<'_>,
         partitions: impl ExactSizeIterator<Item = FetchPartitionResponse>,
     ) {
-        let (version, lengths) = (self.header.version, self.lengths);
+        let version = self.header.version;
+        let lengths = self.lengths;
         let buffer = &mut self.out.buffer;
         buffer.reserve(TOPIC_BYTES + partitions.len() * PARTITION_BYTES);
         put_topic(buffer, lengths, version >= TOPIC_IDS_FROM, topic);

@@ -153,7 +153,8 @@ mod tests {
 
     #[test]
     fn rejects_request_above_limit() {
-        let (api, limit) = (ApiKey::DescribeProducers, 4 * ELEMENT_BYTES);
+        let api = ApiKey::DescribeProducers;
+        let limit = 4 * ELEMENT_BYTES;
         let cost = working_bytes(api, 0, &describe_producers(10, 3), limit);
         assert_eq!(cost, Err(WireError::RequestTooLarge { api, limit }));
     }

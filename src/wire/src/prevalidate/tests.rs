@@ -264,7 +264,8 @@ fn requests_round_trip_through_kafka_protocol() {
 /// Decodes a request and asserts that the allocated memory is within the limit.
 fn decode_within_limit(api: ApiKey, version: i16, body: Bytes) {
     let limit = decoded_bytes_max(body.len()) as u64;
-    let (header, prevalidated) = (header(api, version), check(api, version, body.clone()));
+    let header = header(api, version);
+    let prevalidated = check(api, version, body.clone());
     let mut decoded = None;
     let info =
         allocation_counter::measure(|| decoded = Some(Request::decode(&header, body.clone())));

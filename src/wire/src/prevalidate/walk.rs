@@ -16,7 +16,8 @@ pub(super) fn is_canonical(schema: &Schema, reader: &mut Reader<'_>) -> Result<b
         Schema::Fixed(bytes) => reader.take(*bytes).map(|_| true),
         Schema::Str { lengths, nullable } => str_is_canonical(reader, *lengths, *nullable),
         Schema::Bytes { lengths, nullable } => {
-            let (start, before) = (reader.position(), reader.rest());
+            let start = reader.position();
+            let before = reader.rest();
             match reader.nullable_bytes(*lengths)? {
                 Some(_) => Ok(true),
                 None if *nullable => Ok(null_is_canonical(before, *lengths, 4)),
@@ -33,7 +34,8 @@ fn str_is_canonical(
     lengths: LengthEncoding,
     nullable: bool,
 ) -> Result<bool, DecodeError> {
-    let (start, before) = (reader.position(), reader.rest());
+    let start = reader.position();
+    let before = reader.rest();
     match reader.nullable_str_bytes(lengths)? {
         Some(bytes) => {
             let canonical = std::str::from_utf8(bytes).is_ok();
@@ -59,7 +61,8 @@ fn null_is_canonical(bytes: &[u8], lengths: LengthEncoding, length_bytes: usize)
 }
 
 fn array_is_canonical(array: &Array, reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
-    let (start, before) = (reader.position(), reader.rest());
+    let start = reader.position();
+    let before = reader.rest();
     let count =
         reader.nullable_count(array.lengths, array.element_bytes_min, array.element_bytes)?;
     let Some(count) = count else {
@@ -97,7 +100,7 @@ fn struct_is_canonical(fields: &Struct, reader: &mut Reader<'_>) -> Result<bool,
             let Some((_, schema)) = known.iter().find(|(known, _)| *known == tag) else {
                 // `kafka-protocol` keeps a private field as bytes, in a node of a `BTreeMap`.
                 const MAP_NODE_BYTES: usize = 512;
-                match [
+                if [
                     REMOTE_STATUS_TAG,
                     TRAFFIC_TAG,
                     TOKEN_OWNER_TAG,
@@ -107,8 +110,9 @@ fn struct_is_canonical(fields: &Struct, reader: &mut Reader<'_>) -> Result<bool,
                 .map(u32::from)
                 .contains(&tag)
                 {
-                    true => reader.charge(MAP_NODE_BYTES)?,
-                    false => canonical = false,
+                    reader.charge(MAP_NODE_BYTES)?
+                } else {
+                    canonical = false;
                 }
                 return Ok(false);
             };

@@ -104,7 +104,8 @@ impl<'a> ProduceResponseWriter<'a> {
     /// that will follow.
     #[inline]
     pub fn new(buffer: &'a mut BytesMut, header: &RequestHeader, topics: usize) -> Self {
-        let (begin, lengths) = (buffer.len(), LengthEncoding::of(header.version >= 9));
+        let begin = buffer.len();
+        let lengths = LengthEncoding::of(header.version >= 9);
         buffer.reserve(TYPICAL_RESPONSE_BYTES);
         header.begin_response(buffer);
         buffer.put_count(lengths, topics);
@@ -122,7 +123,8 @@ impl<'a> ProduceResponseWriter<'a> {
         topic: &TopicRef,
         partitions: impl ExactSizeIterator<Item = impl Borrow<ProducePartitionResponse>>,
     ) {
-        let (buffer, lengths) = (&mut *self.buffer, self.lengths);
+        let buffer = &mut *self.buffer;
+        let lengths = self.lengths;
         put_topic(
             buffer,
             lengths,

@@ -98,7 +98,8 @@ impl Target {
     /// `more` bytes.
     fn bounded(&self, what: &str, peak: u64, more: u64) {
         let bound = self.at_start + MEMORY_BYTES + more;
-        let (peak, bound) = (peak / MIB, bound / MIB);
+        let peak = peak / MIB;
+        let bound = bound / MIB;
         println!(
             "{what}: {} MiB at startup, peak {peak}, limit {bound}",
             self.at_start / MIB
@@ -332,7 +333,8 @@ fn ten_thousand_partitions_stay_within_documented_memory() {
     let batch = raw::batch(&[7; 1_000]);
     let writers: Vec<_> = (0..TOPICS)
         .map(|topic| {
-            let (mut stream, batch) = (target.broker.connect(), batch.clone());
+            let mut stream = target.broker.connect();
+            let batch = batch.clone();
             thread::spawn(move || {
                 let name = format!("many-{topic}");
                 for _ in 0..2 {

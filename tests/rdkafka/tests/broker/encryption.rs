@@ -208,11 +208,9 @@ fn a_marker_is_in_no_file_after_kills_and_compaction() {
 #[test]
 fn needs_the_right_key_before_and_after_rotation() {
     let host = Host(scratch());
-    let (old, new, data) = (
-        host.generate_key("old"),
-        host.generate_key("new"),
-        host.path("data"),
-    );
+    let old = host.generate_key("old");
+    let new = host.generate_key("new");
+    let data = host.path("data");
     assert_outcome(&["keys", "generate", &host.path("old")], false, "exists");
     let options = |key| {
         host.options(key)
@@ -255,8 +253,10 @@ fn needs_the_right_key_before_and_after_rotation() {
 
 #[test]
 fn wrong_key_for_a_read_only_bucket_is_reported_before_a_data_directory_is_created() {
-    let (writer, reader) = (Host(scratch()), Host(scratch()));
-    let (right, wrong) = (writer.generate_key("key"), reader.generate_key("key"));
+    let writer = Host(scratch());
+    let reader = Host(scratch());
+    let right = writer.generate_key("key");
+    let wrong = reader.generate_key("key");
     let url = format!("file://{}", writer.path("bucket"));
     let options = writer.options(Some(&right)).flag("--remote-storage", &url);
     let _broker = options.flag("--remote-task-interval", "100ms").start();

@@ -205,7 +205,8 @@ fn reports_missing_objects_orphans_and_an_absent_backup_in_a_bucket() {
 
 #[test]
 fn lists_partitions_without_objects_in_a_bucket() {
-    let (dir, bucket) = (scratch(), scratch());
+    let dir = scratch();
+    let bucket = scratch();
     let url = format!("file://{}", bucket.path().display());
     let broker = Options::new(dir.path())
         .flag("--remote-storage", &url)

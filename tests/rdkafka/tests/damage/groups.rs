@@ -150,9 +150,10 @@ pub(crate) fn check_flip(at: &Flip, copy: &Path, tally: &mut FlipCounts) -> Resu
     let left_aside = said.contains("ignoring invalid snapshot");
     if status.success() && !left_aside {
         tally.not_live += 1;
-        return match at.aimed {
-            true => Err(format!("the corruption was not detected: {output}")),
-            false => Ok(()),
+        return if at.aimed {
+            Err(format!("the corruption was not detected: {output}"))
+        } else {
+            Ok(())
         };
     }
     tally.detected += 1;

@@ -57,7 +57,8 @@ fn main() {
     if arguments.iter().any(|a| a == "--list") {
         return;
     }
-    let (flips, seed) = (value("--flips").unwrap_or(4), value("--seed").unwrap_or(1));
+    let flips = value("--flips").unwrap_or(4);
+    let seed = value("--seed").unwrap_or(1);
     let dir = scratch();
     let data = dir.path().join("data");
     let closed = fill(&data);
@@ -127,12 +128,11 @@ impl TestRun {
         for number in 0..=self.flips {
             let (file, ranges) = pick(files, numbers);
             let aimed = number < self.flips;
-            let position = match aimed {
-                true => {
-                    let range = pick(ranges, numbers);
-                    range.start + numbers.below(range.end - range.start)
-                }
-                false => numbers.below(fs::metadata(file).expect("the file exists").len()),
+            let position = if aimed {
+                let range = pick(ranges, numbers);
+                range.start + numbers.below(range.end - range.start)
+            } else {
+                numbers.below(fs::metadata(file).expect("the file exists").len())
             };
             let flip = Flip {
                 relative: file
@@ -208,7 +208,8 @@ type Served = BTreeMap<i32, (Vec<u8>, i16)>;
 fn served(broker: &common::Broker) -> Served {
     let mut stream = broker.connect();
     let read = |partition| {
-        let (mut all, mut offset) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut offset = 0;
         loop {
             let request = raw::fetch(TOPIC, partition, offset, 0);
             let response = raw::call(&mut stream, &request).expect("a response");
@@ -289,9 +290,10 @@ impl Flip<'_> {
         let costs = served.is_none() || !touched.is_empty();
         if status.success() && !costs {
             tally.not_live += 1;
-            return match self.aimed {
-                true => Err(format!("the corruption was not detected: {output}")),
-                false => Ok(()),
+            return if self.aimed {
+                Err(format!("the corruption was not detected: {output}"))
+            } else {
+                Ok(())
             };
         }
         tally.detected += 1;

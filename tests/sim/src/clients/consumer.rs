@@ -40,9 +40,11 @@ pub(super) async fn fetch(broker: &Broker, client: &Rc<Client>, fetch: &Fetch) {
     let mut request = request(&wants, fetch.bytes_max, fetch.wait_ms, isolation);
     let in_session = client.index == IN_SESSION && fetch.from == From::Next;
     if in_session {
-        let (mut session, positions) = (client.session.borrow_mut(), client.positions.borrow());
+        let mut session = client.session.borrow_mut();
+        let positions = client.positions.borrow();
         let requested = session.ask(request, &wants, &positions, fetch.forgets);
-        (request, wants) = (requested.request, requested.wants);
+        request = requested.request;
+        wants = requested.wants;
     }
     let id = world.next_fetch.get();
     world.next_fetch.set(id + 1);
@@ -273,14 +275,13 @@ fn rewritten(model: &Model, body: &[u8], header: &BatchHeader) -> Option<usize> 
     let mut workspace = Workspace::new();
     let limits = Limits::default();
     let mut stream = RecordStream::new(body, header, &limits, &mut workspace).ok()?;
-    let (mut batch, mut count) = (None, 0);
+    let mut batch = None;
+    let mut count = 0;
     while let Some(record) = stream.next().ok()? {
         let value = record.value?;
         let text = std::str::from_utf8(value.get(..12)?).ok()?;
-        let (id, index) = (
-            text.get(..8)?.parse::<usize>().ok()?,
-            text.get(9..12)?.parse::<usize>().ok()?,
-        );
+        let id = text.get(..8)?.parse::<usize>().ok()?;
+        let index = text.get(9..12)?.parse::<usize>().ok()?;
         if index != count || batch.is_some_and(|batch| batch != id) {
             return None;
         }

@@ -26,7 +26,8 @@ pub(super) async fn produce(broker: &Broker, client: &Rc<Client>, produce: &Prod
     let Some(topic) = client.topic(broker, KEYED) else {
         return;
     };
-    let (world, tp) = (client.world(), tp_of(&topic, produce.partition));
+    let world = client.world();
+    let tp = tp_of(&topic, produce.partition);
     let mut builder = BatchBuilder::new();
     let mut records = Vec::new();
     for (index, key) in (0..).zip(&produce.keys) {
@@ -126,7 +127,8 @@ fn take(read: &mut KeyedRead, records: &[Bytes]) -> Result<(), String> {
     let bytes = records.concat();
     for batch in batches(&bytes) {
         let batch = batch.map_err(|error| format!("fetched data is not a valid batch: {error}"))?;
-        let (header, body) = (batch.header, &bytes[batch.range]);
+        let header = batch.header;
+        let body = &bytes[batch.range];
         let base = header.base_offset;
         if !crc_is_valid(body) || header.next_offset() <= read.upto {
             return Err(format!(

@@ -237,14 +237,14 @@ impl StepRunner<'_> {
         } else {
             vec![(self.topic.id, owned)]
         };
-        let floor = match joins {
-            true => self
-                .client
+        let floor = if joins {
+            self.client
                 .world()
                 .group_model
                 .borrow()
-                .epoch(self.protocol),
-            false => member.epoch,
+                .epoch(self.protocol)
+        } else {
+            member.epoch
         };
         let beat = Request::ConsumerHeartbeat(ConsumerHeartbeat {
             group: self.protocol.group(),

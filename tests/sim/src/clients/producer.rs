@@ -166,7 +166,8 @@ pub(super) async fn request_producer_id(
     broker: &Broker,
     client: &Rc<Client>,
 ) -> Option<(i64, i16)> {
-    let (id, epoch) = (broker.allocate_producer_id().await.ok()?, 0);
+    let id = broker.allocate_producer_id().await.ok()?;
+    let epoch = 0;
     client.world().report(Event::ProducerId { id });
     Some((id, epoch))
 }
@@ -442,7 +443,8 @@ pub(super) async fn retry(broker: &Broker, client: &Rc<Client>, tp: Tp) {
         stream.renew(|batch| model.batches[batch].timestamps.len());
         stream.failed = false;
         stream.in_flight = stream.pending.len();
-        let (id, epoch) = (stream.id, stream.epoch);
+        let id = stream.id;
+        let epoch = stream.epoch;
         let part = |pending: &mut Pending| {
             pending.unsure = true;
             Part {

@@ -96,9 +96,10 @@ impl Session {
                 error.code(),
                 code::FETCH_SESSION_ID_NOT_FOUND | code::INVALID_FETCH_SESSION_EPOCH
             );
-            return match unknown && lost.generation == generation {
-                true => Err(error.code()),
-                false => Ok(()),
+            return if unknown && lost.generation == generation {
+                Err(error.code())
+            } else {
+                Ok(())
             };
         }
         if self.id == outcome.session_id {

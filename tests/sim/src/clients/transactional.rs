@@ -222,7 +222,8 @@ impl StepRunner<'_> {
         terms.transaction = Some(self.transaction());
         let batch = (TopicTarget::Known(tp.0), tp.1, batch.build());
         let reply = self.broker.submit_produce(terms, [batch]).await;
-        let (client, id) = (self.client.clone(), self.id);
+        let client = self.client.clone();
+        let id = self.id;
         spawn("transactional reply", async move {
             let outcome = reply.wait_for_results().await;
             let is_written = outcome.iter().all(Result::is_ok);

@@ -198,10 +198,8 @@ impl KafkaClient {
     ) -> Result<Vec<Record>, RequestError> {
         let leader = self.find_leader(name.0, name.1).await?;
         let end = self.list_offset(leader, name, -1, isolation).await?;
-        let (mut offset, mut records) = (
-            self.list_offset(leader, name, -2, isolation).await?,
-            Vec::new(),
-        );
+        let mut offset = self.list_offset(leader, name, -2, isolation).await?;
+        let mut records = Vec::new();
         while offset < end {
             let mut from = FetchFrom::new(offset, isolation);
             let mut fetched = self.fetch(leader, name, from).await?;
@@ -305,11 +303,9 @@ impl SimCluster {
 
     /// Appends one record with acks=all, exactly once, and returns its offset.
     pub fn produce(&mut self, topic: &'static str, partition: i32, value: &str) -> i64 {
-        let (what, value, mut session) = (
-            format!("produce {value} to {topic}-{partition}"),
-            value.to_owned(),
-            None,
-        );
+        let what = format!("produce {value} to {topic}-{partition}");
+        let value = value.to_owned();
+        let mut session = None;
         self.retry(&what, async move |client| {
             let node = client.find_leader(topic, partition).await?.node;
             let producer = match &session {

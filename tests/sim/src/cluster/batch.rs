@@ -49,7 +49,8 @@ impl Batch {
         if !crc_is_valid(&bytes) {
             return Err(format!("wrong checksum in {header:?}"));
         }
-        let (mut records, mut marker) = (Vec::new(), None);
+        let mut records = Vec::new();
+        let mut marker = None;
         if header.attributes.is_control() {
             marker = EndTxnMarker::of_batch(&header, &bytes);
         } else {

@@ -31,10 +31,12 @@ impl SimCluster {
         node: i32,
         command: impl AsyncFnOnce() -> T + Clone + 'static,
     ) -> Option<T> {
-        let (machine, result) = (self.machine(node).clone(), Rc::new(RefCell::new(None)));
+        let machine = self.machine(node).clone();
+        let result = Rc::new(RefCell::new(None));
         let shared = Rc::clone(&result);
         let process = self.sim.boot_on(&machine, 1, move |_| {
-            let (command, result) = (command.clone(), Rc::clone(&shared));
+            let command = command.clone();
+            let result = Rc::clone(&shared);
             async move { drop(result.replace(Some(command().await))) }
         });
         self.wait_until("a command to exit", WAIT_MAX, |cluster| {
@@ -79,9 +81,11 @@ impl SimCluster {
                 .set_host(&name(node), self.machine(node).ip());
             let config = self.cluster_config_mut(node);
             config.listen.set_port(port);
-            (config.advertise.host, config.advertise.port) = (name(node), port);
+            config.advertise.host = name(node);
+            config.advertise.port = port;
             for voter in &mut config.voters {
-                (voter.address.host, voter.address.port) = (name(voter.node_id), port);
+                voter.address.host = name(voter.node_id);
+                voter.address.port = port;
             }
         }
     }

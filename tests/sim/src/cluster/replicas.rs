@@ -118,16 +118,15 @@ pub(super) fn replicas_of(broker: &Broker, node: i32) -> Vec<ReplicaView> {
 }
 
 async fn read_committed_log(replica: Rc<Partition>) -> Result<Vec<Batch>, String> {
-    let (mut from, upto, mut batches) = (
-        replica.local_log_start(),
-        replica.high_watermark().0,
-        Vec::new(),
-    );
+    let mut from = replica.local_log_start();
+    let upto = replica.high_watermark().0;
+    let mut batches = Vec::new();
     while from < upto {
         let read = replica.replay(from, upto, 1 << 20).await;
         if read.is_err() && from < replica.local_log_start() {
             // Local retention has overtaken the read.
-            (from, batches) = (replica.local_log_start(), Vec::new());
+            from = replica.local_log_start();
+            batches = Vec::new();
             continue;
         }
         let read = read.map_err(|error| format!("at offset {from}: {error}"))?;

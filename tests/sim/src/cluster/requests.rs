@@ -96,7 +96,8 @@ pub struct Fetched {
 
 /// Filters out aborted records as Kafka's consumer does. `aborted` has producer IDs and first offsets.
 fn visible_records(batches: &[Batch], from: i64, mut aborted: Vec<(i64, i64)>) -> Vec<Record> {
-    let (mut records, mut aborting) = (Vec::new(), std::collections::BTreeSet::new());
+    let mut records = Vec::new();
+    let mut aborting = std::collections::BTreeSet::new();
     for batch in batches {
         let begun = aborted.extract_if(.., |(_, first)| *first <= batch.header.last_offset());
         aborting.extend(begun.map(|(producer, _)| producer));
@@ -370,7 +371,8 @@ impl KafkaClient {
         RequestError::check(response.error_code)?;
         let mut next = producer.clone();
         if producer.uses_v2 {
-            (next.id, next.epoch) = (response.producer_id.0, response.producer_epoch);
+            next.id = response.producer_id.0;
+            next.epoch = response.producer_epoch;
         }
         Ok(next)
     }

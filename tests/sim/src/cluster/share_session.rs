@@ -26,7 +26,8 @@ impl ShareSession {
         (topic, partition): PartitionName<'_>,
         member: &str,
     ) -> Result<Self, RequestError> {
-        let (group, member) = (Arc::<str>::from(topic), Arc::<str>::from(member));
+        let group = Arc::<str>::from(topic);
+        let member = Arc::<str>::from(member);
         let request = Flexible(m::ShareGroupHeartbeatRequest {
             group_id: group.clone(),
             member_id: member.clone(),

@@ -89,9 +89,10 @@ impl Compacted {
                 self.forget_non_durable_tail(tp);
             }
             let excused = model.failing || model.may_be_offline(tp) || model.unknown_losses;
-            return match read.is_full && model.lives(tp) && !excused {
-                true => Err(format!("{tp:?} cannot be read: error {:?}", read.error)),
-                false => Ok(()),
+            return if read.is_full && model.lives(tp) && !excused {
+                Err(format!("{tp:?} cannot be read: error {:?}", read.error))
+            } else {
+                Ok(())
             };
         }
         if read.is_full {
@@ -124,7 +125,8 @@ impl Compacted {
 
     /// Checks the first full read after a startup, and removes from the model the records that did not survive.
     fn read_after_start(&mut self, read: &KeyedRead) -> Result<(), String> {
-        let (tp, high) = (read.tp, read.high_watermark);
+        let tp = read.tp;
+        let high = read.high_watermark;
         if read.upto < high {
             return Err(format!(
                 "{tp:?}: no records from offset {} to {high}",

@@ -135,7 +135,8 @@ mod tests {
             model.apply(&event);
             reported
         };
-        let (back, other) = ((Uuid::from_u128(1), 0), (Uuid::from_u128(2), 0));
+        let back = (Uuid::from_u128(1), 0);
+        let other = (Uuid::from_u128(2), 0);
         let gone = |tp: Tp| {
             let file = format!("{DATA}/{}/{}/00000000000000000000.log", tp.0, tp.1);
             started(false, &format!("{file} is corrupt at byte 0: it is gone"))

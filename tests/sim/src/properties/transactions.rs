@@ -46,7 +46,8 @@ impl Property for Transactions {
                 given,
             } => {
                 let known = self.known.entry(*transaction).or_default();
-                (known.id, known.given) = (*id, *given);
+                known.id = *id;
+                known.given = *given;
             }
             Event::TransactionWrote {
                 transaction,

@@ -82,7 +82,8 @@ impl Producer {
     ) -> ClientTask<Result<ProducerSession, RequestError>> {
         let log_end =
             |cluster: &SimCluster| cluster.replica(node, TRANSACTIONS, 0).unwrap().log_end;
-        let (before, session) = (log_end(cluster), self.session.clone());
+        let before = log_end(cluster);
+        let session = self.session.clone();
         let task = cluster.spawn(async move |client| client.end_txn(node, &session, true).await);
         cluster.wait_until("the decision", WAIT_MAX, |cluster| {
             log_end(cluster) > before

@@ -37,7 +37,8 @@ fn any_node_can_be_killed_or_paused_at_any_moment() {
         let leader = cluster.wait_for_leader(TOPIC, 0, &[]);
         let node = [leader, cluster.controller(), leader % 3 + 1][round % 3];
         // The fault follows an append by up to a few round trips.
-        let (end, interval) = (cluster.view(leader).log_end, cluster.check_interval);
+        let end = cluster.view(leader).log_end;
+        let interval = cluster.check_interval;
         cluster.check_interval = interval / 20;
         cluster.wait_for_view(leader, "an append", |of| of.log_end > end);
         cluster.run_for(cluster.check_interval * round as u32);

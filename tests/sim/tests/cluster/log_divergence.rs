@@ -147,7 +147,8 @@ fn retry_that_reaches_a_new_leader_is_not_appended_twice() {
         (session, batch)
     });
     let attempt = |node| {
-        let (session, batch) = (session.clone(), batch.clone());
+        let session = session.clone();
+        let batch = batch.clone();
         async move |client: &mut KafkaClient| {
             let producer = Some(&session);
             client.produce(node, PARTITION, -1, producer, batch).await

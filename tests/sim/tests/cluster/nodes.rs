@@ -33,13 +33,13 @@ async fn voters(client: &mut KafkaClient) -> Result<BTreeMap<i32, Uuid>, Request
 pub(crate) fn wait_for_voters(cluster: &mut SimCluster, nodes: &[i32]) {
     let expected = nodes.iter().map(|id| (*id, cluster.directory_id(*id)));
     let expected: BTreeMap<_, _> = expected.collect();
-    cluster.retry(
-        &format!("see the voters {nodes:?}"),
-        async move |client| match voters(client).await? == expected {
-            true => Ok(()),
-            false => error(ResponseError::VoterNotFound),
-        },
-    );
+    cluster.retry(&format!("see the voters {nodes:?}"), async move |client| {
+        if voters(client).await? == expected {
+            Ok(())
+        } else {
+            error(ResponseError::VoterNotFound)
+        }
+    });
 }
 
 /// Starts a node that must exit, and returns its error.
@@ -259,7 +259,8 @@ fn node_of_another_cluster_exits_and_keeps_its_data() {
     let foreign = cluster.add_node(1);
     let config = cluster.config_mut(foreign).cluster.as_mut().unwrap();
     let mut own = config.voters[0].clone();
-    (own.node_id, own.address) = (foreign, config.advertise.clone());
+    own.node_id = foreign;
+    own.address = config.advertise.clone();
     let others = std::mem::replace(&mut config.voters, vec![own]);
     let set_voters = |cluster: &mut SimCluster, voters| {
         let config = cluster.config_mut(foreign).cluster.as_mut().unwrap();

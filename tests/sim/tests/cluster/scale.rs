@@ -38,7 +38,8 @@ fn traffic(
     action(cluster);
     let after = read(cluster);
     [0, 1].map(|at| {
-        let (before, after) = (&before[at], &after[at]);
+        let before = &before[at];
+        let after = &after[at];
         (
             after.messages_sent - before.messages_sent,
             after.bytes_sent - before.bytes_sent,

@@ -50,7 +50,8 @@ fn produce_from_first_shard(
         }
         let topic = TopicTarget::Known(broker.image().topic(TOPIC).unwrap().id);
         for _ in 0..count {
-            let (broker, results) = (broker.clone(), Rc::clone(&results));
+            let broker = broker.clone();
+            let results = Rc::clone(&results);
             spawn("produce", async move {
                 let params = ProduceParams::new(-1, ms(20_000));
                 let batch = build_batch(BatchBuilder::new(), [("key", "value")]);
@@ -95,7 +96,8 @@ fn node_with_a_stuck_shard_is_fenced_until_the_shard_continues() {
     // A node that fails to apply new metadata also stops its heartbeats, so there must be none.
     cluster.run_for(ms(1000));
     let version = cluster.newest_image().unwrap().version();
-    let (epoch, process) = (cluster.broker_epoch(A), cluster.process(A).unwrap());
+    let epoch = cluster.broker_epoch(A);
+    let process = cluster.process(A).unwrap();
     cluster.sim.pause_shard(process, SECOND_SHARD);
     cluster.wait_until("new metadata", WAIT_MAX, |cluster| {
         cluster.newest_image().unwrap().version() > version

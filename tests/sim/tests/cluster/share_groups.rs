@@ -44,7 +44,8 @@ pub(crate) fn deposed_leader_does_not_deliver_what_its_successor_accepted() {
     cluster.partition(A, CONTROLLER);
     cluster.move_leader(TOPIC, 0, B);
     let late = cluster.run(async |client| {
-        let (mut old, mut new) = (join(client, "old").await, join(client, "new").await);
+        let mut old = join(client, "old").await;
+        let mut new = join(client, "new").await;
         old.request.max_records = 1;
         assert_eq!(old.fetch(client, A).await.unwrap().len(), 1);
         assert_eq!(new.fetch(client, B).await.unwrap().len(), 2);

@@ -57,7 +57,9 @@ async fn produce_until_stopped(
         client.init_producer(node, None, false).await
     };
     let session = client.retry(WAIT_MAX, init).await.unwrap();
-    let (name, mut leader, mut sequence) = ((TOPIC, options.partition), None, 0);
+    let name = (TOPIC, options.partition);
+    let mut leader = None;
+    let mut sequence = 0;
     while !progress.is_stopping.get() {
         let batch = build_batch(session.batch(sequence), [("key", sequence.to_string())]);
         let began = now();

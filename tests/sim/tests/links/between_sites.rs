@@ -349,7 +349,8 @@ fn new_leader_holds_a_compacted_mirror_only_after_a_long_lag() {
 /// Tries every order of the steps of a switchover and of a cancellation, after an interrupted switchover.
 #[test]
 fn switchover_and_cancellation_never_leave_both_sides_writable() {
-    let (old, new): (Site, Site) = (SOURCE, &[2]);
+    let old: Site = SOURCE;
+    let new: Site = &[2];
     let mut outcomes = BTreeSet::new();
     for order in (0_u8..64).filter(|it| it.count_ones() == 3) {
         let mut sites = Sites::new(1, [old, new], |_| {});

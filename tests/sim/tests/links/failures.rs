@@ -85,7 +85,8 @@ fn reports_records_that_the_source_deleted_before_they_were_mirrored() {
 fn holds_a_topic_without_an_id_that_is_recreated_between_two_fetches() {
     let mut lab = Fixture::new(1);
     lab.change(|source| {
-        (source.is_old, source.topic_id) = (true, uuid::Uuid::nil());
+        source.is_old = true;
+        source.topic_id = uuid::Uuid::nil();
         source.partitions[0].produce(3, 8, None);
     });
     lab.link(&[]);

@@ -90,7 +90,8 @@ impl Fixture {
             partitions: vec![Partition::default(); 2],
             ..Source::default()
         };
-        let (mut sim, source) = (Simulation::new(seed), Shared::new(source.into()));
+        let mut sim = Simulation::new(seed);
+        let source = Shared::new(source.into());
         for node in 0..2 {
             let listening = listen(Rc::clone(&source), node);
             sim.run(async { spawn("source", listening).detach() });
@@ -237,7 +238,8 @@ async fn compare(partitions: Vec<Partition>) -> Result<(), Box<dyn std::error::E
 
 /// Returns the offsets of the mirror's committed records.
 pub async fn committed(index: i32, from: i64) -> Result<Vec<i64>, Error> {
-    let (mut consumer, mut offsets) = (Consumer::new(connect().await?), Vec::new());
+    let mut consumer = Consumer::new(connect().await?);
+    let mut offsets = Vec::new();
     consumer.assign(&TOPIC.into(), index, from);
     while let Some(fetched) = consumer.poll(Duration::ZERO).await?.pop() {
         offsets.extend(fetched.records.iter().map(|record| record.offset));

@@ -38,7 +38,8 @@ fn assert_no_warning(sites: &mut Sites, site: Site) {
 
 /// Switches over, and returns the standalone broker to its state before that.
 fn switch_over_and_restore(old: Site, new: Site) -> Sites {
-    let (mut sites, node) = (linked(old, new), STANDALONE[0]);
+    let mut sites = linked(old, new);
+    let node = STANDALONE[0];
     sites.cluster.power_off(node);
     let disk = sites.cluster.machine(node).back_up_disk();
     sites.start_all();

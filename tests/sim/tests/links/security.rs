@@ -46,7 +46,8 @@ fn literal(name: &str) -> Acl {
 }
 
 fn change_acls(sites: &mut Sites, site: Site, added: &[Acl], removed: &[Acl]) {
-    let (added, removed) = (added.to_vec(), removed.to_vec());
+    let added = added.to_vec();
+    let removed = removed.to_vec();
     let changed = sites.admin(site, async move |client| {
         client.add_acls(&added).await?;
         client.remove_acls(&removed).await

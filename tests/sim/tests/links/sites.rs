@@ -221,7 +221,8 @@ impl Sites {
         sequence: i32,
         value: &str,
     ) -> i64 {
-        let (value, producer) = (value.to_owned(), producer.clone());
+        let value = value.to_owned();
+        let producer = producer.clone();
         self.on(site, async move |client, node| {
             client
                 .produce(
@@ -341,7 +342,8 @@ async fn create_coordinators(
 }
 
 async fn read(client: &mut KafkaClient, node: i32) -> Result<Vec<String>, RequestError> {
-    let (mut values, mut offset) = (Vec::new(), 0);
+    let mut values = Vec::new();
+    let mut offset = 0;
     loop {
         let from = FetchFrom {
             rack: "any",

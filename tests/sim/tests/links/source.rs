@@ -73,7 +73,8 @@ pub async fn listen(source: Shared, node: i32) {
 }
 
 async fn read(stream: &Stream, count: usize) -> Option<Bytes> {
-    let (mut bytes, mut have) = (vec![0; count], 0);
+    let mut bytes = vec![0; count];
+    let mut have = 0;
     while have < count {
         have += stream
             .read(&mut bytes[have..])
@@ -88,10 +89,8 @@ async fn serve(source: Shared, node: i32, stream: Stream) -> Option<()> {
     while !source.borrow().is_down {
         let length = u32::from_be_bytes(*read(&stream, 4).await?.first_chunk()?);
         let mut frame = read(&stream, length as usize).await?;
-        let (api, version) = (
-            ApiKey::try_from(i16::from(frame[1])).unwrap(),
-            i16::from(frame[3]),
-        );
+        let api = ApiKey::try_from(i16::from(frame[1])).unwrap();
+        let version = i16::from(frame[3]);
         let header =
             RequestHeader::decode(&mut frame, api.request_header_version(version)).unwrap();
         let mut out = BytesMut::new();
@@ -243,10 +242,8 @@ impl Source {
     }
 
     fn list_offsets(&self, node: i32, request: &ListOffsetsRequest) -> ListOffsetsResponse {
-        let (wanted, answer) = (
-            &request.topics[0].partitions[0],
-            ListOffsetsPartitionResponse::default(),
-        );
+        let wanted = &request.topics[0].partitions[0];
+        let answer = ListOffsetsPartitionResponse::default();
         let answer = match self.led(node, wanted.partition_index, wanted.current_leader_epoch) {
             Ok(of) => answer.with_offset(if wanted.timestamp == -2 {
                 of.start
@@ -265,7 +262,8 @@ impl Source {
         node: i32,
         request: &OffsetForLeaderEpochRequest,
     ) -> OffsetForLeaderEpochResponse {
-        let (wanted, answer) = (&request.topics[0].partitions[0], EpochEndOffset::default());
+        let wanted = &request.topics[0].partitions[0];
+        let answer = EpochEndOffset::default();
         let answer = match self
             .led(node, wanted.partition, wanted.current_leader_epoch)
             .map(|of| of.epoch_end(wanted.leader_epoch))
@@ -289,10 +287,8 @@ impl Source {
             return Err(code::UNKNOWN_TOPIC_ID);
         }
         self.led(node, wanted.partition, wanted.current_leader_epoch)?;
-        let (of, offset) = (
-            &mut self.partitions[wanted.partition as usize],
-            wanted.fetch_offset,
-        );
+        let of = &mut self.partitions[wanted.partition as usize];
+        let offset = wanted.fetch_offset;
         let mut answer = PartitionData::default()
             .with_high_watermark(of.end)
             .with_log_start_offset(of.start)
@@ -300,10 +296,8 @@ impl Source {
         if wanted.last_fetched_epoch >= 0 && offset >= of.start {
             let (epoch, end) = of.epoch_end(wanted.last_fetched_epoch);
             if epoch < wanted.last_fetched_epoch || end < offset {
-                (
-                    answer.diverging_epoch.epoch,
-                    answer.diverging_epoch.end_offset,
-                ) = (epoch, end);
+                answer.diverging_epoch.epoch = epoch;
+                answer.diverging_epoch.end_offset = end;
                 return Ok(answer);
             }
         }
@@ -326,10 +320,8 @@ impl Source {
             .take(1 + below(20))
             .map(|(_, bytes)| &bytes[..])
             .collect();
-        let (mut records, first) = (
-            batches.concat(),
-            batches.first().map_or(0, |first| first.len()),
-        );
+        let mut records = batches.concat();
+        let first = batches.first().map_or(0, |first| first.len());
         records.truncate(
             (records.len() - below(2) * records.len() / 4)
                 .min(wanted.partition_max_bytes as usize)

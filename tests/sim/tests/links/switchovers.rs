@@ -40,10 +40,8 @@ fn disturb(sites: &mut Sites) {
 
 /// Runs an action while a node may fail, and then repeats it.
 fn act(sites: &mut Sites, site: Site, action: &LinkAction) {
-    let (node, json) = (
-        site[random(sites, site.len())],
-        serde_json::to_string(action).unwrap(),
-    );
+    let node = site[random(sites, site.len())];
+    let json = serde_json::to_string(action).unwrap();
     let first = sites.cluster.spawn(async move |client| {
         client
             .alter_configs(node, (ResourceKind::LINK, LINK), &[(ACTION_CONFIG, &json)])
@@ -63,7 +61,8 @@ fn write_and_switch(sites: &mut Sites, old: Site, new: Site) {
         disturb(sites);
         offset = sites.produce(old, number);
     }
-    let (transaction, commits) = (sites.begin(old, "writer"), random(sites, 2) == 0);
+    let transaction = sites.begin(old, "writer");
+    let commits = random(sites, 2) == 0;
     sites.send(old, &transaction, 0, "before");
     sites.act(old, &LinkAction::Freeze(topics()));
     sites.send(old, &transaction, 1, "after");

@@ -190,7 +190,8 @@ fn store_without_create_only_puts_is_not_used() {
 
 #[test]
 fn missing_or_corrupt_object_is_a_retriable_error_for_its_segment_only() {
-    let (missing, corrupt) = (Counter::RemoteErrorsMissing, Counter::RemoteErrorsCorrupt);
+    let missing = Counter::RemoteErrorsMissing;
+    let corrupt = Counter::RemoteErrorsCorrupt;
     for (is_encrypted, suffix, counter) in [
         (false, ".log", missing),
         (false, ".log", corrupt),
@@ -274,7 +275,8 @@ fn retention_drops_a_missing_page_once_all_its_records_have_expired() {
 fn emptied_bucket_raises_an_alarm_and_deletes_nothing() {
     let mut tiered = offloaded(false);
     tiered.bucket.allow_missing_objects();
-    let (names, copy) = (tiered.objects(), tiered.store().snapshot());
+    let names = tiered.objects();
+    let copy = tiered.store().snapshot();
     tiered.kill(BROKER);
     for name in &names {
         tiered.store().remove(name);

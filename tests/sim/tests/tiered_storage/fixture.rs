@@ -83,7 +83,8 @@ impl Tiered {
         crate::log_capture::start();
         let seed = std::env::var("SCENARIO_SEED").map_or(1, |seed| seed.parse().unwrap());
         let spec = spec.with("log.retention.check.interval.ms", "100");
-        let (mut cluster, bucket) = (SimCluster::new(seed, spec), SimBucket::new(is_encrypted));
+        let mut cluster = SimCluster::new(seed, spec);
+        let bucket = SimBucket::new(is_encrypted);
         cluster.use_bucket(&bucket);
         Self {
             cluster,
@@ -128,10 +129,8 @@ impl Tiered {
 
     /// Returns the sorted names of the objects of [`TOPIC`]'s partitions.
     pub(crate) fn objects(&self) -> Vec<String> {
-        let (mut names, prefix) = (
-            self.store().names(),
-            format!("/topics/{}/", self.tp().topic),
-        );
+        let mut names = self.store().names();
+        let prefix = format!("/topics/{}/", self.tp().topic);
         names.retain(|name| name.contains(&prefix));
         names
     }

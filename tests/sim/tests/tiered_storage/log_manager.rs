@@ -17,11 +17,9 @@ const DISABLED: [(&str, &str); 2] = [
 fn quiet_broker(task_interval_ms: u64) -> Tiered {
     let mut tiered = Tiered::new(ClusterSpec::standalone(), false);
     let remote = tiered.config_mut(BROKER).remote.as_mut().unwrap();
-    (
-        remote.task_interval_ms,
-        remote.sweep_interval_ms,
-        remote.backup_interval_ms,
-    ) = (task_interval_ms, 1 << 32, 1 << 32);
+    remote.task_interval_ms = task_interval_ms;
+    remote.sweep_interval_ms = 1 << 32;
+    remote.backup_interval_ms = 1 << 32;
     tiered.started()
 }
 

@@ -76,7 +76,8 @@ impl PausingStore {
     }
 
     fn write(&self, name: &str, request: ObjectFuture<()>) -> ObjectFuture<()> {
-        let (pausing, name) = (self.clone(), name.to_owned());
+        let pausing = self.clone();
+        let name = name.to_owned();
         Box::pin(async move {
             while !pausing.try_pass(&name) {
                 sleep(ms(5)).await;

@@ -49,7 +49,8 @@ fn start_reader(tiered: &mut Tiered) -> i32 {
 /// Returns the values of all records that `node` serves for partition 0 of `topic`.
 fn read(tiered: &mut Tiered, node: i32, topic: &'static str) -> Result<Vec<String>, RequestError> {
     tiered.run(async move |client| {
-        let (mut values, isolation) = (Vec::new(), Isolation::ReadCommitted);
+        let mut values = Vec::new();
+        let isolation = Isolation::ReadCommitted;
         let mut from = FetchFrom {
             wait_ms: 500,
             ..FetchFrom::new(0, isolation)
@@ -142,7 +143,8 @@ fn follows_a_cluster_across_a_leader_change() {
     tiered.create(&[]);
     tiered.write_segments(2);
     tiered.wait_until_offloaded();
-    let (reader, mut expected) = (start_reader(&mut tiered), written_values(&tiered));
+    let reader = start_reader(&mut tiered);
+    let mut expected = written_values(&tiered);
     assert_eq!(read(&mut tiered, reader, TOPIC).unwrap(), expected);
 
     // The fixture's helpers would also ask the read-only broker for the leader.

@@ -147,7 +147,8 @@ fn download_outlives_its_fetch_and_does_not_delay_local_partitions() {
     tiered.produce("local", 0, "value");
     add_latency(&tiered, ms(2000));
     tiered.run(async |client| {
-        let (mut positions, started) = ([start_of(TOPIC, 0), start_of("local", 0)], now());
+        let mut positions = [start_of(TOPIC, 0), start_of("local", 0)];
+        let started = now();
         poll(client, BROKER, &mut positions, 500).await;
         assert!(started.elapsed() < ms(100));
         assert_eq!(positions.map(|at| at.offset), [0, 1]);
@@ -163,7 +164,9 @@ fn with_small_cache(partitions: i32, batches: usize, batch_bytes: usize) -> Tier
     let config = tiered.config_mut(BROKER);
     config.cpus.truncate(1);
     let remote = config.remote.as_mut().unwrap();
-    (remote.memory_bytes, remote.piece_bytes, remote.read_bytes) = (2 << 20, 1 << 20, 512 << 10);
+    remote.memory_bytes = 2 << 20;
+    remote.piece_bytes = 1 << 20;
+    remote.read_bytes = 512 << 10;
     let mut tiered = tiered.started();
     tiered.create_topic(TOPIC, &vec![&[BROKER][..]; partitions as usize], &TIERED);
     for _ in 0..batches {
@@ -218,7 +221,9 @@ fn failed_downloads_are_retriable_errors_with_backoff() {
     let mut tiered = offloaded(2);
     tiered.bucket.inject(BucketFault::Denied);
     let (fetches, errors) = tiered.run(async |client| {
-        let (mut positions, started, mut fetches) = ([start_of(TOPIC, 0)], now(), 0);
+        let mut positions = [start_of(TOPIC, 0)];
+        let started = now();
+        let mut fetches = 0;
         while started.elapsed() < ms(5000) {
             poll(client, BROKER, &mut positions, 500).await;
             fetches += 1;
@@ -444,7 +449,8 @@ fn long_timestamp_scan_downloads_growing_blocks() {
     const BATCHES: i64 = 400;
     let mut tiered = Tiered::new(ClusterSpec::standalone(), false);
     let remote = tiered.config_mut(BROKER).remote.as_mut().unwrap();
-    (remote.piece_bytes, remote.roll_ms) = (64 << 10, 5_000);
+    remote.piece_bytes = 64 << 10;
+    remote.roll_ms = 5_000;
     let mut tiered = tiered.started();
     tiered.create(&[
         ("retention.ms", "-1"),

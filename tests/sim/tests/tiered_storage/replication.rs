@@ -108,10 +108,8 @@ pub(crate) fn deposed_leader_is_fenced() {
             tiered.wait_for("an upload", |tiered| tiered_end(tiered) > offset);
         }
         tiered.wait_for("the new leader's upload", |tiered| tiered_end(tiered) >= 6);
-        let (newest, uploads) = (
-            tiered.manifest().unwrap(),
-            tiered.counter(A, Counter::RemoteSegmentsUploaded),
-        );
+        let newest = tiered.manifest().unwrap();
+        let uploads = tiered.counter(A, Counter::RemoteSegmentsUploaded);
         pausing.release();
         tiered.run_for(ms(1_000));
         let is_fenced = tiered.counter(A, Counter::RemoteErrorsConflict) > 0

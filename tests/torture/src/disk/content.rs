@@ -142,7 +142,9 @@ mod tests {
 
     #[test]
     fn any_subset_of_unsynced_writes_can_survive() {
-        let (mut older_only, mut newer_only, mut torn) = (0, 0, 0);
+        let mut older_only = 0;
+        let mut newer_only = 0;
+        let mut torn = 0;
         for seed in 0..400 {
             let mut file = Content::default();
             file.write(1, 0, &[1; 8192]);

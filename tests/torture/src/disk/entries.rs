@@ -38,7 +38,8 @@ impl Change {
 
     /// Returns whether this change depends on `earlier`, because both affect the same inode or directory entry.
     fn needs(&self, earlier: &Self) -> bool {
-        let ((a, b), (c, d)) = (self.slots(), earlier.slots());
+        let (a, b) = self.slots();
+        let (c, d) = earlier.slots();
         self.inode() == earlier.inode() || a == c || a == d || b == c || b == d
     }
 

@@ -173,7 +173,8 @@ impl Disk {
     }
 
     fn make(&mut self, slot: EntryKey, mode: u32, directory: bool) -> u64 {
-        let (inode, number) = (self.next_inode, self.arrive());
+        let inode = self.next_inode;
+        let number = self.arrive();
         self.next_inode += 1;
         let made = Inode {
             content: (!directory).then(Content::default),
@@ -186,7 +187,8 @@ impl Disk {
     }
 
     fn rename(&mut self, from: EntryKey, to: EntryKey) -> Option<u64> {
-        let (inode, number) = (self.find(&from)?, self.arrive());
+        let inode = self.find(&from)?;
+        let number = self.arrive();
         let path = self.path(&to);
         self.inodes.get_mut(&inode)?.path = path;
         self.names.rename(number, from, to, inode);
@@ -194,7 +196,8 @@ impl Disk {
     }
 
     fn unlink(&mut self, slot: EntryKey) -> Option<u64> {
-        let (inode, number) = (self.find(&slot)?, self.arrive());
+        let inode = self.find(&slot)?;
+        let number = self.arrive();
         self.names.unlink(number, slot, inode);
         Some(inode)
     }
@@ -233,7 +236,8 @@ impl Disk {
     /// Simulates a power cut.
     pub(crate) fn cut(&mut self, rng: &mut Rng) -> PowerCutStats {
         self.cuts += 1;
-        let (odds, mut stats) = (SurvivalOdds::random(rng), PowerCutStats::default());
+        let odds = SurvivalOdds::random(rng);
+        let mut stats = PowerCutStats::default();
         self.names.cut(rng, &odds, &mut stats);
         let held: std::collections::BTreeSet<u64> = self.names.now.values().copied().collect();
         self.inodes

@@ -42,7 +42,8 @@ pub(crate) struct Mount {
 impl Mount {
     pub(crate) fn new(disk: &Shared, at: &Path) -> Result<Self, Failure> {
         let (syncs, requested) = channel::<(u64, u64, ReplyEmpty)>();
-        let (theirs, cuts) = (Arc::clone(disk), lock(disk).cuts);
+        let theirs = Arc::clone(disk);
+        let cuts = lock(disk).cuts;
         std::thread::spawn(move || {
             for (inode, number, reply) in requested {
                 std::thread::sleep(SYNC_TIME);
@@ -247,7 +248,8 @@ impl Filesystem for FuseDisk {
         _: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        let (from, to) = (slot(parent, name), slot(newparent, newname));
+        let from = slot(parent, name);
+        let to = slot(newparent, newname);
         done(
             self.powered().and_then(|mut disk| disk.rename(from, to)),
             reply,
@@ -352,9 +354,10 @@ impl Filesystem for FuseDisk {
         let all = dots.into_iter().chain(disk.children(ino.0));
         for (at, (name, inode)) in all.enumerate().skip(usize::try_from(offset).expect("few")) {
             let file = disk.inodes.get(&inode).is_some_and(|i| i.content.is_some());
-            let kind = match file {
-                true => FileType::RegularFile,
-                false => FileType::Directory,
+            let kind = if file {
+                FileType::RegularFile
+            } else {
+                FileType::Directory
             };
             if reply.add(INodeNo(inode), at as u64 + 1, kind, name) {
                 break;

@@ -275,7 +275,8 @@ impl Disk {
 
     /// Spawns one more thread. Must be called on the shard's thread.
     fn start_one(&self) -> io::Result<()> {
-        let (shared, cpus) = (Arc::clone(&self.shared), self.cpus);
+        let shared = Arc::clone(&self.shared);
+        let cpus = self.cpus;
         let shard = thread::current();
         thread::Builder::new()
             .name(format!("{}-disk", shard.name().unwrap_or("shard")))

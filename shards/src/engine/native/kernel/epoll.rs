@@ -160,7 +160,8 @@ impl Epoll {
         let mut events = self.events.take();
         epoll_wait::wait(&self.epoll, &mut events, timeout);
         for event in events.drain(..) {
-            let (flags, data) = (event.flags, event.data);
+            let flags = event.flags;
+            let data = event.data;
             if data.u64() != WAKE_TOKEN {
                 self.deliver_events(data.u64() as usize, flags.bits());
             }

@@ -38,7 +38,8 @@ impl Provided {
         let mut page = glommio::allocate_dma_buffer_global(BLOCK_BYTES);
         // SAFETY: the page is exclusively ours and `BLOCK_BYTES` long.
         unsafe { page.as_mut_ptr().write_bytes(0, BLOCK_BYTES) };
-        let (submitter, address) = (uring.submitter(), page.as_mut_ptr() as u64);
+        let submitter = uring.submitter();
+        let address = page.as_mut_ptr() as u64;
         // SAFETY: the page holds `COUNT` entries, and the caller keeps it alive.
         unsafe { submitter.register_buf_ring_with_flags(address, COUNT, GROUP, 0) }?;
         let buffers = [const { Vec::new() }; _];
@@ -59,9 +60,10 @@ impl Provided {
         let mut buffer = std::mem::take(&mut self.buffers[usize::from(id)]);
         // SAFETY: the kernel has initialized `bytes` bytes, within the length that it was given.
         unsafe { buffer.set_len(bytes) };
-        let (taken, kept) = match bytes * 2 < SMALL_BYTES_MAX {
-            true => (buffer.clone(), buffer),
-            false => (buffer, fresh()),
+        let (taken, kept) = if bytes * 2 < SMALL_BYTES_MAX {
+            (buffer.clone(), buffer)
+        } else {
+            (buffer, fresh())
         };
         self.provide(id, kept);
         taken

@@ -231,7 +231,8 @@ impl Ring {
     pub(super) fn take_completions(&self, batch: &mut Vec<Completion>) {
         let next = || self.uring.borrow_mut().completion().next();
         while let Some(entry) = next() {
-            let (result, has_more) = (entry.result(), cqueue::more(entry.flags()));
+            let result = entry.result();
+            let has_more = cqueue::more(entry.flags());
             match entry.user_data() {
                 number @ ..RECEIVE => batch.push(Completion {
                     number,

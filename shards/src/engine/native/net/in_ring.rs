@@ -133,7 +133,8 @@ impl RingSocket {
     }
 
     pub(in crate::engine::native) fn sent(self: Rc<Self>, result: i32) {
-        let (mut bytes, count) = (self.sending.borrow_mut(), result.max(0) as usize);
+        let mut bytes = self.sending.borrow_mut();
+        let count = result.max(0) as usize;
         if count < bytes.len() {
             // Send the rest from a new task. After a failed send, that task hits the error again and handles it.
             // Waiting for buffer space inside io_uring is not an option: after the peer's FIN, that would block a
@@ -142,9 +143,10 @@ impl RingSocket {
             let rest = Bytes::from(std::mem::take(&mut *bytes)).slice(count..);
             return crate::spawn("send", Rc::clone(&self).send_rest(rest)).detach();
         }
-        match bytes.capacity() <= KEPT_BYTES_MAX {
-            true => bytes.clear(),
-            false => *bytes = Vec::new(),
+        if bytes.capacity() <= KEPT_BYTES_MAX {
+            bytes.clear()
+        } else {
+            *bytes = Vec::new();
         }
         drop(bytes);
         self.send.end(Step::Idle);

@@ -220,7 +220,8 @@ impl ReadProgress {
             Ok(reader) => reader,
             Err(error) => return self.outcomes.push(ReadOutcome::failed(error)),
         };
-        let (partition, bytes_max) = (&part.partition, self.bytes_max(part));
+        let partition = &part.partition;
+        let bytes_max = self.bytes_max(part);
         match partition.try_read_remote(reader, &part.range, bytes_max, self.first_batch_bytes_max)
         {
             Some(result) => {
@@ -240,13 +241,15 @@ impl ReadProgress {
         rest: impl Iterator<Item = Validated>,
         mode: ReadMode,
     ) -> Parts<ReadOutcome> {
-        let (mut work, mut needs_prefetch) = (YieldBudget::default(), false);
+        let mut work = YieldBudget::default();
+        let mut needs_prefetch = false;
         self.retained.expect_large_read();
         for part in [Validated::Readable(first)].into_iter().chain(rest) {
             let Some(part) = self.read_cached(&broker, part) else {
                 continue;
             };
-            let (partition, bytes_max) = (&part.partition, self.bytes_max(&part));
+            let partition = &part.partition;
+            let bytes_max = self.bytes_max(&part);
             needs_prefetch = needs_prefetch
                 || mode == ReadMode::Prefetched && partition.needs_prefetch(&part.range, bytes_max);
             if needs_prefetch {
@@ -494,14 +497,12 @@ pub(crate) async fn read_as_leader(
     isolation: Isolation,
     limits: (usize, usize),
 ) -> ReadOutcome {
-    let ((bytes_max, first_batch_bytes_max), position) = (
-        limits,
-        FetchPosition {
-            offset,
-            current_leader_epoch: -1,
-            last_fetched_epoch: -1,
-        },
-    );
+    let (bytes_max, first_batch_bytes_max) = limits;
+    let position = FetchPosition {
+        offset,
+        current_leader_epoch: -1,
+        last_fetched_epoch: -1,
+    };
     let part = ReadPart {
         tp,
         position,

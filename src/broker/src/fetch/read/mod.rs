@@ -72,7 +72,8 @@ pub(super) async fn read_partitions(
     limits: PassLimits,
     watch: bool,
 ) -> Result<ReadResults, ReadRetryReason> {
-    let (mode, bytes_max) = (limits.mode, limits.bytes_max);
+    let mode = limits.mode;
+    let bytes_max = limits.bytes_max;
     let image = broker.image();
     let ready = partitions.borrow_mut().take_ready();
     let mut found = Parts::with_capacity(ready.len());
@@ -192,7 +193,8 @@ pub(super) async fn prefetch_partitions(
     let ready = partitions.borrow_mut().take_ready();
     let ignored = &mut Parts::new();
     let by_shard = group_by_shard(broker, partitions, params, &ready, false, 0, ignored);
-    let (set, owners) = (partitions.borrow().id, by_shard.len().max(1));
+    let set = partitions.borrow().id;
+    let owners = by_shard.len().max(1);
     let request_of = |parts| ReadRequest {
         isolation: params.isolation,
         // A shard's even part may be too small, in which case the read is repeated with more.
@@ -228,7 +230,8 @@ fn group_by_shard(
     mut snapshot_bytes_max: usize,
     found: &mut Parts<(usize, ReadOutcome)>,
 ) -> ReadsByShard {
-    let (image, mut by_shard) = (broker.image(), ReadsByShard::new());
+    let image = broker.image();
+    let mut by_shard = ReadsByShard::new();
     for &slot_index in ready {
         match part_of(broker, params, &image, partitions, slot_index, watch) {
             Err(rejected) => found.push((slot_index, *rejected)),
@@ -413,7 +416,8 @@ fn missing_topic_error(image: &MetadataImage, slot: &Slot) -> BrokerError {
 
 /// Drops the records of partitions that no longer fit after an oversized first batch. A later fetch reads them.
 fn keep_within(ready: &[usize], results: &mut ReadResults, bytes_max: usize) {
-    let (mut total, mut retained) = (0, 0);
+    let mut total = 0;
+    let mut retained = 0;
     for slot_index in ready {
         let Some(outcome) = results.get_mut(*slot_index) else {
             continue;
@@ -422,7 +426,8 @@ fn keep_within(ready: &[usize], results: &mut ReadResults, bytes_max: usize) {
             && retained + outcome.retained_bytes <= bytes_max + SLACK_BYTES;
         if total > 0 && !fits {
             outcome.records.clear();
-            (outcome.bytes, outcome.retained_bytes) = (0, 0);
+            outcome.bytes = 0;
+            outcome.retained_bytes = 0;
         }
         total += outcome.bytes;
         retained += outcome.retained_bytes;

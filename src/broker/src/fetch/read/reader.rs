@@ -47,15 +47,18 @@ impl Reader {
         state: &PartitionState,
         slot: &Slot,
     ) -> Result<Self, BrokerError> {
-        let (local_id, request) = (broker.broker_id(), &slot.request);
+        let local_id = broker.broker_id();
+        let request = &slot.request;
         let may_serve = state.leader == local_id
             || params.rack.is_some() && state.replicas.contains(&local_id)
             || broker.replica_manager.context.is_survivor(state);
         if !may_serve {
-            let (got, current) = (request.current_leader_epoch, state.leader_epoch);
-            return Err(match got > current {
-                true => BrokerError::UnknownLeaderEpoch { got, current },
-                false => BrokerError::NotLeaderOrFollower,
+            let got = request.current_leader_epoch;
+            let current = state.leader_epoch;
+            return Err(if got > current {
+                BrokerError::UnknownLeaderEpoch { got, current }
+            } else {
+                BrokerError::NotLeaderOrFollower
             });
         }
         Ok(match (&params.replica, &params.rack) {
@@ -96,8 +99,9 @@ fn followers_in_rack(image: &MetadataImage, state: &PartitionState, rack: &str) 
         let broker = image.cluster().and_then(|cluster| cluster.broker(*id));
         broker.is_some_and(|of| of.is_active() && of.identity.rack.as_deref() == Some(rack))
     };
-    match is_in_rack(&state.leader) {
-        true => BrokerIds::new(),
-        false => state.isr.iter().copied().filter(is_in_rack).collect(),
+    if is_in_rack(&state.leader) {
+        BrokerIds::new()
+    } else {
+        state.isr.iter().copied().filter(is_in_rack).collect()
     }
 }

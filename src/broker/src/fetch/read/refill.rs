@@ -72,7 +72,8 @@ fn slots_of_limited_shards(
     ready: &[usize],
     results: &ReadResults,
 ) -> Vec<Vec<usize>> {
-    let (partitions, mut by_shard) = (partitions.borrow(), ByShard::new());
+    let partitions = partitions.borrow();
+    let mut by_shard = ByShard::new();
     for (rank, &slot_index) in ready.iter().enumerate() {
         if let (Some(slot), Some(outcome)) = (partitions.slot(slot_index), results.get(slot_index))
             && (outcome.bytes > 0 || outcome.more)

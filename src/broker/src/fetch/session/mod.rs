@@ -42,7 +42,8 @@ impl FetchScope {
         broker: &Rc<BrokerShard>,
         request: &mut FetchRequest,
     ) -> Result<Self, BrokerError> {
-        let (id, epoch) = (request.session_id, request.session_epoch);
+        let id = request.session_id;
+        let epoch = request.session_epoch;
         let sessions = &broker.fetches.sessions;
         if epoch != INITIAL_EPOCH && epoch != FINAL_EPOCH {
             let session = sessions

@@ -148,9 +148,11 @@ impl FetchPartitions {
             .filter(|_| is_pipelined);
         let slot_index = self.put_slot(request);
         let slot = self.slot_mut(slot_index).expect("the slot was just filled");
-        (slot.has_acknowledgement, slot.sent_end) = (true, sent_end);
+        slot.has_acknowledgement = true;
+        slot.sent_end = sent_end;
         if !has_advanced {
-            (slot.sent_high_watermark, slot.sent_log_start) = (-1, -1);
+            slot.sent_high_watermark = -1;
+            slot.sent_log_start = -1;
         }
     }
 
@@ -282,7 +284,8 @@ impl FetchPartitions {
         if slot.watched == Some(tp) && slot.watched_epoch == Some(partition_epoch) {
             return None;
         }
-        (slot.watched, slot.tail_snapshot) = (Some(tp), None);
+        slot.watched = Some(tp);
+        slot.tail_snapshot = None;
         slot.watched_epoch = Some(partition_epoch);
         Some(self.set().marker(slot_index))
     }

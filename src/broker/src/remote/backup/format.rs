@@ -102,12 +102,13 @@ pub(crate) struct TopicEntry {
 
 /// Returns how a topic's records are uploaded, if at all.
 pub(crate) fn manifest_kind(topic: &Topic) -> Option<ManifestKind> {
-    match topic.config.compact {
-        true => Some(ManifestKind::Snapshot),
-        false => topic
+    if topic.config.compact {
+        Some(ManifestKind::Snapshot)
+    } else {
+        topic
             .config
             .remote_storage_enable
-            .then_some(ManifestKind::Tiered),
+            .then_some(ManifestKind::Tiered)
     }
 }
 
@@ -226,7 +227,8 @@ impl MetadataBackup {
 
     /// Creates the backup's object, and prunes old ones. Returns `false` if another backup has this or a higher number.
     pub(crate) async fn store(&self, bucket: &Bucket) -> Result<bool, RemoteError> {
-        let (backup, name) = (self.clone(), object_name(self.number));
+        let backup = self.clone();
+        let name = object_name(self.number);
         let bytes = spawn_blocking(move || backup.encode()).await;
         match bucket
             .put_cluster_object(&name, bytes, PutMode::Create)
@@ -310,7 +312,9 @@ impl MetadataBackup {
         let epoch_bound = from.i32()?;
         let mut topics = BTreeMap::new();
         for _ in 0..from.count(TOPIC_ENTRY_BYTES)? {
-            let (id, partitions, replication_factor) = (from.uuid()?, from.i32()?, from.u16()?);
+            let id = from.uuid()?;
+            let partitions = from.i32()?;
+            let replication_factor = from.u16()?;
             let kind = match from.u8()? {
                 0 => None,
                 1 => Some(ManifestKind::Tiered),

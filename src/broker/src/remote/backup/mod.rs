@@ -49,7 +49,8 @@ pub(crate) fn is_backed_up(broker: &BrokerShard, tp: TopicPartition, leader_epoc
     if mutant::is(Mutant::ManifestBeforeBackup) {
         return true;
     }
-    let (backup, image) = (broker.backup.borrow(), broker.image.borrow());
+    let backup = broker.backup.borrow();
+    let image = broker.image.borrow();
     let (Some(backup), Some(topic)) = (&*backup, image.topic_by_id(tp.topic)) else {
         return false;
     };
@@ -114,12 +115,14 @@ struct BackupTask {
 impl BackupTask {
     async fn run(mut self) {
         self.wait_for_leaders().await;
-        let (mut next_warning, mut next_alarm, mut generation) =
-            (now(), now(), self.broker.bucket_generation());
+        let mut next_warning = now();
+        let mut next_alarm = now();
+        let mut generation = self.broker.bucket_generation();
         while !self.broker.is_stopping() {
             if generation != self.broker.bucket_generation() {
-                (generation, self.is_fenced, self.next_refresh) =
-                    (self.broker.bucket_generation(), false, now());
+                generation = self.broker.bucket_generation();
+                self.is_fenced = false;
+                self.next_refresh = now();
             }
             let conflict = self.broker.settings().bucket_conflict;
             if !self.is_fenced && conflict == BucketConflict::None {
@@ -167,7 +170,8 @@ impl BackupTask {
     /// Gives the first leaders of a cluster that has just started time to report a bucket conflict. Every write to the
     /// bucket needs a known backup, so this holds back all of them, also for partitions that show no conflict themselves.
     async fn wait_for_leaders(&self) {
-        let (broker, interval) = (&self.broker, self.interval.min(STARTUP_CHECK_INTERVAL_MAX));
+        let broker = &self.broker;
+        let interval = self.interval.min(STARTUP_CHECK_INTERVAL_MAX);
         while broker.bucket().is_none() && !broker.is_stopping() {
             sleep(interval).await;
         }
@@ -270,9 +274,10 @@ impl BackupTask {
     /// Returns the provenance of a backup of `image`, or `None` if this node has not joined its cluster.
     fn provenance(&self, image: &MetadataImage) -> Option<Provenance> {
         let node_id = self.broker.broker_id();
-        let incarnation = match self.broker.is_cluster_node {
-            true => image.cluster()?.broker(node_id)?.identity.incarnation,
-            false => self.incarnation,
+        let incarnation = if self.broker.is_cluster_node {
+            image.cluster()?.broker(node_id)?.identity.incarnation
+        } else {
+            self.incarnation
         };
         Some(Provenance {
             generation: self.broker.bucket_generation(),
@@ -302,7 +307,8 @@ impl BackupTask {
         let Some(latest) = &self.latest else {
             return Ok(!self.is_fenced);
         };
-        let (old, new) = (Arc::clone(&latest.contents), Arc::clone(contents));
+        let old = Arc::clone(&latest.contents);
+        let new = Arc::clone(contents);
         if spawn_blocking(move || old == new).await {
             return Ok(false);
         }
@@ -341,7 +347,8 @@ impl BackupTask {
         if backup.store(bucket).await? {
             self.set_latest(Some(backup)).await;
             self.record_use_of_bucket().await?;
-            (self.next_refresh, self.checked_version) = (next_refresh, Some(provenance.version));
+            self.next_refresh = next_refresh;
+            self.checked_version = Some(provenance.version);
         }
         Ok(())
     }
@@ -390,7 +397,8 @@ impl BackupTask {
 
     /// Returns the node that wrote `backup`, unless that process is registered in this cluster.
     fn unknown_writer(&self, backup: &MetadataBackup) -> Option<i32> {
-        let (image, writer) = (self.broker.image(), backup.provenance);
+        let image = self.broker.image();
+        let writer = backup.provenance;
         let registered = image.cluster()?.broker(writer.node_id);
         let is_known = registered.is_some_and(|it| it.identity.incarnation == writer.incarnation);
         (!is_known).then_some(writer.node_id)
@@ -398,7 +406,8 @@ impl BackupTask {
 
     /// Returns whether a restore, or a copy of this cluster, wrote `backup`.
     async fn is_foreign(&self, backup: &MetadataBackup) -> Result<bool, BackupError> {
-        let (image, other) = (self.broker.image(), backup.provenance);
+        let image = self.broker.image();
+        let other = backup.provenance;
         let own = self.provenance(&image).expect("a node stays in its images");
         if other.generation > own.generation {
             return Ok(true);
@@ -419,7 +428,8 @@ impl BackupTask {
 
     async fn set_latest(&mut self, latest: Option<MetadataBackup>) {
         let contents = latest.as_ref().map(|latest| Arc::clone(&latest.contents));
-        (self.latest, self.checked_version) = (latest, None);
+        self.latest = latest;
+        self.checked_version = None;
         let set = async move |broker: &Rc<BrokerShard>| *broker.backup.borrow_mut() = contents;
         // Ignore errors: a shard is unreachable only when the process is shutting down.
         self.broker.broadcast(set).await;

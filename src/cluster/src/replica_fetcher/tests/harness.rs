@@ -200,7 +200,8 @@ impl Fetch {
 impl Leader {
     /// Returns `None` if the follower has closed the connection.
     async fn read(&self, count: usize) -> Option<Vec<u8>> {
-        let (mut bytes, mut filled) = (vec![0; count], 0);
+        let mut bytes = vec![0; count];
+        let mut filled = 0;
         while filled < count {
             filled += self
                 .0

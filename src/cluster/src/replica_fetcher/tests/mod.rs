@@ -67,7 +67,8 @@ fn first_fetch_after_leading_waits_for_the_disk() {
         node.elect(0, 4, &[FOLLOWER]).await;
         node.faults
             .slow(Matching::default().on("wal"), u64::MAX, DISK_DELAY);
-        let (batch, appended) = (records(&[(0, 0)]), now());
+        let batch = records(&[(0, 0)]);
+        let appended = now();
         let header = BatchHeader::parse(&batch).unwrap();
         node.partition(0)
             .append_internal(batch, &header, 0)
@@ -143,7 +144,8 @@ fn mutant_that_applies_a_stale_response_is_caught() {
 fn new_partition_and_its_retry_do_not_wait_for_a_parked_fetch() {
     simulate(async |node| {
         let leader = replicate(node, &[]).await;
-        let (fetch, start) = (leader.fetch().await, now());
+        let fetch = leader.fetch().await;
+        let start = now();
         node.elect(1, 1, BOTH).await;
         leader.respond_when_interrupted(fetch, vec![]).await;
         let fetch = leader.fetch().await;
@@ -239,7 +241,8 @@ fn replicates_huge_batches_while_a_catch_up_response_stalls() {
         stalled.fetch().await;
         stalled.announce(100 << 20).await;
         sleep(DISK_DELAY).await;
-        let (value, start) = (vec![0; 2 << 20], now());
+        let value = vec![0; 2 << 20];
+        let start = now();
         for offset in 0..2 {
             let record = NewRecord {
                 value: Some(&value),
@@ -273,7 +276,8 @@ async fn start_pipeline(node: &mut Node) -> Leader {
 #[test]
 fn pipelined_fetches_are_limited_and_acknowledge_only_stored_records() {
     simulate(async |node| {
-        let (leader, start) = (start_pipeline(node).await, now());
+        let leader = start_pipeline(node).await;
+        let start = now();
         for offset in [4, 8, 12] {
             let fetch = leader.fetch().await;
             assert!(fetch.request.is_pipelined && fetch.listed().is_empty());
@@ -293,7 +297,8 @@ fn pipelined_fetches_are_limited_and_acknowledge_only_stored_records() {
 fn pipelined_response_after_a_gap_is_fetched_again() {
     simulate(async |node| {
         let leader = start_pipeline(node).await;
-        let (first, second) = (leader.fetch().await, leader.fetch().await);
+        let first = leader.fetch().await;
+        let second = leader.fetch().await;
         // An ordinary fetch would take this gap below the high watermark for compaction.
         leader.respond(first, vec![data(0, 10, &[(6, 5)])]).await;
         leader

@@ -52,7 +52,8 @@ fn allocated(members: u64) -> allocation_counter::AllocationInfo {
 
 #[test]
 fn heartbeat_allocations_do_not_grow_with_group_size() {
-    let (small, large) = (allocated(10), allocated(200));
+    let small = allocated(10);
+    let large = allocated(200);
     assert!(
         large.count_total <= small.count_total + 4,
         "{small:?} {large:?}"

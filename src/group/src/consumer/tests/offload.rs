@@ -19,7 +19,8 @@ impl Harness {
     /// Completes the only job in flight, and returns its group.
     fn complete_job(&mut self) -> String {
         assert_eq!(self.jobs.len(), 1);
-        let (computed, inputs) = (self.jobs.remove(0).run(), self.inputs());
+        let computed = self.jobs.remove(0).run();
+        let inputs = self.inputs();
         let group = computed.group.to_string();
         let outcome = self
             .coordinator

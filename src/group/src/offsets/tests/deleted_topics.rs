@@ -26,7 +26,8 @@ fn commit_pending(harness: &mut Harness, group: &str, offset: i64) -> Vec<Record
         }),
         ..simple_commit(group, vec![to_commit("alpha", 0, offset)])
     };
-    let (inputs, request) = (harness.inputs(), Request::Commit(commit));
+    let inputs = harness.inputs();
+    let request = Request::Commit(commit);
     harness
         .coordinator
         .handle(&inputs, &harness.topics, ReplyTo(0), request)

@@ -17,7 +17,8 @@ impl Controller {
         records: &mut Records,
     ) -> AlterPartitionResponse {
         self.check_broker_epoch(request.broker_id, request.broker_epoch)?;
-        let (brokers, mut pending) = (self.active_brokers(), PendingStates::default());
+        let brokers = self.active_brokers();
+        let mut pending = PendingStates::default();
         let changes = request.changes.iter();
         let results = changes
             .map(|change| self.alter_isr(request.broker_id, change, &brokers, &mut pending))
@@ -84,7 +85,8 @@ impl Controller {
         records: &mut Records,
     ) -> Result<(), MetadataError> {
         self.check_broker_epoch(request.broker_id, request.broker_epoch)?;
-        let (brokers, mut pending) = (self.active_brokers(), PendingStates::default());
+        let brokers = self.active_brokers();
+        let mut pending = PendingStates::default();
         for &(topic_id, partition) in &request.partitions {
             if let Some(topic) = self.state.image().topic_by_id(topic_id)
                 && let Some(state) = topic.state(partition)

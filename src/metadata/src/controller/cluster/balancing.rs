@@ -32,7 +32,8 @@ impl Controller {
     /// # Panics
     /// Panics on a standalone broker.
     pub fn apply_balancing(&mut self, changes: &mut Vec<Change>) -> Vec<MetadataRecord> {
-        let (brokers, mut pending) = (self.active_brokers(), PendingStates::default());
+        let brokers = self.active_brokers();
+        let mut pending = PendingStates::default();
         changes.retain(|change| {
             let Some(topic) = self.state.image().topic_by_id(change.topic_id) else {
                 return false;
@@ -119,12 +120,13 @@ impl Controller {
         if rack.is_empty() || old.get(LEADER_RACK_CONFIG) == Some(rack) || racks.contains(rack) {
             return Ok(());
         }
-        let reason = match self.is_clustered() {
-            true => format!(
+        let reason = if self.is_clustered() {
+            format!(
                 "the registered brokers have the racks {:?}",
                 Vec::from_iter(racks)
-            ),
-            false => "this broker is standalone".to_owned(),
+            )
+        } else {
+            "this broker is standalone".to_owned()
         };
         Err(MetadataError::InvalidConfig(format!(
             "{LEADER_RACK_CONFIG}={rack} would have no effect, because {reason}."

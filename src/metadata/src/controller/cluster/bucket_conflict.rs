@@ -62,7 +62,8 @@ impl Resolution {
         }
         if adopts_bucket {
             // Only the leader will have the adopted records.
-            (state.isr, state.elr) = (smallvec![state.leader], smallvec![]);
+            state.isr = smallvec![state.leader];
+            state.elr = smallvec![];
             if topic.config.compact {
                 // The followers can have keys whose tombstones the other copy has removed.
                 state.lost_replicas = without(&state.replicas, &state.isr);

@@ -55,7 +55,8 @@ impl Controller {
 
     /// Records that the cluster replicates by default, once it has enough voters. That outlasts the removal of a voter.
     pub(super) fn ensure_replicated_defaults(&mut self, voters: usize, records: &mut Records) {
-        let (settings, scope) = (self.state.image().settings(), BrokerScope::AllBrokers);
+        let settings = self.state.image().settings();
+        let scope = BrokerScope::AllBrokers;
         if voters >= REPLICATING_VOTERS_MIN && !settings.replicates_by_default() {
             let mut values = settings.dynamic(scope).clone();
             values.insert(REPLICATED_MARKER.to_owned(), "true".to_owned());
@@ -74,7 +75,8 @@ impl Controller {
     /// Sets the cluster-wide `min.insync.replicas` if it has no value. A small cluster without a configured value gets
     /// none, so that a value of 1 is always the user's choice and is kept when the cluster grows.
     pub(super) fn ensure_default_min_isr(&mut self, records: &mut Records) {
-        let (before, scope) = (self.state.image().clone(), BrokerScope::AllBrokers);
+        let before = self.state.image().clone();
+        let scope = BrokerScope::AllBrokers;
         let mut values = before.settings().dynamic(scope).clone();
         if !values.contains_key(MIN_ISR_CONFIG)
             && let Some(value) = self.configured_min_isr(MIN_ISR_CONFIG)

@@ -116,9 +116,10 @@ impl DisklessPlacer {
         current: i32,
         (id, health): (i32, Health),
     ) -> bool {
-        match self.failing.contains(&current) {
-            true => self.working.contains(&id) && health != Health::Degraded,
-            false => !self.failing.contains(&id) && Some(health) < brokers.health(current),
+        if self.failing.contains(&current) {
+            self.working.contains(&id) && health != Health::Degraded
+        } else {
+            !self.failing.contains(&id) && Some(health) < brokers.health(current)
         }
     }
 
@@ -141,7 +142,8 @@ impl DisklessPlacer {
             .get_or_init(|| Self::count_loads(image).into())
             .borrow_mut();
         let (id, _) = candidates.min_by_key(|(id, health)| {
-            let (is_starting, load) = (self.starting.contains(id), loads.get(id).copied());
+            let is_starting = self.starting.contains(id);
+            let load = loads.get(id).copied();
             (
                 self.failing.contains(id),
                 *health,

@@ -113,7 +113,8 @@ impl Controller {
         if round.is_empty() {
             return;
         }
-        let (brokers, mut pending) = (self.active_brokers(), PendingStates::default());
+        let brokers = self.active_brokers();
+        let mut pending = PendingStates::default();
         for (id, index) in round {
             if let Some(topic) = self.state.image().topic_by_id(id)
                 && elect(topic, index, Election::Preferred, &brokers, &mut pending)

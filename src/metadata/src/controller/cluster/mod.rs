@@ -219,7 +219,8 @@ impl Controller {
         edit: impl Fn(&mut PartitionChange<'_>),
         records: &mut Records,
     ) {
-        let (brokers, image) = (self.active_brokers(), self.state.image().clone());
+        let brokers = self.active_brokers();
+        let image = self.state.image().clone();
         for topic in image.topics() {
             let affected = (0..)
                 .zip(&topic.states)
@@ -273,7 +274,8 @@ impl Controller {
             .schedule
             .update(topic, &states, control.sessions.now());
         for states in states.chunks(RECORD_STATES_MAX) {
-            let (id, states) = (topic.id, states.to_vec());
+            let id = topic.id;
+            let states = states.to_vec();
             self.write(MetadataRecord::SetPartitionStates { id, states }, records);
         }
     }

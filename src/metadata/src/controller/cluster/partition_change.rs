@@ -90,7 +90,8 @@ impl<'a> PartitionChange<'a> {
 
     /// Makes a replica in `leader.rack` the preferred leader, if there is one that is not being removed.
     pub(super) fn prefer_leader_rack(&mut self) {
-        let (state, rack) = (&mut self.target, self.config.leader_rack.as_deref());
+        let state = &mut self.target;
+        let rack = self.config.leader_rack.as_deref();
         let is_wanted =
             |id: &i32| self.brokers.is_in_rack(*id, rack) && !state.removing_replicas.contains(id);
         if let Some(position) = state.replicas.iter().position(is_wanted) {
@@ -100,12 +101,15 @@ impl<'a> PartitionChange<'a> {
 
     /// Returns the new state, or `None` if nothing changes.
     pub(super) fn build(mut self) -> Option<PartitionState> {
-        let (brokers, rack) = (self.brokers, self.config.leader_rack.as_deref());
-        let leader = match self.config.is_diskless {
-            true => brokers.diskless.place(&mut self.target, brokers, rack),
-            false => self.elect(),
+        let brokers = self.brokers;
+        let rack = self.config.leader_rack.as_deref();
+        let leader = if self.config.is_diskless {
+            brokers.diskless.place(&mut self.target, brokers, rack)
+        } else {
+            self.elect()
         };
-        let (old, mut new) = (self.old, self.target);
+        let old = self.old;
+        let mut new = self.target;
         new.leader = leader.unwrap_or(NO_LEADER);
         if leader.is_some() {
             new.last_known_leader = NO_LEADER;
@@ -164,7 +168,8 @@ impl<'a> PartitionChange<'a> {
                 .min(usize::try_from(self.config.min_insync_replicas).unwrap_or(1))
         };
         if isr.len() >= required.max(1) && without(&state.adding_replicas, &isr).is_empty() {
-            (state.replicas, state.isr) = (replicas, isr);
+            state.replicas = replicas;
+            state.isr = isr;
             state.adding_replicas.clear();
             state.removing_replicas.clear();
         }

@@ -192,7 +192,9 @@ impl Controller {
         leader_rack: Option<&str>,
     ) -> Result<Placer, String> {
         let active = self.active_brokers();
-        let (mut candidates, mut racks, mut shards) = (Vec::new(), BTreeMap::new(), 1);
+        let mut candidates = Vec::new();
+        let mut racks = BTreeMap::new();
+        let mut shards = 1;
         for broker in self
             .brokers()
             .filter(|broker| !self.is_cordoned(broker.identity.id))

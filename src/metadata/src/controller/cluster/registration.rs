@@ -30,7 +30,8 @@ impl Controller {
         identity.rack = identity.rack.filter(|rack| !rack.is_empty());
         self.check_identity(&identity)?;
         let id = identity.id;
-        let (mut is_unclean, mut is_lost) = (request.may_have_lost_records, false);
+        let mut is_unclean = request.may_have_lost_records;
+        let mut is_lost = false;
         let is_restored = is_unclean && self.broker(id).is_none();
         if let Some(old) = self.broker(id).cloned() {
             if old.identity.incarnation == identity.incarnation {

@@ -80,7 +80,8 @@ fn limits_schema_size() {
     let parse = |text: String| AvroSchema::parse(&text, &[]);
     assert_fails(parse(" ".repeat(SCHEMA_BYTES_MAX + 1)), "schema's size");
     assert_fails(parse(record(&"n".repeat(2000), "")), "size of a name");
-    let (namespace, aliases) = ("n".repeat(1000), join(0..40_000, |_| "\"a\"".to_owned()));
+    let namespace = "n".repeat(1000);
+    let aliases = join(0..40_000, |_| "\"a\"".to_owned());
     let text =
         format!(r#"{{"type":"fixed","name":"{namespace}.F","size":1,"aliases":[{aliases}]}}"#);
     assert_fails(parse(text), "total size of full names");

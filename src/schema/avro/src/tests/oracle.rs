@@ -55,9 +55,10 @@ fn compare(case: &Value) -> Result<Vec<&'static str>, String> {
     let kinds: BTreeSet<_> = ours.iter().map(|one| one.kind).collect();
     let Some(java) = case["incompatibilities"].as_array() else {
         // Java throws on an ambiguous alias, and a registry treats that as incompatible.
-        return match ours.is_empty() {
-            true => Err("compatible despite an ambiguous alias".to_owned()),
-            false => Ok(vec!["ambiguous alias"]),
+        return if ours.is_empty() {
+            Err("compatible despite an ambiguous alias".to_owned())
+        } else {
+            Ok(vec!["ambiguous alias"])
         };
     };
     let java_kinds = java.iter().map(|one| one["kind"].as_str().unwrap());

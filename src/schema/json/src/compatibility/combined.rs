@@ -16,7 +16,8 @@ impl Comparison {
         reader: View<'_>,
         report: &mut Report,
     ) -> Result<(), SchemaError> {
-        let (written, read) = (self.branches(writer)?, self.branches(reader)?);
+        let written = self.branches(writer)?;
+        let read = self.branches(reader)?;
         let candidates: Vec<_> = match (writer.facet.combinator(), reader.facet.combinator()) {
             (Some(_), Some(_))
                 if !check_combinators(writer, reader, [written.len(), read.len()], report) =>
@@ -159,7 +160,8 @@ fn check_combinators(
     report: &mut Report,
 ) -> bool {
     let [from, to] = [writer, reader].map(|view| view.facet.combinator().unwrap_or_default());
-    let (writer_has, reader_has) = (writer.facet.describe(), reader.facet.describe());
+    let writer_has = writer.facet.describe();
+    let reader_has = reader.facet.describe();
     let widened = to == "anyOf"
         || (written == 1 && (read == 1 || to == "oneOf"))
         || (read == 1 && from == "allOf");

@@ -188,7 +188,8 @@ fn type_changed(writer: View<'_>, reader: View<'_>, report: &mut Report) {
             .is_some_and(|name| name == "bytes")
     };
     if !(is_bytes(writer) && is_bytes(reader)) {
-        let (written, read) = (writer.facet.describe(), reader.facet.describe());
+        let written = writer.facet.describe();
+        let read = reader.facet.describe();
         report.add(
             "TYPE_CHANGED",
             "",

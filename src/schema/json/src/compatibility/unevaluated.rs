@@ -64,7 +64,9 @@ impl Comparison {
         view: View<'a>,
         evaluated: fn(&Node) -> Vec<Evaluated<'_>>,
     ) -> Result<BTreeSet<Evaluated<'a>>, SchemaError> {
-        let (mut all, mut seen, mut pending) = (BTreeSet::new(), HashSet::new(), vec![view.node]);
+        let mut all = BTreeSet::new();
+        let mut seen = HashSet::new();
+        let mut pending = vec![view.node];
         while let Some(node) = pending.pop() {
             let own = evaluated(node);
             self.steps.spend(1 + own.len() + node.in_place().count())?;

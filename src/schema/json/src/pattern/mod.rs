@@ -79,7 +79,8 @@ impl Pattern {
 
     fn validator(&self, attempt: usize) -> Option<&Validator> {
         let build = || {
-            let (options, size) = (jsonschema::draft202012::options(), self.size_limit);
+            let options = jsonschema::draft202012::options();
+            let size = self.size_limit;
             let options = if self.shape.backtracks {
                 let engine =
                     PatternOptions::fancy_regex().backtrack_limit(BACKTRACK_LIMITS[attempt]);
@@ -114,9 +115,10 @@ impl Pattern {
 
     fn search_steps(&self, bytes: usize, backtracks: usize) -> usize {
         let positions = self.shape.positions;
-        let states = match self.shape.is_sequential {
-            true => self.text.len(),
-            false => positions.min(self.size_limit / STATE_BYTES),
+        let states = if self.shape.is_sequential {
+            self.text.len()
+        } else {
+            positions.min(self.size_limit / STATE_BYTES)
         };
         let scan = bytes * states.div_ceil(STATES_PER_STEP).max(1);
         if !self.shape.backtracks {

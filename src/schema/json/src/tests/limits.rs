@@ -100,10 +100,8 @@ fn limits_the_recursion_of_validation() {
 #[test]
 fn limits_exponential_schemas() {
     let laughs = |last| parse(&chain(40, |next| json!({"allOf": [next, next]}), last)).unwrap();
-    let (integer, number) = (
-        laughs(json!({"type": "integer"})),
-        laughs(json!({"type": "number"})),
-    );
+    let integer = laughs(json!({"type": "integer"}));
+    let number = laughs(json!({"type": "number"}));
     assert_limited(integer.encode("1"), "steps");
     assert_eq!(number.incompatibilities(&integer), Ok(Vec::new()));
     let tree = |last| {

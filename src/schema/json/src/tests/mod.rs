@@ -73,7 +73,8 @@ fn property_that_a_subschema_evaluates_cannot_be_removed_beside_unevaluated_prop
 #[test]
 fn validates_each_keyword() {
     for row in rows(VALIDATION) {
-        let (schema, valid) = (schema(row[0]), expand(row[1]));
+        let schema = schema(row[0]);
+        let valid = expand(row[1]);
         assert_eq!(schema.encode(&valid), Ok(valid.into_bytes()), "{row:?}");
         let error = schema.encode(&expand(row[2]));
         assert!(
@@ -166,7 +167,8 @@ fn finds_dependencies_by_name_or_id() {
     ] {
         let root = json!({"$id": id, "items": {"$ref": reference}}).to_string();
         let parse = |text| JsonSchema::parse(&root, &[Dependency { name, text }]).unwrap();
-        let (schema, changed) = (parse(text), text.replace("string", "number"));
+        let schema = parse(text);
+        let changed = text.replace("string", "number");
         assert!(
             schema.encode(r#"["a"]"#).is_ok() && schema.encode("[1]").is_err(),
             "{reference}"

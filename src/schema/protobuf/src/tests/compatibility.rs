@@ -88,10 +88,8 @@ fn field_kind_changed() {
             "FIELD_KIND_CHANGED #/M/1"
         );
     }
-    let (group, message) = (
-        "message M { optional group G = 1 {} }",
-        "message M { optional G g = 1; message G {} }",
-    );
+    let group = "message M { optional group G = 1 {} }";
+    let message = "message M { optional G g = 1; message G {} }";
     assert_eq!(files(group, message), "FIELD_KIND_CHANGED #/M/1");
 }
 

@@ -108,7 +108,8 @@ fn rejects_deep_descriptors() {
 
 #[test]
 fn long_tokens_do_not_overflow_the_stack() {
-    let (long, digits) = ("é".repeat(30_000), "1".repeat(100_000));
+    let long = "é".repeat(30_000);
+    let digits = "1".repeat(100_000);
     parse(&format!(
         "// {long}\n/* {long} */ {} option java_package = '{long}{digits}';",
         " ".repeat(100_000)
@@ -255,7 +256,8 @@ fn mutations(original: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(edit, 1..3).prop_map(move |edits| {
         let mut bytes = original.clone();
         for (kind, at, from, byte) in edits {
-            let (at, from) = (at.index(bytes.len()), from.index(bytes.len()));
+            let at = at.index(bytes.len());
+            let from = from.index(bytes.len());
             match kind {
                 0 => bytes[at] = byte,
                 1 => _ = bytes.remove(at),
@@ -332,7 +334,8 @@ fn limits_defaults() {
 #[test]
 fn limits_the_encoding_of_many_deep_values() {
     let schema = parse(&proto3("message M { M a = 1; repeated M r = 2; }"));
-    let (open, close) = (r#"{"a":"#.repeat(90), "}".repeat(90));
+    let open = r#"{"a":"#.repeat(90);
+    let close = "}".repeat(90);
     let json = format!(r#"{open}{{"r":[{}{{}}]}}{close}"#, "{},".repeat(100_000));
     assert_fails(schema.encode(&json, None), "steps");
 }

@@ -95,7 +95,8 @@ fn normalizes_order_but_not_of_messages() {
         message M { reserved 5 to 7; int32 a = 1; int32 b = 2; oneof x { int32 c = 3; } oneof y { int32 d = 4; } }";
     let other = "import 'google/type/money.proto'; import 'google/type/date.proto'; enum E { Z = 0; B = 2; A = 1; }
         message M { oneof y { int32 d = 4; } oneof x { int32 c = 3; } int32 b = 2; int32 a = 1; reserved 7, 5, 6; }";
-    let (one, other) = (parse(&proto3(one)), parse(&proto3(other)));
+    let one = parse(&proto3(one));
+    let other = parse(&proto3(other));
     assert_ne!(one.canonical(), other.canonical());
     assert_eq!(one.normalized(), other.normalized());
     assert_ne!(

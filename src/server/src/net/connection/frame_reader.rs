@@ -186,7 +186,8 @@ impl<R: ByteSource> FrameReader<R> {
 
     /// Releases all buffers and memory. Called when no more frames will be read.
     pub(crate) fn forget(&mut self) {
-        (self.arriving, self.ahead) = (None, Ahead::default());
+        self.arriving = None;
+        self.ahead = Ahead::default();
         self.control.usage.reading.end();
     }
 
@@ -199,13 +200,14 @@ impl<R: ByteSource> FrameReader<R> {
 
     /// Performs one socket read while no frame is partially received.
     fn poll_step(&self, cx: &mut Context<'_>, scratch: &mut [u8]) -> Poll<io::Result<usize>> {
-        let step = match self
+        let step = if self
             .resources
             .request_memory
             .can_read_ahead(READ_STEP_BYTES)
         {
-            true => READ_STEP_BYTES,
-            false => READ_STEP_UNCHARGED_BYTES,
+            READ_STEP_BYTES
+        } else {
+            READ_STEP_UNCHARGED_BYTES
         };
         let polled = self.source.poll_read(cx, &mut scratch[..step]);
         if polled.is_pending() && !self.ahead.bytes.is_empty() {
@@ -218,7 +220,8 @@ impl<R: ByteSource> FrameReader<R> {
     /// Turns a buffer that holds exactly one frame into that frame without copying. Reserves request memory for the
     /// buffer's full capacity.
     fn adopt_as_frame(&mut self, received: Vec<u8>) -> Result<Option<Frame>, FrameError> {
-        let (memory, usage) = (&self.resources.request_memory, &self.control.usage);
+        let memory = &self.resources.request_memory;
+        let usage = &self.control.usage;
         if let Some((&prefix, rest)) = received.split_first_chunk()
             && parse_length(prefix, self.bytes_max()).is_ok_and(|length| length == rest.len())
             && let Some(charge) = memory.try_charge(received.capacity(), usage)
@@ -246,9 +249,10 @@ impl<R: ByteSource> FrameReader<R> {
     /// Buffers the bytes of one read. A frame at the start is copied only once.
     fn take_in(&mut self, mut received: &[u8]) -> Result<Option<Frame>, FrameError> {
         self.control.record_received(received.len());
-        let frame = match self.ahead.bytes.is_empty() {
-            true => self.begin(&mut received, now())?,
-            false => None,
+        let frame = if self.ahead.bytes.is_empty() {
+            self.begin(&mut received, now())?
+        } else {
+            None
         };
         if !received.is_empty() {
             self.ahead.bytes.reserve_exact(received.len());
@@ -280,7 +284,8 @@ impl<R: ByteSource> FrameReader<R> {
         let Some((&prefix, rest)) = bytes.split_first_chunk() else {
             return Ok(None);
         };
-        let (resources, control) = (&self.resources, &self.control);
+        let resources = &self.resources;
+        let control = &self.control;
         let length = parse_length(prefix, self.bytes_max()).map_err(|error| {
             count(Counter::ClosedBadRequest);
             match prefix {
@@ -341,9 +346,10 @@ impl<R: ByteSource> FrameReader<R> {
 impl Arriving {
     /// Returns how much of the frame may be read: all of it, unless it is large and not charged yet.
     fn readable_bytes(&self) -> usize {
-        match self.charge.is_some() || self.length <= SMALL_FRAME_BYTES_MAX {
-            true => self.length,
-            false => LARGE_FRAME_HEAD_BYTES,
+        if self.charge.is_some() || self.length <= SMALL_FRAME_BYTES_MAX {
+            self.length
+        } else {
+            LARGE_FRAME_HEAD_BYTES
         }
     }
 
@@ -364,10 +370,8 @@ impl Arriving {
         source: &impl ByteSource,
         control: &ConnectionControl,
     ) -> Poll<Result<(), FrameError>> {
-        let (end, poll_end) = (
-            self.readable_bytes(),
-            self.body.len() + FRAME_POLL_BYTES_MAX,
-        );
+        let end = self.readable_bytes();
+        let poll_end = self.body.len() + FRAME_POLL_BYTES_MAX;
         while self.body.len() < end {
             let arrived = self.body.len();
             if arrived == poll_end {
@@ -407,7 +411,8 @@ impl Arriving {
             return Poll::Pending;
         }
         let charging = self.charging.get_or_insert_with(|| {
-            let (memory, usage) = (memory.clone(), Rc::clone(&control.usage));
+            let memory = memory.clone();
+            let usage = Rc::clone(&control.usage);
             async move { memory.charge(length, &usage).await }.boxed_local()
         });
         charging.poll_unpin(cx)

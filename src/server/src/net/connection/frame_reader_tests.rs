@@ -301,7 +301,8 @@ fn frame_waiting_for_memory_stays_unread_and_is_not_stalled() {
         } = fixture(vec![stream], false);
         // Other connections hold all the memory.
         let others = (MEMORY / length as u64).try_into().unwrap();
-        let (mut held, other_usage) = (Vec::new(), Rc::default());
+        let mut held = Vec::new();
+        let other_usage = Rc::default();
         for _ in 0..others {
             let charge = memory.charge(length, &other_usage);
             held.push(timeout(Duration::from_secs(1), charge).await);

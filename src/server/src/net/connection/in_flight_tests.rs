@@ -15,9 +15,12 @@ fn pending(number: usize, ordering: RequestOrdering, bytes: usize) -> Box<InFlig
 
 /// Returns the requests whose responses are sent when those in `durable` are complete.
 fn responded(in_flight: &mut InFlight<usize>, durable: &[usize]) -> Vec<usize> {
-    let polled = in_flight.poll_ready(|pending| match durable.contains(&pending.request) {
-        true => Poll::Ready(()),
-        false => Poll::Pending,
+    let polled = in_flight.poll_ready(|pending| {
+        if durable.contains(&pending.request) {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     });
     let is_ready = polled.is_ready();
     let left: Vec<_> = std::iter::from_fn(|| Some(in_flight.pop_sent()?.request)).collect();
@@ -36,7 +39,8 @@ fn response_waits_for_earlier_responses() {
 
 #[test]
 fn only_pipelined_requests_start_while_others_are_in_flight() {
-    let (mut in_flight, alone) = (InFlight::default(), pending(2, Exclusive, 10));
+    let mut in_flight = InFlight::default();
+    let alone = pending(2, Exclusive, 10);
     in_flight.push(pending(1, Exclusive, 10));
     assert!(in_flight.admits(&pending(2, Pipelined, 10)) && !in_flight.admits(&alone));
     // A ready response stays in flight until it is sent.
@@ -48,7 +52,8 @@ fn only_pipelined_requests_start_while_others_are_in_flight() {
 
 #[test]
 fn the_number_in_flight_is_bounded() {
-    let (mut in_flight, one_more) = (InFlight::default(), pending(0, Pipelined, 1));
+    let mut in_flight = InFlight::default();
+    let one_more = pending(0, Pipelined, 1);
     (0..IN_FLIGHT_COUNT_MAX).for_each(|number| in_flight.push(pending(number, Pipelined, 1)));
     assert!(!in_flight.admits(&one_more));
     assert_eq!(responded(&mut in_flight, &[0]), [0]);
@@ -57,7 +62,8 @@ fn the_number_in_flight_is_bounded() {
 
 #[test]
 fn the_bytes_in_flight_are_bounded_but_one_request_always_fits() {
-    let (mut in_flight, of) = (InFlight::default(), |bytes| pending(1, Pipelined, bytes));
+    let mut in_flight = InFlight::default();
+    let of = |bytes| pending(1, Pipelined, bytes);
     assert!(in_flight.admits(&of(10 * IN_FLIGHT_BYTES_MAX)));
     in_flight.push(of(IN_FLIGHT_BYTES_MAX - 10));
     assert!(in_flight.admits(&of(10)) && !in_flight.admits(&of(11)));

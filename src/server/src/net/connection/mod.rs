@@ -202,7 +202,8 @@ impl<S: Service> Connection<'_, S> {
             ConnectionCommand::Close => return Poll::Ready(CloseReason::Closed),
         }
         self.control.usage.begin_poll();
-        (self.may_read, self.may_write) = (true, true);
+        self.may_read = true;
+        self.may_write = true;
         self.read(cx);
         // The start time for limiting this poll's duration. Taken only after the first iteration, which is usually the
         // only one.
@@ -286,9 +287,10 @@ impl<S: Service> Connection<'_, S> {
             .transport
             .since_last_receive()
             .saturating_sub(frame.began.elapsed());
-        match wait >= SOCKET_WAIT_MIN {
-            true => wait.min(idle),
-            false => Duration::ZERO,
+        if wait >= SOCKET_WAIT_MIN {
+            wait.min(idle)
+        } else {
+            Duration::ZERO
         }
     }
 
@@ -358,7 +360,8 @@ impl<S: Service> Connection<'_, S> {
         };
         pending.stages.record_socket_wait(self.next_socket_wait);
         pending.stages.held = held;
-        let (overlaps, at_once) = (pending.overlaps(), self.in_flight.admits(&pending));
+        let overlaps = pending.overlaps();
+        let at_once = self.in_flight.admits(&pending);
         if overlaps {
             self.socket_waits.record_produce(read_at);
         }
@@ -408,8 +411,8 @@ impl<S: Service> Connection<'_, S> {
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseReason>> {
         while !self.in_flight.is_empty() {
             if self.unsent.is_none() {
-                let (pipelined_responses, usage) =
-                    (&mut self.pipelined_responses, &self.control.usage);
+                let pipelined_responses = &mut self.pipelined_responses;
+                let usage = &self.control.usage;
                 let poll =
                     |pending: &mut _| self.service.poll_reply(pending, cx, pipelined_responses);
                 let first = ready!(self.in_flight.poll_ready(poll));
@@ -419,7 +422,8 @@ impl<S: Service> Connection<'_, S> {
                 ready!(unsent.poll(cx, self.transport))?;
                 self.unsent = None;
             }
-            let (at, mut closes) = (now(), false);
+            let at = now();
+            let mut closes = false;
             self.last_response = at;
             while let Some(mut pending) = self.in_flight.pop_sent() {
                 self.control.responded(self.transport.given(), at);
@@ -428,8 +432,10 @@ impl<S: Service> Connection<'_, S> {
             }
             if closes {
                 // Drop all later requests. This close reason overrides any other.
-                (self.next, self.close_reason) = (None, None);
-                (self.ordered, self.in_flight) = (Ordered::Ended, InFlight::default());
+                self.next = None;
+                self.close_reason = None;
+                self.ordered = Ordered::Ended;
+                self.in_flight = InFlight::default();
                 self.end_input(CloseReason::RequestFailed);
             }
             let runs = matches!(self.ordered, Ordered::Runs(..));

@@ -112,7 +112,8 @@ impl Unsent {
     ) -> Poll<Result<(), SendError>> {
         while let Some(next) = self.pieces[self.sent..].chunks(SLICES_MAX).next() {
             if self.step_bytes >= SEND_STEP_BYTES {
-                (self.step_bytes, self.step_due) = (0, None);
+                self.step_bytes = 0;
+                self.step_due = None;
             }
             if std::mem::replace(&mut self.has_written, true) && is_yield_due() {
                 self.has_written = false;

@@ -74,7 +74,8 @@ impl Service for Scripted {
     type Request = Scripting;
 
     fn decode(&self, frame: Frame) -> Result<Box<InFlightRequest<Scripting>>, CloseReason> {
-        let (kind, id) = (frame.bytes[0], frame.bytes[1]);
+        let kind = frame.bytes[0];
+        let id = frame.bytes[1];
         let ordering = match kind {
             b'X' => return Err(WireError::UnknownApi { api_key: 999 }.into()),
             b'P' | b'A' | b'E' => RequestOrdering::Pipelined,
@@ -147,9 +148,11 @@ fn run<T: 'static, F: Future<Output = T> + 'static>(
 ) -> ClientTask<T> {
     let control: Rc<RefCell<Option<Rc<ConnectionControl>>>> = Rc::default();
     let server = {
-        let (script, control) = (Rc::clone(script), Rc::clone(&control));
+        let script = Rc::clone(script);
+        let control = Rc::clone(&control);
         move |_| {
-            let (script, control) = (Rc::clone(&script), Rc::clone(&control));
+            let script = Rc::clone(&script);
+            let control = Rc::clone(&control);
             async move {
                 let listener = Listener::bind(ADDR).unwrap();
                 let held = Rc::new(ConnectionControl::new(None));

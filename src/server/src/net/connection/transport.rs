@@ -171,7 +171,8 @@ mod tests {
             let listener = Listener::bind(address).unwrap();
             let peer = spawn("peer", Stream::connect(address));
             let stream = listener.accept().await.unwrap().into_stream().unwrap();
-            let (transport, peer) = (Transport::new(stream, None), peer.await.unwrap().unwrap());
+            let transport = Transport::new(stream, None);
+            let peer = peer.await.unwrap().unwrap();
             assert!(!transport.lags());
             let piece = [vec![0; LAG_BYTES]];
             let fill =

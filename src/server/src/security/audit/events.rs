@@ -142,7 +142,8 @@ impl EventTable {
             name: truncate(event.name, NAME_BYTES_MAX),
             ..event.clone()
         };
-        let (hash, at) = (self.hash(&event), wall_clock_ms());
+        let hash = self.hash(&event);
+        let at = wall_clock_ms();
         if let Some(entry) = self.entries.find_mut(hash, |entry| entry.event() == event) {
             entry.count += 1;
             entry.last_ms = at;

@@ -121,7 +121,8 @@ impl Audit {
     /// Writes changes as they are recorded, and events periodically. Never returns.
     pub(crate) async fn run(self: Rc<Self>, broker: Broker) {
         let write = async |lines| sink::write(&self.sink, &broker, lines).await;
-        let (mut events_due, mut access_due) = (now(), now() + AUDIT_ACCESS_INTERVAL);
+        let mut events_due = now();
+        let mut access_due = now() + AUDIT_ACCESS_INTERVAL;
         loop {
             let _woken = timeout(AUDIT_INTERVAL, self.has_changes.notified()).await;
             let at = now();

@@ -52,7 +52,8 @@ pub(super) fn event(entry: &Entry) -> String {
 
 pub(super) fn change(record: &ChangeRecord) -> String {
     let status = if record.is_certain { SUCCESS } else { UNKNOWN };
-    let (change, user) = (&record.change, Text::new(record.principal.name()));
+    let change = &record.change;
+    let user = Text::new(record.principal.name());
     let (kind, name) = change.resource();
     let parts = [
         common("change", status, record.time_ms, 1),

@@ -231,7 +231,8 @@ impl<'a> Recorder<'a> {
         }) {
             let resource = config_resource(of.resource_type, &of.resource_name);
             for config in &of.configs {
-                let (operation, value) = (config.config_operation, config.value.as_deref());
+                let operation = config.config_operation;
+                let value = config.value.as_deref();
                 self.record(code, || {
                     config_change(resource.clone(), operation, &config.name, value)
                 });

@@ -92,9 +92,10 @@ fn append(
     if current.is_some_and(|of| of.len() >= FILE_BYTES_MAX) {
         *file = None;
         let numbered = |number: u32| PathBuf::from(format!("{}.{number}", path.display()));
-        let old_files_max = match keeps_changes {
-            true => OLD_FILES_MAX,
-            false => OLD_ARCHIVES_MAX,
+        let old_files_max = if keeps_changes {
+            OLD_FILES_MAX
+        } else {
+            OLD_ARCHIVES_MAX
         };
         if keeps_changes && let Ok(oldest) = File::open(numbered(old_files_max)) {
             for (api, changes) in changes_by_api(oldest)? {
@@ -155,7 +156,8 @@ async fn produce(broker: &Broker, topic: &str, lines: &[String]) -> Result<(), S
             }
         }
     }
-    let (mut rest, mut outcome) = (lines, Ok(()));
+    let mut rest = lines;
+    let mut outcome = Ok(());
     while !rest.is_empty() {
         let mut bytes = 0;
         let fits = rest.iter().take_while(|line| {

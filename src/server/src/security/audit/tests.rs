@@ -81,7 +81,8 @@ fn floods_are_limited_by_category_and_client_and_displace_no_change() {
 #[test]
 fn entries_are_bounded_in_bytes_and_equal_events_are_merged() {
     let lines = Simulation::new(1).run(async {
-        let (audit, long) = (audit(), "\u{1}".repeat(100_000));
+        let audit = audit();
+        let long = "\u{1}".repeat(100_000);
         authorize(&audit, &long, Operation::Read, &long, false);
         authorize(&audit, &long, Operation::Read, &long, false);
         delete_topic(&audit, &long);
@@ -108,7 +109,8 @@ fn a_stalled_sink_applies_backpressure_and_loses_no_change() {
 #[test]
 fn a_failed_write_is_retried_and_never_blocks_administration() {
     Simulation::new(1).run(async {
-        let (audit, broken) = (audit(), async |_| Err("disk full".to_owned()));
+        let audit = audit();
+        let broken = async |_| Err("disk full".to_owned());
         delete_topic(&audit, "t");
         audit.flush(&broken, |_| true).await;
         assert_eq!(flushed(&audit).await.len(), 1);

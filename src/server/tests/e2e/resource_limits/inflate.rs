@@ -133,7 +133,8 @@ fn parse(text: &mut &'static str) -> Type {
 }
 
 fn parse_struct(text: &mut &'static str) -> Type {
-    let (mut fields, mut tagged) = (Vec::new(), false);
+    let mut fields = Vec::new();
+    let mut tagged = false;
     while !eat(text, ")") {
         if eat(text, "~{") {
             // Known tagged fields are optional, and none is an array.
@@ -168,9 +169,10 @@ fn find_arrays(of: &Type, path: &str, paths: &mut Vec<String>) {
 
 /// Writes a length or count, which takes `fixed_bytes` unless it is compact.
 fn put_length(out: &mut Vec<u8>, compact: bool, fixed_bytes: usize, length: usize) {
-    match compact {
-        true => out.extend(Frame::bare().varint(length + 1).end()),
-        false => out.put_uint(length as u64, fixed_bytes),
+    if compact {
+        out.extend(Frame::bare().varint(length + 1).end())
+    } else {
+        out.put_uint(length as u64, fixed_bytes)
     }
 }
 

@@ -70,7 +70,8 @@ fn start(allow_everyone: bool) -> Cluster {
 
 /// Sends `frame` on a new connection, and measures every step until the response has been read.
 fn measure(cluster: &mut Cluster, frame: Bytes) -> Usage {
-    let (shard_task, outcome) = (Rc::new(Cell::new(None)), Rc::new(Cell::new(None)));
+    let shard_task = Rc::new(Cell::new(None));
+    let outcome = Rc::new(Cell::new(None));
     let polled = Rc::clone(&shard_task);
     cluster.simulation.on_step(move |step| {
         polled.set(match step.kind {
@@ -78,13 +79,15 @@ fn measure(cluster: &mut Cluster, frame: Bytes) -> Usage {
             StepKind::Event => None,
         });
     });
-    let (done, sent) = (Rc::clone(&outcome), frame.clone());
+    let done = Rc::clone(&outcome);
+    let sent = frame.clone();
     let _client = cluster.simulation.spawn("client", async move {
         done.set(Some(
             Client::connect().await.exchange_discarding(sent).await,
         ));
     });
-    let (mut usage, mut allocated) = (Usage::default(), 0);
+    let mut usage = Usage::default();
+    let mut allocated = 0;
     while outcome.get().is_none() {
         let step = allocation_counter::measure(|| assert!(cluster.simulation.step_once()));
         usage.peak_bytes = usage.peak_bytes.max(allocated + step.bytes_max as i64);

@@ -196,7 +196,8 @@ impl TableEncoder {
         source: &Datum<'a>,
         only_removals: bool,
     ) -> Vec<Record> {
-        let (mut records, now_ms) = (Vec::new(), tailwater_service::now_ms().cast_signed());
+        let mut records = Vec::new();
+        let now_ms = tailwater_service::now_ms().cast_signed();
         let mut add =
             |op: &'static str, before: Option<Row<'a>>, after: Option<Row<'a>>, headers| {
                 if only_removals && after.is_some() {

@@ -56,7 +56,8 @@ fn refreshed(cdc: &CdcSpec, secrets: &Secrets, mut status: SourceStatus) -> Resu
         mysql::log_status(&mysql::endpoint(cdc, secrets)?, &mut status)?;
     } else {
         let log = postgres::log_status(&mut Database::new(cdc, secrets)?.connect()?, &status.slot)?;
-        (status.end_position, status.retained_bytes) = (Some(log.end_lsn), log.retained_bytes);
+        status.end_position = Some(log.end_lsn);
+        status.retained_bytes = log.retained_bytes;
         status.warnings.extend(log.warning());
     }
     Ok(status)
@@ -78,11 +79,9 @@ impl Captures {
         spec: &JobSpec,
         work: impl FnOnce(&JobSpec, &Secrets) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (permit, spec, secrets) = (
-            self.requests.acquire(&spec.name, 1).await,
-            spec.clone(),
-            self.secrets.clone(),
-        );
+        let permit = self.requests.acquire(&spec.name, 1).await;
+        let spec = spec.clone();
+        let secrets = self.secrets.clone();
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             work(&spec, &secrets)
@@ -163,11 +162,9 @@ impl ProcessorType for Captures {
     async fn refresh(&self, id: Uuid, job: &mut Job) {
         let source = job.status.source.get_or_insert_default();
         // They are unknown if the database does not respond.
-        (
-            source.end_position,
-            source.retained_bytes,
-            source.unread_bytes,
-        ) = (None, None, None);
+        source.end_position = None;
+        source.retained_bytes = None;
+        source.unread_bytes = None;
         if settings(&job.spec).postgres.is_some() {
             source.slot = postgres::slot_name(&job.spec, id);
         }

@@ -210,7 +210,8 @@ where
                 POSITION_KEY.into(),
                 Some(serde_json::to_vec(position).expect("a position is valid JSON")),
             );
-            (self.position, self.updated) = (position.clone(), Instant::now());
+            self.position = position.clone();
+            self.updated = Instant::now();
         }
     }
 }

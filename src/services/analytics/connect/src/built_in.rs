@@ -118,8 +118,8 @@ impl BuiltIn {
             .split(',')
             .filter(|it| !it.contains('*'))
             .map(str::to_owned);
-        let topics: BTreeSet<String> = match self.is_sink() {
-            true => named
+        let topics: BTreeSet<String> = if self.is_sink() {
+            named
                 .chain(
                     status
                         .partitions
@@ -127,12 +127,12 @@ impl BuiltIn {
                         .filter_map(|it| it.topic.clone())
                         .filter(|it| !it.starts_with(STATE_TOPIC_PREFIX)),
                 )
-                .collect(),
-            false => spec
-                .written_topics()
+                .collect()
+        } else {
+            spec.written_topics()
                 .into_iter()
                 .filter(|it| Some(it) != spec.dead_letter_topic.as_ref())
-                .collect(),
+                .collect()
         };
         json!({&self.connector.name: {"topics": topics}})
     }

@@ -63,9 +63,11 @@ impl ConnectCluster {
                 .await;
         let permit = permit
             .map_err(|_| ServiceError::Busy("requests that wait for the Kafka Connect cluster"))?;
-        let (cluster, caller) = (Arc::clone(self), caller.clone());
+        let cluster = Arc::clone(self);
+        let caller = caller.clone();
         let task = tokio::task::spawn_blocking(move || {
-            let (_permit, mut rest) = (permit, cluster.rest.clone());
+            let _permit = permit;
+            let mut rest = cluster.rest.clone();
             if let Some((secrets, name)) = &cluster.login {
                 let encoded = tailwater_security::base64(secrets.read(name)?.0.as_bytes());
                 rest.authorization = Some(Secret(format!("Basic {encoded}")));

@@ -76,7 +76,8 @@ pub(crate) fn list(session: &Session, expanded: &[String]) -> Result<Map<String,
     let mut keys_by_class = BTreeMap::new();
     for connector in all.values_mut() {
         let config = connector_config(&connector["info"]["config"]).map_err(|_| malformed())?;
-        let (class, mut masker) = (class_of(&config), Masker::default());
+        let class = class_of(&config);
+        let mut masker = Masker::default();
         if !keys_by_class.contains_key(class) {
             keys_by_class.insert(class.to_owned(), password_keys(session, class)?);
         }

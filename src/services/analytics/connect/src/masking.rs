@@ -89,9 +89,10 @@ impl Masker {
     fn ranges(&self, key: &str, value: &str) -> Vec<Range<usize>> {
         let is_secret = self.password_keys.contains(key)
             || is_secret_key(key) && value.parse::<bool>().is_err();
-        match is_secret && !REFERENCE.is_match(value) {
-            true => std::iter::once(0..value.len()).collect(),
-            false => embedded_secrets(value),
+        if is_secret && !REFERENCE.is_match(value) {
+            std::iter::once(0..value.len()).collect()
+        } else {
+            embedded_secrets(value)
         }
     }
 

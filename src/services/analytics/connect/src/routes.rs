@@ -81,7 +81,8 @@ async fn list(call: Call) -> Result<Reply> {
             .filter(|it| it.0 == "expand")
             .map(|it| it.1.clone()),
     );
-    let (mut all, fields) = (Map::new(), expanded.clone());
+    let mut all = Map::new();
+    let fields = expanded.clone();
     if let Some(cluster) = call.listed_cluster() {
         all = cluster
             .run(&call.caller, move |it| forwarded::list(it, &fields))
@@ -150,15 +151,16 @@ async fn connector(Path((name, rest)): Path<(String, String)>, call: Call) -> Re
     check_segment(&name)?;
     let Some(endpoint) = Endpoint::parse(&call.method, &rest) else {
         return Err(
-            match [Method::GET, Method::PUT, Method::POST]
+            if [Method::GET, Method::PUT, Method::POST]
                 .iter()
                 .any(|it| Endpoint::parse(it, &rest).is_some())
             {
-                true => wrong_method(),
-                false => ConnectError(
+                wrong_method()
+            } else {
+                ConnectError(
                     StatusCode::NOT_FOUND,
                     format!("a connector has no path {rest}"),
-                ),
+                )
             },
         );
     };
@@ -246,15 +248,16 @@ async fn validate(Path(class): Path<String>, call: Call) -> Result<Reply> {
 
 /// Rejects a name that would lead to another path on the Connect cluster.
 fn check_segment(name: &str) -> Result<()> {
-    match name
+    if name
         .split(['/', '\\'])
         .any(|it| ["", ".", ".."].contains(&it))
         || name.contains(char::is_control)
     {
-        true => Err(ConnectError::invalid(format!(
+        Err(ConnectError::invalid(format!(
             "{name:?} is not a valid name for a connector or a class"
-        ))),
-        false => Ok(()),
+        )))
+    } else {
+        Ok(())
     }
 }
 
@@ -272,7 +275,8 @@ impl FromRequest<Backends> for Call {
     type Rejection = ConnectError;
 
     async fn from_request(request: Request, backends: &Backends) -> Result<Self> {
-        let ((mut parts, body), (jobs, cluster)) = (request.into_parts(), backends.clone());
+        let (mut parts, body) = request.into_parts();
+        let (jobs, cluster) = backends.clone();
         let caller: Caller = parts.extensions.remove().ok_or(ServiceError::Internal)?;
         if !caller
             .cluster_operations()
@@ -290,10 +294,11 @@ impl FromRequest<Backends> for Call {
         let bytes = axum::body::to_bytes(body, BODY_BYTES_MAX)
             .await
             .map_err(|_| ServiceError::BodyTooLarge(BODY_BYTES_MAX))?;
-        let body = match bytes.is_empty() {
-            true => Value::Null,
-            false => serde_json::from_slice(&bytes)
-                .map_err(|error| ConnectError::invalid(format!("invalid request body: {error}")))?,
+        let body = if bytes.is_empty() {
+            Value::Null
+        } else {
+            serde_json::from_slice(&bytes)
+                .map_err(|error| ConnectError::invalid(format!("invalid request body: {error}")))?
         };
         Ok(Self {
             jobs,
@@ -427,7 +432,8 @@ impl Call {
     }
 
     async fn handle(&self, found: &BuiltIn, endpoint: Endpoint) -> Result<Reply> {
-        let (connector, spec) = (&found.connector, &found.job.spec);
+        let connector = &found.connector;
+        let spec = &found.job.spec;
         let restart = |target| self.jobs.restart(&self.caller, spec, target);
         let empty = |status| Reply(status, Value::Null);
         Ok(match endpoint {
@@ -469,12 +475,13 @@ impl Call {
                 if !only_failed || found.job.status.state == JobState::Failed {
                     restart(None).await?;
                 }
-                match only_failed || self.has("includeTasks", "true") {
-                    true => Reply(
+                if only_failed || self.has("includeTasks", "true") {
+                    Reply(
                         StatusCode::ACCEPTED,
                         self.reload(&connector.name).await?.status(),
-                    ),
-                    false => empty(StatusCode::NO_CONTENT),
+                    )
+                } else {
+                    empty(StatusCode::NO_CONTENT)
                 }
             }
             Endpoint::ResetTopics => {

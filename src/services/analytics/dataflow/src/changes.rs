@@ -105,12 +105,13 @@ impl Changes {
 
 /// Checks the limits on the rows that an operator handles in one step.
 pub(crate) fn check_size(rows: usize, bytes: usize) -> Result<()> {
-    match rows <= ROWS_MAX && bytes <= BYTES_MAX {
-        true => Ok(()),
-        false => Err(DataflowError::Limit(format!(
+    if rows <= ROWS_MAX && bytes <= BYTES_MAX {
+        Ok(())
+    } else {
+        Err(DataflowError::Limit(format!(
             "it affects more than {ROWS_MAX} rows or {} MiB at once",
             BYTES_MAX >> 20
-        ))),
+        )))
     }
 }
 

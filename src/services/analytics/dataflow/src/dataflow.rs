@@ -98,10 +98,8 @@ impl Dataflow {
         store.atomically(|store| {
             let mut stack = Vec::<Changes>::new();
             for (index, node) in self.nodes.iter_mut().enumerate() {
-                let (inputs, keys) = (
-                    stack.split_off(stack.len() - node.input_count),
-                    KeySpace::new(index),
-                );
+                let inputs = stack.split_off(stack.len() - node.input_count);
+                let keys = KeySpace::new(index);
                 if let (None, Some(watermark)) = (input, &mut node.watermark) {
                     watermark.time = store.load(&keys.watermark())?.unwrap_or(i64::MIN);
                 }
@@ -117,12 +115,13 @@ impl Dataflow {
                     is_truncating: false,
                 };
                 stack.push(
-                    match input.is_some()
+                    if input.is_some()
                         && !inputs.is_empty()
                         && inputs.iter().all(|it| it.len() == 0)
                     {
-                        true => Changes::empty(&node.schema),
-                        false => node.operator.apply(&inputs, &mut step)?,
+                        Changes::empty(&node.schema)
+                    } else {
+                        node.operator.apply(&inputs, &mut step)?
                     },
                 );
                 times.push(step.last_time);
@@ -155,7 +154,8 @@ impl Dataflow {
             let Some(watermark) = &mut node.watermark else {
                 continue;
             };
-            let (before, keys) = (watermark.time, KeySpace::new(index));
+            let before = watermark.time;
+            let keys = KeySpace::new(index);
             idle.get_or_insert_default()
                 .extend(watermark.advance(is_read, policy));
             if watermark.time != before {

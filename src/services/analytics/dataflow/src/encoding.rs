@@ -267,13 +267,15 @@ impl Datum {
 
     /// Returns the values of any array as rows.
     pub(crate) fn rows(array: &ArrayRef) -> Result<Vec<Self>> {
-        let (rows, nulls) = (
-            RowCodec::of_types([array.data_type().clone()])?.encode(std::slice::from_ref(array))?,
-            array.logical_nulls(),
-        );
-        let datum = |index| match nulls.as_ref().is_some_and(|it| it.is_null(index)) {
-            true => Self::Null,
-            false => Self::Row(rows.get(index).to_vec()),
+        let rows =
+            RowCodec::of_types([array.data_type().clone()])?.encode(std::slice::from_ref(array))?;
+        let nulls = array.logical_nulls();
+        let datum = |index| {
+            if nulls.as_ref().is_some_and(|it| it.is_null(index)) {
+                Self::Null
+            } else {
+                Self::Row(rows.get(index).to_vec())
+            }
         };
         Ok((0..array.len()).map(datum).collect())
     }

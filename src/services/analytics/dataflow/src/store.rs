@@ -230,7 +230,8 @@ impl StateStore {
             let stored = advance(&mut committed, is_reverse)
                 .transpose()
                 .map_err(storage)?;
-            let (stored_key, mut is_replaced) = (stored.as_ref().map(|it| it.0.value()), false);
+            let stored_key = stored.as_ref().map(|it| it.0.value());
+            let mut is_replaced = false;
             while let Some((key, value)) = changed
                 && stored_key.is_none_or(|stored| {
                     if is_reverse {
@@ -257,7 +258,8 @@ impl StateStore {
 
     /// Returns the first keys in a range, as many as one commit should delete.
     pub(crate) fn keys(&self, range: Range<Vec<u8>>) -> Result<Vec<Vec<u8>>> {
-        let (mut keys, mut bytes) = (Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut bytes = 0;
         self.scan(range, |key, _| {
             keys.push(key.to_vec());
             bytes += entry_bytes(key, &None);
@@ -292,11 +294,12 @@ impl StateStore {
     /// Writes the changes to the file atomically, and makes them visible to readers.
     pub fn commit(&mut self) -> Result<()> {
         let mut transaction = self.reader.0.begin_write().map_err(storage)?;
-        match self.synced.elapsed() >= SYNC_INTERVAL {
-            true => self.synced = Instant::now(),
-            false => transaction
+        if self.synced.elapsed() >= SYNC_INTERVAL {
+            self.synced = Instant::now();
+        } else {
+            transaction
                 .set_durability(Durability::None)
-                .map_err(storage)?,
+                .map_err(storage)?
         }
         let mut table = transaction.open_table(TABLE).map_err(storage)?;
         for (key, value) in std::mem::take(&mut self.pending) {
@@ -307,7 +310,9 @@ impl StateStore {
         }
         drop(table);
         transaction.commit().map_err(storage)?;
-        (self.committed, self.pending_bytes, self.undo) = (self.reader.table()?, 0, Vec::new());
+        self.committed = self.reader.table()?;
+        self.pending_bytes = 0;
+        self.undo = Vec::new();
         Ok(())
     }
 }

@@ -51,16 +51,18 @@ impl Watermark {
         is_read: &BTreeMap<PartitionId, bool>,
         policy: WatermarkPolicy,
     ) -> Vec<PartitionId> {
-        let (mut idle, mut active) = (Vec::new(), Vec::new());
+        let mut idle = Vec::new();
+        let mut active = Vec::new();
         for (id, is_read) in is_read.iter().filter(|(id, _)| self.topics.contains(&id.0)) {
             let (time, arrival, _) =
                 *self
                     .partitions
                     .entry(*id)
                     .or_insert((i64::MIN, Instant::now(), i64::MIN));
-            match *is_read && arrival.elapsed() >= policy.idle_timeout {
-                true => idle.push(*id),
-                false => active.push(time),
+            if *is_read && arrival.elapsed() >= policy.idle_timeout {
+                idle.push(*id)
+            } else {
+                active.push(time)
             }
         }
         let known = self
@@ -99,7 +101,9 @@ mod tests {
             lateness: Duration::from_micros(10),
             idle_timeout: Duration::ZERO,
         };
-        let (mut watermark, slow, fast) = (Watermark::new(vec![0]), (0, 0), (0, 1));
+        let mut watermark = Watermark::new(vec![0]);
+        let slow = (0, 0);
+        let fast = (0, 1);
         for (partition, time) in [(slow, 100), (slow, 9999), (fast, 500), (fast, 501)] {
             watermark.observe(partition, time);
         }

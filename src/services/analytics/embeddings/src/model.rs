@@ -169,11 +169,13 @@ impl LocalModel {
     pub fn embed(&self, texts: &[&str]) -> Result<Vec<Vec<f32>>, EmbeddingError> {
         let failed =
             |error: AnyError| EmbeddingError::InvalidModel(format!("the model failed: {error}"));
-        let encode = |text: &&str| match self.lowercases {
-            true => self
-                .tokenizer
-                .encode_fast(truncate(text).trim().to_lowercase(), true),
-            false => self.tokenizer.encode_fast(truncate(text).trim(), true),
+        let encode = |text: &&str| {
+            if self.lowercases {
+                self.tokenizer
+                    .encode_fast(truncate(text).trim().to_lowercase(), true)
+            } else {
+                self.tokenizer.encode_fast(truncate(text).trim(), true)
+            }
         };
         let encodings: Vec<Encoding> = texts
             .iter()

@@ -72,7 +72,8 @@ mod tests {
 
     #[test]
     fn counts_the_attempt_that_took_effect_once_and_stays_bounded() {
-        let (mut pending, mut status) = (PendingCommits::default(), JobStatus::default());
+        let mut pending = PendingCommits::default();
+        let mut status = JobStatus::default();
         for (topic, written) in (0..200).flat_map(|topic| (1..=9).map(move |it| (topic, it))) {
             let id = CommitId(Uuid::from_u128(topic), written as i64);
             pending.insert(

@@ -42,9 +42,10 @@ impl DeadLetters {
         positions: &Offsets,
     ) -> Result<Self, JobError> {
         // The writers of several topics must not fence each other.
-        let id = match context.is_one_of_several {
-            true => Uuid::from_u128(context.id.as_u128() ^ context.topic.id.as_u128()),
-            false => context.id,
+        let id = if context.is_one_of_several {
+            Uuid::from_u128(context.id.as_u128() ^ context.topic.id.as_u128())
+        } else {
+            context.id
         };
         let producer = start_producer(&context.kafka, topic, id).await?;
         let sent = read_sent(context, topic, positions)
@@ -125,7 +126,8 @@ fn is_too_large(error: &Error) -> bool {
 
 /// Reduces a dead letter to its origin and error.
 pub(crate) fn without_content(mut letter: Record) -> Record {
-    (letter.key, letter.value) = (None, None);
+    letter.key = None;
+    letter.value = None;
     letter
         .headers
         .retain(|one| one.key.starts_with(header::PREFIX.as_bytes()));
@@ -159,11 +161,14 @@ pub(crate) async fn start_producer(
     config.producer.compression = Compression::of(Codec::Zstd);
 
     let started = Box::pin(TransactionalProducer::init(client, config)).await;
-    started.map_err(|error| match error.is_unauthorized() {
-        true => JobError::Forbidden(format!(
-            "the job's user needs Write on the transactional IDs with the prefix {prefix}"
-        )),
-        false => unusable(topic, error),
+    started.map_err(|error| {
+        if error.is_unauthorized() {
+            JobError::Forbidden(format!(
+                "the job's user needs Write on the transactional IDs with the prefix {prefix}"
+            ))
+        } else {
+            unusable(topic, error)
+        }
     })
 }
 
@@ -188,10 +193,8 @@ async fn read_sent(
             parse_header(record, header::JOB_ID)?,
             parse_header(record, header::TOPIC_ID)?,
         );
-        let (partition, offset): (i32, i64) = (
-            parse_header(record, header::PARTITION)?,
-            parse_header(record, header::OFFSET)?,
-        );
+        let partition: i32 = parse_header(record, header::PARTITION)?;
+        let offset: i64 = parse_header(record, header::OFFSET)?;
         (ids == (context.id, context.topic.id)
             && offset >= *positions.get(&partition).unwrap_or(&0))
         .then_some((partition, offset))

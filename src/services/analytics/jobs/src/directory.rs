@@ -129,7 +129,8 @@ impl JobDirectory {
     /// # Errors
     /// The job is not running, or the handler fails.
     pub async fn call(&self, placed: &PlacedJob, request: String) -> Result<String, JobError> {
-        let (spec, (responder, response)) = (&placed.job.spec, oneshot::channel());
+        let spec = &placed.job.spec;
+        let (responder, response) = oneshot::channel();
         let stopped = || {
             JobError::Unavailable(format!(
                 "{} {1} is not running; see `tailwater {2} status {1}`",

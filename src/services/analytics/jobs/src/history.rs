@@ -51,7 +51,8 @@ impl TopicHistory {
     /// Parses `ID;ANCESTOR_ID=END,END,...;...`.
     fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split(';');
-        let (id, mut ancestors) = (parts.next()?.parse().ok()?, Vec::<Ancestor>::new());
+        let id = parts.next()?.parse().ok()?;
+        let mut ancestors = Vec::<Ancestor>::new();
         for part in parts.take(ANCESTORS_MAX) {
             let (id, ends) = part.split_once('=')?;
             let mut ends: Vec<i64> = ends

@@ -71,7 +71,8 @@ fn take_reachable(
     start: &LineageNode,
     is_upstream: bool,
 ) -> Vec<LineageEdge> {
-    let (mut reached, mut frontier) = (Vec::new(), BTreeSet::from([start.clone()]));
+    let mut reached = Vec::new();
+    let mut frontier = BTreeSet::from([start.clone()]);
     while !frontier.is_empty() {
         let next = Vec::from_iter(edges.extract_if(.., |it| {
             frontier.contains(if is_upstream { &it.to } else { &it.from })
@@ -129,10 +130,8 @@ pub(crate) fn check_flows(jobs: &[StoredJob], spec: &JobSpec) -> Result<(), JobE
             "a {kind} and another job cannot both write to topic {topic}"
         )));
     }
-    let (mut edges, job) = (
-        job_edges(spec, topics::selectors(spec)),
-        node(NodeKind::Job(spec.kind()), &spec.name),
-    );
+    let mut edges = job_edges(spec, topics::selectors(spec));
+    let job = node(NodeKind::Job(spec.kind()), &spec.name);
     edges.extend(others.flat_map(stored_edges));
     match take_reachable(&mut edges, &job, false)
         .into_iter()
@@ -174,7 +173,8 @@ pub(crate) fn invalid_views(jobs: &[StoredJob]) -> BTreeSet<String> {
 }
 
 async fn group_edges(client: &mut Client<Tokio>) -> Result<BTreeSet<LineageEdge>, JobError> {
-    let (groups, mut edges) = (client.list_groups().await?, BTreeSet::new());
+    let groups = client.list_groups().await?;
+    let mut edges = BTreeSet::new();
     if groups.len() > GROUPS_MAX {
         return Err(JobError::Invalid(format!(
             "lineage is limited to {GROUPS_MAX} groups"

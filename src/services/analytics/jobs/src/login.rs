@@ -33,10 +33,11 @@ impl OwnerLogin {
     /// Fails with [`JobError::Forbidden`] if the broker says that the user lacks `Alter` on the cluster.
     pub(crate) async fn require_alter(&mut self) -> Result<(), JobError> {
         let allowed = Box::pin(self.client.cluster_operations()).await?;
-        match allowed.contains(&Operation::Alter) {
-true => Ok(()),
-false => Err(JobError::Forbidden("the job's owner needs Alter on the cluster, because it uses the service's files, network or secrets".to_owned())),
-}
+        if allowed.contains(&Operation::Alter) {
+            Ok(())
+        } else {
+            Err(JobError::Forbidden("the job's owner needs Alter on the cluster, because it uses the service's files, network or secrets".to_owned()))
+        }
     }
 
     pub(crate) async fn open(
@@ -67,7 +68,8 @@ false => Err(JobError::Forbidden("the job's owner needs Alter on the cluster, be
                 )
             }
         };
-        let (kafka, mut delays_ms) = (runtime.kafka(credentials), LOGIN_DELAYS_MS.into_iter());
+        let kafka = runtime.kafka(credentials);
+        let mut delays_ms = LOGIN_DELAYS_MS.into_iter();
         loop {
             match (connect(&kafka).await, delays_ms.next()) {
                 (Ok(client), _) => {

@@ -43,7 +43,9 @@ impl Peers {
         caller: &Caller,
         was_forwarded: bool,
     ) -> Result<AnalyticsClient, JobError> {
-        let (kind, name, authorization) = (job.spec.kind(), &job.spec.name, caller.authorization());
+        let kind = job.spec.kind();
+        let name = &job.spec.name;
+        let authorization = caller.authorization();
         let Some(url) = job.instance.as_ref().filter(|_| !was_forwarded) else {
             return Err(JobError::Unavailable(format!(
                 "{kind} {name} is being assigned to an instance; retry, and check --analytics-advertise if this persists"

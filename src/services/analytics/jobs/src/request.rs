@@ -50,12 +50,13 @@ pub(crate) fn offsets_to_store(
         StartPosition::Earliest => topic.start_offsets(),
         StartPosition::Latest => topic.end_offsets(),
     };
-    match spec.has_several_topics() || topics.is_empty() {
-        true => (
+    if spec.has_several_topics() || topics.is_empty() {
+        (
             Offsets::new(),
             topics.iter().map(|it| (it.id, offsets(it))).collect(),
-        ),
-        false => (offsets(&topics[0]), BTreeMap::new()),
+        )
+    } else {
+        (offsets(&topics[0]), BTreeMap::new())
     }
 }
 
@@ -163,7 +164,8 @@ impl JobRequest {
             Some(_) => caller.name().to_owned(),
             None => access::principal(runtime, caller).await?,
         };
-        let (id, name) = (random_id(), spec.name.clone());
+        let id = random_id();
+        let name = spec.name.clone();
         let is_limited = !access::is_administrator(caller).await?;
         self.check_room(&name, &owner, is_limited)?;
         runtime.instance_id().await?;
@@ -189,9 +191,10 @@ impl JobRequest {
         }
         let mut definition = Definition {
             owner,
-            topic_id: match spec.has_several_topics() || topics.is_empty() {
-                true => Uuid::nil(),
-                false => topics[0].id,
+            topic_id: if spec.has_several_topics() || topics.is_empty() {
+                Uuid::nil()
+            } else {
+                topics[0].id
             },
             start_offsets,
             start_offsets_by_topic,

@@ -45,10 +45,8 @@ async fn topic_lineage(
 }
 
 async fn list(request: JobRequest) -> Result<Json<Vec<Job>>> {
-    let (stored, deadline) = (
-        request.runtime.state().jobs(),
-        Instant::now() + OFFSETS_TIMEOUT,
-    );
+    let stored = request.runtime.state().jobs();
+    let deadline = Instant::now() + OFFSETS_TIMEOUT;
     let mut jobs = Vec::new();
     for job in &stored {
         if job.settings.spec.kind() == request.kind && access::may_see(&request.caller, job).await?
@@ -103,11 +101,13 @@ async fn pause(request: JobRequest, Path(name): Path<String>) -> Result<Json<Job
 
 async fn resume(request: JobRequest, Path(name): Path<String>, body: Bytes) -> Result<Json<Job>> {
     let job = request.controlled("resume", &name).await?;
-    let (spec, mut skipped) = (&job.settings.spec, None);
+    let spec = &job.settings.spec;
+    let mut skipped = None;
     if !body.is_empty() && parse::<ResumeRequest>(&body)?.skip_deleted {
         let topics = Box::pin(validation::snapshots(&request.caller, spec, Some(job.id))).await?;
         let accepted = topics.iter().map(|it| {
-            let (time_ms, end_offsets) = (now_ms(), it.end_offsets());
+            let time_ms = now_ms();
+            let end_offsets = it.end_offsets();
             (
                 it.id,
                 AcceptedLoss {

@@ -238,7 +238,8 @@ impl Runner {
             }
             None => tracing::info!(kind = %spec.kind(), name = spec.name, "job is running"),
         }
-        (status.state, status.error) = (state, error);
+        status.state = state;
+        status.error = error;
         self.runtime.changed.notify_one();
     }
 
@@ -273,7 +274,8 @@ impl Runner {
 
     /// Runs the job, but not while its owner lacks a necessary `Alter` on the cluster, which no request of the job would notice.
     async fn run_while_authorized(self: &Arc<Self>) {
-        let (spec, mut login) = (&self.job.settings.spec, None);
+        let spec = &self.job.settings.spec;
+        let mut login = None;
         if !needs_alter(&self.runtime, spec) {
             return self.run_topics().await;
         }
@@ -315,7 +317,8 @@ impl Runner {
     }
 
     async fn reuse_or_open(&self, login: Option<OwnerLogin>) -> Result<OwnerLogin, JobError> {
-        let (owner, spec) = (&self.job.definition.owner, &self.job.settings.spec);
+        let owner = &self.job.definition.owner;
+        let spec = &self.job.settings.spec;
         match login.filter(|it| crate::now_ms() < it.renew_at_ms) {
             Some(open) => Ok(open),
             None => Box::pin(OwnerLogin::open(&self.runtime, owner, spec)).await,
@@ -332,7 +335,9 @@ impl Runner {
         } else if !spec.has_several_topics() || spec.kind().is_processor() {
             return self.run_sessions(&spec.topic).await;
         }
-        let (mut tasks, mut running, mut login) = (JoinSet::new(), BTreeSet::new(), None);
+        let mut tasks = JoinSet::new();
+        let mut running = BTreeSet::new();
+        let mut login = None;
         while !self.is_stopping() {
             while let Some(Ok(name)) = tasks.try_join_next() {
                 running.remove(&name);
@@ -376,9 +381,10 @@ impl Runner {
 
     /// Reports an error of the work on a topic. A permanent one stops the whole job.
     fn report_error(&self, topic: &str, error: &JobError) {
-        let state = match error.is_permanent() {
-            true => JobState::Failed,
-            false => JobState::Retrying,
+        let state = if error.is_permanent() {
+            JobState::Failed
+        } else {
+            JobState::Retrying
         };
         self.set_state(topic, state, Some(shorten(&error.to_string())));
         if error.is_permanent() {
@@ -408,9 +414,10 @@ impl Runner {
             }
             let started = Instant::now();
             let session = Box::pin(async {
-                match is_worker {
-                    true => Box::pin(supervisor::run(self)).await,
-                    false => Session::open(self, topic).await?.run().await,
+                if is_worker {
+                    Box::pin(supervisor::run(self)).await
+                } else {
+                    Session::open(self, topic).await?.run().await
                 }
             });
             let panicked = |_| {

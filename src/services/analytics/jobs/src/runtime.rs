@@ -71,7 +71,8 @@ impl JobRuntime {
     /// Creates a runtime without connecting, and registers its metrics and its part of `GET /ready`.
     #[must_use]
     pub fn new(config: JobsConfig, context: &ServiceContext) -> Arc<Self> {
-        let (kafka, known_brokers) = (context.kafka().clone(), context.known_brokers().clone());
+        let kafka = context.kafka().clone();
+        let known_brokers = context.known_brokers().clone();
         let own = Config {
             sasl: config.credentials.clone(),
             ..kafka.clone()
@@ -116,9 +117,10 @@ impl JobRuntime {
 
     /// Runs this instance's share of the jobs until the future is dropped, which cancels them.
     pub async fn run(self: Arc<Self>) {
-        match self.is_enabled() {
-            true => Box::pin(Scheduler::new(self).run()).await,
-            false => std::future::pending().await,
+        if self.is_enabled() {
+            Box::pin(Scheduler::new(self).run()).await
+        } else {
+            std::future::pending().await
         }
     }
 

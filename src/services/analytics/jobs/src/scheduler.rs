@@ -95,15 +95,17 @@ impl Scheduler {
     }
 
     async fn write(&self, records: Vec<Record>) -> Result<(), JobError> {
-        match records.is_empty() {
-            true => Ok(()),
-            false => self.runtime.log.append(&records).await,
+        if records.is_empty() {
+            Ok(())
+        } else {
+            self.runtime.log.append(&records).await
         }
     }
 
     /// Returns this instance's heartbeat if it is due, and tombstones for the instances that have stopped sending theirs.
     fn membership_changes(&self, instance: Uuid) -> Vec<Record> {
-        let (state, url) = (self.runtime.state(), &self.runtime.config.url);
+        let state = self.runtime.state();
+        let url = &self.runtime.config.url;
         let is_silent = |heartbeat: &Heartbeat| {
             heartbeat.seen.max(self.watching_since).elapsed() >= SESSION_TIMEOUT
         };

@@ -66,7 +66,9 @@ pub(crate) struct Session<'a> {
 
 impl<'a> Session<'a> {
     pub(crate) async fn open(runner: &'a Runner, name: &str) -> Result<Self, JobError> {
-        let (runtime, job, spec) = (&runner.runtime, &runner.job, &runner.job.settings.spec);
+        let runtime = &runner.runtime;
+        let job = &runner.job;
+        let spec = &runner.job.settings.spec;
         let job_type = runtime.job_type(spec.kind());
         let mut login = Box::pin(OwnerLogin::open(runtime, &job.definition.owner, spec)).await?;
         let topic = TopicSnapshot::load(&mut login.client, name).await;
@@ -120,9 +122,10 @@ impl<'a> Session<'a> {
             reset_progress(&mut lock(&runner.status), spec);
         }
         // An output that mirrors its topic is also empty after it has been discarded because of a divergence.
-        let fingerprints = match committed.is_empty() && !job_type.mirrors_topic() {
-            true => job.definition.start_fingerprints_in(context.topic.id),
-            false => writer.fingerprints(),
+        let fingerprints = if committed.is_empty() && !job_type.mirrors_topic() {
+            job.definition.start_fingerprints_in(context.topic.id)
+        } else {
+            writer.fingerprints()
         };
         Ok(Self {
             runner,
@@ -232,7 +235,8 @@ impl<'a> Session<'a> {
     }
 
     fn report_missing_records(&mut self) {
-        let (mut records, topic) = (self.reader.take_missing_records(), &self.context.topic);
+        let mut records = self.reader.take_missing_records();
+        let topic = &self.context.topic;
         if self.mirrors_topic {
             // The output drops what retention has deleted.
             records.retain(|partition, record| {
@@ -275,7 +279,8 @@ impl<'a> Session<'a> {
         };
         let input = (Arc::clone(&self.context.topic.name), chunk.partition);
         let offsets = self.positions[&chunk.partition]..chunk.next_offset;
-        let (client, accepted) = (self.reader.client(), &self.accepted_loss);
+        let client = self.reader.client();
+        let accepted = &self.accepted_loss;
         let loss = watch.check(client, &input, offsets, chunk.records.len(), accepted);
         if let Some(loss) = loss.await? {
             report_loss(&mut lock(&self.runner.status), &loss);
@@ -384,9 +389,10 @@ impl<'a> Session<'a> {
 
     /// Writes a chunk. If `is_divisible`, the records before one that stops the job are committed.
     async fn write(&mut self, chunk: Arc<RecordChunk>, is_divisible: bool) -> Result<(), JobError> {
-        let rejections = match chunk.records.is_empty() {
-            true => Vec::new(),
-            false => self.writer.write(Arc::clone(&chunk)).await?,
+        let rejections = if chunk.records.is_empty() {
+            Vec::new()
+        } else {
+            self.writer.write(Arc::clone(&chunk)).await?
         };
         if let Some(first) = rejections
             .first()
@@ -434,10 +440,8 @@ impl<'a> Session<'a> {
     }
 
     fn describe(&self, chunk: &RecordChunk, rejection: &Rejection) -> String {
-        let (topic, offset) = (
-            &self.context.topic.name,
-            chunk.records[rejection.index].offset,
-        );
+        let topic = &self.context.topic.name;
+        let offset = chunk.records[rejection.index].offset;
         format!(
             "cannot process {topic}-{} at offset {offset}: {}",
             chunk.partition, rejection.reason
@@ -536,7 +540,8 @@ fn reset_progress(status: &mut JobStatus, spec: &JobSpec) {
     if status.records_written > 0 {
         forget_missing(status, &spec.topic);
     }
-    (status.records_written, status.records_rejected) = (0, 0);
+    status.records_written = 0;
+    status.records_rejected = 0;
     status.records_overflowed = 0;
     status.caught_up_ms = merges(spec).then(now_ms);
 }

@@ -310,7 +310,9 @@ impl ClusterState {
     pub(crate) fn jobs(&self) -> Vec<StoredJob> {
         let mut definitions: Vec<_> = self.definitions.iter().collect();
         definitions.sort_by_key(|(_, (offset, _))| *offset);
-        let (mut names, mut connectors, mut jobs) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let mut names = BTreeSet::new();
+        let mut connectors = BTreeSet::new();
+        let mut jobs = Vec::new();
         for (&id, (offset, definition)) in definitions {
             let spec = &definition.initial.spec;
             if !names.insert((spec.kind(), &spec.name))

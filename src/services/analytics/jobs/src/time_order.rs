@@ -77,10 +77,8 @@ impl TimeOrder {
     fn keep(&mut self, chunks: Vec<RecordChunk>, share_bytes: usize) {
         let mut sizes = BTreeMap::<i32, usize>::new();
         for chunk in chunks {
-            let (buffer, bytes) = (
-                self.buffers.entry(chunk.partition).or_default(),
-                sizes.entry(chunk.partition).or_default(),
-            );
+            let buffer = self.buffers.entry(chunk.partition).or_default();
+            let bytes = sizes.entry(chunk.partition).or_default();
             if *bytes > share_bytes {
                 continue;
             }

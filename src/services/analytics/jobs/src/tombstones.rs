@@ -106,11 +106,12 @@ impl TombstoneWatch {
         );
         // The tombstones after the accepted offsets are intact until the horizon passes that time.
         let accepted_end = accepted.end_offsets.get(partition);
-        match accepted_end > Some(&offsets.start) || accepted.time_ms > horizon_ms {
-            true => Ok(Some(loss)),
-            false => Err(JobError::Fatal(
+        if accepted_end > Some(&offsets.start) || accepted.time_ms > horizon_ms {
+            Ok(Some(loss))
+        } else {
+            Err(JobError::Fatal(
                 loss + "; create it again with an empty output, or accept that by resuming it with --skip-deleted",
-            )),
+            ))
         }
     }
 }

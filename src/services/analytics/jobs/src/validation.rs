@@ -25,14 +25,15 @@ fn is_legal(byte: u8) -> bool {
 
 /// Checks the name of a job or a secret, which is used in URLs and file names.
 pub(crate) fn check_name(what: &str, name: &str) -> Result<(), JobError> {
-    match (1..=NAME_BYTES_MAX).contains(&name.len())
+    if (1..=NAME_BYTES_MAX).contains(&name.len())
         && !name.starts_with('.')
         && name.bytes().all(is_legal)
     {
-        true => Ok(()),
-        false => Err(JobError::Invalid(format!(
+        Ok(())
+    } else {
+        Err(JobError::Invalid(format!(
             "invalid {what} name {name:?}: use 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' and '-', without a leading '.'"
-        ))),
+        )))
     }
 }
 
@@ -160,7 +161,8 @@ pub(crate) async fn snapshots(
     spec: &JobSpec,
     id: Option<Uuid>,
 ) -> Result<Vec<TopicSnapshot>, JobError> {
-    let (mut client, mut snapshots) = (caller.client().await?, Vec::new());
+    let mut client = caller.client().await?;
+    let mut snapshots = Vec::new();
     let names = topics::resolve(&mut client, spec).await?;
     for name in names {
         snapshots.push(TopicSnapshot::load(&mut client, &name).await?);

@@ -32,7 +32,8 @@ fn plan(files: Vec<Arc<StoredFile>>) -> Vec<Vec<Arc<StoredFile>>> {
             .or_default()
             .push(file);
     }
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     let limited = tiers
         .into_values()
         .filter(|it| it.len() >= FAN_IN)
@@ -40,7 +41,8 @@ fn plan(files: Vec<Arc<StoredFile>>) -> Vec<Vec<Arc<StoredFile>>> {
             // A sink's file names sort by age.
             group.sort_by(|a, b| a.name.cmp(&b.name));
             group.retain(|file| {
-                (count, bytes) = (count + 1, bytes + file.size_bytes);
+                count = count + 1;
+                bytes = bytes + file.size_bytes;
                 count <= INPUT_FILES_MAX && bytes <= INPUT_BYTES_MAX
             });
             group
@@ -63,7 +65,8 @@ pub(crate) async fn compact(output: &mut TableOutput) -> Result<usize> {
         }
         output.flush().await?;
     }
-    let (removed, offsets) = (groups.concat(), output.committer.offsets());
+    let removed = groups.concat();
+    let offsets = output.committer.offsets();
     let count = removed.len();
     if count > 0 {
         output.commit(Operation::Compact, removed, &offsets).await?;

@@ -44,7 +44,9 @@ impl TableOpener {
     /// Opens the table. If it does not exist and there is something to seal, it is created with `schema`, if there is one.
     pub(crate) async fn open(&self, schema: Option<&SchemaRef>) -> Result<OpenedTable> {
         let (topic, TopicHistory { id, ancestors }) = (&self.options.source, &self.history);
-        let (mut start, mut warning, mut is_sealed) = (Offsets::new(), None, true);
+        let mut start = Offsets::new();
+        let mut warning = None;
+        let mut is_sealed = true;
         // The oldest comes first, because that decides between two clusters that have failed over from it.
         for (index, ancestor) in ancestors.iter().enumerate().rev() {
             let successor = ancestors[..index].last().map_or(*id, |it| it.id);
@@ -62,13 +64,15 @@ impl TableOpener {
             }
         }
         let committer = Box::pin(self.committer(*id, self.options.clone())).await?;
-        let (own, exists) = (committer.offsets(), committer.schema().is_some());
+        let own = committer.offsets();
+        let exists = committer.schema().is_some();
         if own.contains_key(&SEAL) {
             return Err(self.superseded());
         } else if exists && !is_sealed {
             return Err(conflict());
         } else if !own.is_empty() {
-            (start, warning) = (of_partitions(own), None);
+            start = of_partitions(own);
+            warning = None;
         } else if exists && start.is_empty() && self.history.is_truncated() {
             warning = Some(format!(
                 "{topic} has had too many failovers to find older offsets in the table, so any rows from before them repeat"

@@ -130,9 +130,10 @@ impl FileSet {
                     continue;
                 }
             };
-            match rows.len() == batch.num_rows() {
-                true => writer.write(&batch)?,
-                false => writer.write(&take_record_batch(&batch, &UInt32Array::from(rows))?)?,
+            if rows.len() == batch.num_rows() {
+                writer.write(&batch)?
+            } else {
+                writer.write(&take_record_batch(&batch, &UInt32Array::from(rows))?)?
             }
         }
         if deferred_rows > 0 {

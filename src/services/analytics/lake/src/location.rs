@@ -38,7 +38,8 @@ pub(crate) struct Location {
 impl Location {
     /// Opens an absolute path or a URL, without sending a request.
     pub(crate) async fn open(url: &str, variables: &StorageVariables) -> Result<Self> {
-        let (url, variables) = (url.trim_end_matches('/').to_owned(), variables.clone());
+        let url = url.trim_end_matches('/').to_owned();
+        let variables = variables.clone();
         let invalid = |reason: String| {
             JobError::Invalid(format!("cannot use the table's location: {reason}"))
         };
@@ -119,7 +120,8 @@ impl Location {
             )));
         }
         let body = async {
-            let (mut chunks, mut body) = (response.into_stream(), Vec::new());
+            let mut chunks = response.into_stream();
+            let mut body = Vec::new();
             while body.len() <= size
                 && let Some(chunk) = chunks.try_next().await?
             {
@@ -156,7 +158,8 @@ impl Location {
 
     /// Writes a file unless it exists. `false` does not prove that another writer made it: the request may have been retried.
     pub(crate) async fn create(&self, name: &str, bytes: Bytes) -> Result<bool> {
-        let (path, size) = (self.path(name)?, bytes.len());
+        let path = self.path(name)?;
+        let size = bytes.len();
         let put = async {
             match self
                 .store
@@ -175,12 +178,13 @@ impl Location {
     /// Checks that [`Self::create`] works. Some S3-compatible servers ignore its condition.
     pub(crate) async fn check_conditional_writes(&self) -> Result<()> {
         let create = || self.create("_tailwater/probe", Bytes::from_static(b"\n"));
-        match create().await? && create().await? {
-            true => Err(JobError::Fatal(format!(
+        if create().await? && create().await? {
+            Err(JobError::Fatal(format!(
                 "{} ignores If-None-Match, which exactly-once delivery needs",
                 self.url
-            ))),
-            false => Ok(()),
+            )))
+        } else {
+            Ok(())
         }
     }
 
@@ -205,7 +209,8 @@ impl Location {
         mut visit: impl FnMut(&str, &ObjectMeta),
     ) -> Result<()> {
         let path = self.path(directory)?;
-        let (mut files, prefix) = (self.store.list(Some(&path)), format!("{path}/"));
+        let mut files = self.store.list(Some(&path));
+        let prefix = format!("{path}/");
         for _ in 0..LISTED_FILES_MAX {
             let Some(file) = self
                 .request(0, files.try_next())

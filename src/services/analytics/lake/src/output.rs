@@ -89,13 +89,11 @@ impl TableOutput {
         self.flush().await?;
         self.is_full = false;
         let added = std::mem::take(&mut self.uploaded);
-        let (files, bytes) = (
-            added.len(),
-            removed
-                .iter()
-                .map(|it| it.size_bytes)
-                .fold(0, u64::saturating_add),
-        );
+        let files = added.len();
+        let bytes = removed
+            .iter()
+            .map(|it| it.size_bytes)
+            .fold(0, u64::saturating_add);
         self.committer
             .commit(
                 FileChanges {

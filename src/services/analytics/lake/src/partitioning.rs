@@ -34,13 +34,13 @@ pub(crate) fn parse_fields(setting: Option<&str>) -> Result<Vec<PartitionField>>
     let names: BTreeSet<_> = fields.iter().map(|it| it.name().to_lowercase()).collect();
     let times: Vec<_> = fields.iter().filter(|it| it.is_derived()).collect();
     let sources: BTreeSet<_> = times.iter().map(|it| &it.column).collect();
-    match fields.len() <= FIELDS_MAX && (names.len(), sources.len()) == (fields.len(), times.len())
-    {
-        true => Ok(fields),
-        false => Err(JobError::Invalid(format!(
+    if fields.len() <= FIELDS_MAX && (names.len(), sources.len()) == (fields.len(), times.len()) {
+        Ok(fields)
+    } else {
+        Err(JobError::Invalid(format!(
             "cannot partition by {:?}: expected at most {FIELDS_MAX} different fields",
             setting.unwrap_or_default()
-        ))),
+        )))
     }
 }
 
@@ -105,13 +105,14 @@ impl PartitionField {
 
     /// Returns the partition field's name, such as `timestamp_day`. Readers skip directories that start with `_`.
     pub(crate) fn name(&self) -> String {
-        match self.is_derived() {
-            true => format!(
+        if self.is_derived() {
+            format!(
                 "{}_{}",
                 self.column.trim_start_matches('_').replace('.', "_"),
                 self.transform
-            ),
-            false => self.column.clone(),
+            )
+        } else {
+            self.column.clone()
         }
     }
 

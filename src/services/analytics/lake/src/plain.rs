@@ -82,7 +82,8 @@ impl PlainCommitter {
                 .map(|text| schema::parse(&text))
                 .transpose()?
                 .map(Into::into);
-            (this.offsets, this.fingerprints) = (commit.offsets, commit.fingerprints);
+            this.offsets = commit.offsets;
+            this.fingerprints = commit.fingerprints;
         }
         this.load_shared_schema().await?;
         Ok(this)
@@ -105,7 +106,8 @@ impl PlainCommitter {
 
     /// Finishes the last commit, and deletes staged files that can no longer be committed.
     async fn recover(&self, mut committed: BTreeMap<String, String>) -> Result<()> {
-        let (mut unpublished, mut abandoned) = (BTreeMap::new(), Vec::new());
+        let mut unpublished = BTreeMap::new();
+        let mut abandoned = Vec::new();
         let classify = |name: &str, _: &_| {
             if let Some((staged, published)) = committed.remove_entry(name) {
                 unpublished.insert(staged, published);
@@ -184,13 +186,15 @@ impl Committer for PlainCommitter {
     }
 
     async fn set_schema(&mut self, schema: SchemaRef) -> Result<()> {
-        let (version, text) = (self.schema_version + 1, schema::format(schema.fields())?);
+        let version = self.schema_version + 1;
+        let text = schema::format(schema.fields())?;
         if self
             .location
             .create(&schema_name(version), text.into())
             .await?
         {
-            (self.schema, self.schema_version) = (Some(schema), version);
+            self.schema = Some(schema);
+            self.schema_version = version;
             return Ok(());
         }
         self.load_shared_schema().await?;
@@ -235,7 +239,8 @@ impl Committer for PlainCommitter {
         {
             return Err(conflict());
         }
-        (self.version, self.offsets) = (self.version + 1, commit.offsets);
+        self.version = self.version + 1;
+        self.offsets = commit.offsets;
         self.publish(commit.files).await
     }
 }

@@ -101,7 +101,8 @@ impl RowDecoder {
         let schema =
             TableSchema::from_arrow(schema, &options.rules).or_fatal("write to the table")?;
         let builder = BatchBuilder::new(&schema, None, &options.topic, options.registry.clone());
-        (self.table, self.sample) = (Some((schema, builder)), Vec::new());
+        self.table = Some((schema, builder));
+        self.sample = Vec::new();
         Ok(())
     }
 
@@ -114,7 +115,8 @@ impl RowDecoder {
             ..DecodedRows::default()
         };
         // The records before `examined` have already had their say about the columns.
-        let (mut indices, mut examined) = (Vec::new(), start);
+        let mut indices = Vec::new();
+        let mut examined = start;
         while decoded.next < chunk.records.len()
             && decoded.new_schema.is_none()
             && self.table.as_ref().is_none_or(|table| !table.1.is_full())
@@ -149,12 +151,14 @@ impl RowDecoder {
                 .take()
                 .or_else(|| self.options.missing_time_warning(&rows.batch))
                 .or_else(|| self.options.empty_string_warning(&rows));
-            (decoded.rows, decoded.indices) = (Some(rows), indices);
+            decoded.rows = Some(rows);
+            decoded.indices = indices;
         }
         decoded.rejections.sort_by_key(|rejection| rejection.index);
         if self.options.stops_at_rejection && !decoded.rejections.is_empty() {
             decoded.rejections.truncate(1);
-            (decoded.next, decoded.new_schema) = (chunk.records.len(), None);
+            decoded.next = chunk.records.len();
+            decoded.new_schema = None;
         }
         Ok(decoded)
     }
@@ -174,7 +178,8 @@ impl RowDecoder {
     ) -> Result<Outcome> {
         let following = &chunk.records[index..chunk.records.len().min(index + LOOKAHEAD_RECORDS)];
         let Some((schema, builder)) = &mut self.table else {
-            let (options, records) = (&self.options, following.iter().chain(&self.sample));
+            let options = &self.options;
+            let records = following.iter().chain(&self.sample);
             let unmatched = options
                 .rules
                 .unmatched_paths(options.registry.clone(), records);
@@ -186,7 +191,8 @@ impl RowDecoder {
             }
             return self.first_schema(following);
         };
-        let (options, record) = (&self.options, &following[0]);
+        let options = &self.options;
+        let record = &following[0];
         let misfit = match builder.append(chunk.partition, record) {
             Ok(()) => return Ok(Outcome::Appended),
             Err(AppendError::Source(error)) => return Err(error.into()),
@@ -235,7 +241,8 @@ impl RowDecoder {
 
     /// Chooses the schema of a new table, for the first of `records`.
     fn first_schema(&self, records: &[Record]) -> Result<Outcome> {
-        let (options, rules) = (&self.options, &self.options.rules);
+        let options = &self.options;
+        let rules = &self.options.rules;
         let discover = |sample: &[Record]| -> Result<_> {
             let registry = options.registry.as_ref();
             let types = TopicTypes::discover(&options.topic, registry, sample, Some(rules))?;
@@ -377,7 +384,8 @@ impl RowOptions {
 
     /// Groups rows by partition, none of which may be left out.
     pub(crate) fn partition_all(&self, batch: RecordBatch) -> Result<PartitionedBatch> {
-        let (indices, mut rejections) = (Vec::from_iter(0..batch.num_rows()), Vec::new());
+        let indices = Vec::from_iter(0..batch.num_rows());
+        let mut rejections = Vec::new();
         let rows = self.partition(batch, &indices, &mut rejections)?;
         rejections
             .pop()

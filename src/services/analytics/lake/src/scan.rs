@@ -92,7 +92,8 @@ impl FileReader {
 
     /// Starts to read the columns of `schema`, which are some or all of the table's.
     pub(crate) fn scan(&self, schema: SchemaRef) -> Result<FileScan> {
-        let (stored, action) = (self.metadata.schema().fields(), reading(&self.file));
+        let stored = self.metadata.schema().fields();
+        let action = reading(&self.file);
         let roots = schema
             .fields()
             .iter()
@@ -147,7 +148,8 @@ impl FileScan {
 fn arrow_metadata(parquet: Arc<ParquetMetaData>) -> Result<ArrowReaderMetadata, ParquetError> {
     let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
     let default = ArrowReaderMetadata::try_new(Arc::clone(&parquet), options.clone())?;
-    let (leaves, mut fields) = (default.parquet_schema(), default.schema().fields().to_vec());
+    let leaves = default.parquet_schema();
+    let mut fields = default.schema().fields().to_vec();
     for leaf in
         (0..leaves.num_columns()).filter(|&it| leaves.column(it).physical_type() == Type::INT96)
     {
@@ -160,11 +162,10 @@ fn arrow_metadata(parquet: Arc<ParquetMetaData>) -> Result<ArrowReaderMetadata, 
         }
         field.set_data_type(DataType::Timestamp(TimeUnit::Microsecond, None));
     }
-    match fields[..] == default.schema().fields()[..] {
-        true => Ok(default),
-        false => {
-            ArrowReaderMetadata::try_new(parquet, options.with_schema(Schema::new(fields).into()))
-        }
+    if fields[..] == default.schema().fields()[..] {
+        Ok(default)
+    } else {
+        ArrowReaderMetadata::try_new(parquet, options.with_schema(Schema::new(fields).into()))
     }
 }
 
@@ -192,7 +193,8 @@ pub(crate) fn conform(
     schema: &SchemaRef,
     constants: &[(String, Option<String>)],
 ) -> Result<RecordBatch, ArrowError> {
-    let (rows, stored) = (batch.num_rows(), StructArray::from(batch.clone()));
+    let rows = batch.num_rows();
+    let stored = StructArray::from(batch.clone());
     let columns = schema.fields().iter().map(|field| {
         match constants.iter().find(|it| it.0 == *field.name()) {
             Some((_, text)) => convert(

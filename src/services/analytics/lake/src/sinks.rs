@@ -60,10 +60,8 @@ impl Sinks {
                     .as_ref()
                     .map(|name| self.properties(name))
                     .transpose()?;
-                let (table, warehouse) = (
-                    spec.table.clone().unwrap_or_default(),
-                    spec.warehouse.clone(),
-                );
+                let table = spec.table.clone().unwrap_or_default();
+                let warehouse = spec.warehouse.clone();
                 let catalog = blocking(move || {
                     RestCatalog::new(&url, &table, warehouse, credentials, variables)
                 })

@@ -46,7 +46,8 @@ impl SinkWriter {
         committer: Box<dyn Committer>,
         decoder: RowDecoder,
     ) -> Result<Self> {
-        let (options, merges) = (&decoder.options, spec.mode == SinkMode::Merge);
+        let options = &decoder.options;
+        let merges = spec.mode == SinkMode::Merge;
         let writer = Self {
             start: Offsets::new(),
             output: TableOutput::new(spec, committer, Arc::clone(options)),
@@ -75,7 +76,8 @@ impl SinkWriter {
         if spec.order_by_timestamp {
             self.history = Some(DeleteHistory::new(context.clone(), self.committed()));
         }
-        let (stored, committed) = (self.output.committer.key_state(), self.committed());
+        let stored = self.output.committer.key_state();
+        let committed = self.committed();
         merge::restore_key_state(
             &merger,
             &stored,
@@ -112,7 +114,8 @@ impl SinkWriter {
 
     /// Converts records to rows, for the merger if there is one and otherwise for the next files.
     async fn write_rows(&mut self, chunk: Arc<RecordChunk>) -> Result<Vec<Rejection>> {
-        let (mut next, mut rejections) = (0, Vec::new());
+        let mut next = 0;
+        let mut rejections = Vec::new();
         // Each round consumes a record, or adds or widens a column, and the number of columns is limited.
         while next < chunk.records.len() {
             let chunk = Arc::clone(&chunk);
@@ -163,9 +166,10 @@ impl JobWriter for SinkWriter {
     }
 
     fn fingerprints(&self) -> Fingerprints {
-        match self.output.committer.must_overwrite() {
-            true => Fingerprints::new(),
-            false => self.output.committer.fingerprints(),
+        if self.output.committer.must_overwrite() {
+            Fingerprints::new()
+        } else {
+            self.output.committer.fingerprints()
         }
     }
 

@@ -63,10 +63,8 @@ impl CheckedSteps {
         chain: Box<dyn Processor>,
         topic: &str,
     ) -> Box<dyn Processor> {
-        let (pipeline, partitions) = (
-            settings(&context.setup.spec),
-            context.setup.initial_partitions(),
-        );
+        let pipeline = settings(&context.setup.spec);
+        let partitions = context.setup.initial_partitions();
         let is_database = matches!(pipeline.source, PipelineSource::Database(_));
         let checks_changes = pipeline.output.is_keyed() && !pipeline.allow_stale_rows;
         let checks_decimals =

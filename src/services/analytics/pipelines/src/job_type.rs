@@ -100,7 +100,8 @@ impl Pipelines {
         old: Option<&PipelineSpec>,
         caller: &Caller,
     ) -> Result<Prepared> {
-        let (mut prepared, mut steps) = (Prepared::default(), Vec::new());
+        let mut prepared = Prepared::default();
+        let mut steps = Vec::new();
         for (number, step) in (1..).zip(std::mem::take(steps_mut(spec))) {
             let as_job = |step| JobSpec {
                 output: JobOutput::Transform(Box::new(derived::transform(step, &spec.name))),
@@ -171,7 +172,8 @@ impl ProcessorType for Pipelines {
     ) -> Result<Prepared> {
         check(spec)?;
         let mut prepared = self.prepare_steps(spec, old.map(settings), caller).await?;
-        let (source, secrets) = (settings(spec).source.clone(), self.secrets.clone());
+        let source = settings(spec).source.clone();
+        let secrets = self.secrets.clone();
         on_thread(move || {
             sources::open(&source, Uuid::nil(), &secrets, Value::Null, Value::Null).map(drop)
         })
@@ -189,7 +191,8 @@ impl ProcessorType for Pipelines {
             && output.is_keyed()
             && let PipelineOutput::Postgres(table) = output
         {
-            let (table, secrets) = (table.clone(), self.secrets.clone());
+            let table = table.clone();
+            let secrets = self.secrets.clone();
             on_thread(move || outputs::check_empty(&table, &secrets))
                 .await
                 .map_err(JobError::into_rejection)?;
@@ -214,11 +217,9 @@ impl ProcessorType for Pipelines {
         };
         // They stay unknown if this is cancelled.
         let source = job.status.source.get_or_insert_default();
-        (
-            source.end_position,
-            source.retained_bytes,
-            source.unread_bytes,
-        ) = (None, None, None);
+        source.end_position = None;
+        source.retained_bytes = None;
+        source.unread_bytes = None;
         let mut capture = Job {
             spec,
             ..job.clone()
@@ -232,7 +233,8 @@ impl ProcessorType for Pipelines {
 
     async fn release(&self, id: Uuid, spec: &JobSpec) -> Result<()> {
         if let PipelineSource::Mqtt(source) = &settings(spec).source {
-            let (source, secrets) = (source.clone(), self.secrets.clone());
+            let source = source.clone();
+            let secrets = self.secrets.clone();
             let ending = on_thread(move || sources::end_mqtt_session(&source, id, &secrets));
             let outcome = tokio::time::timeout(END_SESSION_TIMEOUT, ending).await;
             if !matches!(outcome, Ok(Ok(()))) {
@@ -264,7 +266,8 @@ impl JobType for Pipelines {
         if let Some(sink) = derived::sink(spec, &spec.name) {
             return self.sinks.validate(&sink, caller).await;
         }
-        let (output, secrets) = (settings(spec).output.clone(), self.secrets.clone());
+        let output = settings(spec).output.clone();
+        let secrets = self.secrets.clone();
         on_thread(move || outputs::open(&output, None, &secrets, None).map(drop)).await
     }
 

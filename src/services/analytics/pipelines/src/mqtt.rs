@@ -206,10 +206,8 @@ impl MqttConnection {
 
     /// Adds a packet to the next [`Self::send`], or returns why the server would not accept it.
     pub(crate) fn enqueue(&mut self, packet: Packet) -> Result<(), String> {
-        let (start, limit) = (
-            self.unsent.len(),
-            self.connack.max_packet_size.unwrap_or(u32::MAX),
-        );
+        let start = self.unsent.len();
+        let limit = self.connack.max_packet_size.unwrap_or(u32::MAX);
         let reason = match Codec::default().encode(packet, &mut self.unsent) {
             Ok(()) if self.unsent.len() - start <= limit as usize => return Ok(()),
             Ok(()) => format!("the packet exceeds the server's limit of {limit} bytes"),
@@ -370,8 +368,9 @@ mod tests {
         b"\x20\x06\0\0\x03\x21\0\x09\x90\x04\0\x01\0\x01\x40\x02\0\x01\xd0\0\xe0\x02\x8b\0";
 
     fn decode_all(input: &[u8], read_bytes: usize) -> (Vec<Incoming>, Result<(), Malformed>) {
-        let (mut decoder, mut received, mut all) =
-            (PacketDecoder::default(), BytesMut::new(), Vec::new());
+        let mut decoder = PacketDecoder::default();
+        let mut received = BytesMut::new();
+        let mut all = Vec::new();
         let outcome = input.chunks(read_bytes).try_for_each(|chunk| {
             received.extend_from_slice(chunk);
             while let Some(incoming) = decoder.decode(&mut received)? {

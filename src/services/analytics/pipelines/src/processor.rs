@@ -25,7 +25,8 @@ const STATE_KEY: &[u8] = b"pipeline";
 /// # Errors
 /// Its database is unavailable.
 pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
-    let (setup, spec) = (&context.setup, &context.setup.spec);
+    let setup = &context.setup;
+    let spec = &context.setup.spec;
     let topic = spec
         .buffer_topic(setup.id)
         .unwrap_or_else(|| spec.written_topics().remove(0));
@@ -117,7 +118,8 @@ impl Steps {
         if record.timestamp <= 0 {
             record.timestamp = tailwater_service::now_ms().cast_signed();
         }
-        let (input, has_content) = ((origin, 0), rejection.is_none());
+        let input = (origin, 0);
+        let has_content = rejection.is_none();
         if has_content
             && let Processed::Rejected(reason) =
                 self.chain
@@ -154,7 +156,8 @@ impl Steps {
                     has_content,
                 );
             }
-            (self.rejected, self.warning) = (self.rejected + 1, Some(message));
+            self.rejected = self.rejected + 1;
+            self.warning = Some(message);
         }
         self.next_offset += 1;
         Ok(())

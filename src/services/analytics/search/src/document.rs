@@ -143,7 +143,8 @@ impl JsonVisitor for Builder<'_> {
         } else {
             &vectors.text_fields
         };
-        let (text, embedded) = (text.trim(), &mut self.output.text);
+        let text = text.trim();
+        let embedded = &mut self.output.text;
         if vectors.field.is_none()
             && !text.is_empty()
             && embedded.len() < TEXT_BYTES_MAX

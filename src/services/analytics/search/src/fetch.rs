@@ -73,7 +73,8 @@ async fn fetch_part(
     for (partition, offset) in positions {
         by_partition.entry(*partition).or_default().push(*offset);
     }
-    let (mut client, mut found) = (caller.client().await?, Vec::new());
+    let mut client = caller.client().await?;
+    let mut found = Vec::new();
     for (partition, offsets) in by_partition {
         let mut pending = offsets.as_slice();
         while !pending.is_empty() {
@@ -114,7 +115,8 @@ pub(crate) fn render_hits(
     topic: &str,
     registry: Option<RegistryClient>,
 ) -> Result<()> {
-    let (mut decoder, budget) = (RecordDecoder::new(topic, registry), ResultBudget::default());
+    let mut decoder = RecordDecoder::new(topic, registry);
+    let budget = ResultBudget::default();
     let text = |bytes: &[u8]| display(bytes).into_owned();
     response.hits.clear();
     for ScoredRecord {

@@ -116,7 +116,9 @@ impl Indexer {
 
     /// Converts as many of the records as fit in a batch.
     fn convert(&mut self, partition: i32, records: &[Record]) -> Result<Vec<Converted>> {
-        let (mut batch, mut bytes, mut texts) = (Vec::new(), 0, 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut texts = 0;
         // A record of a few bytes can take long to decode, and then add nothing to the batch.
         let deadline = Instant::now() + BATCH_TIME_MAX;
         for record in records.iter().take(BATCH_RECORDS_MAX) {

@@ -66,7 +66,8 @@ impl JobType for SearchService {
             ))
         };
         let permit = WRITERS.try_acquire().map_err(at_limit)?;
-        let (spec, topic) = (index_spec(&context.spec), context.spec.topic.clone());
+        let spec = index_spec(&context.spec);
+        let topic = context.spec.topic.clone();
         let mut client = context.connect().await?;
         let is_compacted = is_compacted(&mut client, &topic).await?;
         check_encryption(self, &mut client, &topic).await?;
@@ -77,7 +78,8 @@ impl JobType for SearchService {
             is_compacted,
             model_digest: embedder.as_ref().and_then(|embedder| embedder.digest()),
         };
-        let (store, id) = (Arc::clone(&self.store), context.id);
+        let store = Arc::clone(&self.store);
+        let id = context.id;
         let log_end = shared_ends(self, &mut client, &context).await?;
         let index = blocking(move || store.get_or_create(id, identity, &log_end)).await?;
         index.embedder.get_or_init(|| async { embedder }).await;
@@ -99,7 +101,8 @@ impl JobType for SearchService {
     }
 
     async fn retain(&self, assigned: &BTreeSet<Uuid>) {
-        let (store, assigned) = (Arc::clone(&self.store), assigned.clone());
+        let store = Arc::clone(&self.store);
+        let assigned = assigned.clone();
         if let Err(error) = blocking(move || store.retain(&assigned)).await {
             tracing::warn!(%error, "cannot delete unused indexes");
         }
@@ -112,7 +115,9 @@ async fn shared_ends(
     client: &mut Client<Tokio>,
     context: &JobContext,
 ) -> Result<Offsets, JobError> {
-    let (store, id, topic) = (Arc::clone(&service.store), context.id, &context.topic);
+    let store = Arc::clone(&service.store);
+    let id = context.id;
+    let topic = &context.topic;
     let index = blocking(move || store.get(id)).await?;
     let last = index.map(|it| it.last_commit().fingerprints.clone());
     let mut ends = topic.end_offsets();

@@ -61,7 +61,8 @@ pub(crate) fn compile_or_quote(
     spec: &IndexSpec,
     has_matches: impl Fn(&dyn Query) -> Result<bool>,
 ) -> Result<BoxQuery> {
-    let (query, words) = (compile(text, spec), tokenize("", text));
+    let query = compile(text, spec);
+    let words = tokenize("", text);
     if !has_syntax(text) || !(2..=TERMS_MAX).contains(&words.len()) {
         return query;
     }
@@ -96,9 +97,10 @@ fn compile_json(json: JsonQuery<'_>, indexed_fields: &[String]) -> Result<BoxQue
             conditions.push(compiler.literal(&quoted_literal(has_name.then_some(path), text))?);
         }
     }
-    match conditions.is_empty() {
-        true => invalid("the JSON has no value with letters or digits, and only those are indexed"),
-        false => Ok(Box::new(BooleanQuery::intersection(conditions))),
+    if conditions.is_empty() {
+        invalid("the JSON has no value with letters or digits, and only those are indexed")
+    } else {
+        Ok(Box::new(BooleanQuery::intersection(conditions)))
     }
 }
 
@@ -204,7 +206,8 @@ impl Compiler<'_> {
             }
             UserInputAst::Clause(children) if children.is_empty() => Ok(Box::new(AllQuery)),
             UserInputAst::Clause(children) => {
-                let (mut clauses, mut alternatives) = (Vec::new(), Vec::new());
+                let mut clauses = Vec::new();
+                let mut alternatives = Vec::new();
                 for (occur, child) in children {
                     if is_punctuation(&child) {
                         continue;
@@ -268,10 +271,8 @@ impl Compiler<'_> {
         }
         let is_quoted = literal.delimiter != Delimiter::None;
         let stem = literal.phrase.strip_suffix('*').filter(|_| !is_quoted);
-        let (text, is_prefix) = (
-            stem.unwrap_or(&literal.phrase),
-            stem.is_some() || literal.prefix,
-        );
+        let text = stem.unwrap_or(&literal.phrase);
+        let is_prefix = stem.is_some() || literal.prefix;
         if !is_quoted && text.contains('*') {
             return invalid("a wildcard is supported only at the end of a word");
         }

@@ -138,9 +138,10 @@ impl Ranker<'_> {
 
     /// Does what [`Searcher::search`] does, but checks the deadline before each segment.
     fn collect<C: Collector>(&self, query: &dyn Query, collector: &C) -> Result<C::Fruit> {
-        let weight = query.weight(match collector.requires_scoring() {
-            true => EnableScoring::enabled_from_searcher(&self.searcher),
-            false => EnableScoring::disabled_from_searcher(&self.searcher),
+        let weight = query.weight(if collector.requires_scoring() {
+            EnableScoring::enabled_from_searcher(&self.searcher)
+        } else {
+            EnableScoring::disabled_from_searcher(&self.searcher)
         })?;
         let mut fruits = Vec::new();
         for (ordinal, segment) in (0..).zip(self.searcher.segment_readers()) {
@@ -166,7 +167,8 @@ impl Ranker<'_> {
         let mut ranking = Ranking::new();
         for (ordinal, segment) in (0..).zip(self.searcher.segment_readers()) {
             self.check_deadline()?;
-            let (store, mut matches) = (segment.get_store_reader(1)?, weight.scorer(segment, 1.0)?);
+            let store = segment.get_store_reader(1)?;
+            let mut matches = weight.scorer(segment, 1.0)?;
             let mut doc = matches.doc();
             while doc != TERMINATED {
                 self.check_deadline()?;

@@ -29,10 +29,8 @@ impl Query for BelowLogStart {
 
 impl Weight for BelowLogStart {
     fn scorer(&self, segment: &SegmentReader, _: Score) -> tantivy::Result<Box<dyn Scorer>> {
-        let (partitions, offsets) = (
-            segment.fast_fields().i64(PARTITION)?,
-            segment.fast_fields().i64(OFFSET)?,
-        );
+        let partitions = segment.fast_fields().i64(PARTITION)?;
+        let offsets = segment.fast_fields().i64(OFFSET)?;
         let is_below =
             |doc| Some(offsets.first(doc)? < *self.0.get(&(partitions.first(doc)? as i32))?);
         let mut matches = BitSet::with_max_value(segment.max_doc());

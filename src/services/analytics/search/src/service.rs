@@ -124,10 +124,8 @@ async fn handle_search(
     let search = service.admit(caller, request)?;
     let (mut response, records) = search.run().await?;
     if !search.request.forwarded {
-        let (topic, registry) = (
-            search.request.topic.clone(),
-            caller_registry(service.config.registry.as_ref(), &search.caller),
-        );
+        let topic = search.request.topic.clone();
+        let registry = caller_registry(service.config.registry.as_ref(), &search.caller);
         response = search
             .blocking(move || {
                 render_hits(&mut response, records, &topic, registry).map(|()| response)
@@ -194,7 +192,8 @@ impl Search<'_> {
 
     /// Returns a response whose hits have only positions, and their records unless the request was forwarded.
     async fn run(&self) -> Result<(SearchResponse, Vec<ScoredRecord>)> {
-        let (caller, name) = (&self.caller, self.request.topic.as_str());
+        let caller = &self.caller;
+        let name = self.request.topic.as_str();
         let search = Box::pin(async {
             if !caller
                 .topic_operations(&[name])
@@ -217,13 +216,15 @@ impl Search<'_> {
                     self.choose_index()?
                 }
             };
-            let response = match placed.is_local {
-                true => self.search_locally(&placed, &topic).await?,
-                false => self.forward(&placed.job).await?,
+            let response = if placed.is_local {
+                self.search_locally(&placed, &topic).await?
+            } else {
+                self.forward(&placed.job).await?
             };
-            let records = match self.request.forwarded {
-                true => Vec::new(),
-                false => fetch_records(caller, &topic, &response.hits).await?,
+            let records = if self.request.forwarded {
+                Vec::new()
+            } else {
+                fetch_records(caller, &topic, &response.hits).await?
             };
             Ok((response, records))
         });
@@ -303,7 +304,9 @@ impl Search<'_> {
         placed: &PlacedJob,
         topic: &TopicSnapshot,
     ) -> Result<SearchResponse> {
-        let (store, id, job) = (Arc::clone(&self.service.store), placed.id, &placed.job);
+        let store = Arc::clone(&self.service.store);
+        let id = placed.id;
+        let job = &placed.job;
         let index = self
             .blocking(move || store.get(id))
             .await?
@@ -326,11 +329,9 @@ impl Search<'_> {
         if request.mode.uses_vectors() {
             request.vector = Some(self.query_vector(&index, job).await?);
         }
-        let (searcher, log_start, deadline) = (
-            index.searcher(),
-            topic.start_offsets(),
-            self.started + SEARCH_TIMEOUT,
-        );
+        let searcher = index.searcher();
+        let log_start = topic.start_offsets();
+        let deadline = self.started + SEARCH_TIMEOUT;
         let result = self
             .blocking(move || {
                 Ranker {
@@ -372,7 +373,8 @@ impl Search<'_> {
     fn fields_warning(&self, job: &Job) -> Option<String> {
         let fields = &index_spec(&job.spec).fields;
         (!fields.is_empty() && !self.is_own(job)).then(|| {
-            let (name, owner) = (&job.spec.name, &job.owner);
+            let name = &job.spec.name;
+            let owner = &job.owner;
             format!(
                 "index {name} of {owner} has only the fields {}",
                 fields.join(", ")

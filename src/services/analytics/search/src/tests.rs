@@ -50,17 +50,16 @@ impl Fixture {
     fn write(&mut self, partition: i32, records: impl Into<Vec<Record>>) -> Vec<usize> {
         let mut records = records.into();
         for record in &mut records {
-            (record.offset, record.timestamp) = (self.next_offset, self.next_offset * 1000);
+            record.offset = self.next_offset;
+            record.timestamp = self.next_offset * 1000;
             self.next_offset += 1;
         }
-        let (chunk, mut progress) = (
-            RecordChunk {
-                partition,
-                records,
-                next_offset: self.next_offset,
-            },
-            ChunkProgress::default(),
-        );
+        let chunk = RecordChunk {
+            partition,
+            records,
+            next_offset: self.next_offset,
+        };
+        let mut progress = ChunkProgress::default();
         while !progress.is_done {
             self.indexer.write_batch(&chunk, &mut progress).unwrap();
         }

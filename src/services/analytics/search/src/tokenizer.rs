@@ -128,7 +128,8 @@ pub(crate) fn stem_analyzer() -> TextAnalyzer {
 }
 
 fn terms(mut analyzer: TextAnalyzer, path: &str, text: &str) -> Vec<String> {
-    let (input, mut terms) = (format!("{path}{PATH_END}{text}"), Vec::new());
+    let input = format!("{path}{PATH_END}{text}");
+    let mut terms = Vec::new();
     let mut tokens = analyzer.token_stream(&input);
     tokens.process(&mut |token| terms.push(token.text.clone()));
     terms

@@ -104,10 +104,9 @@ pub async fn serve(
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
     let context = ServiceContext::new("analytics", config.service.clone(), http.local_addr()?)?;
-    let (secrets, jobs) = (
-        Secrets::new(config.secrets_directory).with_source_directories(config.source_directories),
-        JobDirectory::default(),
-    );
+    let secrets =
+        Secrets::new(config.secrets_directory).with_source_directories(config.source_directories);
+    let jobs = JobDirectory::default();
     let peers = Arc::new(Peers::new(config.trust, config.allows_insecure));
     let search = SearchService::new(SearchConfig {
         directory: config.directory.join("indexes"),
@@ -182,9 +181,10 @@ pub async fn serve(
 }
 
 async fn limit_body(request: Request) -> Result<Request, ServiceError> {
-    match request.body().size_hint().lower() <= BODY_BYTES_MAX as u64 {
-        true => Ok(request),
-        false => Err(ServiceError::BodyTooLarge(BODY_BYTES_MAX)),
+    if request.body().size_hint().lower() <= BODY_BYTES_MAX as u64 {
+        Ok(request)
+    } else {
+        Err(ServiceError::BodyTooLarge(BODY_BYTES_MAX))
     }
 }
 

@@ -75,9 +75,12 @@ impl Service for AnalyticsService {
         let timeout = settings.parse("analytics-query-timeout", |text| {
             duration(text, Duration::from_secs(1), Duration::from_hours(24))
         });
-        let directory = |path: &str| match Path::new(path).is_dir() {
-            true => Ok(PathBuf::from(path)),
-            false => Err("expected an existing directory".to_owned()),
+        let directory = |path: &str| {
+            if Path::new(path).is_dir() {
+                Ok(PathBuf::from(path))
+            } else {
+                Err("expected an existing directory".to_owned())
+            }
         };
         let secrets = settings.parse("analytics-secrets-dir", directory);
         let in_data_dir = context.data_dir.map(|parent| parent.join(self.name()));

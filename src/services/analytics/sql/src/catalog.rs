@@ -210,7 +210,8 @@ impl TopicCatalog {
             let decode = |bytes: ByteBuf| -> (ValueType, Offsets) {
                 ciborium::from_reader(&bytes[..]).unwrap_or_default()
             };
-            let (declared, inferred) = (decode(known.declared), decode(known.inferred));
+            let declared = decode(known.declared);
+            let inferred = decode(known.inferred);
             types.merge(declared.0, inferred.0);
             let in_both = |(partition, end): (i32, i64)| {
                 Some((partition, end.min(*inferred.1.get(&partition)?)))
@@ -321,7 +322,8 @@ impl TopicCatalog {
         self.query
             .service
             .send::<()>(&WorkerMessage::StoreTypes(cache_key(&table.topic), found))?;
-        (table.types, table.columns) = (Arc::new(types), columns);
+        table.types = Arc::new(types);
+        table.columns = columns;
         lock(&self.tables).insert(name, table);
         Ok(is_wider)
     }
@@ -332,10 +334,8 @@ impl TopicCatalog {
         misfit: Option<&Misfit>,
         mut bytes: usize,
     ) -> QueryResult<TopicTypes> {
-        let (mut types, registry) = (
-            TopicTypes::clone(&table.types),
-            self.query.registry.as_ref(),
-        );
+        let mut types = TopicTypes::clone(&table.types);
+        let registry = self.query.registry.as_ref();
         let mut ranges = unexamined_ranges(table);
         let starts = Offsets::from_iter(
             ranges
@@ -358,7 +358,8 @@ impl TopicCatalog {
         }
         let mut reader = TopicReader::new(self.query.connect().await?, &table.topic);
         for (partition, range) in ranges {
-            let (is_contiguous, end) = (range.start == starts[&partition], range.end);
+            let is_contiguous = range.start == starts[&partition];
+            let end = range.end;
             if range.is_empty() {
                 continue;
             }

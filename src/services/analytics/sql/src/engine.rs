@@ -113,9 +113,8 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
         limit: Duration,
         admitted: oneshot::Sender<()>,
     ) -> QueryResult<()> {
-        let (engine, cancelled) = (&self.engine, || {
-            ErrorKind::Cancelled.error("the client has left")
-        });
+        let engine = &self.engine;
+        let cancelled = || ErrorKind::Cancelled.error("the client has left");
         let mut slot = None;
         if self.followed.is_none() {
             tokio::select! {
@@ -161,7 +160,8 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
         setup: WorkerSetup,
         slot: &mut Option<QuerySlot<'a>>,
     ) -> io::Result<Ending> {
-        let (types, principal) = (&self.engine.types, &self.principal);
+        let types = &self.engine.types;
+        let principal = &self.principal;
         worker.send(&setup).await?;
         loop {
             let (message, memory) = worker.receive().await?;
@@ -222,7 +222,8 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
                 .slots
                 .pause(&self.principal, self.output.reserve())
                 .await?;
-            (room, *slot) = (reserved.ok(), Some(resumed));
+            room = reserved.ok();
+            *slot = Some(resumed);
         }
         if let Some(room) = room {
             room.send(item);
@@ -295,7 +296,9 @@ impl QueryEngine {
         options: QueryOptions,
         task: Task,
     ) -> QueryResult<RunningQuery<T>> {
-        let (started, config, principal) = (Instant::now(), &self.config, caller.principal());
+        let started = Instant::now();
+        let config = &self.config;
+        let principal = caller.principal();
         let open = admit_request(&self.open, &principal)?;
         let follows = matches!(&task, Task::Query(request) if request.follow);
         let too_many = || {
@@ -318,7 +321,8 @@ impl QueryEngine {
             threads: self.threads,
             memory_bytes: config.query_memory_bytes,
         };
-        let ((output, items), statistics) = (mpsc::channel(1), Arc::default());
+        let (output, items) = mpsc::channel(1);
+        let statistics = Arc::default();
         let supervisor = Supervisor {
             engine: Arc::clone(self),
             followed,

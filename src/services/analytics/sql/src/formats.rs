@@ -31,7 +31,8 @@ pub(crate) fn describe_columns(schema: &Schema) -> Vec<Column> {
     let mut taken = HashSet::new();
     let describe = |field: &FieldRef| {
         let shown = output_name(field.name());
-        let (mut name, mut suffix) = (shown.to_owned(), 1);
+        let mut name = shown.to_owned();
+        let mut suffix = 1;
         while !taken.insert(name.clone()) {
             suffix += 1;
             name = format!("{shown}_{suffix}");
@@ -171,7 +172,8 @@ pub(crate) fn to_json_text(array: &ArrayRef) -> Result<ArrayRef> {
     let field = Arc::new(Field::new("", array.data_type().clone(), true));
     let options = json_options();
     let mut encoder = make_encoder(&field, array, &options)?;
-    let (mut texts, mut text) = (StringBuilder::new(), Vec::new());
+    let mut texts = StringBuilder::new();
+    let mut text = Vec::new();
     for row in 0..array.len() {
         if encoder.is_null(row) {
             texts.append_null();
@@ -311,9 +313,10 @@ fn json_rows(batch: &RecordBatch) -> Result<Vec<u8>> {
         text.extend_from_slice(if row == 0 { b"[" } else { b",[" });
         for (index, encoder) in encoders.iter_mut().enumerate() {
             text.extend((index > 0).then_some(b','));
-            match encoder.is_null(row) {
-                true => text.extend_from_slice(b"null"),
-                false => encoder.encode(row, &mut text),
+            if encoder.is_null(row) {
+                text.extend_from_slice(b"null")
+            } else {
+                encoder.encode(row, &mut text)
             }
         }
         text.push(b']');

@@ -105,7 +105,8 @@ async fn run_query(
     };
     let mut running = engine.start(caller, options, Task::Query(request)).await?;
 
-    let (mut held, deadline) = (Vec::new(), Instant::now() + HOLD_TIME);
+    let mut held = Vec::new();
+    let deadline = Instant::now() + HOLD_TIME;
     while held.len() < if has_events { 1 } else { HOLD_BYTES }
         && let Ok(next) = timeout_at(deadline, running.next()).await
     {
@@ -139,13 +140,14 @@ fn command_response(tag: &str, has_events: bool) -> Response {
         QueryEvent::Command(tag.to_owned()),
         QueryEvent::Done(Default::default()),
     ];
-    match has_events {
-        true => (
+    if has_events {
+        (
             [(header::CONTENT_TYPE, "application/x-ndjson")],
             events.each_ref().map(event_line).concat(),
         )
-            .into_response(),
-        false => Json(&events[0]).into_response(),
+            .into_response()
+    } else {
+        Json(&events[0]).into_response()
     }
 }
 
@@ -153,13 +155,14 @@ fn command_response(tag: &str, has_events: bool) -> Response {
 fn parse_request(body: &[u8]) -> QueryResult<QueryRequest> {
     let sql = str::from_utf8(body)
         .map_err(|_| ErrorKind::Protocol.error("the request body is not UTF-8"))?;
-    match sql.trim_start().starts_with('{') {
-        true => serde_json::from_str(sql)
-            .map_err(|error| ErrorKind::Protocol.error(format!("invalid request: {error}"))),
-        false => Ok(QueryRequest {
+    if sql.trim_start().starts_with('{') {
+        serde_json::from_str(sql)
+            .map_err(|error| ErrorKind::Protocol.error(format!("invalid request: {error}")))
+    } else {
+        Ok(QueryRequest {
             sql: sql.to_owned(),
             ..QueryRequest::default()
-        }),
+        })
     }
 }
 
@@ -176,11 +179,14 @@ pub(crate) async fn write_result(
 ) -> QueryResult<()> {
     let output = |bytes: Vec<u8>| query.service.output(ByteBuf::from(bytes));
     // With its first event, the response gets its status, and progress is reported.
-    let on_hold = || match request.events {
-        true => output(event_line(&QueryEvent::Progress(
-            query.current_statistics(),
-        ))),
-        false => Ok(()),
+    let on_hold = || {
+        if request.events {
+            output(event_line(&QueryEvent::Progress(
+                query.current_statistics(),
+            )))
+        } else {
+            Ok(())
+        }
     };
     let mut rows = ResultRows::start(query, &request.sql, &[], request.max_rows, on_hold).await?;
     let mut writer = ResultWriter::new(request, query, rows.schema())?;
@@ -233,10 +239,8 @@ impl<'a> ResultWriter<'a> {
         query: &'a QueryContext,
         schema: &Schema,
     ) -> QueryResult<Self> {
-        let (encoder, columns) = (
-            ResultEncoder::new(request.format, schema)?,
-            describe_columns(schema),
-        );
+        let encoder = ResultEncoder::new(request.format, schema)?;
+        let columns = describe_columns(schema);
         let framing = Framing {
             query,
             has_events: request.events,

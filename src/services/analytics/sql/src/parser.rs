@@ -26,9 +26,10 @@ pub(crate) fn tokenize(sql: &str) -> QueryResult<Vec<TokenWithSpan>> {
     let tokens = Tokenizer::new(&PostgreSqlDialect {}, sql).tokenize_with_location();
     let tokens =
         tokens.map_err(|error| ErrorKind::Syntax.error(error.message).at(error.location))?;
-    match tokens.iter().filter(|token| !is_whitespace(token)).count() > TOKENS_MAX {
-        true => Err(too_long()),
-        false => Ok(tokens),
+    if tokens.iter().filter(|token| !is_whitespace(token)).count() > TOKENS_MAX {
+        Err(too_long())
+    } else {
+        Ok(tokens)
     }
 }
 

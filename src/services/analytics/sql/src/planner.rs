@@ -107,16 +107,18 @@ impl QueryPlanner {
         parameters: &[ScalarValue],
     ) -> QueryResult<Self> {
         let planner = Self::with_known_columns(catalog, sql, parameters).await?;
-        match Box::pin(planner.examine_tables(sql, parameters)).await? {
-            true => Self::with_known_columns(catalog, sql, parameters).await,
-            false => Ok(planner),
+        if Box::pin(planner.examine_tables(sql, parameters)).await? {
+            Self::with_known_columns(catalog, sql, parameters).await
+        } else {
+            Ok(planner)
         }
     }
 
     /// Examines the tables in which a record that the statement does not read could change its meaning. Returns whether
     /// any columns changed.
     async fn examine_tables(&self, sql: &str, parameters: &[ScalarValue]) -> QueryResult<bool> {
-        let (catalog, references) = (&self.catalog, Arc::clone(&lock(&self.catalog.references)));
+        let catalog = &self.catalog;
+        let references = Arc::clone(&lock(&self.catalog.references));
         if !references.may_depend_on_unread_records() {
             return Ok(false);
         }
@@ -240,10 +242,8 @@ impl QueryPlanner {
         statement: Statement,
         parameters: &[ScalarValue],
     ) -> QueryResult<LogicalPlan> {
-        let (plan, state) = (
-            self.plan_statement(statement, parameters).await?,
-            self.context.state(),
-        );
+        let plan = self.plan_statement(statement, parameters).await?;
+        let state = self.context.state();
         Ok(state
             .analyzer()
             .execute_and_check(plan, state.config_options(), |_, _| {})?)
@@ -449,10 +449,8 @@ fn new_session(query: &Arc<QueryContext>, topics: &Arc<TopicCatalog>) -> Result<
         )
         .build_arc()?;
     runtime.deregister_object_store(ObjectStoreUrl::local_filesystem().as_ref())?;
-    let (databases, database) = (
-        MemoryCatalogProviderList::new(),
-        MemoryCatalogProvider::new(),
-    );
+    let databases = MemoryCatalogProviderList::new();
+    let database = MemoryCatalogProvider::new();
     for schema in [SCHEMA, PG_CATALOG, INFORMATION_SCHEMA] {
         database.register_schema(schema, Arc::new(MemorySchemaProvider::new()))?;
     }

@@ -17,19 +17,21 @@ pub(crate) fn without_each_operation(
     statement: &Statement,
 ) -> impl Iterator<Item = (Statement, Location)> {
     (0..CANDIDATES_MAX).map_while(|index| {
-        let (mut copy, mut seen) = (statement.clone(), 0);
+        let mut copy = statement.clone();
+        let mut seen = 0;
         let replaced = visit_expressions_mut(&mut copy, |expr| {
             seen += usize::from(!matches!(
                 expr,
                 Expr::Identifier(_) | Expr::CompoundIdentifier(_) | Expr::Value(_)
             ));
-            match seen > index {
-                true => ControlFlow::Break(
+            if seen > index {
+                ControlFlow::Break(
                     std::mem::replace(expr, Expr::value(Value::Null))
                         .span()
                         .start,
-                ),
-                false => ControlFlow::Continue(()),
+                )
+            } else {
+                ControlFlow::Continue(())
             }
         });
         Some((copy, replaced.break_value()?))

@@ -76,7 +76,8 @@ impl ResultRows {
     }
 
     async fn hold(&mut self) -> QueryResult<()> {
-        let (deadline, mut bytes) = (Instant::now() + HOLD_TIME, 0);
+        let deadline = Instant::now() + HOLD_TIME;
+        let mut bytes = 0;
         let mut next = self.next_slice().await?;
         while let Some((slice, slice_bytes)) = next.take() {
             self.held.push_back(slice);
@@ -126,7 +127,8 @@ impl ResultRows {
             lock(&self.catalog.query.statistics).is_truncated = true;
             return Ok(None);
         }
-        let (mut rows, mut bytes) = (0, 0);
+        let mut rows = 0;
+        let mut bytes = 0;
         while rows < self.rest.num_rows().min(BATCH_ROWS).min(self.rows_left) && bytes < SLICE_BYTES
         {
             bytes += size::row_bytes(self.rest.columns(), rows).max(1);

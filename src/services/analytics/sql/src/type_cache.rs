@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn shares_only_inferred_types_and_stays_within_its_size() {
-        let (cache, bytes) = (TypeCache::default(), |count| ByteBuf::from(vec![0; count]));
+        let cache = TypeCache::default();
+        let bytes = |count| ByteBuf::from(vec![0; count]);
         let sizes = |principal| {
             let types = cache.get("orders", principal);
             (types.declared.len(), types.inferred.len())

@@ -83,9 +83,10 @@ impl BatchBuilder {
         let fields = schema.arrow().fields();
         let projection = projection.map_or_else(|| (0..fields.len()).collect(), <[_]>::to_vec);
         let projected: BTreeSet<_> = projection.iter().copied().collect();
-        let positions = match schema.has_metadata {
-            true => ColumnNames::new(fields, true).positions,
-            false => fields.iter().map(|it| it.name().clone()).zip(0..).collect(),
+        let positions = if schema.has_metadata {
+            ColumnNames::new(fields, true).positions
+        } else {
+            fields.iter().map(|it| it.name().clone()).zip(0..).collect()
         };
         let mut table = StructColumns::new(fields, String::new(), positions, |position| {
             projected.contains(&position)
@@ -102,7 +103,8 @@ impl BatchBuilder {
         let reads_whole_value = metadata
             .iter()
             .any(|column| column.1 == MetadataColumn::Value);
-        let (is_sink, value_columns) = (schema.sink.is_some(), projected.len() - metadata.len());
+        let is_sink = schema.sink.is_some();
+        let value_columns = projected.len() - metadata.len();
         Self {
             schema: schema
                 .arrow()

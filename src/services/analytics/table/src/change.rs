@@ -28,10 +28,8 @@ const UNCHANGED_HEADER: &str = "__tailwater.unchanged";
 
 /// The forms of an unchanged TOAST value: text, bytes, arrays of text, bytes, integers and UUIDs, and `hstore`.
 static PLACEHOLDERS: LazyLock<[Value; 8]> = LazyLock::new(|| {
-    let (bytes, map) = (
-        BASE64_STANDARD.encode(PLACEHOLDER),
-        json!({PLACEHOLDER: PLACEHOLDER}),
-    );
+    let bytes = BASE64_STANDARD.encode(PLACEHOLDER);
+    let map = json!({PLACEHOLDER: PLACEHOLDER});
     // The name-based UUID (version 3) of the placeholder.
     let uuid = "b68a35a7-17ad-35b3-af2a-ae46edb4545a";
     [
@@ -142,13 +140,15 @@ impl<'a> Parts<'a> {
     fn new(mut payload: &'a [u8]) -> Self {
         let parse =
             |json| serde_json::from_slice::<BTreeMap<&str, &RawValue>>(json).unwrap_or_default();
-        let (mut members, mut schema) = (parse(payload), None);
+        let mut members = parse(payload);
+        let mut schema = None;
         if let (2, Some(&declared), Some(&content)) =
             (members.len(), members.get("schema"), members.get("payload"))
             && (declared.get() == "null"
                 || declared.get().starts_with('{') && declared.get().contains("\"type\""))
         {
-            (schema, payload) = (Some(declared.get()), content.get().as_bytes());
+            schema = Some(declared.get());
+            payload = content.get().as_bytes();
             members = parse(payload);
         }
         let member = |name| members.get(name).map(|&it| it.get());
@@ -382,9 +382,10 @@ impl ChangeDecoder {
                 "the record has no key, which --mode merge needs (give its table a primary key, or use --mode append)",
             );
         };
-        let decoded = match self.decodes_key(key, record)? {
-            true => self.keys.key(record)?,
-            false => None,
+        let decoded = if self.decodes_key(key, record)? {
+            self.keys.key(record)?
+        } else {
+            None
         };
         Ok(key_text(decoded.as_ref().map_or(key, |it| &it.bytes)))
     }
@@ -479,25 +480,27 @@ impl RowExtractor {
         let members = members(row);
         let unchanged = parts.unchanged(&members, record);
         let is_plain = members.is_empty() || self.logical.is_empty() && unchanged.is_empty();
-        let convert = |(index, (name, json)): (usize, (&RawValue, &RawValue))| match unchanged
-            .contains(&index)
-        {
-            true => format!("{name}:null"),
-            false => format!(
-                "{name}:{}",
-                self.logical
-                    .convert(&unquote(name), json.get())
-                    .as_deref()
-                    .unwrap_or(json.get())
-            ),
+        let convert = |(index, (name, json)): (usize, (&RawValue, &RawValue))| {
+            if unchanged.contains(&index) {
+                format!("{name}:null")
+            } else {
+                format!(
+                    "{name}:{}",
+                    self.logical
+                        .convert(&unquote(name), json.get())
+                        .as_deref()
+                        .unwrap_or(json.get())
+                )
+            }
         };
-        value.bytes = Cow::Owned(match is_plain {
-            true => row.to_vec(),
-            false => format!(
+        value.bytes = Cow::Owned(if is_plain {
+            row.to_vec()
+        } else {
+            format!(
                 "{{{}}}",
                 Vec::from_iter(members.into_iter().enumerate().map(convert)).join(",")
             )
-            .into_bytes(),
+            .into_bytes()
         });
         Some(value)
     }
@@ -559,10 +562,8 @@ impl RowExtractor {
     }
 
     fn use_schema(&mut self, value: &DecodedValue<'_>, parts: &Parts<'_>) {
-        let (schema_id, is_envelope) = (
-            value.schema.as_ref().map(|it| it.id),
-            parts.operation.is_some(),
-        );
+        let schema_id = value.schema.as_ref().map(|it| it.id);
+        let is_envelope = parts.operation.is_some();
         if (schema_id, parts.schema, is_envelope)
             == (
                 self.schema_id,

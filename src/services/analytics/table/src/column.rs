@@ -386,7 +386,8 @@ impl Column {
             return self.set_null(row);
         }
         self.pad(row);
-        let (start, data_type) = (json.current_index(), self.field.data_type());
+        let start = json.current_index();
+        let data_type = self.field.data_type();
         let converted = match (&mut self.values, peek) {
             (Values::Integer(values), _) => {
                 scalar::integer(json, peek, data_type, self.time_unit, context)
@@ -519,10 +520,12 @@ impl Column {
 
     /// Appends the items of an array to this column.
     fn read_items(&mut self, json: &mut Jiter<'_>, context: &mut RowContext) -> RowResult {
-        let (first, mut next) = (self.len(), json.known_array()?);
+        let first = self.len();
+        let mut next = json.known_array()?;
         while next.is_some() {
             context.reserve(self.fixed_bytes)?;
-            let (row, overflowed) = (self.len(), context.overflow_count());
+            let row = self.len();
+            let overflowed = context.overflow_count();
             self.read(row, json, context)?;
             context.nest_overflow(overflowed, || (row - first).to_string())?;
             next = json.array_step()?;
@@ -588,7 +591,8 @@ impl Column {
                 nulls,
             )),
             Values::List { offsets, item } => {
-                let (field, items) = (item.field.clone(), item.finish(end(offsets)));
+                let field = item.field.clone();
+                let items = item.finish(end(offsets));
                 let offsets = take_offsets(offsets);
                 match data_type {
                     DataType::Map(..) => Arc::new(MapArray::new(

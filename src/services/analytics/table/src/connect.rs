@@ -153,7 +153,8 @@ impl Encoding {
 /// Returns a time as a JSON string. MySQL's can be negative or exceed a day.
 fn time_text(time_us: i64) -> String {
     let sign = if time_us < 0 { "-" } else { "" };
-    let (seconds, fraction) = ((time_us / 1_000_000).abs(), (time_us % 1_000_000).abs());
+    let seconds = (time_us / 1_000_000).abs();
+    let fraction = (time_us % 1_000_000).abs();
     format!(
         "\"{sign}{:02}:{:02}:{:02}.{fraction:06}\"",
         seconds / 3600,

@@ -41,7 +41,8 @@ impl FieldCopier {
         new: &RecordBatch,
     ) -> Result<Option<RecordBatch>, ArrowError> {
         let invalid = |error| ArrowError::JsonError(format!("invalid {OVERFLOW}: {error}"));
-        let (mut columns, mut has_value) = (new.columns().to_vec(), false);
+        let mut columns = new.columns().to_vec();
+        let mut has_value = false;
         if let Some(position) = self
             .0
             .positions
@@ -52,7 +53,8 @@ impl FieldCopier {
             columns[position] = Arc::clone(old.column(position));
             has_value = columns[position].is_valid(0);
         }
-        let (mut values, token) = (overflow(old).map_err(invalid)?, pointer_token(field));
+        let mut values = overflow(old).map_err(invalid)?;
+        let token = pointer_token(field);
         values.retain(|pointer, _| {
             pointer
                 .strip_prefix(&token)

@@ -61,7 +61,8 @@ impl DecimalDecoder {
         let rows = envelope
             .into_iter()
             .filter(|it| ROWS.contains(&unquote(it.0).as_str()));
-        let (mut replaced, mut copied) = (Vec::with_capacity(json.len()), 0);
+        let mut replaced = Vec::with_capacity(json.len());
+        let mut copied = 0;
         for (name, value) in rows.flat_map(|it| members(it.1.get().as_bytes())) {
             if let Some(text) = convert(&self.decimals, &unquote(name), value.get()) {
                 let start = value.get().as_ptr().addr() - json.as_ptr().addr();

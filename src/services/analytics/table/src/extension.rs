@@ -92,7 +92,8 @@ impl<'a> SchemaExtension<'a> {
             return existing.clone();
         };
         let mut names = ColumnNames::new(existing, depth == 0);
-        let (mut columns, mut added) = (existing.to_vec(), Vec::new());
+        let mut columns = existing.to_vec();
+        let mut added = Vec::new();
         let mut numbered = existing.iter().filter(|it| has_digit(it.name())).count();
         for (name, field) in fields {
             let path = format!("{prefix}{name}");
@@ -265,7 +266,8 @@ impl<'a> SchemaExtension<'a> {
                 let wanted = fields.iter();
                 let wanted =
                     wanted.filter(|(name, it)| self.wants_column(&format!("{path}.{name}"), it));
-                let (wanted, columns_left) = (wanted.count(), self.columns_left);
+                let wanted = wanted.count();
+                let columns_left = self.columns_left;
                 let columns =
                     self.extend_struct(&Fields::empty(), value, &format!("{path}."), depth);
                 // A query could not find a renamed field with the JSON operators.

@@ -118,8 +118,11 @@ impl TopicTypes {
             members_max: self.members_max,
             is_exact: sink.is_none(),
         };
-        let (mut seen, mut last_payload) = (BTreeSet::new(), None);
-        let (mut objects, mut others, mut undecodable) = (0, 0, 0);
+        let mut seen = BTreeSet::new();
+        let mut last_payload = None;
+        let mut objects = 0;
+        let mut others = 0;
+        let mut undecodable = 0;
         for record in sample {
             if inference.steps > STEPS_MAX || undecodable == UNDECODABLE_MAX {
                 break;
@@ -171,7 +174,8 @@ impl TopicTypes {
                 _ => others += 1,
             }
         }
-        (self.is_unstructured, self.members_max) = (others > objects, inference.members_max);
+        self.is_unstructured = others > objects;
+        self.members_max = inference.members_max;
         Ok(last_payload)
     }
 
@@ -359,7 +363,9 @@ impl JsonInference {
         fields: &mut Vec<(String, ValueType)>,
         depth: usize,
     ) -> Option<bool> {
-        let (mut expected, mut members, mut is_complete) = (0, 0, true);
+        let mut expected = 0;
+        let mut members = 0;
+        let mut is_complete = true;
         let mut next = json.known_object().ok()?;
         while let Some(name) = next {
             let mut position = expected;
@@ -381,7 +387,8 @@ impl JsonInference {
                 None => json.next_skip().ok()?,
             }
             is_complete &= position < fields.len();
-            (expected, members) = (position + 1, members + 1);
+            expected = position + 1;
+            members = members + 1;
             next = json.next_key().ok()?;
         }
         if depth == 0 {

@@ -80,9 +80,10 @@ impl MetadataColumn {
 
     /// Returns the column. With `has_text`, keys and the values of headers are text and not bytes.
     pub(crate) fn field(self, has_text: bool) -> Field {
-        let bytes = match has_text {
-            true => DataType::Utf8,
-            false => DataType::Binary,
+        let bytes = if has_text {
+            DataType::Utf8
+        } else {
+            DataType::Binary
         };
         let data_type = match self {
             Self::Partition => DataType::Int32,

@@ -99,10 +99,8 @@ impl SinkRules {
         registry: Option<RegistryClient>,
         records: impl Iterator<Item = &'a Record>,
     ) -> Vec<&str> {
-        let (mut paths, mut decoder) = (
-            Vec::from_iter(self.paths()),
-            FilteringDecoder::new(registry, Some(self)),
-        );
+        let mut paths = Vec::from_iter(self.paths());
+        let mut decoder = FilteringDecoder::new(registry, Some(self));
         decoder.rules = None;
         for record in records {
             if !paths.is_empty()
@@ -142,7 +140,8 @@ impl SinkRules {
     /// Returns a JSON value without the excluded fields below `prefix`. Everything else keeps its text, even a string with an
     /// unpaired surrogate.
     fn included<'a>(&self, json: &'a RawValue, prefix: &str, depth: usize) -> Option<Cow<'a, str>> {
-        let (text, mut parts) = (json.get(), Vec::<Cow<str>>::new());
+        let text = json.get();
+        let mut parts = Vec::<Cow<str>>::new();
         match text.bytes().next().filter(|_| self.excludes_below(prefix)) {
             _ if depth > FILTER_DEPTH_MAX => None,
             Some(b'{') => {
@@ -203,7 +202,8 @@ fn parse_type(name: &str) -> Option<ValueType> {
         other => {
             let arguments = other.strip_prefix("decimal(")?.strip_suffix(')')?;
             let (precision, scale) = arguments.split_once(',')?;
-            let (precision, scale) = (precision.trim().parse().ok()?, scale.trim().parse().ok()?);
+            let precision = precision.trim().parse().ok()?;
+            let scale = scale.trim().parse().ok()?;
             let is_valid =
                 (1..=ValueType::PRECISION_MAX).contains(&precision) && scale <= precision;
             is_valid.then_some(ValueType::Decimal { precision, scale })?

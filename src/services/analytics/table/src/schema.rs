@@ -160,7 +160,8 @@ impl TableSchema {
         registry: Option<&RegistryClient>,
         records: &[Record],
     ) -> Result<Self, SourceError> {
-        let (mut fields, sink) = (self.arrow.fields().clone(), self.sink.as_deref());
+        let mut fields = self.arrow.fields().clone();
+        let sink = self.sink.as_deref();
         // Names that differ only in case need two columns only if they occur in one record.
         for (records, separates_cases) in [(records, false), (&records[..1], true)] {
             let mut types = TopicTypes::default();

@@ -131,7 +131,8 @@ impl StructColumns {
         if json.peek()? == Peek::Null {
             return Ok(json.known_null()?);
         }
-        let (start, overflowed) = (json.current_index(), context.overflow_count());
+        let start = json.current_index();
+        let overflowed = context.overflow_count();
         if context.ignores_case
             && let Some(&index) = self.by_lower_case.get(&name.to_lowercase())
         {

@@ -87,10 +87,8 @@ impl ProcessorType for Transforms {
         let JobOutput::Transform(spec) = &mut spec.output else {
             unreachable!("jobs are selected by their kind")
         };
-        let (invalid, principal) = (
-            |reason: &str| Err(JobError::Invalid(reason.to_owned())),
-            caller.principal(),
-        );
+        let invalid = |reason: &str| Err(JobError::Invalid(reason.to_owned()));
+        let principal = caller.principal();
         let _permit = self.checks.acquire(&principal, 1).await;
         let Ok(module) = spec
             .module

@@ -96,9 +96,8 @@ fn to_record(result: &Val, input: &Val, original: &Record) -> Result<Record, Str
         .transpose()?
         .unwrap_or_default();
     let mut part = |name, bytes: &Option<Bytes>| {
-        let (new, is_schema_id) = (member(result, name).unwrap_or(&Val::Null), |it: &Header| {
-            it.key == schema_id_header(name == "key")
-        });
+        let new = member(result, name).unwrap_or(&Val::Null);
+        let is_schema_id = |it: &Header| it.key == schema_id_header(name == "key");
         if Some(new) != member(input, name) {
             headers.retain(|it| !is_schema_id(it));
             return to_bytes(new);
@@ -140,10 +139,8 @@ impl Program for JqProgram {
             SourceError::Undecodable(reason) => Fault::Record(reason),
             other => Fault::Job(other.into()),
         })?;
-        let (input, mut results) = (
-            tailwater_jq::from_record(topic, *partition, &decoded),
-            Results::default(),
-        );
+        let input = tailwater_jq::from_record(topic, *partition, &decoded);
+        let mut results = Results::default();
         for result in self.expression.run(input.clone()) {
             let result = result?;
             let output = member(&result, "topic")

@@ -152,7 +152,8 @@ impl Log {
     fn write(&mut self, lines: Vec<String>, outputs: &mut Outputs) {
         for mut line in lines {
             if self.second.elapsed() >= Duration::from_secs(1) {
-                (self.second, self.lines) = (Instant::now(), 0);
+                self.second = Instant::now();
+                self.lines = 0;
             }
             self.lines += 1;
             match self.lines {

@@ -55,9 +55,10 @@ impl Results {
         })?;
         self.bytes += Outputs::size_bytes(&record) + size_of::<Header>() * record.headers.len();
         self.records.push((index, record));
-        match self.bytes <= RESULT_BYTES_MAX {
-            true => Ok(()),
-            false => Err(format!("its results exceed {} MiB", RESULT_BYTES_MAX >> 20)),
+        if self.bytes <= RESULT_BYTES_MAX {
+            Ok(())
+        } else {
+            Err(format!("its results exceed {} MiB", RESULT_BYTES_MAX >> 20))
         }
     }
 }
@@ -120,7 +121,8 @@ pub fn load_locally(
     registry: Option<RegistryClient>,
     log: fn(String),
 ) -> Result<RecordFunction, String> {
-    let (mut program, input) = (load(spec, "input", module, registry)?, ("input".into(), 0));
+    let mut program = load(spec, "input", module, registry)?;
+    let input = ("input".into(), 0);
     let started = program.start();
     program.take_log().into_iter().for_each(log);
     started.map_err(|error| error.to_string())?;

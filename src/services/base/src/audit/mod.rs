@@ -62,9 +62,11 @@ impl Queue {
         fields: impl FnOnce() -> Value,
     ) {
         let events = self.events.entry(category).or_default();
-        let (fields, now) = (fields().to_string(), now_ms());
+        let fields = fields().to_string();
+        let now = now_ms();
         if let Some((_, last, count)) = events.merged.get_mut(&fields) {
-            (*last, *count) = (now, *count + 1);
+            *last = now;
+            *count = *count + 1;
             return;
         }
         let of_address = events

@@ -28,7 +28,8 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) fn start(file: AuditFile, queue: Arc<Mutex<Queue>>) -> io::Result<Self> {
-        let ((wake, woken), shared) = (sync_channel(1), Arc::clone(&queue));
+        let (wake, woken) = sync_channel(1);
+        let shared = Arc::clone(&queue);
         let builder = std::thread::Builder::new().name("service-audit".to_owned());
         let thread = builder.spawn(move || run(file, &shared, &woken))?;
         Ok(Self {
@@ -63,7 +64,8 @@ fn run(mut file: AuditFile, queue: &Mutex<Queue>, woken: &Receiver<()>) {
         let mut text = String::new();
         if is_last || Instant::now() >= due {
             let events = take(&mut lock(queue).events);
-            (text, due) = (event_lines(events), Instant::now() + EVENT_INTERVAL);
+            text = event_lines(events);
+            due = Instant::now() + EVENT_INTERVAL;
         }
         let changes = take(&mut lock(queue).changes);
         text += &changes;

@@ -38,7 +38,8 @@ impl WorkerChannel {
             process::exit(1);
         }));
         let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-        let (reader, (sender, received)) = (socket.try_clone()?, sync_channel(1));
+        let reader = socket.try_clone()?;
+        let (sender, received) = sync_channel(1);
         thread::Builder::new().spawn(move || {
             while read_message(&reader).is_ok_and(|message| sender.send(message).is_ok()) {}
             process::exit(0)
@@ -57,7 +58,8 @@ impl WorkerChannel {
         for (resource, limit) in [(Resource::Data, bytes as u64), (Resource::Core, 0)] {
             let inherited = getrlimit(resource).current;
             let limit = Some(inherited.map_or(limit, |inherited| inherited.min(limit)));
-            let (current, maximum) = (limit, limit);
+            let current = limit;
+            let maximum = limit;
             setrlimit(resource, Rlimit { current, maximum })?;
         }
         Ok(())

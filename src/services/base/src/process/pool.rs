@@ -74,7 +74,9 @@ impl ProcessPool {
         if WorkerMemory::measure(worker.id).is_none_or(|bytes| bytes > IDLE_BYTES_MAX) {
             return;
         }
-        let (pool, id, mut expiry) = (Arc::downgrade(self), worker.id, JoinSet::new());
+        let pool = Arc::downgrade(self);
+        let id = worker.id;
+        let mut expiry = JoinSet::new();
         expiry.spawn(async move {
             sleep(IDLE_TIMEOUT).await;
             if let Some(pool) = pool.upgrade() {
@@ -113,7 +115,9 @@ fn cpu_ticks(id: u32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
     let fields = stat.rsplit(')').next()?.split_whitespace();
     let field = |number: usize| fields.clone().nth(number - 3)?.parse::<u64>().ok();
-    let (user, system, threads) = (field(14)?, field(15)?, field(20)?);
+    let user = field(14)?;
+    let system = field(15)?;
+    let threads = field(20)?;
     (threads > 1).then_some(user + system)
 }
 
@@ -134,7 +138,8 @@ impl WorkerProcess {
     }
 
     fn spawn(service: &str, principal: &str) -> io::Result<Self> {
-        let ((socket, stdin), (diagnostics, stderr)) = (socket_pair()?, socket_pair()?);
+        let (socket, stdin) = socket_pair()?;
+        let (diagnostics, stderr) = socket_pair()?;
         // This path is the running binary even after an upgrade has replaced its file.
         let child = Command::new("/proc/self/exe")
             .arg0("tailwater")
@@ -219,7 +224,8 @@ impl WorkerProcess {
     /// worker must be stopped because the services are at their memory limit.
     pub fn watch(&self) -> impl Future<Output = ()> + use<> {
         // If startup counted, a slow machine would lower the priority of every new worker, and reuse none.
-        let (id, mut ticks_at_start) = (self.id, cpu_ticks(self.id));
+        let id = self.id;
+        let mut ticks_at_start = cpu_ticks(self.id);
         async move {
             loop {
                 sleep(MEASUREMENT_INTERVAL).await;

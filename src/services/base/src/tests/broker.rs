@@ -77,7 +77,8 @@ impl Broker {
             }
             ApiKey::SaslHandshake => SaslHandshakeResponse::default().encode(&mut out, 1),
             ApiKey::SaslAuthenticate => {
-                let (message, secret) = (String::from_utf8_lossy(&request), lock(&self.secret));
+                let message = String::from_utf8_lossy(&request);
+                let secret = lock(&self.secret);
                 let is_valid = message.ends_with(&format!("\0{secret}"))
                     || message.contains(&format!("Bearer {secret}\x01"));
                 self.accepted

@@ -82,7 +82,8 @@ async fn limits_the_size_of_bodies() {
 #[tokio::test]
 async fn limits_the_time_of_headers_bodies_and_handlers() {
     let mut setup = Setup::anonymous();
-    (setup.timeouts.body, setup.timeouts.handler) = (SHORT, SHORT);
+    setup.timeouts.body = SHORT;
+    setup.timeouts.handler = SHORT;
     setup.router = setup.router.route("/hang", get(std::future::pending::<()>));
     let service = setup.start().await;
     assert_eq!(service.status("POST /", "Content-Length: 1\r\n").await, 408);
@@ -133,10 +134,12 @@ async fn upgrade(mut setup: Setup) -> (Service, TcpStream, TokioIo<hyper::upgrad
 #[tokio::test]
 async fn upgraded_connection_counts_until_its_reader_stalls() {
     let mut setup = Setup::anonymous();
-    (setup.timeouts.write, setup.options.connections_max) = (SHORT, 1);
+    setup.timeouts.write = SHORT;
+    setup.options.connections_max = 1;
     let (service, _client, mut upgraded) = upgrade(setup).await;
     assert_eq!(read_to_end(service.send("").await).await, "");
-    let (mut endless, timed_out) = (tokio::io::repeat(0), std::io::ErrorKind::TimedOut);
+    let mut endless = tokio::io::repeat(0);
+    let timed_out = std::io::ErrorKind::TimedOut;
     assert_eq!(
         tokio::io::copy(&mut endless, &mut upgraded)
             .await
@@ -153,7 +156,8 @@ async fn silent_connections_do_not_lock_out_others() {
     let mut setup = Setup::anonymous();
     setup.options.connections_per_address_max = 2;
     let service = setup.start().await;
-    let (oldest, _newer) = (service.send("").await, service.send("GET /").await);
+    let oldest = service.send("").await;
+    let _newer = service.send("GET /").await;
     assert_eq!(service.status("GET /", "").await, 200);
     assert_eq!(read_to_end(oldest).await, "");
 }
@@ -177,7 +181,8 @@ async fn idle_upgraded_connection_times_out() {
 
 #[tokio::test]
 async fn request_in_flight_finishes_at_shutdown() {
-    let (mut setup, (sender, mut started)) = (Setup::anonymous(), mpsc::channel(1));
+    let mut setup = Setup::anonymous();
+    let (sender, mut started) = mpsc::channel(1);
     let handler = async move || {
         sender.send(()).await.unwrap();
         sender.closed().await;

@@ -62,11 +62,10 @@ impl Setup {
 
     async fn start(self) -> Service {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, stop) = (listener.local_addr().unwrap(), Arc::new(Notify::new()));
-        let (context, shutdown) = (
-            Arc::clone(&self.context),
-            Arc::clone(&stop).notified_owned(),
-        );
+        let address = listener.local_addr().unwrap();
+        let stop = Arc::new(Notify::new());
+        let context = Arc::clone(&self.context);
+        let shutdown = Arc::clone(&stop).notified_owned();
         tokio::spawn(self.context.serve_with(
             listener,
             self.router,

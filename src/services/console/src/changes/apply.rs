@@ -108,9 +108,10 @@ pub(super) async fn apply(
 }
 
 fn partial(is_partial: bool, state: &str, error: tailwater_client::Error) -> ConsoleError {
-    match is_partial {
-        true => ConsoleError::Incomplete(format!("{state}: {error}")),
-        false => error.into(),
+    if is_partial {
+        ConsoleError::Incomplete(format!("{state}: {error}"))
+    } else {
+        error.into()
     }
 }
 

@@ -22,7 +22,8 @@ pub(crate) struct ConfigEdit {
 impl ConfigEdit {
     /// Parses the form `set-config` or `reset-config`.
     pub(super) async fn parse(client: &mut Kafka, form: &str, fields: &Location) -> Result<Self> {
-        let (key, broker) = (fields.required("key")?.trim(), fields.number("broker")?);
+        let key = fields.required("key")?.trim();
+        let broker = fields.number("broker")?;
         let (mut resource, destination) = match broker {
             Some(id) => (ConfigResource::Broker(id), Location::broker(id)),
             None => {

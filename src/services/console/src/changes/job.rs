@@ -39,10 +39,8 @@ impl JobChange {
 
     /// Parses one of the [`Self::FORMS`].
     pub(super) fn parse(form: &str, fields: &Location) -> Result<Self> {
-        let (kind, name) = (
-            choice(fields, "kind")?,
-            fields.required("name")?.trim().to_owned(),
-        );
+        let kind = choice(fields, "kind")?;
+        let name = fields.required("name")?.trim().to_owned();
         let operation = match form {
             "create-job" => {
                 let spec = JobSpec::from_settings(kind, &name, settings(fields)?);
@@ -132,7 +130,8 @@ impl JobChange {
     }
 
     pub(super) fn apply(self, client: &AnalyticsClient) -> std::result::Result<(), AnalyticsError> {
-        let (kind, name) = (self.kind, &self.name);
+        let kind = self.kind;
+        let name = &self.name;
         match self.operation {
             Operation::Create(spec) => client.create_job(&spec).map(drop),
             Operation::SetPolicy(on_error, dead_letter_topic) => {

@@ -88,12 +88,10 @@ pub(crate) fn entity_text(entity: &QuotaEntity) -> String {
 }
 
 fn acl_text(acl: &Acl) -> String {
-    let (permission, operation, pattern, resource) = (
-        acl.permission.name(),
-        acl.operation.name(),
-        acl.pattern.name(),
-        acl.resource.name(),
-    );
+    let permission = acl.permission.name();
+    let operation = acl.operation.name();
+    let pattern = acl.pattern.name();
+    let resource = acl.resource.name();
     format!(
         "{permission} `{}` from host `{}` to {operation} {pattern} {resource} `{}`",
         acl.principal, acl.host, acl.name
@@ -289,7 +287,8 @@ pub(crate) async fn plan(
         Change::Schema(schema) => schema.preview.take(),
         _ => None,
     };
-    let ((verb, _, object), details) = (change.describe(), change.details());
+    let (verb, _, object) = change.describe();
+    let details = change.details();
     let body = html! {
         form.card.confirm #result method="post" action="/confirm" data-change {
             h2 { (verb) " " (prose(&object)) "?" }
@@ -354,9 +353,12 @@ async fn apply_and_log(
         let connected = console.connect(&session).await?;
         apply::apply(&console, &session, connected, &change)
             .await
-            .map_err(|error| match error.is_outcome_unknown() {
-                true => ConsoleError::Incomplete(error.to_string()),
-                false => error,
+            .map_err(|error| {
+                if error.is_outcome_unknown() {
+                    ConsoleError::Incomplete(error.to_string())
+                } else {
+                    error
+                }
             })
     }));
     let result = result.await.map_err(|error| match error {

@@ -31,7 +31,8 @@ pub(super) async fn change(cx: &mut Context, kind: &str, fields: &Location) -> R
         }
         "delete-topic" => Change::DeleteTopic(text("topic")?),
         "add-partitions" => {
-            let (topic, total) = (text("topic")?, fields.required_number("total")?);
+            let topic = text("topic")?;
+            let total = fields.required_number("total")?;
             client.add_partitions(&topic, total, true).await?;
             Change::AddPartitions { topic, total }
         }
@@ -48,7 +49,8 @@ pub(super) async fn change(cx: &mut Context, kind: &str, fields: &Location) -> R
             password: Secret(text("password")?),
         },
         "delete-user" => {
-            let (user, all) = (text("user")?, client.credentials().await?);
+            let user = text("user")?;
+            let all = client.credentials().await?;
             let mechanisms: Vec<_> = all
                 .iter()
                 .filter(|it| it.user == user)
@@ -110,7 +112,8 @@ pub(super) fn pairs(fields: &Location, name: &str) -> Result<Vec<(String, String
 /// Parses a record, and encodes its key and value with the latest schemas of the subjects that the form names.
 async fn produce(cx: &mut Context, fields: &Location) -> Result<Change> {
     cx.console.check_shows_messages()?;
-    let (mut record, mut schemas) = (record(fields)?, Vec::new());
+    let mut record = record(fields)?;
+    let mut schemas = Vec::new();
     for (part, bytes) in [("key", &mut record.key), ("value", &mut record.value)] {
         let field = |suffix: &str| fields.get(&format!("{part}{suffix}")).map(str::to_owned);
         let (Some(json), Some(subject)) = (field(""), field("-subject")) else {
@@ -178,7 +181,8 @@ async fn reset_offsets(client: &mut Kafka, fields: &Location) -> Result<Change> 
     }
     let before = client.committed(&group).await?;
     let mut partitions: Vec<Position> = before.keys().cloned().collect();
-    let (topic, index) = (fields.get("topic"), fields.number::<i32>("partition")?);
+    let topic = fields.get("topic");
+    let index = fields.number::<i32>("partition")?;
     if let Some(topic) = topic {
         let topic = kafka::topic(client, topic).await?;
         partitions = topic
@@ -266,10 +270,11 @@ fn entity(fields: &Location) -> Result<QuotaEntity> {
         .into_iter()
         .filter_map(part)
         .collect();
-    match entity.is_empty() {
-        true => Err(ConsoleError::Invalid(
+    if entity.is_empty() {
+        Err(ConsoleError::Invalid(
             "Name a user, a client ID or an IP address.".to_owned(),
-        )),
-        false => Ok(entity),
+        ))
+    } else {
+        Ok(entity)
     }
 }

@@ -83,10 +83,8 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
 
 pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let site = describe_site(&mut cx.client, &cx.location.required("name")?.parse()?).await?;
-    let (file, labels) = (
-        site.file.as_deref().unwrap_or_default(),
-        format_labels(&site.labels),
-    );
+    let file = site.file.as_deref().unwrap_or_default();
+    let labels = format_labels(&site.labels);
     let number =
         |value: Option<i64>| value.map_or_else(|| format::UNKNOWN.to_owned(), format::integer);
     let values = [

@@ -24,10 +24,8 @@ async fn clients_of(
     session: &Session,
     search: &str,
 ) -> std::result::Result<ClientList, String> {
-    let (mut gateway, path) = (
-        gateway.clone(),
-        format!("/clients?search={}", escape(search)),
-    );
+    let mut gateway = gateway.clone();
+    let path = format!("/clients?search={}", escape(search));
     gateway.authorization = session.credentials.as_ref().and_then(authorization);
     gateway.timeout = Some(TIMEOUT);
     let user = session.user.as_deref().unwrap_or_default();
@@ -67,13 +65,16 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
         ));
     }
     cx.check_may_describe_cluster()?;
-    let (session, search) = (&*cx.session, cx.location.get("search").unwrap_or_default());
+    let session = &*cx.session;
+    let search = cx.location.get("search").unwrap_or_default();
     let mut calls = Vec::new();
     for (_, gateway) in gateways {
         calls.push(clients_of(gateway, session, search));
     }
     let lists = join_all(calls).await;
-    let (mut gateway_rows, mut client_rows, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
+    let mut gateway_rows = Vec::new();
+    let mut client_rows = Vec::new();
+    let mut warnings = Vec::new();
     for ((url, _), list) in gateways.iter().zip(lists) {
         let address = url.rsplit("://").next().unwrap_or_default();
         match list {

@@ -88,7 +88,8 @@ fn share_positions(offsets: &ShareOffsets) -> Committed {
 
 impl GroupLags {
     pub(super) async fn load(client: &mut Kafka) -> Result<Self> {
-        let (mut groups, cluster) = (client.list_groups().await?, client.describe(None).await?);
+        let mut groups = client.list_groups().await?;
+        let cluster = client.describe(None).await?;
         let names: Vec<_> = groups.iter().map(|listed| listed.group.clone()).collect();
         let mut committed = kafka::committed(client, &cluster, &names).await;
         for listed in groups.iter_mut().filter(|it| it.kind == "share") {
@@ -178,9 +179,10 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let name = cx.location.required("name")?.to_owned();
     let group = cx.client.describe_group(&name).await?;
     // The broker omits the topics that the user may not describe.
-    let committed = match group.is_share_group() {
-        true => share_positions(&cx.client.share_offsets(&name).await?),
-        false => cx.client.committed(&name).await?,
+    let committed = if group.is_share_group() {
+        share_positions(&cx.client.share_offsets(&name).await?)
+    } else {
+        cx.client.committed(&name).await?
     };
     let assigned = group.members.iter().flat_map(|member| &member.assigned);
     let partitions: BTreeSet<Position> = committed.keys().chain(assigned).cloned().collect();
@@ -229,11 +231,13 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         order: "Topic",
         if_empty: "The group has no committed offsets.",
     };
-    let offsets = match group.is_share_group() {
-        true => share_offsets(cx.client.share_offsets(&name).await?, &cx.location),
-        false => offsets.render(&cx.location, rows.collect()),
+    let offsets = if group.is_share_group() {
+        share_offsets(cx.client.share_offsets(&name).await?, &cx.location)
+    } else {
+        offsets.render(&cx.location, rows.collect())
     };
-    let (period, topics) = (Period::of(&cx.location), topics_of(committed.keys()));
+    let period = Period::of(&cx.location);
+    let topics = topics_of(committed.keys());
     let body = html! {
         (stats(&[
             ("Type", format!("{:?}", group.group_type)),

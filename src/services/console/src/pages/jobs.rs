@@ -230,9 +230,10 @@ pub(super) async fn detail(cx: &mut Context, kind: JobKind) -> Result<Page> {
         .analytics(&cx.session, move |client| client.job(kind, &name))
         .await?;
     let Job { spec, status, .. } = &job;
-    let message = |text: &str| match cx.console.config.shows_messages {
-        true => html! { (visible(text)) },
-        false => {
+    let message = |text: &str| {
+        if cx.console.config.shows_messages {
+            html! { (visible(text)) }
+        } else {
             html! { "It may quote a message, which this console shows only with " code { "--console-messages" } ". See " code { "tailwater " (kind.plural()) " status" } "." }
         }
     };
@@ -297,10 +298,8 @@ fn tables(job: &Job, location: &Location) -> Markup {
 }
 
 fn actions(Job { spec, status, .. }: &Job) -> Markup {
-    let (kind, policy) = (
-        spec.kind().to_string(),
-        setting_text(&serde_json::json!(spec.on_error)),
-    );
+    let kind = spec.kind().to_string();
+    let policy = setting_text(&serde_json::json!(spec.on_error));
     let identity = [("kind", kind.as_str()), ("name", &spec.name)];
     let policy = [
         ("on_error", policy.as_str()),

@@ -92,7 +92,8 @@ pub(super) async fn page(cx: &Context) -> Result<Page> {
 }
 
 async fn broker_page(cx: &Context) -> Result<Page> {
-    let (apis, location) = (cx.admin_apis()?, &cx.location);
+    let apis = cx.admin_apis()?;
+    let location = &cx.location;
     let admin = match location.get("broker") {
         None => &apis[0],
         Some(address) => {
@@ -103,10 +104,8 @@ async fn broker_page(cx: &Context) -> Result<Page> {
                 .ok_or_else(unknown)?
         }
     };
-    let (period, api) = (
-        Period::of(location),
-        location.get("api").unwrap_or("Produce"),
-    );
+    let period = Period::of(location);
+    let api = location.get("api").unwrap_or("Produce");
     let percentile = PERCENTILES
         .iter()
         .position(|(value, _)| location.get("percentile") == Some(*value))
@@ -202,7 +201,8 @@ fn longest_stage(stages: &Stages) -> &str {
 
 /// Renders one bar per stage, each starting where the previous one ends.
 fn waterfall(stages: &Stages) -> Markup {
-    let (total, longest) = (stages.values().sum::<f64>().max(1.0), longest_stage(stages));
+    let total = stages.values().sum::<f64>().max(1.0);
+    let longest = longest_stage(stages);
     let passed = STAGES
         .iter()
         .filter_map(|(name, explanation)| Some((*name, *explanation, *stages.get(*name)?)));

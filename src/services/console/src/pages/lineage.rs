@@ -40,7 +40,8 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
 
 /// Returns the corner of each node. Its column is the length of the longest path to it.
 fn layout(edges: &[LineageEdge]) -> BTreeMap<&LineageNode, (usize, usize)> {
-    let (mut layers, mut heights) = (BTreeMap::<_, usize>::new(), BTreeMap::<_, usize>::new());
+    let mut layers = BTreeMap::<_, usize>::new();
+    let mut heights = BTreeMap::<_, usize>::new();
     for edge in std::iter::repeat_n(edges, LAYERS_MAX).flatten() {
         let next = *layers.entry(&edge.from).or_default() + 1;
         layers

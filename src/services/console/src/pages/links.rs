@@ -81,10 +81,8 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     if !cx.client.links().await?.unwrap_or_default().contains(&name) {
         return Err(ConsoleError::NotFound("There is no such link.".to_owned()));
     }
-    let (status, configs) = (
-        status(cx, &name).await?,
-        cx.client.link_configs(&name).await?,
-    );
+    let status = status(cx, &name).await?;
+    let configs = cx.client.link_configs(&name).await?;
     let topics = Table {
         id: "topics",
         columns: &[

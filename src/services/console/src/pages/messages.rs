@@ -172,10 +172,8 @@ async fn results(cx: &mut Context, topic: &Topic) -> Result<Markup> {
 pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     cx.console.check_shows_messages()?;
     let topic = kafka::topic(&mut cx.client, cx.location.required("topic")?).await?;
-    let (partition, offset) = (
-        cx.location.required_number("partition")?,
-        cx.location.required_number("offset")?,
-    );
+    let partition = cx.location.required_number("partition")?;
+    let offset = cx.location.required_number("offset")?;
     let _permits = cx.console.admit_scan(&cx.session).await?;
     let mut consumer = cx.console.consumer(&cx.session).await?;
     consumer.reset = Some(tailwater_client::OffsetQuery::Latest);

@@ -38,7 +38,8 @@ pub(crate) async fn render(cx: &mut Context) -> Result<Page> {
     {
         return content(cx).await;
     }
-    let (console, session) = (Arc::clone(&cx.console), Arc::clone(&cx.session));
+    let console = Arc::clone(&cx.console);
+    let session = Arc::clone(&cx.session);
     // In the background, so that an unreachable broker delays no page.
     tokio::spawn(async move { discovery::refresh(&console, &session).await });
     let page = content(cx).await?;
@@ -50,7 +51,8 @@ pub(crate) async fn render(cx: &mut Context) -> Result<Page> {
 
 fn partial_data_warning(cx: &Context) -> Option<String> {
     let coverage = *lock(&cx.console.history.coverage);
-    let (sampled, running) = (coverage.sampled, coverage.running);
+    let sampled = coverage.sampled;
+    let running = coverage.running;
     if sampled < running {
         return Some(format!(
             "Partial data: rates and latency cover {sampled} of {running} running brokers. Each needs an `--admin` address that the console can reach."

@@ -165,7 +165,10 @@ fn result(
     browser: &Weak<()>,
 ) -> std::result::Result<Markup, AnalyticsError> {
     events.event_bytes_max = EVENT_BYTES_MAX;
-    let (mut columns, mut rows, mut html_bytes, mut statistics) = (Vec::new(), Vec::new(), 0, None);
+    let mut columns = Vec::new();
+    let mut rows = Vec::new();
+    let mut html_bytes = 0;
+    let mut statistics = None;
     let mut chart = ResultChart::default();
     'events: for event in events.take_while(|_| browser.strong_count() > 0) {
         match event? {

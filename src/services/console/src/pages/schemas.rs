@@ -69,14 +69,16 @@ fn register_dialog(session: &Session, title: &str, subject: &Markup) -> Markup {
 
 /// Renders the buttons and dialogs that change a subject.
 fn actions(session: &Session, shown: &SubjectVersion, level: CompatibilityLevel) -> Markup {
-    let (source, subject) = (&shown.source, ("subject", shown.subject.as_str()));
+    let source = &shown.source;
+    let subject = ("subject", shown.subject.as_str());
     let references = Vec::from_iter(
         source
             .references
             .iter()
             .map(|it| format!("{}={}:{}", it.name, it.subject, it.version)),
     );
-    let (schema, references) = (indented(source), references.join("\n"));
+    let schema = indented(source);
+    let references = references.join("\n");
     let filled = [
         ("format", source.schema_type.name()),
         ("schema", &schema),
@@ -99,7 +101,8 @@ fn actions(session: &Session, shown: &SubjectVersion, level: CompatibilityLevel)
 /// Shows a version, by default the latest, and how it differs from another, by default the one before it.
 pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let subject = cx.location.required("subject")?.to_owned();
-    let (version, base) = (cx.location.number("version")?, cx.location.number("base")?);
+    let version = cx.location.number("version")?;
+    let base = cx.location.number("base")?;
     let session = Arc::clone(&cx.session);
     let page = cx.console.call_registry(&cx.session, move |registry| {
         let versions = registry.versions(&subject)?;
@@ -131,7 +134,8 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
 fn controls(shown: &SubjectVersion, base: Option<&SubjectVersion>, versions: &[i32]) -> Markup {
     let numbers: Vec<String> = versions.iter().rev().map(i32::to_string).collect();
     let options: Vec<(&str, &str)> = numbers.iter().map(|one| (&**one, &**one)).collect();
-    let (version, base) = (shown.version, base.unwrap_or(shown).version);
+    let version = shown.version;
+    let base = base.unwrap_or(shown).version;
     html! {
         form.card.controls action="/schema" {
             (form::hidden("subject", &shown.subject))

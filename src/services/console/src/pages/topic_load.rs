@@ -21,14 +21,13 @@ pub(super) async fn tab(cx: &mut Context, topic: &Topic) -> Markup {
         Ok(None) => (None, empty("These brokers do not report traffic.")),
         Err(error) => (None, problem(&error.into())),
     };
-    let keys = match cx.location.get("keys").is_some() {
-        true => or_problem(Box::pin(hot_keys(cx, topic, load.as_ref())).await),
-        false => {
-            let link = Location::topic(&topic.name)
-                .with("tab", "load")
-                .with("keys", "sample");
-            html! { header { a.button href=(link) { "Find hot keys" } } }
-        }
+    let keys = if cx.location.get("keys").is_some() {
+        or_problem(Box::pin(hot_keys(cx, topic, load.as_ref())).await)
+    } else {
+        let link = Location::topic(&topic.name)
+            .with("tab", "load")
+            .with("keys", "sample");
+        html! { header { a.button href=(link) { "Find hot keys" } } }
     };
     html! { (traffic) (keys) }
 }

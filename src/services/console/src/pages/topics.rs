@@ -64,11 +64,12 @@ impl Logs {
         let starts = kafka::offsets(client, partitions, OffsetQuery::Earliest)
             .await
             .unwrap_or_default();
-        let ends = match starts.is_empty() {
-            true => ByPartition::new(),
-            false => kafka::offsets(client, partitions, OffsetQuery::HighWatermark)
+        let ends = if starts.is_empty() {
+            ByPartition::new()
+        } else {
+            kafka::offsets(client, partitions, OffsetQuery::HighWatermark)
                 .await
-                .unwrap_or_default(),
+                .unwrap_or_default()
         };
         let disks = kafka::disks(client, cluster).await;
         Self {
@@ -212,10 +213,8 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         None => summary.push(("Size", size)),
     }
     let points = |rate| cx.console.history.topic_rates.points(&(name.clone(), rate));
-    let (period, has_charts) = (
-        Period::of(&cx.location),
-        tab == "partitions" && cx.admin_apis().is_ok(),
-    );
+    let period = Period::of(&cx.location);
+    let has_charts = tab == "partitions" && cx.admin_apis().is_ok();
     let fields = html! { (form::hidden("topic", &name)) (form::required("New total number of partitions", "total", &(topic.partitions.len() + 1).to_string())) };
     let body = html! {
         (stats(&summary))
@@ -272,9 +271,10 @@ fn partitions(cx: &Context, topic: &Topic, logs: &Logs) -> Markup {
         "End offset",
         "Messages",
     ];
-    match is_tiered {
-        true => columns.extend(["Local size", "Remote size", "Upload lag"]),
-        false => columns.push("Size"),
+    if is_tiered {
+        columns.extend(["Local size", "Remote size", "Upload lag"])
+    } else {
+        columns.push("Size")
     }
     Table {
         id: "partitions",

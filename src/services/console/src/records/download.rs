@@ -57,7 +57,8 @@ pub(crate) async fn file(cx: &mut Context) -> Result<Response> {
         .console
         .registry(&cx.session)
         .filter(|_| cx.location.get("raw").is_none());
-    let (mut decoder, mut file) = (RecordDecoder::new(registry), String::new());
+    let mut decoder = RecordDecoder::new(registry);
+    let mut file = String::new();
     while let Some(&(partition, offset)) = wanted.first() {
         consumer.clear();
         consumer.assign(&topic, partition, offset);

@@ -16,8 +16,10 @@ pub(super) fn format(text: &str) -> Option<Markup> {
         return None;
     }
     serde_json::from_str::<serde::de::IgnoredAny>(text).ok()?;
-    let (mut out, bytes_max) = (String::new(), text.len() * GROWTH_MAX + ALLOWANCE_BYTES);
-    let (mut rest, mut depth) = (text.trim_start(), 0_usize);
+    let mut out = String::new();
+    let bytes_max = text.len() * GROWTH_MAX + ALLOWANCE_BYTES;
+    let mut rest = text.trim_start();
+    let mut depth = 0_usize;
     let line = |depth: usize| format!("\n{}", "  ".repeat(depth.min(INDENT_LEVELS_MAX)));
     let mut is_after_opening = false;
     while !rest.is_empty() {

@@ -90,9 +90,10 @@ pub(crate) async fn scan(cx: &mut Context, topic: &Topic) -> Result<ScanResult> 
     };
     let mut order = Vec::new();
     for indexes in indexes.chunks(CONCURRENT_PARTITIONS_MAX) {
-        match is_backward {
-            true => scanner.read_backward(indexes).await?,
-            false => scanner.read_forward(indexes).await?,
+        if is_backward {
+            scanner.read_backward(indexes).await?
+        } else {
+            scanner.read_forward(indexes).await?
         }
         order = keep_first_page(&mut scanner.partitions, is_backward);
     }
@@ -150,7 +151,8 @@ async fn starting_positions(
             .map_or(Some(positions[partition]), |cursor| {
                 cursor.get(&partition.1).copied()
             })?;
-        let (start, end) = (starts[partition], ends[partition].max(starts[partition]));
+        let start = starts[partition];
+        let end = ends[partition].max(starts[partition]);
         let limit = if is_backward { start } else { end };
         Some((
             partition.1,
@@ -181,7 +183,8 @@ impl Scanner {
         let ranges = self.unfilled(indexes);
         for (index, range) in self.read(&ranges).await? {
             if let Some(scan) = self.partitions.get_mut(&index) {
-                (scan.position, scan.matches) = (range.next, range.found.into());
+                scan.position = range.next;
+                scan.matches = range.found.into();
             }
         }
         Ok(())

@@ -51,10 +51,8 @@ pub(crate) async fn start(
     console.check_shows_messages()?;
     let permit = console.tails.try_acquire(session.user.clone());
     let permit = permit.ok_or(ConsoleError::Busy("live tails"))?;
-    let (filter, cursor) = (
-        Filter::of(location)?,
-        cursor_of(location)?.unwrap_or_default(),
-    );
+    let filter = Filter::of(location)?;
+    let cursor = cursor_of(location)?.unwrap_or_default();
     let mut consumer = console.consumer(session).await?;
     let topic = kafka::topic(consumer.client(), location.required("topic")?).await?;
     let selected = selected_partitions(&topic, location)?;
@@ -128,7 +126,8 @@ impl Tail {
             .flat_map(|of| of.records.iter().map(move |record| (of, record)))
             .collect();
         records.sort_by_key(|(_, record)| record.timestamp);
-        let (deadline, mut rows) = (Instant::now() + FILTER_TIME_MAX, Vec::new());
+        let deadline = Instant::now() + FILTER_TIME_MAX;
+        let mut rows = Vec::new();
         while rows.len() < EVENT_RECORDS_MAX
             && Instant::now() < deadline
             && let Some((of, record)) = records.pop()

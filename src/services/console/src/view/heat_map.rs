@@ -25,7 +25,8 @@ const EVENTS: [(&str, &str, &str); 2] = [
 
 /// Returns the position of a latency on the axis, from 0 to 1.
 fn height(nanos: f64) -> f64 {
-    let (low, high) = (f64::from(*DECADES.start()), f64::from(*DECADES.end()));
+    let low = f64::from(*DECADES.start());
+    let high = f64::from(*DECADES.end());
     ((nanos.max(1.0).log10() - low) / (high - low)).clamp(0.0, 1.0)
 }
 

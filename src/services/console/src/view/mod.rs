@@ -56,7 +56,8 @@ pub(crate) fn prose(text: &str) -> Markup {
 }
 
 pub(crate) fn problem(error: &ConsoleError) -> Markup {
-    let (explanation, message) = (error.explain(), error.to_string());
+    let explanation = error.explain();
+    let message = error.to_string();
     // Further lines are code, such as the statements that prepare a database.
     let (summary, lines) = message.split_once('\n').unwrap_or((&message, ""));
     html! {

@@ -50,9 +50,10 @@ impl ResultChart {
                 continue;
             };
             let name = visible(&format!("{labels}{}", column.name)).to_string();
-            match self.lines.len() < LINES_MAX || self.lines.contains_key(&name) {
-                true => self.lines.entry(name).or_default().push((at, value)),
-                false => self.omits_lines = true,
+            if self.lines.len() < LINES_MAX || self.lines.contains_key(&name) {
+                self.lines.entry(name).or_default().push((at, value))
+            } else {
+                self.omits_lines = true;
             }
         }
     }

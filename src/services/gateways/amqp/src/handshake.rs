@@ -93,8 +93,10 @@ impl Transport {
         gateway: &Gateway,
         address: IpAddr,
     ) -> io::Result<(Caller, Result<Frame>)> {
-        let (context, idle_timeout) = (&*gateway.context, gateway.idle_timeout);
-        let (mut header, mut caller) = (self.read_header().await?, None);
+        let context = &*gateway.context;
+        let idle_timeout = gateway.idle_timeout;
+        let mut header = self.read_header().await?;
+        let mut caller = None;
         if header.starts_with(b"AMQP") && !header.ends_with(&[1, 0, 0]) {
             log_old_version(gateway, address);
         }

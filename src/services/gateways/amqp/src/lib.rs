@@ -68,7 +68,8 @@ impl Service for AmqpService {
                 Arc::clone(&context),
                 serde_json::from_value(run.settings)?,
             ));
-            let (is_stopping, shutdown) = (gateway.is_stopping.clone(), run.shutdown);
+            let is_stopping = gateway.is_stopping.clone();
+            let shutdown = run.shutdown;
             let shutdown = async move {
                 shutdown.await;
                 is_stopping.send_replace(true);

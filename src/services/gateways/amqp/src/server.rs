@@ -98,7 +98,8 @@ async fn run(
     transport: &mut Transport,
     open: Open<'_>,
 ) -> Result<()> {
-    let (idle_timeout, mut is_stopping) = (gateway.idle_timeout, gateway.is_stopping.subscribe());
+    let idle_timeout = gateway.idle_timeout;
+    let mut is_stopping = gateway.is_stopping.subscribe();
     let (sender, mut events) = mpsc::unbounded_channel();
     let client =
         gateway
@@ -125,7 +126,9 @@ async fn run(
             _ = is_stopping.wait_for(|it| *it) => Failure::new(ConnectionError::ConnectionForced, "the gateway is shutting down"),
         }
     });
-    let (mut last_frame, mut memory, mut output_bytes_peak) = (Instant::now(), None, 0);
+    let mut last_frame = Instant::now();
+    let mut memory = None;
+    let mut output_bytes_peak = 0;
     loop {
         let Transport { input, output, .. } = &mut *transport;
         while output.bytes.len() < OUTPUT_BYTES_MAX
@@ -180,7 +183,8 @@ fn poll_socket(
         input,
         output,
     } = transport;
-    let (mut written, mut read) = (Poll::Pending, Poll::Pending);
+    let mut written = Poll::Pending;
+    let mut read = Poll::Pending;
     if !output.bytes.is_empty() {
         written = Pin::new(&mut *stream).poll_write(context, &output.bytes)?;
     }

@@ -24,7 +24,8 @@ pub async fn find_compacted(
     partition: i32,
     mut offsets: Range<i64>,
 ) -> Option<Vec<Range<i64>>> {
-    let (topic, mut compacted) = (describe(client, topic).await.ok()?, Vec::new());
+    let topic = describe(client, topic).await.ok()?;
+    let mut compacted = Vec::new();
     while !offsets.is_empty() {
         compacted.extend(scan_batches(client, &topic, partition, &mut offsets).await?);
     }
@@ -38,7 +39,8 @@ pub(crate) async fn scan_batches(
     partition: i32,
     offsets: &mut Range<i64>,
 ) -> Option<Vec<Range<i64>>> {
-    let (leader, start) = (topic.partition(partition)?.leader?, offsets.start);
+    let leader = topic.partition(partition)?.leader?;
+    let start = offsets.start;
     let wanted = FetchPartition::default()
         .with_partition(partition)
         .with_fetch_offset(start)
@@ -52,13 +54,12 @@ pub(crate) async fn scan_batches(
         .await
         .ok()?;
     let records = response.responses.pop()?.partitions.pop()?.records?;
-    let (mut batches, mut compacted) = (&records[..], Vec::new());
+    let mut batches = &records[..];
+    let mut compacted = Vec::new();
     while offsets.start < offsets.end && batches.len() >= RECORD_COUNT.end {
         let field = |at: Range<usize>| (&batches[at]).get_u32();
-        let (base, span) = (
-            (&batches[..LENGTH.start]).get_i64(),
-            i64::from(field(LAST_OFFSET_DELTA)) + 1,
-        );
+        let base = (&batches[..LENGTH.start]).get_i64();
+        let span = i64::from(field(LAST_OFFSET_DELTA)) + 1;
         let end = base.checked_add(span)?;
         let is_complete = i64::from(field(RECORD_COUNT)) == span;
         compacted.extend(

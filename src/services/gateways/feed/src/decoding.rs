@@ -50,12 +50,13 @@ pub fn log_undecodable(fetched: &Fetched) {
 #[must_use]
 pub fn resume_message(record: &Undecodable, position: &str, bytes_max: usize) -> String {
     let message = format!("{record}; resume at position {position}");
-    match message.len() <= bytes_max {
-        true => message,
-        false => format!(
+    if message.len() <= bytes_max {
+        message
+    } else {
+        format!(
             "{record}; resume with {} as this partition's offset in the position",
             record.offset + 1
-        ),
+        )
     }
 }
 

@@ -88,7 +88,8 @@ impl fmt::Display for GapNotice {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ranges = self.gaps.iter().map(|gap| {
             let extent = if gap.is_partial { "some of " } else { "" };
-            let (first, last) = (gap.first_offset, gap.last_offset);
+            let first = gap.first_offset;
+            let last = gap.last_offset;
             format!(
                 "{extent}offsets {first} to {last} of {}-{}",
                 self.topic, gap.partition
@@ -166,7 +167,8 @@ impl GapDetector {
                 *next = range.last_offset.saturating_add(1);
             }
         }
-        let (gaps, mut is_blocked) = (report.gaps.clone(), false);
+        let gaps = report.gaps.clone();
+        let mut is_blocked = false;
         for gap in gaps {
             if !gap.is_partial
                 && let Some(next) = state.next_offsets.get_mut(&gap.partition)
@@ -253,7 +255,8 @@ impl GapDetector {
             }
             let delivered = (progress.status.as_ref())
                 .map_or(0, |it| it.finished + it.in_flight + it.pending_dead_letters);
-            let (reached, state) = (progress.start_offset + delivered, &mut *lock(&self.state));
+            let reached = progress.start_offset + delivered;
+            let state = &mut *lock(&self.state);
             let next = *state.next_offsets.entry(partition).or_insert(reached);
             let Some(&(log_start, log_end)) = bounds.get(&partition) else {
                 continue;

@@ -25,8 +25,10 @@ impl RawFormat {
     /// # Panics
     /// If `bytes` were rendered in another format.
     pub fn decode(mut bytes: Bytes) -> Result<(i32, Record), Undecodable> {
-        let (kind, partition) = (bytes.get_u8(), bytes.get_i32());
-        let (offset, timestamp) = (bytes.get_i64(), bytes.get_i64());
+        let kind = bytes.get_u8();
+        let partition = bytes.get_i32();
+        let offset = bytes.get_i64();
+        let timestamp = bytes.get_i64();
         if kind == UNDECODABLE {
             let reason = String::from_utf8_lossy(&bytes).into_owned();
             return Err(Undecodable {

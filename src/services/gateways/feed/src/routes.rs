@@ -53,7 +53,8 @@ fn covers(outer: &str, inner: &str) -> bool {
 
 /// Returns whether some name matches both filters.
 fn overlaps(left: &str, right: &str) -> bool {
-    let (mut left, mut right) = (left.split('/'), right.split('/'));
+    let mut left = left.split('/');
+    let mut right = right.split('/');
     loop {
         match (left.next(), right.next()) {
             (Some("#"), _) | (_, Some("#")) | (None, None) => return true,

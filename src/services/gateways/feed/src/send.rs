@@ -97,13 +97,13 @@ fn may_succeed_alone(error: &Error) -> bool {
 
 /// Selects the failed records to resend, except those that would then follow a later one of their key or partition.
 fn indexes_to_resend(records: &[Outgoing], outcomes: &[Result<impl Sized, Error>]) -> Vec<usize> {
-    let (mut keys, mut partitions, mut indexes) = (HashSet::new(), HashSet::new(), Vec::new());
+    let mut keys = HashSet::new();
+    let mut partitions = HashSet::new();
+    let mut indexes = Vec::new();
     let first_failed = outcomes.iter().take_while(|it| it.is_ok()).count();
     for index in (first_failed..records.len()).rev() {
-        let (key, partition) = (
-            records[index].record.key.as_deref(),
-            records[index].partition,
-        );
+        let key = records[index].record.key.as_deref();
+        let partition = records[index].partition;
         if outcomes[index].as_ref().is_err_and(may_succeed_alone) {
             let is_overtaken = key.is_some_and(|it| keys.contains(it))
                 || partition.is_some_and(|it| partitions.contains(&it));

@@ -82,7 +82,8 @@ impl Cursor {
     fn advance(&mut self, chunk: &Chunk) -> Vec<Event> {
         let offset = self.position.offsets[chunk.partition];
         let first = chunk.records.partition_point(|(at, _)| *at < offset);
-        let (mut events, mut bytes) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut bytes = 0;
         for index in first.. {
             let following = chunk.records.get(index + 1).map(|(at, _)| *at);
             self.position.offsets[chunk.partition] = following.unwrap_or(chunk.next_offset);

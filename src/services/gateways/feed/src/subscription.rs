@@ -88,7 +88,8 @@ impl Subscription {
             client = self.caller.client().await?;
             topic = describe(&mut client, name).await?;
         }
-        let (topic_id, count) = (topic.id.as_u128(), topic.partitions.len());
+        let topic_id = topic.id.as_u128();
+        let count = topic.partitions.len();
         check_topic(&topic, topic_id)?;
         let (available, unlocated): (Vec<_>, Vec<_>) =
             (0..count).partition(|it| topic.partitions[*it].leader.is_some());

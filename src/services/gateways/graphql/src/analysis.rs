@@ -31,7 +31,9 @@ const INTROSPECTED_VALUE_BYTES: usize = VALUE_BYTES / 8;
 
 /// Returns an upper bound on the values in JSON text, without allocating.
 pub(crate) fn count_json_values(json: &[u8]) -> usize {
-    let (mut values, mut in_string, mut is_escaped) = (1, false, false);
+    let mut values = 1;
+    let mut in_string = false;
+    let mut is_escaped = false;
     for byte in json {
         match byte {
             _ if is_escaped => is_escaped = false,
@@ -45,9 +47,10 @@ pub(crate) fn count_json_values(json: &[u8]) -> usize {
 }
 
 pub(crate) fn check_limit(value: usize, max: usize, what: &str) -> Result<(), ApiError> {
-    match value > max {
-        true => Err(too_large(max, what)),
-        false => Ok(()),
+    if value > max {
+        Err(too_large(max, what))
+    } else {
+        Ok(())
     }
 }
 
@@ -107,7 +110,8 @@ pub(crate) fn measure<'a>(
     document: &'a [Definition<'a, DefaultScalarValue>],
     variables: &'a Variables,
 ) -> Result<Cost, ApiError> {
-    let (mut walk, mut operations) = (Walk::default(), Vec::new());
+    let mut walk = Walk::default();
+    let mut operations = Vec::new();
     for definition in document {
         match definition {
             Definition::Operation(it) => operations.push(&it.item),
@@ -283,11 +287,12 @@ impl<'a> Walk<'a> {
             .mutations
             .as_mut()
             .filter(|_| place.path.is_none() && name != "__typename");
-        match seen.is_none_or(|seen| seen.insert(alias)) {
-            true => Ok(()),
-            false => Err(ApiError::bad_request(format!(
+        if seen.is_none_or(|seen| seen.insert(alias)) {
+            Ok(())
+        } else {
+            Err(ApiError::bad_request(format!(
                 "the mutation {alias} is repeated: select it once, or use aliases"
-            ))),
+            )))
         }
     }
 

@@ -85,9 +85,10 @@ impl Session {
 
     /// Returns a renderer that leaves keys and values unchanged, or else decodes them with the caller's schemas.
     pub(crate) fn renderer(&self, decodes: bool) -> Renderer {
-        let encoding = match decodes {
-            true => RequestedEncoding::Auto,
-            false => RequestedEncoding::Text,
+        let encoding = if decodes {
+            RequestedEncoding::Auto
+        } else {
+            RequestedEncoding::Text
         };
         let of_login = |shared: &RegistryClient| {
             self.caller

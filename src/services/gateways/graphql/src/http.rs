@@ -79,13 +79,14 @@ pub(crate) async fn post(
     let media_type = header_text(&parts.headers, header::CONTENT_TYPE)
         .split(';')
         .next();
-    let result = match media_type.is_some_and(|it| it.trim().eq_ignore_ascii_case(JSON)) {
-        true => execute(gateway, caller, &parts, &body).await,
-        false => Err(ApiError::new(
+    let result = if media_type.is_some_and(|it| it.trim().eq_ignore_ascii_case(JSON)) {
+        execute(gateway, caller, &parts, &body).await
+    } else {
+        Err(ApiError::new(
             UNSUPPORTED_MEDIA_TYPE,
             "the Content-Type must be application/json",
         )
-        .into()),
+        .into())
     };
     respond(&parts.headers, result)
 }
@@ -119,11 +120,11 @@ async fn execute(
 }
 
 fn respond(headers: &HeaderMap, result: Result<Bytes, RequestError>) -> Response {
-    let (media_type, invalid) =
-        match header_text(headers, header::ACCEPT).contains(GRAPHQL_RESPONSE) {
-            true => (GRAPHQL_RESPONSE, StatusCode::BAD_REQUEST),
-            false => (JSON, StatusCode::OK),
-        };
+    let (media_type, invalid) = if header_text(headers, header::ACCEPT).contains(GRAPHQL_RESPONSE) {
+        (GRAPHQL_RESPONSE, StatusCode::BAD_REQUEST)
+    } else {
+        (JSON, StatusCode::OK)
+    };
     let (status, body) = match result {
         Ok(body) => (StatusCode::OK, body),
         Err(error) => (

@@ -240,10 +240,8 @@ mod tests {
     #[tokio::test]
     async fn damaged_documents_do_not_panic() {
         assert!(VALID.iter().all(|it| fuzz(it.as_bytes())));
-        let (session, vocabulary) = (
-            session(),
-            Vec::from_iter(VALID.iter().flat_map(|it| it.split(' '))),
-        );
+        let session = session();
+        let vocabulary = Vec::from_iter(VALID.iter().flat_map(|it| it.split(' ')));
         let word = prop_oneof![select(vocabulary).prop_map(str::to_owned), NOISE];
         let damage = prop::collection::vec((any::<usize>(), word), 4);
         let values = [

@@ -84,10 +84,8 @@ impl Connection {
             let message = "HTTP/2 serves only POST with application/grpc; use HTTP/1.1 for /ready and /metrics\n";
             return (StatusCode::UNSUPPORTED_MEDIA_TYPE, message).into_response();
         }
-        let (gateway, method) = (
-            Arc::clone(&self.gateway),
-            Method::from_path(request.uri().path()),
-        );
+        let gateway = Arc::clone(&self.gateway);
+        let method = Method::from_path(request.uri().path());
         let count = move |headers: &HeaderMap| {
             if let Some(code) = headers.get("grpc-status") {
                 gateway.count_call(method, Code::from_bytes(code.as_bytes()));
@@ -117,7 +115,8 @@ impl Connection {
         mut request: Request,
         mut waiting: WaitingCall,
     ) -> Result<Response, Status> {
-        let (gateway, context) = (&self.gateway, &self.gateway.context);
+        let gateway = &self.gateway;
+        let context = &self.gateway.context;
         let address = context
             .trusted_proxies()
             .client_of_request(request.headers_mut(), self.address);
@@ -211,7 +210,8 @@ impl Connection {
 }
 
 async fn route(call: &Arc<Call>, method: Method, request: Request) -> Result<Response, Status> {
-    let (caller, principal) = (&call.caller, &call.principal);
+    let caller = &call.caller;
+    let principal = &call.principal;
     let reader = match method {
         Method::Reflection => return Ok(reflection::serve(request).await),
         _ => MessageReader::new(request, Some(principal.clone()))?,

@@ -72,19 +72,21 @@ impl MessageReader {
     /// Reads a request that has exactly one message.
     pub(crate) async fn only(mut self, bytes_max: usize) -> Result<Bytes, Status> {
         let message = self.message(bytes_max).await?;
-        match self.has_more_in_time().await? {
-            true => Err(Status::invalid_argument(
+        if self.has_more_in_time().await? {
+            Err(Status::invalid_argument(
                 "this method takes only one message",
-            )),
-            false => Ok(message),
+            ))
+        } else {
+            Ok(message)
         }
     }
 
     /// Waits for a stream's next message for any length of time. Not cancel-safe.
     pub(crate) async fn next(&mut self, bytes_max: usize) -> Result<Option<Bytes>, Status> {
-        match self.has_more().await? {
-            true => self.message(bytes_max).await.map(Some),
-            false => Ok(None),
+        if self.has_more().await? {
+            self.message(bytes_max).await.map(Some)
+        } else {
+            Ok(None)
         }
     }
 

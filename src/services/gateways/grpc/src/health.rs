@@ -46,9 +46,10 @@ async fn current(gateway: &Gateway, is_known: bool) -> HealthCheckResponse {
 }
 
 pub(crate) async fn check(gateway: &Gateway, request: Request) -> Result<Response, Status> {
-    match names_known_service(request).await? {
-        true => Ok(unary_small(current(gateway, true).await)),
-        false => Err(Status::not_found("no such service")),
+    if names_known_service(request).await? {
+        Ok(unary_small(current(gateway, true).await))
+    } else {
+        Err(Status::not_found("no such service"))
     }
 }
 

@@ -59,7 +59,8 @@ pub(crate) async fn serve(
         .handshake(socket);
     let mut connection = handshake.await?;
     let pings = connection.ping_pong().expect("this is the first use");
-    let (mut unresponsive, mut shutdown) = (pin!(until_unresponsive(pings)), pin!(shutdown.fuse()));
+    let mut unresponsive = pin!(until_unresponsive(pings));
+    let mut shutdown = pin!(shutdown.fuse());
     loop {
         tokio::select! {
             accepted = connection.accept() => match accepted.transpose()? {

@@ -212,9 +212,10 @@ mod tests {
             Kind::Bool => Value::Bool(true),
             _ => Value::String("text".into()),
         };
-        match field.is_list() {
-            true => Value::List(vec![value; 2]),
-            false => value,
+        if field.is_list() {
+            Value::List(vec![value; 2])
+        } else {
+            value
         }
     }
 

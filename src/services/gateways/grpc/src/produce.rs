@@ -203,11 +203,13 @@ struct ProduceStream {
 impl ProduceStream {
     /// Waits for a request, and adds those that are ready. Returns none at the stream's end.
     async fn next_round(&mut self) -> Vec<Batch> {
-        let (mut batches, mut bytes) = (Vec::new(), 0);
+        let mut batches = Vec::new();
+        let mut bytes = 0;
         while self.failure.is_none() && bytes < ROUND_BYTES {
-            let next = match batches.is_empty() {
-                true => self.wait().await,
-                false => self.messages.next().now_or_never().flatten(),
+            let next = if batches.is_empty() {
+                self.wait().await
+            } else {
+                self.messages.next().now_or_never().flatten()
             };
             let Some(message) = next else { break };
             match Batch::prepare(&self.call, message).await {
@@ -239,7 +241,8 @@ async fn interrupted(call: Arc<Call>) -> Status {
 
 /// Writes all topics concurrently, and each topic's records in order.
 async fn write_round(call: &Call, mut batches: Vec<Batch>) -> Vec<ProduceResponse> {
-    let (mut by_topic, mut counts) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+    let mut by_topic = BTreeMap::<_, Vec<_>>::new();
+    let mut counts = Vec::new();
     for batch in &mut batches {
         counts.push(batch.records.len());
         by_topic

@@ -117,7 +117,8 @@ pub(crate) async fn apply_file(
     Params(options): Params<ApplyOptions>,
     body: RawBody,
 ) -> Result<Response, ApiError> {
-    let (workers, principal) = (&state.apply, caller.principal());
+    let workers = &state.apply;
+    let principal = caller.principal();
     let _permit = workers
         .requests
         .try_acquire(principal.clone())

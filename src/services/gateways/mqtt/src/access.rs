@@ -172,7 +172,8 @@ impl AccessTable {
     async fn read_grants(&self, access: &Access, caller: &Caller) -> Result<Grants, ServiceError> {
         let _turn = self.checks.acquire(&caller.principal(), 1).await;
         let mut client = caller.connect().await?;
-        let (topics, mut grants) = (self.environment.routes.topics(), Grants::default());
+        let topics = self.environment.routes.topics();
+        let mut grants = Grants::default();
         grants.excluded_hosts = caller.excluded_hosts();
         let names = Vec::from_iter(topics.iter().map(|it| &**it));
         let operations = client.topic_operations(&names).await?;

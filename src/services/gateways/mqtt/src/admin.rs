@@ -91,7 +91,8 @@ async fn discard(
     caller: &Caller,
     DeleteParams { user, client_id }: &DeleteParams,
 ) -> Result<bool, MqttError> {
-    let (instance, name) = (gateway.instance().await?, session_name(client_id, user));
+    let instance = gateway.instance().await?;
+    let name = session_name(client_id, user);
     instance.store.catch_up().await?;
     if instance.store.table().session(&name)?.is_none() {
         return Ok(false);

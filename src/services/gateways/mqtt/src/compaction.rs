@@ -16,13 +16,14 @@ pub(crate) async fn check_not_compacted(client: &mut Client<Tokio>, topic: &str)
     let policy = configs
         .get("cleanup.policy")
         .and_then(|it| it.value.as_deref());
-    match policy.is_some_and(|it| it.contains("compact")) {
-        true => Err(MqttError::Rejected(
+    if policy.is_some_and(|it| it.contains("compact")) {
+        Err(MqttError::Rejected(
             format!(
                 "{topic} is compacted, so messages may be lost; set its cleanup.policy to delete"
             )
             .into(),
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }

@@ -81,11 +81,12 @@ impl Prefixes {
             .get(user)
             .or(self.0.get("*"))
             .map_or("", String::as_str);
-        match prefix.contains("%u") && user.contains(['/', '+', '#']) {
-            true => Err(MqttError::NotAuthorized(
+        if prefix.contains("%u") && user.contains(['/', '+', '#']) {
+            Err(MqttError::NotAuthorized(
                 "the user name cannot be part of a topic",
-            )),
-            false => Ok(prefix.replace("%u", user)),
+            ))
+        } else {
+            Ok(prefix.replace("%u", user))
         }
     }
 }

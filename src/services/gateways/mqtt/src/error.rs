@@ -106,9 +106,10 @@ impl From<Error> for MqttError {
                     | ErrorCode::GroupAuthorizationFailed
             )
         );
-        match is_rejection && !matches!(error, Error::DeliveryTimedOut { .. }) {
-            true => Self::Rejected(error.to_string().into()),
-            false => Self::unavailable(error),
+        if is_rejection && !matches!(error, Error::DeliveryTimedOut { .. }) {
+            Self::Rejected(error.to_string().into())
+        } else {
+            Self::unavailable(error)
         }
     }
 }

@@ -44,9 +44,11 @@ impl Environment {
     /// Like [`Self::connect`], with a changed configuration.
     pub(crate) async fn connect_with(&self, change: fn(&mut Config)) -> Result<Client<Tokio>> {
         let mut config = self.identity.kafka()?;
-        (config.timeout, config.reads_uncommitted) = (KAFKA_TIMEOUT, false);
+        config.timeout = KAFKA_TIMEOUT;
+        config.reads_uncommitted = false;
         change(&mut config);
-        let (mut rotated, has_others) = (config.clone(), config.bootstrap.len() > 1);
+        let mut rotated = config.clone();
+        let has_others = config.bootstrap.len() > 1;
         let fallback = async move {
             sleep(CONNECT_FALLBACK_DELAY).await;
             rotated.bootstrap.rotate_left(1);

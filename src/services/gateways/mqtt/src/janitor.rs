@@ -77,7 +77,8 @@ async fn fence(instance: &Instance, id: InstanceId) -> Result<usize> {
 }
 
 async fn process_due(instance: &Instance) {
-    let (mut running, mut names) = (FuturesUnordered::new(), HashSet::new());
+    let mut running = FuturesUnordered::new();
+    let mut names = HashSet::new();
     loop {
         for name in instance.store.table().due(now_ms()) {
             if names.len() == CONCURRENT_MAX {

@@ -30,7 +30,8 @@ pub(crate) fn register(gateway: &Arc<Gateway>) {
 
 /// Writes to the state topic and reads that back, as CONNECT does. Only the first client creates the topic.
 async fn check(gateway: Arc<Gateway>) -> Result<()> {
-    let (environment, was_started) = (&gateway.environment, gateway.was_started().await);
+    let environment = &gateway.environment;
+    let was_started = gateway.was_started().await;
     let mut client = environment.connect().await?;
     if environment.context.requires_credentials() {
         check_topic_acls(&mut client, STATE_TOPIC).await?;
@@ -83,11 +84,12 @@ async fn check_transaction_acl(client: &mut Client<Tokio>) -> Result<()> {
         .with_transactional_id(TransactionalId(format!("{RESOURCE_PREFIX}ready").into()))
         .with_producer_id(ProducerId(-1));
     let response = Box::pin(client.custom_request(None, 3, &request)).await?;
-    match response.error_code == ErrorCode::TransactionalIdAuthorizationFailed.code() {
-        true => Err(lacks(&format!(
+    if response.error_code == ErrorCode::TransactionalIdAuthorizationFailed.code() {
+        Err(lacks(&format!(
             "Write on the transactional IDs {RESOURCE_PREFIX}*"
-        ))),
-        false => Ok(()),
+        )))
+    } else {
+        Ok(())
     }
 }
 
@@ -111,7 +113,8 @@ async fn check_group_acls(client: &mut Client<Tokio>) -> Result<()> {
     if response.results.iter().any(|it| it.error_code == denied) {
         return missing("Delete");
     }
-    let (resource, only_validate) = (ConfigResource::Group(name), true);
+    let resource = ConfigResource::Group(name);
+    let only_validate = true;
     match Box::pin(client.alter_resource_configs(&resource, &[], only_validate)).await {
         Err(error) if error.is_unauthorized() => missing("AlterConfigs"),
         // A broker without share groups rejects the resource, but can serve all other sessions.

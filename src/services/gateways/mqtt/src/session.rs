@@ -36,9 +36,10 @@ impl Filter {
         let filter = Self(text.into());
         let has_valid_share =
             !filter.is_shared() || filter.split().is_some_and(|(name, _)| is_valid_name(name));
-        match has_valid_share && is_valid_filter(filter.pattern()) {
-            true => Ok(filter),
-            false => Err(MqttError::InvalidFilter),
+        if has_valid_share && is_valid_filter(filter.pattern()) {
+            Ok(filter)
+        } else {
+            Err(MqttError::InvalidFilter)
         }
     }
 

@@ -77,7 +77,8 @@ impl Transport {
                 return Poll::Ready(Err(MqttError::ConnectionLost));
             }
             if written.is_ready() {
-                (*output, self.needs_flush) = (BytesMut::new(), false);
+                *output = BytesMut::new();
+                self.needs_flush = false;
             }
             match may_read.then(|| self.poll_read(cx)) {
                 Some(read @ Poll::Ready(_)) => read,

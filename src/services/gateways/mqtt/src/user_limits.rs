@@ -74,7 +74,8 @@ mod tests {
 
     #[tokio::test]
     async fn many_connections_do_not_delay_the_turn_of_another_user() {
-        let (greedy, mut tasks) = (Arc::<UserLimits>::default(), JoinSet::new());
+        let greedy = Arc::<UserLimits>::default();
+        let mut tasks = JoinSet::new();
         for user in std::iter::repeat_n(Arc::clone(&greedy), 1000).chain([Arc::default()]) {
             tasks.spawn(async move {
                 user.take_turn().await;
@@ -87,7 +88,8 @@ mod tests {
 
     #[test]
     fn suppressed_log_lines_are_counted() {
-        let (limits, now) = (UserLimits::default(), Instant::now());
+        let limits = UserLimits::default();
+        let now = Instant::now();
         let admitted = [now, now, now, now + LOG_INTERVAL].map(|it| limits.admit_log_line(it));
         assert_eq!(admitted, [Some(0), None, None, Some(2)]);
     }

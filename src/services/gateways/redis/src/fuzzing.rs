@@ -38,7 +38,9 @@ pub fn check_input(input: &[u8]) {
 }
 
 fn decode(input: &[u8], chunk_bytes: usize) -> Vec<Result<Vec<Bytes>, String>> {
-    let (mut decoder, mut buffer, mut results) = (Decoder::default(), Vec::new(), Vec::new());
+    let mut decoder = Decoder::default();
+    let mut buffer = Vec::new();
+    let mut results = Vec::new();
     for chunk in input.chunks(chunk_bytes) {
         buffer.extend_from_slice(chunk);
         let mut rest = &buffer[..];

@@ -151,9 +151,10 @@ impl User {
     }
 
     pub(crate) async fn require_read(&self, topic: &str) -> Result<()> {
-        match self.may(Operation::Read, topic).await? {
-            true => Ok(()),
-            false => Err(self.deny("Read", topic)),
+        if self.may(Operation::Read, topic).await? {
+            Ok(())
+        } else {
+            Err(self.deny("Read", topic))
         }
     }
 

@@ -89,9 +89,10 @@ impl Transaction {
     }
 
     fn set_destination(&mut self, destination: Destination) -> Result<()> {
-        match *self.destination.get_or_insert_with(|| destination.clone()) == destination {
-            true => Ok(()),
-            false => Err(RedisError::CrossSlot),
+        if *self.destination.get_or_insert_with(|| destination.clone()) == destination {
+            Ok(())
+        } else {
+            Err(RedisError::CrossSlot)
         }
     }
 
@@ -164,7 +165,8 @@ impl Transaction {
 
 async fn write_batch(user: &User, target: &Target, records: Vec<Record>) -> Result<Option<i64>> {
     let mut lease = user.gateway.producers.acquire(&user.caller).await?;
-    let (producer, timestamp) = (&mut lease.client, now_ms() as i64);
+    let producer = &mut lease.client;
+    let timestamp = now_ms() as i64;
     // The topic may have got more partitions while the producer was idle.
     Box::pin(producer.client().describe(Some(&[&*target.topic]))).await?;
     for record in records {

@@ -137,7 +137,8 @@ async fn route_read(call: &Call, path: &[&str]) -> Reply {
         ["subjects"] => call.list_subjects().await,
         ["subjects", subject, "versions"] => call.list_versions(name(subject)?).await,
         ["subjects", subject, "versions", version, ref rest @ ..] => {
-            let (subject, version) = (name(subject)?, parse_version(version)?);
+            let subject = name(subject)?;
+            let version = parse_version(version)?;
             match rest {
                 [] => call.get_version(subject, version, false).await,
                 ["schema"] => call.get_version(subject, version, true).await,

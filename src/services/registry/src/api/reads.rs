@@ -104,7 +104,8 @@ impl Call {
 
     /// Lists the subjects, or the subjects and versions, that have an id.
     pub(super) async fn list_uses(&self, id: i32, with_versions: bool) -> Reply {
-        let (page, with_deleted) = (self.params.page()?, self.params.flag("deleted"));
+        let page = self.params.page()?;
+        let with_deleted = self.params.flag("deleted");
         self.refresh().await;
         self.schema_by_id(id).await?;
         let mut uses: Vec<VersionKey> = self.peek(|state| {
@@ -120,9 +121,12 @@ impl Call {
             uses.dedup_by(|next, previous| next.0 == previous.0);
         }
         let uses = self.readable(uses, |it| &it.0).await?.into_iter();
-        page.of(uses.map(|(subject, version)| match with_versions {
-            true => json!({"subject": subject, "version": version}),
-            false => json!(subject),
+        page.of(uses.map(|(subject, version)| {
+            if with_versions {
+                json!({"subject": subject, "version": version})
+            } else {
+                json!(subject)
+            }
         }))
     }
 
@@ -132,7 +136,8 @@ impl Call {
         mut visit: impl FnMut(&State, &str, &mut Page) -> Result<(), ApiError>,
     ) -> Reply {
         let prefix = subject::parse_prefix(self.params.text("subjectPrefix"))?;
-        let (mut page, mut after) = (self.params.page()?, None::<Arc<str>>);
+        let mut page = self.params.page()?;
+        let mut after = None::<Arc<str>>;
         self.refresh().await;
         while !page.is_full() {
             let names: Vec<Arc<str>> = self.peek(|state| {
@@ -153,17 +158,19 @@ impl Call {
 
     /// Returns whether `deleted` and `deletedOnly` select an item.
     fn is_selected(&self, is_deleted: bool) -> bool {
-        match self.params.flag("deletedOnly") {
-            true => is_deleted,
-            false => !is_deleted || self.params.flag("deleted"),
+        if self.params.flag("deletedOnly") {
+            is_deleted
+        } else {
+            !is_deleted || self.params.flag("deleted")
         }
     }
 
     pub(super) async fn list_subjects(&self) -> Reply {
         self.scan(|state, name, page| {
-            match self.is_selected(state.versions(name, false).next_back().is_none()) {
-                true => page.push(&name),
-                false => Ok(()),
+            if self.is_selected(state.versions(name, false).next_back().is_none()) {
+                page.push(&name)
+            } else {
+                Ok(())
             }
         })
         .await
@@ -206,9 +213,10 @@ impl Call {
         let with_deleted = self.params.flag("deleted");
         let find = |state: &State| state.version(subject, selector, with_deleted).cloned();
         let version = self.read(find).await?;
-        match is_text_only {
-            true => Ok(self.formatted(&version.schema).await?.as_bytes().to_vec()),
-            false => self.version_reply(subject, &version).await,
+        if is_text_only {
+            Ok(self.formatted(&version.schema).await?.as_bytes().to_vec())
+        } else {
+            self.version_reply(subject, &version).await
         }
     }
 

@@ -26,7 +26,8 @@ pub(super) fn path_segments(path: &str) -> Result<Vec<String>, ApiError> {
 }
 
 fn percent_decode(segment: &str) -> Option<String> {
-    let (mut bytes, mut decoded) = (segment.bytes(), Vec::with_capacity(segment.len()));
+    let mut bytes = segment.bytes();
+    let mut decoded = Vec::with_capacity(segment.len());
     while let Some(byte) = bytes.next() {
         let mut digit = || char::from(bytes.next()?).to_digit(16);
         decoded.push(match byte {
@@ -77,7 +78,8 @@ impl Params {
                 Err(_) => Err(ApiError::BadRequest(format!("{name} must be an integer"))),
             },
         };
-        let (offset, limit) = (number("offset")?, number("limit")?);
+        let offset = number("offset")?;
+        let limit = number("limit")?;
         Ok(Page::new(offset.unwrap_or(0), limit.unwrap_or(usize::MAX)))
     }
 
@@ -109,9 +111,10 @@ fn parse_body<T: DeserializeOwned>(
     }
     serde_json::from_slice(body).map_err(|error| {
         let message = error.to_string();
-        match error.is_data() {
-            true => invalid(format!("{message:.300}")),
-            false => ApiError::BadRequest(format!("The body is not valid JSON: {message}")),
+        if error.is_data() {
+            invalid(format!("{message:.300}"))
+        } else {
+            ApiError::BadRequest(format!("The body is not valid JSON: {message}"))
         }
     })
 }

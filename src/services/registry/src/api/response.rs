@@ -116,11 +116,12 @@ impl Page {
             }
             self.body.extend(to_json(item));
         }
-        match self.body.len() < LIST_BYTES_MAX {
-            true => Ok(()),
-            false => Err(ApiError::BadRequest(format!(
+        if self.body.len() < LIST_BYTES_MAX {
+            Ok(())
+        } else {
+            Err(ApiError::BadRequest(format!(
                 "The list exceeds {LIST_BYTES_MAX} bytes. Request it in parts with offset and limit"
-            ))),
+            )))
         }
     }
 

@@ -50,7 +50,8 @@ mod tests {
 
     #[test]
     fn limits_a_principals_transactions() {
-        let (share, scope) = (WriteShares::default(), String::new());
+        let share = WriteShares::default();
+        let scope = String::new();
         let command = Command::DeleteMode { scope };
         assert_eq!(granted(|| share.acquire("a", &command)), 4);
     }

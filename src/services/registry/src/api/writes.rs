@@ -104,7 +104,8 @@ impl Call {
         &self,
         work: impl FnOnce(&Analyzer<'_>) -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let (registry, principal) = (Arc::clone(&self.registry), self.caller.principal());
+        let registry = Arc::clone(&self.registry);
+        let principal = self.caller.principal();
         let work = move |cancellation: &_| {
             let workers = &registry.workers;
             let run = |text, task| run_in_worker(workers, &principal, cancellation, &(text, task));
@@ -120,11 +121,10 @@ impl Call {
         let mut all = Vec::new();
         for conflict in conflicts {
             let subjects: Vec<&str> = conflict.subjects.iter().map(String::as_str).collect();
-            let messages = match self.may_read_all(&subjects).await? {
-                true => conflict.messages,
-                false => {
-                    vec!["the details need Describe on the subjects that it references".into()]
-                }
+            let messages = if self.may_read_all(&subjects).await? {
+                conflict.messages
+            } else {
+                vec!["the details need Describe on the subjects that it references".into()]
             };
             let version = conflict.version;
             all.extend(
@@ -239,11 +239,9 @@ impl Call {
             GLOBAL => ("cluster", "kafka-cluster"),
             _ => ("subject", scope),
         };
-        let (caller, operation, resource) = (
-            self.caller.clone(),
-            operation.to_owned(),
-            resource.to_owned(),
-        );
+        let caller = self.caller.clone();
+        let operation = operation.to_owned();
+        let resource = resource.to_owned();
         let audit = move |body: Option<&Value>| {
             let details = match body {
                 Some(body) => json!({"response": body}),
@@ -251,7 +249,8 @@ impl Call {
             };
             caller.audit_change(&operation, resource_type, &resource, details);
         };
-        let (shares, principal) = (&self.registry.write_shares, self.caller.principal());
+        let shares = &self.registry.write_shares;
+        let principal = self.caller.principal();
         let _permit = shares.acquire(&principal, &command).await;
         self.registry.queue.submit(command, Box::new(audit)).await
     }
@@ -268,7 +267,8 @@ impl Call {
 
     pub(super) async fn delete(&self, name: &str, version: Option<VersionSelector>) -> Reply {
         self.require(Operation::Delete, name).await?;
-        let (subject, is_permanent) = (name.to_owned(), self.params.flag("permanent"));
+        let subject = name.to_owned();
+        let is_permanent = self.params.flag("permanent");
         let (noun, command) = match version {
             Some(version) => {
                 let command = Command::DeleteVersion {

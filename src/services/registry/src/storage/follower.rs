@@ -47,7 +47,8 @@ impl Follower {
         let mut logged = String::new();
         loop {
             let Err(error) = Box::pin(self.follow()).await;
-            let (store, message) = (&self.store, error.to_string());
+            let store = &self.store;
+            let message = error.to_string();
             if message != logged {
                 warn!(topic = &*store.topic, %error, "cannot read the schema registry's topic");
                 logged.clone_from(&message);
@@ -83,8 +84,10 @@ impl Follower {
         store.progress.send_modify(|progress| {
             progress.generation += 1;
             progress.has_topic = topic_id.is_some();
-            (progress.position, progress.end) = (0, 0);
-            (progress.probed_tickets, progress.is_awaited_applied) = (0, false);
+            progress.position = 0;
+            progress.end = 0;
+            progress.probed_tickets = 0;
+            progress.is_awaited_applied = false;
         });
     }
 
@@ -178,7 +181,8 @@ async fn offset(
 
 fn publish_end(store: &Store, tickets: u64, end: i64) {
     store.progress.send_modify(|progress| {
-        (progress.probed_tickets, progress.end) = (tickets, end);
+        progress.probed_tickets = tickets;
+        progress.end = end;
         store.metrics.lag.set((end - progress.position).max(0));
     });
 }

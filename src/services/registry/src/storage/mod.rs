@@ -64,9 +64,10 @@ impl Store {
         kafka.timeout = CLIENT_TIMEOUT;
         kafka.request_timeout = CLIENT_TIMEOUT;
         // Another listener has other addresses, which callers must not use.
-        let known_brokers = match kafka.bootstrap == context.kafka().bootstrap {
-            true => context.known_brokers().clone(),
-            false => KnownBrokers::default(),
+        let known_brokers = if kafka.bootstrap == context.kafka().bootstrap {
+            context.known_brokers().clone()
+        } else {
+            KnownBrokers::default()
         };
         let store = Self {
             catalog: Catalog::default(),

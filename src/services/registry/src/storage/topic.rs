@@ -26,9 +26,10 @@ fn identity_prefix(error: &Error) -> &'static str {
                 Some(SaslAuthenticationFailed | UnsupportedSaslMechanism)
             )
     };
-    match error.attempts().any(is_denial) {
-        true => "access was denied to the registry's own user (--registry-client-config): ",
-        false => "",
+    if error.attempts().any(is_denial) {
+        "access was denied to the registry's own user (--registry-client-config): "
+    } else {
+        ""
     }
 }
 

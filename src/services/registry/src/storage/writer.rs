@@ -111,7 +111,8 @@ impl Writer {
                 (write.audit)(None);
             }
             if self.waiting.is_empty() && self.in_flight.is_empty() {
-                (self.in_doubt, backoff) = (None, BACKOFF_MIN);
+                self.in_doubt = None;
+                backoff = BACKOFF_MIN;
                 let Some(write) = self.receiver.recv().await else {
                     return;
                 };
@@ -164,11 +165,12 @@ impl Writer {
         let (state, mut batch) = (self.store.catalog.read(), Batch::default());
         let is_ready = self.store.check_ready();
         for write in take_wanted(&mut self.waiting) {
-            let decision = match self.isolated > 0 && !self.in_flight.is_empty() {
-                true => Ok(Decision::Deferred),
-                false => is_ready
+            let decision = if self.isolated > 0 && !self.in_flight.is_empty() {
+                Ok(Decision::Deferred)
+            } else {
+                is_ready
                     .clone()
-                    .and_then(|()| batch.plan(&state, &write.command)),
+                    .and_then(|()| batch.plan(&state, &write.command))
             };
             match decision {
                 Ok(Decision::Accepted(body)) if batch.records.is_empty() => {
@@ -207,12 +209,13 @@ impl Writer {
         caught_up.map_err(|_| StorageError::Transient(store.failure()))?;
         let progress = store.progress.borrow();
         self.expected_end = (progress.generation, progress.position);
-        match progress.has_topic {
-            true => Ok(()),
-            false => Err(StorageError::Transient(format!(
+        if progress.has_topic {
+            Ok(())
+        } else {
+            Err(StorageError::Transient(format!(
                 "topic {} does not exist yet",
                 store.topic
-            ))),
+            )))
         }
     }
 
@@ -235,11 +238,12 @@ impl Writer {
             for delivery in deliveries {
                 offset = delivery.await?.offset;
             }
-            match offset == Some(last_offset) {
-                true => Ok(()),
-                false => Err(StorageError::Transient(format!(
+            if offset == Some(last_offset) {
+                Ok(())
+            } else {
+                Err(StorageError::Transient(format!(
                     "another producer is writing to topic {topic}"
-                ))),
+                )))
             }
         };
         if let Err(error) = delivered.await {
@@ -249,7 +253,8 @@ impl Writer {
         }
         self.in_doubt = Some(last_offset);
         self.store.progress.send_modify(|progress| {
-            (progress.awaited_offset, progress.is_awaited_applied) = (Some(last_offset), false);
+            progress.awaited_offset = Some(last_offset);
+            progress.is_awaited_applied = false;
         });
         producer.commit().await?;
         Ok(last_offset)
@@ -258,7 +263,8 @@ impl Writer {
     /// Waits until the follower has passed the transaction. Responds to its writes if it was committed, and queues
     /// them again if not.
     async fn read_back(&mut self, last_offset: i64) -> Result<(), StorageError> {
-        let (store, generation) = (Arc::clone(&self.store), self.expected_end.0);
+        let store = Arc::clone(&self.store);
+        let generation = self.expected_end.0;
         let is_passed = |it: &Progress| it.position > last_offset || it.generation != generation;
         let passed = store.wait_for(is_passed, |it| it.is_awaited_applied);
         let passed = timeout(READ_BACK_TIMEOUT, passed).await;
@@ -280,7 +286,8 @@ impl Writer {
 
     /// Rejects the transaction's writes if retrying cannot help, and queues them again if it can.
     fn handle_failure(&mut self, error: &StorageError) {
-        let (store, message) = (&self.store, error.to_string());
+        let store = &self.store;
+        let message = error.to_string();
         let cause = match error {
             StorageError::Kafka(cause) => Some(cause),
             _ => None,

@@ -55,7 +55,8 @@ fn log_checkpoint_round_trips_and_rejects_truncated_input() {
     cleaned.segments[0].durable_len = 5000;
     cleaned.segments[0].version = 2;
     let mut whole = record.clone();
-    (whole.cleaned_upto, whole.has_gaps) = (0, false);
+    whole.cleaned_upto = 0;
+    whole.has_gaps = false;
     let mut no_timestamps = cleaned.clone();
     no_timestamps.segments[0].max_timestamp = -1;
     no_timestamps.segments[0].modified_ms = Some(7);

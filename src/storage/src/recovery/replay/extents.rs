@@ -81,7 +81,9 @@ impl Partition {
         header: &EntryHeader,
         batches: impl Iterator<Item = BatchDescription>,
     ) -> Option<usize> {
-        let (mut last_epoch, mut next, mut len) = (None, header.base, 0);
+        let mut last_epoch = None;
+        let mut next = header.base;
+        let mut len = 0;
         for (batch, marker) in batches {
             if batch.base_offset < next || batch.last_offset_delta < 0 {
                 break;

@@ -9,7 +9,8 @@ use crate::mesh::reply::Replies;
 fn sender_stays_active_if_its_message_races_with_deactivation() {
     check(3, || {
         let mut shards = links::<(), ()>(2, 1);
-        let (sender, receiver) = (shards.pop().unwrap(), shards.pop().unwrap());
+        let sender = shards.pop().unwrap();
+        let receiver = shards.pop().unwrap();
         let (slot, _reply) = Replies::<()>::new().expect(ShardId(0));
         let link = &receiver.links[0];
         sender.links[0].push(Message::NoReply(slot));

@@ -31,9 +31,12 @@ fn serve(ends: Ends, requests: usize) -> Vec<u32> {
             MeshReply::Now(q + 100)
         });
         let done = Rc::clone(&handled);
-        std::future::poll_fn(move |_| match done.borrow().len() == requests {
-            true => std::task::Poll::Ready(()),
-            false => std::task::Poll::Pending,
+        std::future::poll_fn(move |_| {
+            if done.borrow().len() == requests {
+                std::task::Poll::Ready(())
+            } else {
+                std::task::Poll::Pending
+            }
         })
         .await;
         handled.take()

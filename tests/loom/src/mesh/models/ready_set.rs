@@ -12,7 +12,8 @@ fn every_mark_is_taken_and_its_data_is_visible() {
         let set = ReadySet::new(2);
         let data = [(); 2].map(|()| Arc::new(AtomicUsize::new(0)));
         let threads = [0, 1].map(|slot| {
-            let (marker, data) = (set.marker(slot), Arc::clone(&data[slot]));
+            let marker = set.marker(slot);
+            let data = Arc::clone(&data[slot]);
             loom::thread::spawn(move || {
                 data.store(7, Ordering::Relaxed);
                 marker.mark(5);
@@ -40,7 +41,8 @@ fn marks_from_two_shards_wake_at_threshold() {
         set.set_needed(10);
         let woken = Arc::new(AtomicUsize::new(0));
         let threads = [0, 1].map(|slot| {
-            let (marker, woken) = (set.marker(slot), Arc::clone(&woken));
+            let marker = set.marker(slot);
+            let woken = Arc::clone(&woken);
             loom::thread::spawn(move || {
                 if marker.mark(5) {
                     woken.fetch_add(1, Ordering::Relaxed);

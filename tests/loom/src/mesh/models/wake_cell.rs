@@ -90,7 +90,8 @@ fn only_one_notifier_wakes_sleeper() {
         unsafe { wake_cell.prepare_sleep(std::task::Waker::noop()) };
         let rings = Arc::new(AtomicUsize::new(0));
         let threads = [(); 2].map(|()| {
-            let (wake_cell, rings) = (Arc::clone(&wake_cell), Arc::clone(&rings));
+            let wake_cell = Arc::clone(&wake_cell);
+            let rings = Arc::clone(&rings);
             loom::thread::spawn(move || {
                 if wake_cell.notify() {
                     rings.fetch_add(1, Ordering::Relaxed);
@@ -112,7 +113,8 @@ fn wakes_most_recent_waker() {
         let flag = Arc::new(AtomicUsize::new(0));
         // SAFETY: this thread is the only sleeper.
         unsafe { wake_cell.prepare_sleep(std::task::Waker::noop()) };
-        let (ringing, raised) = (Arc::clone(&wake_cell), Arc::clone(&flag));
+        let ringing = Arc::clone(&wake_cell);
+        let raised = Arc::clone(&flag);
         let thread = loom::thread::spawn(move || {
             raised.store(1, Ordering::Relaxed);
             ringing.notify();

@@ -223,10 +223,8 @@ impl Run {
         if kind == CutKind::PowerCut {
             self.allow_cached_loss();
         }
-        let (nth, moment) = (
-            self.rng.between(1, 40),
-            self.rng.pick(&[CutMoment::Submitted, CutMoment::Completed]),
-        );
+        let nth = self.rng.between(1, 40);
+        let moment = self.rng.pick(&[CutMoment::Submitted, CutMoment::Completed]);
         self.cluster.note(format!(
             "{kind:?} of node {node} when disk operation {nth} is {moment:?}"
         ));

@@ -148,7 +148,8 @@ impl Run {
     /// Gives a node network jitter and a pause of 250 ms every 6 s, and checks that the partitions stay replicated.
     pub(super) fn check_mild_trouble(&mut self, node: i32) {
         self.cluster.delay_links(node, Some(ms(0)..ms(10)));
-        let (mut under_replicated, mut samples) = (0, 0);
+        let mut under_replicated = 0;
+        let mut samples = 0;
         for tick in 0..48 {
             if tick % 24 == 0 {
                 self.cluster.pause(node);

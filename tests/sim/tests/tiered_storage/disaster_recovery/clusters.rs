@@ -52,7 +52,8 @@ fn check_exits(tiered: &mut Tiered, node: i32, message: &str) {
 #[test]
 fn restored_node_acknowledges_nothing_alone_and_rejects_old_disks() {
     let mut tiered = populated_cluster();
-    let (id, before) = (cluster_id(&tiered, 1), epoch_and_producer_id(&mut tiered));
+    let id = cluster_id(&tiered, 1);
+    let before = epoch_and_producer_id(&mut tiered);
     tiered.kill(1);
     tiered.wipe(3);
     restore_cluster(&mut tiered, 2);

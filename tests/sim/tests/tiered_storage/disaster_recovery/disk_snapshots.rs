@@ -54,7 +54,8 @@ fn check_rejects_writes(tiered: &mut Tiered) {
 fn copy_changes_nothing_in_the_bucket_and_rejects_writes_until_it_is_detached() {
     for replicas in [&[A, B, C][..], &[A]] {
         let (mut tiered, live) = roll_back(replicas);
-        let (version, written) = (tiered.store().version(), tiered.written.clone());
+        let version = tiered.store().version();
+        let written = tiered.written.clone();
         tiered.written.truncate(6);
         tiered.start_all();
         for node in replicas {

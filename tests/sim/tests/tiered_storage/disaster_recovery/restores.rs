@@ -130,10 +130,8 @@ fn restores_metadata_records_and_offsets_and_then_continues() {
     populate(&mut tiered, &[BROKER]);
     commit_offset(&mut tiered, (TABLE, 0), 3);
     wait_for_snapshot(&mut tiered, OFFSETS);
-    let (id, records) = (
-        cluster_id(&tiered, BROKER),
-        tiered.image(BROKER).unwrap().backup_records(),
-    );
+    let id = cluster_id(&tiered, BROKER);
+    let records = tiered.image(BROKER).unwrap().backup_records();
     for (end, clamped, wal_dir) in [(6, 2, None), (9, 0, Some("/wal"))] {
         // The bucket never learns of this restart and this record.
         tiered.bucket.inject(BucketFault::Down);
@@ -237,13 +235,15 @@ fn restores_with_only_the_new_key_after_a_rotation() {
     use_keys(&mut tiered, 1, Vec::new());
     let mut tiered = tiered.started();
     populate(&mut tiered, &[BROKER]);
-    let (id, old) = (cluster_id(&tiered, BROKER), restore_config(&tiered, BROKER));
+    let id = cluster_id(&tiered, BROKER);
+    let old = restore_config(&tiered, BROKER);
     tiered.wipe(BROKER);
     use_keys(&mut tiered, 2, vec![key(1)]);
     let config = tiered.bucket.config(50);
     tiered.run(async move |_| Bucket::new(config, id).rotate_keys().await.unwrap());
 
-    let (mut without, version) = (old.clone(), tiered.store().version());
+    let mut without = old.clone();
+    let version = tiered.store().version();
     without.remote.keys = None;
     for config in [old, without] {
         let error = try_restore(&mut tiered, config).unwrap().unwrap_err();
@@ -276,7 +276,9 @@ fn interrupt_restores(is_encrypted: bool) {
     let mut tiered = Tiered::new(ClusterSpec::standalone(), is_encrypted).started();
     populate(&mut tiered, &[BROKER]);
     tiered.allow_exit(BROKER, true);
-    let (id, seed, mut rejected) = (cluster_id(&tiered, BROKER), tiered.sim.seed(), 0);
+    let id = cluster_id(&tiered, BROKER);
+    let seed = tiered.sim.seed();
+    let mut rejected = 0;
     let config = RestoreConfig {
         cluster_id: Some(id),
         ..restore_config(&tiered, BROKER)
@@ -319,11 +321,13 @@ fn interrupt_restores(is_encrypted: bool) {
 fn dry_run_and_rejected_restores_change_nothing() {
     let mut tiered = Tiered::standalone();
     populate(&mut tiered, &[BROKER]);
-    let (id, other) = (cluster_id(&tiered, BROKER), tiered.add_node(1));
+    let id = cluster_id(&tiered, BROKER);
+    let other = tiered.add_node(1);
     tiered.start(other);
     tiered.wait_for_counter(other, tailwater_shards::Counter::RemoteMetadataBackups);
     tiered.node_ids().for_each(|node| tiered.stop(node));
-    let (version, files) = (tiered.store().version(), tiered.machine(BROKER).files());
+    let version = tiered.store().version();
+    let files = tiered.machine(BROKER).files();
     let any = restore_config(&tiered, BROKER);
     let chosen = RestoreConfig {
         cluster_id: Some(id),
@@ -437,7 +441,8 @@ fn lost_cluster_is_restored_to_three_replicas() {
     let mut old = Tiered::cluster();
     set_default_retention(&mut old);
     populate(&mut old, &[A, B, C]);
-    let (id, before) = (cluster_id(&old, A), epoch_and_producer_id(&mut old));
+    let id = cluster_id(&old, A);
+    let before = epoch_and_producer_id(&mut old);
     let (
         seed,
         Tiered {

@@ -13,7 +13,8 @@ fn read_backup(
 ) -> Result<(Vec<(i64, String)>, usize), RestoreError> {
     let config = tiered.bucket.config(50);
     tiered.run(async move |_| {
-        let (backup, mut records) = (TopicBackup::open(config, None, topic).await?, Vec::new());
+        let backup = TopicBackup::open(config, None, topic).await?;
+        let mut records = Vec::new();
         let open = backup
             .read_committed(&mut |found| {
                 let value = String::from_utf8_lossy(found.record.value.unwrap());
@@ -38,10 +39,8 @@ fn topic_becomes_a_broker_of_its_own_and_leaves_the_bucket_unchanged() {
         tiered.delete_records(1);
         commit_offset(&mut tiered, PARTITION, 2);
         wait_for_snapshot(&mut tiered, OFFSETS);
-        let (id, before) = (
-            cluster_id(&tiered, BROKER),
-            epoch_and_producer_id(&mut tiered),
-        );
+        let id = cluster_id(&tiered, BROKER);
+        let before = epoch_and_producer_id(&mut tiered);
         tiered.wait_for("the trim", |of| of.manifest().unwrap().log_start == 1);
         tiered.wipe(BROKER);
         tiered.run_for(ms(100));

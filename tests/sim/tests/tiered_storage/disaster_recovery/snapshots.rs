@@ -175,7 +175,8 @@ fn snapshot_follows_the_log_start_offset() {
 fn snapshot_of_many_small_increments_is_replaced() {
     let mut tiered = Tiered::new(ClusterSpec::standalone(), false);
     let remote = tiered.config_mut(BROKER).remote.as_mut().unwrap();
-    (remote.backup_interval_ms, remote.page_segments) = (5, 1000);
+    remote.backup_interval_ms = 5;
+    remote.page_segments = 1000;
     // The continuous check would take quadratic time.
     tiered.bucket.allow_missing_objects();
     let mut tiered = tiered.started();

@@ -152,7 +152,8 @@ pub(crate) fn deleted_records_stay_deleted() {
 pub(crate) fn shared_object_stays_until_no_partition_needs_it() {
     let (mut tiered, _) = standalone();
     let remote = tiered.config_mut(BROKER).remote.as_mut().unwrap();
-    (remote.sweep_interval_ms, remote.journal_interval_ms) = (200, 100);
+    remote.sweep_interval_ms = 200;
+    remote.journal_interval_ms = 100;
     tiered.restart(BROKER);
     tiered.create_topic("uploaded", &[&[BROKER]], &[DISKLESS, ("segment.ms", "100")]);
     tiered.produce("uploaded", 0, "alone");

@@ -152,9 +152,10 @@ pub(crate) fn leader_without_a_controller_serves_only_reads() {
 fn no_node_starts_over_in_an_empty_bucket() {
     // Without marks, only a node's own disk shows that the bucket was used.
     for has_marks in [true, false] {
-        let (mut tiered, _) = match has_marks {
-            true => cluster(),
-            false => start_without_marks(cluster_spec(), A),
+        let (mut tiered, _) = if has_marks {
+            cluster()
+        } else {
+            start_without_marks(cluster_spec(), A)
         };
         tiered.run_for(ms(1_000));
         tiered.power_off_all();

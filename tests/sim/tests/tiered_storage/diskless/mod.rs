@@ -34,11 +34,13 @@ fn start_with(
     leader: i32,
     records_marks: bool,
 ) -> (Tiered, BTreeMap<i32, PausingStore>) {
-    let (mut tiered, mut stores) = (Tiered::new(spec, true), BTreeMap::new());
+    let mut tiered = Tiered::new(spec, true);
+    let mut stores = BTreeMap::new();
     for node in tiered.node_ids() {
         stores.insert(node, PausingStore::install(&mut tiered, node));
         let remote = tiered.config_mut(node).remote.as_mut().unwrap();
-        (remote.roll_ms, remote.sweep_interval_ms) = (1 << 32, 1 << 32);
+        remote.roll_ms = 1 << 32;
+        remote.sweep_interval_ms = 1 << 32;
         remote.records_journal_marks = records_marks;
     }
     let mut tiered = tiered.started();

@@ -12,7 +12,8 @@ use crate::fixture::{B, C};
 fn problems(tiered: &mut Tiered, node: i32) -> Vec<BrokerProblem> {
     let found = Rc::new(RefCell::new(None));
     tiered.for_each_broker(node, |broker| {
-        let (broker, found) = (broker.clone(), Rc::clone(&found));
+        let broker = broker.clone();
+        let found = Rc::clone(&found);
         spawn("problems", async move {
             found.replace(Some(broker.problems().await))
         })

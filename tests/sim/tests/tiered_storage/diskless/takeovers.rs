@@ -160,9 +160,10 @@ fn damaged_journal_blocks_its_partition_until_the_loss_is_accepted() {
         tiered.write();
         tiered.produce("other", 0, "intact");
         let name = &journal_objects(&tiered)[position];
-        match is_removed {
-            true => _ = tiered.store().remove(name),
-            false => tiered.store().insert(name, "damaged"),
+        if is_removed {
+            _ = tiered.store().remove(name);
+        } else {
+            tiered.store().insert(name, "damaged")
         }
         tiered.restart(BROKER);
         tiered.wait_for_counter(BROKER, Counter::DisklessTakeoverErrors);

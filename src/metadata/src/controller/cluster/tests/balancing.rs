@@ -19,7 +19,8 @@ struct Balanced {
 
 impl Balanced {
     fn new(brokers: i32, assignment: &[&[i32]]) -> Self {
-        let (mut cluster, mut request) = (Cluster::new(brokers), topic("t", -1, -1));
+        let mut cluster = Cluster::new(brokers);
+        let mut request = topic("t", -1, -1);
         request.assignments = (0..).zip(assignment.iter().map(|it| it.to_vec())).collect();
         cluster.create(request).unwrap();
         let mut this = Self {

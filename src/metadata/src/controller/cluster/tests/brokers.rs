@@ -39,8 +39,10 @@ fn restart_replaces_live_registration_and_raises_leader_epoch() {
 fn other_process_is_duplicate_until_session_expires() {
     let mut cluster = Cluster::new(0);
     cluster.register(identity(1), false).unwrap();
-    let (mut other_disk, mut copy) = (cluster.next_incarnation(1), cluster.next_incarnation(1));
-    (other_disk.directory, copy.generation) = (Uuid::from_u128(2), 1);
+    let mut other_disk = cluster.next_incarnation(1);
+    let mut copy = cluster.next_incarnation(1);
+    other_disk.directory = Uuid::from_u128(2);
+    copy.generation = 1;
     for identity in [&other_disk, &copy] {
         let error = cluster.register(identity.clone(), false).unwrap_err();
         assert_eq!(error.code(), error_code::DUPLICATE_BROKER_REGISTRATION);

@@ -84,10 +84,8 @@ fn send_mark(
 fn only_the_leader_changes_a_mark_and_lowers_it_only_explicitly() {
     let mut cluster = cluster_with_bucket();
     cluster.create(diskless("t", 1)).unwrap();
-    let (id, version) = (
-        cluster.image().topic("t").unwrap().id,
-        cluster.image().version(),
-    );
+    let id = cluster.image().topic("t").unwrap().id;
+    let version = cluster.image().version();
     assert!(send_mark(&mut cluster, 5, |_| {}));
     assert!(!send_mark(&mut cluster, 4, |_| {}));
     assert!(!send_mark(&mut cluster, 6, |it| it.leader_epoch -= 1));

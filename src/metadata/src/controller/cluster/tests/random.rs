@@ -69,7 +69,8 @@ impl History {
 
     /// Takes a random step. Returns whether it requested an unclean election.
     fn step(&mut self) -> bool {
-        let (id, coin) = (self.broker(), self.below(4) == 0);
+        let id = self.broker();
+        let coin = self.below(4) == 0;
         match self.below(32) {
             0 | 1 => self.restart(id),
             2 => self.cluster.fence(id),
@@ -194,7 +195,8 @@ fn random_histories_keep_committed_records_and_replay_identically() {
         follower.image().check_invariants();
         let restored = restore(&follower, &[]);
         for state in [&follower, &restored] {
-            let (image, expected) = (state.image(), controller.state().image());
+            let image = state.image();
+            let expected = controller.state().image();
             assert_eq!(
                 state.snapshot(),
                 controller.state().snapshot(),

@@ -139,12 +139,13 @@ impl Binlog {
             None => return Ok(None),
         };
         self.heard = deadline;
-        let (end, offset) = (event.header.log_pos(), &mut self.coordinates.offset);
+        let end = event.header.log_pos();
+        let offset = &mut self.coordinates.offset;
         match event.header.event_type() {
             Ok(EventType::ROTATE_EVENT) => {
                 let rotate: RotateEvent<'_> = event.parse()?;
-                (self.coordinates, self.file_created) =
-                    (Coordinates::new(&rotate.name(), rotate.position())?, None);
+                self.coordinates = Coordinates::new(&rotate.name(), rotate.position())?;
+                self.file_created = None;
             }
             // It covers the transactions that the server has skipped.
             Ok(EventType::HEARTBEAT_EVENT) if event.body == self.coordinates.file => {
@@ -173,10 +174,11 @@ impl Binlog {
         let content = bytes.len() - CHECKSUM_BYTES;
         if header.event_type() == Ok(EventType::FORMAT_DESCRIPTION_EVENT) {
             // The algorithm precedes its checksum.
-            (self.has_checksums, self.file_created) =
-                (bytes[content - 1] == 1, Some(header.timestamp()));
+            self.has_checksums = bytes[content - 1] == 1;
+            self.file_created = Some(header.timestamp());
         } else if self.has_checksums {
-            let (checksum, mut crc) = (bytes.split_off(content), flate2::Crc::new());
+            let checksum = bytes.split_off(content);
+            let mut crc = flate2::Crc::new();
             crc.update(&bytes);
             if checksum != crc.sum().to_le_bytes()[..] || content < BinlogEventHeader::LEN {
                 return Err(io::Error::other(format!(

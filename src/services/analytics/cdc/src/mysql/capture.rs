@@ -93,9 +93,10 @@ impl Capture {
             let is_automatic = unread
                 .iter()
                 .all(|it| self.tables.states[it].stage == Stage::Streaming);
-            let locking = match !is_automatic && settings(&self.tables.spec).global_lock {
-                true => Locking::Global,
-                false => Locking::Tables,
+            let locking = if !is_automatic && settings(&self.tables.spec).global_lock {
+                Locking::Global
+            } else {
+                Locking::Tables
             };
             if is_automatic {
                 // No writer then waits for the lock of another table.
@@ -140,12 +141,11 @@ impl Capture {
         if snapshot.point.server != self.position.server {
             return Err(failed("connections reach different servers"));
         }
-        (self.stream, self.rows) = (None, None);
+        self.stream = None;
+        self.rows = None;
         self.xa.clear();
-        let (transaction, point) = (
-            Transaction::at(snapshot.micros),
-            snapshot.point.coordinates.clone(),
-        );
+        let transaction = Transaction::at(snapshot.micros);
+        let point = snapshot.point.coordinates.clone();
         let origin = |snapshot| Origin {
             transaction: &transaction,
             file: &point.file,
@@ -254,7 +254,8 @@ impl Capture {
         message: Message,
         outputs: &mut Outputs,
     ) -> Result<()> {
-        let (position, transaction) = (&mut self.position, &mut stream.transaction);
+        let position = &mut self.position;
+        let transaction = &mut stream.transaction;
         match message {
             Message::Idle => self.advance(&stream.binlog)?,
             Message::Begin
@@ -340,8 +341,8 @@ impl Capture {
         {
             return gap("the binary log has been reset, or is that of another server");
         } else if binlog.coordinates > position.coordinates {
-            (position.coordinates, position.file_created) =
-                (binlog.coordinates.clone(), Some(created));
+            position.coordinates = binlog.coordinates.clone();
+            position.file_created = Some(created);
         }
         self.verifier.observe(&self.tables, &self.position);
         Ok(())
@@ -355,7 +356,8 @@ impl Processor for Capture {
     }
 
     fn start(&mut self, _: &mut Outputs) -> Result<Option<RequestHandler>> {
-        let (cdc, states) = (settings(&self.tables.spec), &mut self.tables.states);
+        let cdc = settings(&self.tables.spec);
+        let states = &mut self.tables.states;
         setup::require(&setup::log_fixes(&mut self.tables.control, cdc)?)?;
         states.clone_from(&self.stored.tables);
         states.retain(|name, it| {
@@ -388,18 +390,17 @@ impl Processor for Capture {
     }
 
     fn poll(&mut self, outputs: &mut Outputs, deadline: Instant) -> Result<()> {
-        match self.is_at_snapshot() {
-            true => self.read_snapshot(outputs, deadline)?,
-            false => self.read_stream(outputs, deadline)?,
+        if self.is_at_snapshot() {
+            self.read_snapshot(outputs, deadline)?
+        } else {
+            self.read_stream(outputs, deadline)?
         }
         if Instant::now() >= self.check_due {
             self.snapshot
                 .iter()
                 .try_for_each(|it| it.check_locks(&mut self.tables.control))?;
-            (self.files, self.check_due) = (
-                server::files(&mut self.tables.control)?,
-                Instant::now() + CHECK_INTERVAL,
-            );
+            self.files = server::files(&mut self.tables.control)?;
+            self.check_due = Instant::now() + CHECK_INTERVAL;
         }
         self.tables.repair_mismatches(outputs);
         self.request_snapshot()?;
@@ -418,10 +419,8 @@ impl Processor for Capture {
         outputs: &mut Outputs,
         status: &mut JobStatus,
     ) -> Result<()> {
-        let (rejected, unread) = (
-            std::mem::take(&mut self.tables.rejected),
-            self.tables.unread(),
-        );
+        let rejected = std::mem::take(&mut self.tables.rejected);
+        let unread = self.tables.unread();
         self.tables.checksums.flush(outputs);
         self.position.has_checksums = true;
         self.stored

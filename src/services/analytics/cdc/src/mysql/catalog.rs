@@ -73,7 +73,9 @@ pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo
             "{name} cannot be captured, because its type is {kind}"
         )));
     }
-    let (mut columns, mut key_names, mut auto_increment) = (Vec::new(), Vec::new(), None);
+    let mut columns = Vec::new();
+    let mut key_names = Vec::new();
+    let mut auto_increment = None;
     let mut expressions = Vec::new();
     let described = format!(
         "SELECT column_name, column_type, character_set_name, is_nullable, column_key, extra, generation_expression {} ORDER BY ordinal_position",

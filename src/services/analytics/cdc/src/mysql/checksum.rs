@@ -285,7 +285,8 @@ mod tests {
     #[test]
     fn is_calibrated_after_a_dropped_column_while_changes_continue() {
         let mut logged = checksum(&table(&["id", "old", "n", "flag"]), &["1,5,7,0"]);
-        let (table, scanned) = (table(&["id", "n", "flag"]), logged.clone());
+        let table = table(&["id", "n", "flag"]);
+        let scanned = logged.clone();
         logged.retain_columns(&table.definition);
         apply(
             &mut logged,

@@ -183,7 +183,8 @@ impl Comparison {
             end: snapshot.point.coordinates.clone(),
             result: Arc::default(),
         };
-        let (endpoint, result) = (endpoint.clone(), Arc::downgrade(&scan.result));
+        let endpoint = endpoint.clone();
+        let result = Arc::downgrade(&scan.result);
         let read = move || {
             let checksum = read_table(snapshot, &endpoint, &result).map_err(|it| it.to_string());
             result.upgrade().map(|it| it.set(checksum))
@@ -201,7 +202,8 @@ fn read_table(
     result: &Weak<ScanResult>,
 ) -> Result<Checksum> {
     let table = &snapshot.tables[0];
-    let (definition, mut checksum) = (table.definition.clone(), Checksum::empty(table));
+    let definition = table.definition.clone();
+    let mut checksum = Checksum::empty(table);
     let mut probe = Connection::open(endpoint)?;
     probe.execute("SET lock_wait_timeout = 1")?;
     loop {

@@ -76,7 +76,8 @@ pub(super) fn is_eof(packet: &[u8]) -> bool {
 
 /// Splits a row of a result.
 pub(super) fn cells(packet: &[u8]) -> io::Result<Vec<Cell<'_>>> {
-    let (mut rest, mut cells) = (ParseBuf(packet), Vec::new());
+    let mut rest = ParseBuf(packet);
+    let mut cells = Vec::new();
     while let Some(&first) = rest.0.first() {
         let value = rest.checked_eat_lenenc_str().ok_or_else(malformed)?;
         cells.push((first != NULL).then(|| value.into()));
@@ -295,12 +296,10 @@ impl Connection {
 
     /// Returns the first `N` columns of a result. A NULL or missing value is empty.
     pub(super) fn try_query<const N: usize>(&mut self, sql: &str) -> io::Result<Vec<[String; N]>> {
-        let (has_rows, deadline, mut rows, mut bytes) = (
-            self.start(sql)?,
-            Instant::now() + QUERY_TIMEOUT,
-            Vec::new(),
-            0,
-        );
+        let has_rows = self.start(sql)?;
+        let deadline = Instant::now() + QUERY_TIMEOUT;
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         while has_rows
             && let packet = self.response(deadline)?
             && !is_eof(&packet)

@@ -80,9 +80,10 @@ fn lock_tables(endpoint: &Endpoint, names: &[String]) -> Result<Vec<Connection>>
 /// wait for its running queries, even after a timeout.
 fn lock_server(endpoint: &Endpoint) -> Result<Connection> {
     let mut connection = Connection::open(endpoint)?;
-    let is_awaited = match connection.is_mariadb {
-        true => "info NOT LIKE 'SELECT%'",
-        false => "info IS NOT NULL",
+    let is_awaited = if connection.is_mariadb {
+        "info NOT LIKE 'SELECT%'"
+    } else {
+        "info IS NOT NULL"
     };
     let slow = format!(
         "SELECT id FROM information_schema.PROCESSLIST WHERE command IN ('Query', 'Execute') AND {is_awaited} AND state <> 'User lock' AND time >= 2 LIMIT 1"

@@ -69,7 +69,8 @@ impl GtidSet {
             && end + 1 >= first
         {
             intervals.remove(&start);
-            (first, last) = (first.min(start), last.max(end));
+            first = first.min(start);
+            last = last.max(end);
         }
         intervals.insert(first, last);
     }

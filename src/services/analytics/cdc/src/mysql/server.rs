@@ -141,11 +141,10 @@ pub(super) fn files(connection: &mut Connection) -> Result<Vec<Coordinates>> {
 
 /// Checks that the server has all changes up to a position, and still logs those after it. Adapts it to another server.
 pub(super) fn locate(connection: &mut Connection, position: &mut Position) -> Result<()> {
-    let (variables, files) = (Variables::load(connection)?, files(connection)?);
-    let (is_same, at) = (
-        position.server == variables.identity(),
-        &position.coordinates,
-    );
+    let variables = Variables::load(connection)?;
+    let files = files(connection)?;
+    let is_same = position.server == variables.identity();
+    let at = &position.coordinates;
     if let Some(gtids) = position
         .gtids
         .as_ref()
@@ -160,8 +159,9 @@ pub(super) fn locate(connection: &mut Connection, position: &mut Position) -> Re
         } else if !purged.is_empty() {
             return gap(format!("the binary log has been purged ({purged:.200})"));
         } else if !is_same {
-            (position.server, position.coordinates, position.file_created) =
-                (variables.identity(), Coordinates::default(), None);
+            position.server = variables.identity();
+            position.coordinates = Coordinates::default();
+            position.file_created = None;
             position.prepared.clear();
         } else if files.last() < Some(at) {
             return gap("the binary log has been reset");
@@ -194,7 +194,8 @@ pub(super) fn measure(files: &[Coordinates], status: &mut SourceStatus) {
 /// Completes a stored status with the current sizes and risks.
 pub(crate) fn log_status(endpoint: &Endpoint, status: &mut SourceStatus) -> Result<()> {
     let connection = &mut Connection::open(endpoint)?;
-    let (variables, files) = (Variables::load(connection)?, files(connection)?);
+    let variables = Variables::load(connection)?;
+    let files = files(connection)?;
     measure(&files, status);
     if files
         .first()

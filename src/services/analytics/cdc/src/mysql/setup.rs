@@ -36,7 +36,8 @@ fn missing_grants(
     connection: &mut Connection,
     cdc: &CdcSpec,
 ) -> Result<Vec<String>> {
-    let (mut grants, mut replica) = (BTreeSet::new(), Connection::open(endpoint)?);
+    let mut grants = BTreeSet::new();
+    let mut replica = Connection::open(endpoint)?;
     replica
         .command(&serialized(
             &ComBinlogDump::new(0)
@@ -125,7 +126,8 @@ pub(super) fn checked_table(
     name: &str,
     allows_cascades: bool,
 ) -> Result<catalog::TableInfo> {
-    let (table, quoted) = (catalog::table(connection, name)?, catalog::quoted(name));
+    let table = catalog::table(connection, name)?;
+    let quoted = catalog::quoted(name);
     if table.engine != "InnoDB" {
         require(&[format!(
             "ALTER TABLE {quoted} ENGINE = InnoDB; -- only it has consistent snapshots"

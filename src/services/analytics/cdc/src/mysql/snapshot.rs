@@ -61,7 +61,8 @@ impl Snapshot {
                 "an XA transaction was committed while the snapshot began",
             ));
         }
-        let (point, mut order) = (server::current_position(&mut connection)?, Vec::new());
+        let point = server::current_position(&mut connection)?;
+        let mut order = Vec::new();
         // This keeps them from being altered. Empty tables are read first, so that the last table has the last row.
         for name in names.iter().rev() {
             order.push((
@@ -155,7 +156,8 @@ impl Snapshot {
                     quoted(name)
                 ))
                 .map_err(failed)?;
-            (self.table_rows, self.is_table_read) = (Some(0), false);
+            self.table_rows = Some(0);
+            self.is_table_read = false;
             return Ok(Some((name.clone(), Event::Start(table.clone()))));
         };
         while !self.is_table_read {
@@ -173,7 +175,8 @@ impl Snapshot {
                     false if *table_rows == 0 => "first_in_data_collection",
                     false => "true",
                 };
-                (self.rows, *table_rows) = (self.rows + 1, *table_rows + 1);
+                self.rows = self.rows + 1;
+                *table_rows = *table_rows + 1;
                 return Ok(Some((name.clone(), Event::Row(row, marker))));
             }
         }

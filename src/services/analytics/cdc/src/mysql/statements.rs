@@ -295,15 +295,19 @@ impl Statement {
                 .filter_map(|it| after(&tokens[it..], phrase))
                 .any(names)
         };
-        let (verb, all) = (self.verb(), self.tokens.get(1..).unwrap_or_default());
+        let verb = self.verb();
+        let all = self.tokens.get(1..).unwrap_or_default();
         let object = skip(skip(all, &["OR REPLACE"]), &ALTER_OPTIONS);
         let table = after(object, "TABLE|TABLES").map(|it| skip(it, &["IF EXISTS"]));
         let is_removal = verb == "DROP" || after(all, "OR REPLACE").is_some();
         match (&*verb, table) {
-            ("TRUNCATE", _) if names(table.unwrap_or(object)) => match self.uses_temporary_table {
-                true => Effect::Rewrite,
-                false => Effect::Truncate,
-            },
+            ("TRUNCATE", _) if names(table.unwrap_or(object)) => {
+                if self.uses_temporary_table {
+                    Effect::Rewrite
+                } else {
+                    Effect::Truncate
+                }
+            }
             // Tools for online schema changes end with this.
             ("RENAME", Some(list)) if follows(list, "TO") => Effect::Rewrite,
             ("DROP" | "RENAME", Some(list)) if names(list) || follows(list, ",") => Effect::Remove,
@@ -360,7 +364,8 @@ impl Statement {
             {
                 continue;
             }
-            let (rest, effect) = (operands(clause), self.clause_effect(clause, target));
+            let rest = operands(clause);
+            let effect = self.clause_effect(clause, target);
             let has_auto_increment = count(clause, "AUTO_INCREMENT") > 0;
             let is_name = |at: &usize| match *at {
                 0 => true,
@@ -378,10 +383,8 @@ impl Statement {
 
     /// Returns the effect of a clause of ALTER TABLE.
     fn clause_effect(&self, clause: &[String], target: &Target<'_>) -> Effect {
-        let (has, starts) = (
-            |phrase| count(clause, phrase) > 0,
-            |phrase| after(clause, phrase).is_some(),
-        );
+        let has = |phrase| count(clause, phrase) > 0;
+        let starts = |phrase| after(clause, phrase).is_some();
         let rest = operands(clause);
         let word = |index: usize| {
             rest.get(index)

@@ -98,20 +98,17 @@ pub(super) struct Rows {
 
 impl Rows {
     fn new(event: &Event, operation: Operation) -> Option<Self> {
-        let (mut body, kind) = (ParseBuf(&event.body), event.header.event_type_raw());
+        let mut body = ParseBuf(&event.body);
+        let kind = event.header.event_type_raw();
         // Two bytes of flags follow the ID.
-        let (table_id, is_compressed) = (
-            body.checked_eat_u64_le()? % (1 << 48),
-            kind >= WRITE_ROWS_COMPRESSED,
-        );
+        let table_id = body.checked_eat_u64_le()? % (1 << 48);
+        let is_compressed = kind >= WRITE_ROWS_COMPRESSED;
         if !is_compressed && kind >= EventType::WRITE_ROWS_EVENT as u8 {
             let extra = body.checked_eat_u16_le()?.checked_sub(2)?;
             body.checked_eat(extra.into())?;
         }
-        let (width, mut is_full) = (
-            body.checked_eat_lenenc_int()? as usize,
-            kind != EventType::PARTIAL_UPDATE_ROWS_EVENT as u8,
-        );
+        let width = body.checked_eat_lenenc_int()? as usize;
+        let mut is_full = kind != EventType::PARTIAL_UPDATE_ROWS_EVENT as u8;
         for _ in 0..=u8::from(operation == Operation::Update) {
             let present = body.checked_eat(width.div_ceil(8))?;
             is_full &= (0..width).all(|it| is_set(present, it));
@@ -234,7 +231,8 @@ impl Stream {
         match event.header.event_type().map_err(u8::from) {
             Ok(Type::GTID_EVENT | Type::GTID_TAGGED_LOG_EVENT | Type::ANONYMOUS_GTID_EVENT)
             | Err(GTID) => {
-                (self.transaction, self.is_open) = (begin(&event)?, true);
+                self.transaction = begin(&event)?;
+                self.is_open = true;
                 let end = self.binlog.coordinates.offset;
                 self.transaction.offset = end.saturating_sub(event.header.event_size().into());
                 Ok(Message::Begin)
@@ -260,7 +258,8 @@ impl Stream {
             }
             // A file ends inside a transaction if the server has crashed.
             Ok(Type::ROTATE_EVENT) if self.is_open => {
-                (self.is_ending, self.transaction.gtid) = (true, None);
+                self.is_ending = true;
+                self.transaction.gtid = None;
                 Ok(Message::Rollback)
             }
             Ok(
@@ -289,12 +288,14 @@ impl Stream {
     }
 
     fn query(&mut self, event: &Event) -> io::Result<Message> {
-        let (query, transaction) = (event.parse::<QueryEvent<'_>>()?, &mut self.transaction);
+        let query = event.parse::<QueryEvent<'_>>()?;
+        let transaction = &mut self.transaction;
         let bytes = match event.header.event_type_raw() {
             QUERY_COMPRESSED => inflate(query.query_raw())?,
             _ => event.body.slice_ref(query.query_raw()),
         };
-        let (mut mode, mut encoding) = (SqlMode::empty(), None);
+        let mut mode = SqlMode::empty();
+        let mut encoding = None;
         for variable in query.status_vars().iter() {
             match variable.get_value() {
                 Ok(StatusVarVal::SqlMode(flags)) => mode = flags.get(),
@@ -376,7 +377,9 @@ fn begin(event: &Event) -> io::Result<Transaction> {
         }
         Err(_) => {
             let mut body = ParseBuf(event.body.get(..13).ok_or_else(malformed)?);
-            let (sequence, domain, flags) = (body.eat_u64_le(), body.eat_u32_le(), body.eat_u8());
+            let sequence = body.eat_u64_le();
+            let domain = body.eat_u32_le();
+            let flags = body.eat_u8();
             (
                 Some(format!("{domain}-{server_id}-{sequence}")),
                 u64::from(event.header.timestamp()) * 1_000_000,

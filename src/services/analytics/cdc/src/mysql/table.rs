@@ -96,8 +96,10 @@ impl TableWriter {
         definition: Definition,
         format: &Format,
     ) -> Result<Self> {
-        let (cdc, topic) = (settings(spec), CdcSpec::topic(&spec.name, name));
-        let (mut fields, mut forms) = (Vec::new(), Vec::new());
+        let cdc = settings(spec);
+        let topic = CdcSpec::topic(&spec.name, name);
+        let mut fields = Vec::new();
+        let mut forms = Vec::new();
         for (index, column) in definition.columns.iter().enumerate() {
             let is_key = definition.key.contains(&index);
             let form = match cdc.decimals {
@@ -121,10 +123,9 @@ impl TableWriter {
             forms.push(form);
         }
         let key = definition.key.iter().map(|&index| {
-            let ((name, schema), family) = (
-                &fields[index],
-                forms[index].map_or(Family::Text, |_| definition.columns[index].kind.family()),
-            );
+            let (name, schema) = &fields[index];
+            let family =
+                forms[index].map_or(Family::Text, |_| definition.columns[index].kind.family());
             (
                 name.clone(),
                 match family {

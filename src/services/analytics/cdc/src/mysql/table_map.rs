@@ -25,10 +25,8 @@ struct TypeMetadata {
 
 impl TypeMetadata {
     fn new(event: &TableMapEvent<'_>) -> io::Result<Self> {
-        let (common, count) = (
-            OptionalMetaExtractor::new(event.iter_optional_meta())?,
-            event.columns_count() as usize,
-        );
+        let common = OptionalMetaExtractor::new(event.iter_optional_meta())?;
+        let count = event.columns_count() as usize;
         let mut all = Self {
             signs: common.iter_signedness().collect(),
             collations: common
@@ -148,12 +146,11 @@ impl TableMap {
         is_mariadb: bool,
         declared: impl Fn(&str) -> Option<Kind>,
     ) -> io::Result<Self> {
-        let (common, mut types) = (
-            OptionalMetaExtractor::new(event.iter_optional_meta())?,
-            TypeMetadata::new(event)?,
-        );
-        let (mut names, mut columns, mut stored) =
-            (common.iter_column_name(), Vec::new(), Vec::new());
+        let common = OptionalMetaExtractor::new(event.iter_optional_meta())?;
+        let mut types = TypeMetadata::new(event)?;
+        let mut names = common.iter_column_name();
+        let mut columns = Vec::new();
+        let mut stored = Vec::new();
         for (index, is_nullable) in event.null_bitmask().iter().by_vals().enumerate() {
             let name = names
                 .next()

@@ -86,7 +86,8 @@ impl TableState {
             self.altered_columns.insert(column.name.clone());
         }
         if effect == Effect::Rewrite || self.altered_columns.len() > ALTERED_COLUMNS_MAX {
-            (self.last_columns, self.auto_increment) = (None, None);
+            self.last_columns = None;
+            self.auto_increment = None;
             self.altered_columns.clear();
         }
     }
@@ -116,7 +117,8 @@ pub(super) struct Tables {
 
 impl Tables {
     pub(super) fn new(context: &ProcessorContext, mut control: Connection) -> Result<Self> {
-        let (spec, variables) = (context.setup.spec.clone(), Variables::load(&mut control)?);
+        let spec = context.setup.spec.clone();
+        let variables = Variables::load(&mut control)?;
         let connector = if control.is_mariadb {
             "mariadb"
         } else {
@@ -327,10 +329,8 @@ impl Tables {
         if let Some((_, map)) = self.maps.get(name).filter(|it| it.0 == event.body) {
             return Ok(Rc::clone(map));
         }
-        let (current, known) = (
-            catalog::plugin_types(&mut self.control, name)?,
-            &self.states[name].columns,
-        );
+        let current = catalog::plugin_types(&mut self.control, name)?;
+        let known = &self.states[name].columns;
         let declared = |column: &str| match known.get(&column.to_lowercase()) {
             Some(Family::Uuid) => Some(Kind::Uuid),
             Some(Family::Inet) => Some(Kind::Inet),
@@ -442,10 +442,8 @@ impl Tables {
             let table = catalog::table(&mut self.control, name)?;
             self.define(name, &table.definition)?;
         }
-        let (writer, source) = (
-            &self.writers[name],
-            origin.datum(self.connector, &self.spec.name, name),
-        );
+        let writer = &self.writers[name];
+        let source = origin.datum(self.connector, &self.spec.name, name);
         let only_removals =
             self.states[name].stage == Stage::Partial && !matches!(change, Change::Read(_));
         let written = writer.write(change, &source, only_removals, outputs);
@@ -474,7 +472,8 @@ impl Tables {
         origin: &Origin<'_>,
         outputs: &mut Outputs,
     ) -> Result<()> {
-        let (name, definition) = (table.name.as_str(), &table.definition);
+        let name = table.name.as_str();
+        let definition = &table.definition;
         self.define(name, definition)?;
         self.state(name)
             .auto_increment
@@ -533,6 +532,7 @@ impl Tables {
 
     fn set_stage(&mut self, name: &str, stage: Stage) {
         let state = self.state(name);
-        (state.stage, state.divergence) = (stage, None);
+        state.stage = stage;
+        state.divergence = None;
     }
 }

@@ -29,7 +29,8 @@ impl Storage {
         // The library is wrong for a negative MEDIUMINT or TIME(2), the year 0000, a TIMESTAMP after 2038, and empty JSON.
         let text = match *kind {
             Kind::Integer { bytes, is_unsigned } => {
-                let (bits, unused) = (data.0.try_get_uint_le(bytes.into()).ok()?, 64 - 8 * bytes);
+                let bits = data.0.try_get_uint_le(bytes.into()).ok()?;
+                let unused = 64 - 8 * bytes;
                 if is_unsigned {
                     bits.to_string()
                 } else {
@@ -133,10 +134,8 @@ fn time(data: &mut ParseBuf<'_>, digits: u8) -> Option<String> {
     let pairs = u32::from(digits.div_ceil(2));
     let signed =
         data.0.try_get_uint(3 + pairs as usize).ok()?.cast_signed() - (1 << (23 + 8 * pairs));
-    let (whole, micros) = (
-        signed.abs() >> (8 * pairs),
-        signed.abs() % (1 << (8 * pairs)) * 100_i64.pow(3 - pairs),
-    );
+    let whole = signed.abs() >> (8 * pairs);
+    let micros = signed.abs() % (1 << (8 * pairs)) * 100_i64.pow(3 - pairs);
     let sign = if signed < 0 { "-" } else { "" };
     Some(format!(
         "{sign}{:02}:{:02}:{:02}{}",

@@ -94,7 +94,9 @@ impl XaTransactions {
 
     /// Forgets what it has from a stream that is closed.
     pub(super) fn clear(&mut self) {
-        (self.open, self.committed, self.held_bytes) = (None, None, 0);
+        self.open = None;
+        self.committed = None;
+        self.held_bytes = 0;
         self.held.clear();
     }
 
@@ -135,9 +137,10 @@ impl XaTransactions {
                 is_committed: false,
             } => self.forget(&xid, position),
             Message::Complete { xid, .. } => {
-                let (changes, start) = match stream.transaction.is_xa {
-                    true => (self.open.take(), Some(stream.transaction_start())),
-                    false => (self.release(&xid), position.prepared.get(&xid).cloned()),
+                let (changes, start) = if stream.transaction.is_xa {
+                    (self.open.take(), Some(stream.transaction_start()))
+                } else {
+                    (self.release(&xid), position.prepared.get(&xid).cloned())
                 };
                 let replay = match (changes, start) {
                     (Some(changes), _) => Replay::Memory(changes.messages),

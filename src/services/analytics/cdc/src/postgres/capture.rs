@@ -54,7 +54,8 @@ pub(crate) struct Capture {
 
 impl Capture {
     pub(crate) fn new(context: &ProcessorContext) -> Result<Self> {
-        let (setup, now) = (&context.setup, Instant::now());
+        let setup = &context.setup;
+        let now = Instant::now();
         let database = Database::new(settings(&setup.spec), &setup.secrets)?;
         Ok(Self {
             spec: setup.spec.clone(),
@@ -91,9 +92,10 @@ impl Capture {
 
     /// Checks that the slot still has all changes after the position.
     fn check_slot(&mut self) -> Result<()> {
-        let (log, slot) = (slot::log_status(&mut self.control, &self.slot)?, &self.slot);
-        (self.status.end_position, self.status.retained_bytes) =
-            (Some(log.end_lsn), log.retained_bytes);
+        let log = slot::log_status(&mut self.control, &self.slot)?;
+        let slot = &self.slot;
+        self.status.end_position = Some(log.end_lsn);
+        self.status.retained_bytes = log.retained_bytes;
         let Some(Position { commit_lsn, .. }) = self.position else {
             return Ok(());
         };
@@ -122,7 +124,8 @@ impl Capture {
                 "publication {publication} has been dropped or changed"
             ));
         }
-        let (tables, mut risks) = (catalog::tables(&mut self.control, &self.spec)?, Vec::new());
+        let tables = catalog::tables(&mut self.control, &self.spec)?;
+        let mut risks = Vec::new();
         let end_lsn = slot::log_status(&mut self.control, &self.slot)?.end_lsn;
         for table in tables {
             let name = table.name();
@@ -208,10 +211,8 @@ impl Capture {
     /// Prepares a topic for the rows of a snapshot.
     fn begin_table(&mut self, oid: u32, origin: &Origin, outputs: &mut Outputs) -> Result<()> {
         let known = &self.state.tables[&oid];
-        let (topic, truncates) = (
-            CdcSpec::topic(&self.spec.name, &known.name),
-            known.needs_truncate(),
-        );
+        let topic = CdcSpec::topic(&self.spec.name, &known.name);
+        let truncates = known.needs_truncate();
         let cause = known.snapshot_notice(&self.spec);
         // Otherwise all changes are still written, also if the snapshot is interrupted.
         let is_partial =
@@ -242,7 +243,8 @@ impl Capture {
         only_removals: bool,
         outputs: &mut Outputs,
     ) -> Result<()> {
-        let (is_truncate, rejected) = (matches!(change, Change::Truncate), self.writers.rejected);
+        let is_truncate = matches!(change, Change::Truncate);
+        let rejected = self.writers.rejected;
         self.writers
             .write(oid, change, origin, only_removals, outputs)?;
         if !is_truncate && self.tables[&oid].is_partitioned {
@@ -327,9 +329,11 @@ impl Capture {
                 // The next check finds the changes since the snapshot's point.
                 Event::End(layout) => {
                     let known = self.known(oid);
-                    (known.stage, known.layout, known.unlogged_change) =
-                        (Stage::Streaming, Some(layout), None);
-                    (self.check_due, self.checked_lsn) = (Instant::now(), transaction.commit_lsn);
+                    known.stage = Stage::Streaming;
+                    known.layout = Some(layout);
+                    known.unlogged_change = None;
+                    self.check_due = Instant::now();
+                    self.checked_lsn = transaction.commit_lsn;
                 }
             }
         }
@@ -399,7 +403,8 @@ impl Capture {
                 self.advance(Position::before(transaction.commit_lsn));
             }
             Message::Commit { end_lsn } => {
-                (stream.transaction, stream.previous_lsn) = (None, Some(end_lsn));
+                stream.transaction = None;
+                stream.previous_lsn = Some(end_lsn);
                 self.advance(Position::before(end_lsn));
             }
             Message::Relation(relation) if self.stage(relation.oid) != Stage::Pending => {
@@ -407,8 +412,8 @@ impl Capture {
             }
             Message::Changes(changes) => {
                 for (oid, change) in changes {
-                    let ((transaction, position), stage) =
-                        (stream.count_change(lsn)?, self.stage(oid));
+                    let (transaction, position) = stream.count_change(lsn)?;
+                    let stage = self.stage(oid);
                     if Some(position) > self.position && stage != Stage::Pending {
                         let origin = Origin {
                             transaction,

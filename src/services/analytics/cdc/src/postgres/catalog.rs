@@ -85,10 +85,14 @@ fn key_of(class: &str) -> String {
 
 /// Returns the job's tables, or fails if one does not exist.
 pub(super) fn tables(connection: &mut Connection, spec: &JobSpec) -> Result<Vec<TableInfo>> {
-    let (names, publication) = (&settings(spec).tables, escape_literal(&publication(spec)));
+    let names = &settings(spec).tables;
+    let publication = escape_literal(&publication(spec));
     let list = Vec::from_iter(names.iter().map(|it| escape_literal(it))).join(", ");
-    let (key, own_key, tree) = (key_of("c"), key_of("l"), partition_tree("c.oid"));
-    let (types, layout) = (UserTypes::expression(), Layout::expression());
+    let key = key_of("c");
+    let own_key = key_of("l");
+    let tree = partition_tree("c.oid");
+    let types = UserTypes::expression();
+    let layout = Layout::expression();
     let found: Vec<TableInfo> = connection.query(&format!(
         "SELECT c.oid::int8, nspname AS schema, c.relname AS table, c.oid::regclass::text AS quoted, c.relkind = 'p' AS is_partitioned,
            {key} AS key, p.xmin || '/' || m.oid AS membership, {types} AS types, {layout} AS layout, parts.*, attributes.*,

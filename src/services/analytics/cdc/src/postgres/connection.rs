@@ -83,7 +83,8 @@ impl Connection {
     fn connect(endpoint: &Endpoint) -> io::Result<Self> {
         let mut transport = Transport::connect(&endpoint.host, endpoint.port)?;
         if endpoint.tls.is_some() {
-            let (mut request, deadline) = (BytesMut::new(), Instant::now() + CONNECT_TIMEOUT);
+            let mut request = BytesMut::new();
+            let deadline = Instant::now() + CONNECT_TIMEOUT;
             frontend::ssl_request(&mut request);
             transport.send(&request)?;
             while transport.received.is_empty() && transport.fill(deadline)? {}
@@ -103,7 +104,8 @@ impl Connection {
                     io::Error::other("it needs a password; name one with --password-secret")
                 })
         };
-        let (deadline, mut scram) = (Instant::now() + CONNECT_TIMEOUT, None::<ScramSha256>);
+        let deadline = Instant::now() + CONNECT_TIMEOUT;
+        let mut scram = None::<ScramSha256>;
         loop {
             match (self.response(deadline)?, &mut scram) {
                 (Message::AuthenticationSasl(_), None) => {
@@ -187,7 +189,9 @@ impl Connection {
 
     /// Returns the remaining rows of the statements that were started.
     pub(super) fn finish(&mut self) -> Result<Vec<DataRowBody>> {
-        let (deadline, mut rows, mut bytes) = (Instant::now() + QUERY_TIMEOUT, Vec::new(), 0);
+        let deadline = Instant::now() + QUERY_TIMEOUT;
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         while bytes <= RESULT_BYTES_MAX {
             match self.response(deadline).map_err(failed)? {
                 Message::DataRow(row) => {

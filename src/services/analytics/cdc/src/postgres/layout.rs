@@ -133,9 +133,10 @@ impl Layout {
             .partitions
             .iter()
             .filter(|it| !self.has_partition(*it.0));
-        match added.clone().any(|it| it.1.attached) {
-            true => added.map(|it| *it.0).collect(),
-            false => Vec::new(),
+        if added.clone().any(|it| it.1.attached) {
+            added.map(|it| *it.0).collect()
+        } else {
+            Vec::new()
         }
     }
 
@@ -157,12 +158,14 @@ impl Layout {
     }
 
     fn compare_column(&self, new: &Self, number: i16, key: &[String]) -> Option<Finding> {
-        let (old, column) = (self.columns.get(&number), &new.columns[&number]);
+        let old = self.columns.get(&number);
+        let column = &new.columns[&number];
         let is_retyped = |old: &ColumnVersion| {
             (old.type_oid, old.type_modifier) != (column.type_oid, column.type_modifier)
                 && (old.type_oid, column.type_oid) != (VARCHAR_OID, TEXT_OID)
         };
-        let (is_key, is_rewritten) = (key.contains(&column.name), self.file != new.file);
+        let is_key = key.contains(&column.name);
+        let is_rewritten = self.file != new.file;
         let mut transaction = None;
         let (change, is_routine) = match old {
             Some(old) if old.name != column.name => ("has a new name", false),
@@ -219,7 +222,9 @@ impl Layout {
                 .keys()
                 .filter_map(|it| self.compare_column(new, *it, key)),
         );
-        (self.file, self.xmin, self.last_column) = (new.file, new.xmin, new.last_column);
+        self.file = new.file;
+        self.xmin = new.xmin;
+        self.last_column = new.last_column;
         self.generated.clone_from(&new.generated);
         self.partitions.clone_from(&new.partitions);
         self.columns.extend(new.columns.clone());

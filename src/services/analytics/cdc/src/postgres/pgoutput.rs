@@ -75,7 +75,8 @@ impl<'a> Reader<'a> {
 
     /// Reads a tuple after its tag: N for a new row, O for an old row and K for an old key.
     fn tuple(&mut self) -> Option<Tuple<'a>> {
-        let (tag, count) = (self.byte()?, self.0.try_get_u16().ok()?);
+        let tag = self.byte()?;
+        let count = self.0.try_get_u16().ok()?;
         let cells = (0..count).map(|_| match self.byte()? {
             b'n' if tag != b'N' => Some(Cell::Omitted),
             b'n' => Some(Cell::Null),
@@ -90,10 +91,15 @@ impl<'a> Reader<'a> {
     }
 
     fn relation(&mut self) -> Option<Relation> {
-        let (oid, _schema, _name, kind) = (self.int()?, self.name()?, self.name()?, self.byte()?);
-        let (mut columns, mut identity) = (Vec::new(), Vec::new());
+        let oid = self.int()?;
+        let _schema = self.name()?;
+        let _name = self.name()?;
+        let kind = self.byte()?;
+        let mut columns = Vec::new();
+        let mut identity = Vec::new();
         for _ in 0..self.0.try_get_u16().ok()? {
-            let (flags, name) = (self.byte()?, self.name()?.to_owned());
+            let flags = self.byte()?;
+            let name = self.name()?.to_owned();
             identity.extend((flags & 1 == 1).then(|| name.clone()));
             columns.push(ColumnInfo {
                 name,
@@ -120,12 +126,15 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Message<'_>> {
             id: Some(reader.int()?),
         }),
         b'C' => {
-            let (_flags, _commit_lsn, end_lsn) = (reader.byte()?, reader.long()?, reader.long()?);
+            let _flags = reader.byte()?;
+            let _commit_lsn = reader.long()?;
+            let end_lsn = reader.long()?;
             Message::Commit { end_lsn }
         }
         b'R' => Message::Relation(reader.relation()?),
         tag @ (b'I' | b'U' | b'D') => {
-            let (oid, first) = (reader.int()?, reader.tuple()?);
+            let oid = reader.int()?;
+            let first = reader.tuple()?;
             let change = match tag {
                 b'I' => Change::Insert(first),
                 b'D' => Change::Delete(first),
@@ -135,7 +144,8 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Message<'_>> {
             Message::Changes(vec![(oid, change)])
         }
         b'T' => {
-            let (count, _options) = (reader.int()?, reader.byte()?);
+            let count = reader.int()?;
+            let _options = reader.byte()?;
             Message::Changes(
                 (0..count)
                     .map(|_| Some((reader.int()?, Change::Truncate)))

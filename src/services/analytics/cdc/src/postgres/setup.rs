@@ -39,10 +39,8 @@ pub(crate) fn prepare(database: &Database, spec: &JobSpec) -> Result<()> {
             "the name of a capture is limited to {NAME_BYTES_MAX} characters"
         )));
     }
-    let (mut connection, user) = (
-        database.connect()?,
-        escape_identifier(&database.endpoint.user),
-    );
+    let mut connection = database.connect()?;
+    let user = escape_identifier(&database.endpoint.user);
     let mut fixes = server_fixes(&mut connection, spec, &user)?;
     let tables = catalog::tables(&mut connection, spec)?;
     check_columns(&mut connection, spec, &tables)?;
@@ -83,7 +81,8 @@ fn server_fixes(connection: &mut Connection, spec: &JobSpec, user: &str) -> Resu
             "a capture needs the primary server of PostgreSQL 13 or later".to_owned(),
         ));
     }
-    let (needed, mut fixes) = (server.slots_used.saturating_add(SLOTS_NEEDED), Vec::new());
+    let needed = server.slots_used.saturating_add(SLOTS_NEEDED);
+    let mut fixes = Vec::new();
     for (is_wrong, setting) in [
         (!server.is_logical, "wal_level = logical".to_owned()),
         (

@@ -112,10 +112,8 @@ impl Snapshot {
     /// Keeps the tables from being rewritten, which would make them look empty to this snapshot.
     fn lock_tables(&mut self) -> Result<()> {
         for table in std::mem::take(&mut self.tables) {
-            let (reference, tree) = (
-                table.reference(),
-                catalog::partition_tree(&table.oid.to_string()),
-            );
+            let reference = table.reference();
+            let tree = catalog::partition_tree(&table.oid.to_string());
             let locked = self.connection.execute(&format!(
                 "SET LOCAL lock_timeout = '10s'; LOCK TABLE {reference} IN ACCESS SHARE MODE"
             ));
@@ -136,12 +134,13 @@ impl Snapshot {
                 )));
             }
             // Empty tables come first, so that the last table has the last row.
-            match self
+            if self
                 .connection
                 .value(&format!("EXISTS (SELECT FROM {reference})"))?
             {
-                true => self.tables.push_back(table),
-                false => self.tables.push_front(table),
+                self.tables.push_back(table)
+            } else {
+                self.tables.push_front(table)
             }
         }
         Ok(())
@@ -221,7 +220,8 @@ impl Snapshot {
                 _ => continue,
             };
             if let Some(row) = row {
-                (self.rows, self.table_rows) = (self.rows + 1, Some(table_rows + 1));
+                self.rows = self.rows + 1;
+                self.table_rows = Some(table_rows + 1);
                 return Ok(Some((oid, Event::Row(row, marker))));
             }
         }

@@ -80,11 +80,10 @@ impl Stream {
 
     /// Counts a change from the log record at `lsn`, and returns its transaction and the position after it.
     pub(super) fn count_change(&mut self, lsn: u64) -> Result<(Transaction, Position)> {
-        let (transaction, last) = (
-            self.transaction
-                .ok_or_else(|| failed("a change is outside a transaction"))?,
-            self.last_change,
-        );
+        let transaction = self
+            .transaction
+            .ok_or_else(|| failed("a change is outside a transaction"))?;
+        let last = self.last_change;
         let is_same_record = (last.commit_lsn, last.change_lsn) == (transaction.commit_lsn, lsn);
         self.last_change = Position {
             commit_lsn: transaction.commit_lsn,
@@ -103,10 +102,8 @@ impl Stream {
             return Ok(());
         }
         self.feedback_due = Instant::now() + FEEDBACK_INTERVAL;
-        let (lsn, clock) = (
-            lsn.to_be_bytes(),
-            tailwater_service::now_ms().cast_signed() * 1000 - EPOCH_MICROS,
-        );
+        let lsn = lsn.to_be_bytes();
+        let clock = tailwater_service::now_ms().cast_signed() * 1000 - EPOCH_MICROS;
         // Written, flushed and applied, the time, and a request for a reply.
         let update = [&b"r"[..], &lsn, &lsn, &lsn, &clock.to_be_bytes(), &[1]].concat();
         self.connection

@@ -26,7 +26,8 @@ pub(super) struct Origin {
 
 impl Origin {
     fn schema() -> Schema {
-        let (text, number) = (|| Type::String.required(), || Type::Int64.optional());
+        let text = || Type::String.required();
+        let number = || Type::Int64.optional();
         source_schema(
             "postgresql",
             [
@@ -147,7 +148,8 @@ impl TableWriter {
             }
             for (column, cell) in self.columns.iter_mut().zip(tuple) {
                 if *cell == Cell::Null && !column.schema.is_optional {
-                    (column.schema.is_optional, self.encoder) = (true, None);
+                    column.schema.is_optional = true;
+                    self.encoder = None;
                 }
             }
         }
@@ -278,19 +280,22 @@ impl TableWriters {
         table: &TableInfo,
         described: Vec<ColumnInfo>,
     ) -> Result<Option<Vec<Parser>>> {
-        let (cdc, name, mut columns) = (settings(&self.spec), table.name(), Vec::new());
+        let cdc = settings(&self.spec);
+        let name = table.name();
+        let mut columns = Vec::new();
         for column in described {
             // Rounding would give several rows the same key.
             let decimals = match cdc.decimals {
                 DecimalMode::Double if table.key.contains(&column.name) => DecimalMode::String,
                 other => other,
             };
-            let (schema, parser) = match cdc
+            let (schema, parser) = if cdc
                 .text_columns
                 .contains(&format!("{name}.{}", column.name))
             {
-                true => (Type::String.required(), Parser::Text),
-                false => types::resolve(catalog, column.type_oid, column.type_modifier, decimals)?,
+                (Type::String.required(), Parser::Text)
+            } else {
+                types::resolve(catalog, column.type_oid, column.type_modifier, decimals)?
             };
             // An Avro field can be added and removed compatibly only if it is optional.
             let is_required = table.key.contains(&column.name)
@@ -362,10 +367,8 @@ impl TableWriters {
         {
             return Ok(());
         }
-        let (encoder, source) = (
-            writer.encoder.as_ref().expect("it has been prepared"),
-            origin.datum(&self.spec.name, &self.database, &writer.table),
-        );
+        let encoder = writer.encoder.as_ref().expect("it has been prepared");
+        let source = origin.datum(&self.spec.name, &self.database, &writer.table);
         let written = writer.convert(&change).and_then(|converted| {
             if matches!(change, Change::Truncate) {
                 outputs.check_truncate(&writer.topic, !writer.key.is_empty())?;
@@ -388,7 +391,8 @@ impl TableWriters {
         });
         if let Err(reason) = written {
             let message = rejected(&self.spec, &writer.describe(&change), &reason)?;
-            (self.rejected, self.warning) = (self.rejected + 1, Some(message));
+            self.rejected = self.rejected + 1;
+            self.warning = Some(message);
         }
         Ok(())
     }

@@ -72,7 +72,8 @@ pub(super) fn resolve(
                 base_modifier,
                 ..
             }) => {
-                (oid, modifier) = (base, modifier.max(base_modifier));
+                oid = base;
+                modifier = modifier.max(base_modifier);
                 continue;
             }
             Some(TypeInfo {
@@ -127,7 +128,8 @@ fn scalar(name: &str, modifier: i32, decimals: DecimalMode) -> (Schema, Parser) 
         ("float8", _) => (Type::Double.required(), Parser::Double),
         ("numeric", 4..) => {
             // A negative scale looks large here. Neither fits Avro's or Parquet's decimal.
-            let (precision, scale) = ((modifier - 4) >> 16, (modifier - 4) & 0xffff);
+            let precision = (modifier - 4) >> 16;
+            let scale = (modifier - 4) & 0xffff;
             decimal(
                 Some(precision),
                 (scale <= precision).then_some(scale),

@@ -83,7 +83,9 @@ impl UserTypes {
 fn items(text: &str, brackets: &str, null: &str) -> impl Iterator<Item = Option<String>> {
     let mut rest = text.chars().chain([',']).peekable();
     std::iter::from_fn(move || {
-        let (mut item, mut in_quotes, mut has_quotes) = (String::new(), false, false);
+        let mut item = String::new();
+        let mut in_quotes = false;
+        let mut has_quotes = false;
         loop {
             match rest.next()? {
                 '\\' => item.push(rest.next()?),

@@ -142,7 +142,8 @@ fn zoned_time(text: &str) -> Option<String> {
 
 /// Returns the microseconds of an ISO 8601 duration in which each part has its own sign.
 fn interval(text: &str) -> Option<i64> {
-    let (mut micros, mut is_time) = (0_i64, false);
+    let mut micros = 0_i64;
+    let mut is_time = false;
     for part in text.strip_prefix('P')?.split_inclusive(char::is_alphabetic) {
         let (number, designator) = part.split_at_checked(part.len() - 1)?;
         let unit = match designator {
@@ -167,7 +168,8 @@ fn point(text: &str) -> Option<Datum<'static>> {
     /// The start of a little-endian point in OGC's well-known binary format.
     const WKB_POINT: &[u8] = &[1, 1, 0, 0, 0];
     let (x, y) = text.trim_matches(['(', ')']).split_once(',')?;
-    let (x, y): (f64, f64) = (x.parse().ok()?, y.parse().ok()?);
+    let x: f64 = x.parse().ok()?;
+    let y: f64 = y.parse().ok()?;
     let wkb = [WKB_POINT, &x.to_le_bytes(), &y.to_le_bytes()].concat();
     Some(Datum::List(vec![
         Datum::Double(x),
@@ -183,7 +185,8 @@ fn split_item<'a>(text: &'a str, delimiter: &str) -> Option<(Option<String>, &'a
         let (item, rest) = text.split_once(delimiter).unwrap_or((text, ""));
         return Some(((item != "NULL").then(|| item.to_owned()), rest));
     };
-    let (mut item, mut characters) = (String::new(), quoted.chars());
+    let mut item = String::new();
+    let mut characters = quoted.chars();
     loop {
         match characters.next()? {
             '"' => {
@@ -204,7 +207,8 @@ fn array(text: &str, delimiter: char, parser: &Parser) -> Option<Datum<'static>>
         .strip_prefix('{')?
         .strip_suffix('}')
         .filter(|it| !it.starts_with('{'))?;
-    let (delimiter, mut items) = (delimiter.to_string(), Vec::new());
+    let delimiter = delimiter.to_string();
+    let mut items = Vec::new();
     while !rest.is_empty() {
         let item;
         (item, rest) = split_item(rest, &delimiter)?;

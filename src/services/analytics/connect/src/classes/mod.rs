@@ -247,9 +247,10 @@ impl Class {
             catalog::complete_error_policy(config, &mut spec, &mut errors);
             (self.complete)(config, &mut spec, &mut errors);
         }
-        match errors.is_empty() {
-            true => serde_json::from_value(spec).map_err(|error| general(error.to_string())),
-            false => Err(errors),
+        if errors.is_empty() {
+            serde_json::from_value(spec).map_err(|error| general(error.to_string()))
+        } else {
+            Err(errors)
         }
     }
 

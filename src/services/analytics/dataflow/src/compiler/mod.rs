@@ -167,9 +167,10 @@ impl Compiler<'_> {
         operator: impl Operator + 'static,
         input: &Properties,
     ) {
-        match input.is_derived {
-            true => self.push(plan, CountFailures(operator), None),
-            false => self.push(plan, operator, None),
+        if input.is_derived {
+            self.push(plan, CountFailures(operator), None)
+        } else {
+            self.push(plan, operator, None)
         }
     }
 
@@ -348,14 +349,13 @@ impl Compiler<'_> {
         plan: &LogicalPlan,
         aggregate: &logical::Aggregate,
     ) -> Result<Properties> {
-        let (groups, schema) = (&aggregate.group_expr, aggregate.input.schema());
+        let groups = &aggregate.group_expr;
+        let schema = aggregate.input.schema();
         if groups.iter().any(|it| matches!(it, Expr::GroupingSet(_))) {
             return unsupported("ROLLUP, CUBE or GROUPING SETS; use UNION ALL");
         }
-        let (mut input, arrow) = (
-            self.compile(&aggregate.input)?.project(groups, schema),
-            nullable(schema),
-        );
+        let mut input = self.compile(&aggregate.input)?.project(groups, schema);
+        let arrow = nullable(schema);
         let call = |expr| {
             AggregateCall::new(
                 LoweredAggregateBuilder::new(expr, schema, &arrow, &self.context.properties)
@@ -400,18 +400,15 @@ impl Compiler<'_> {
         } else if join.on.is_empty() {
             return unsupported("a join without an equality between its sides");
         }
-        let (inputs, schemas) = (
-            [self.compile(&join.left)?, self.compile(&join.right)?],
-            [&**join.left.schema(), &**join.right.schema()],
-        );
-        let (on, pair): ([Vec<Expr>; 2], _) = (
-            join.on
-                .iter()
-                .cloned()
-                .unzip::<_, _, Vec<_>, Vec<_>>()
-                .into(),
-            schemas[0].join(schemas[1])?,
-        );
+        let inputs = [self.compile(&join.left)?, self.compile(&join.right)?];
+        let schemas = [&**join.left.schema(), &**join.right.schema()];
+        let on: [Vec<Expr>; 2] = join
+            .on
+            .iter()
+            .cloned()
+            .unzip::<_, _, Vec<_>, Vec<_>>()
+            .into();
+        let pair = schemas[0].join(schemas[1])?;
         let topics = inputs[0]
             .stream
             .as_deref()
@@ -461,10 +458,8 @@ impl Compiler<'_> {
         };
         let shift =
             |key: &Vec<usize>| Vec::from_iter(key.iter().map(|it| it + schemas[0].fields().len()));
-        let (left, right) = (
-            inputs[0].keys.clone(),
-            Vec::from_iter(inputs[1].keys.iter().map(shift)),
-        );
+        let left = inputs[0].keys.clone();
+        let right = Vec::from_iter(inputs[1].keys.iter().map(shift));
         let keys = match join.join_type {
             LeftSemi | LeftAnti => left,
             Inner if matches_once(0) && matches_once(1) => [left, right].concat(),
@@ -495,11 +490,9 @@ impl Compiler<'_> {
         if positions.end > TOP_ROWS_MAX {
             return unsupported(&format!("a limit above {TOP_ROWS_MAX} rows"));
         }
-        let (mut input, schema, has_number) = (
-            self.compile(plan.inputs()[0])?,
-            plan.inputs()[0].schema(),
-            matches!(plan, LogicalPlan::Window(_)),
-        );
+        let mut input = self.compile(plan.inputs()[0])?;
+        let schema = plan.inputs()[0].schema();
+        let has_number = matches!(plan, LogicalPlan::Window(_));
         let number = (positions.len() > 1).then(|| has_number.then_some(schema.fields().len()));
         input.keys.splice(
             ..0,
@@ -535,9 +528,10 @@ impl Compiler<'_> {
             Expr::WindowFunction(call) => Ok((call.fun.name(), &call.params)),
             _ => unsupported("this window function"),
         });
-        let (functions, schema): (Vec<_>, _) =
-            (functions.collect::<Result<_>>()?, window.input.schema());
-        let (partitions, order) = (&functions[0].1.partition_by, &functions[0].1.order_by);
+        let functions: Vec<_> = functions.collect::<Result<_>>()?;
+        let schema = window.input.schema();
+        let partitions = &functions[0].1.partition_by;
+        let order = &functions[0].1.order_by;
         if let ([("row_number", _)], Some(count)) = (
             &functions[..],
             patterns::upper_bound(predicate, plan.schema(), schema.fields().len()),

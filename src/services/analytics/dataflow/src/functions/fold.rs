@@ -58,7 +58,8 @@ fn ewma_score(state: &mut Vec<Datum>, value: f64, alpha: f64) -> Result<Datum> {
         _ => (0, value, 0.0),
     };
     // The first values get equal weights, or the variance would start far too low.
-    let (distance, weight) = (value - mean, alpha.max(1.0 / (count + 1) as f64));
+    let distance = value - mean;
+    let weight = alpha.max(1.0 / (count + 1) as f64);
     let is_counted = count < WARM_UP_VALUES || weight > alpha;
     *state = vec![
         Int(count + i64::from(is_counted)),
@@ -223,7 +224,8 @@ impl WindowUDFImpl for Fold {
 
 impl PartitionEvaluator for Fold {
     fn evaluate_all(&mut self, arrays: &[ArrayRef], _: usize) -> Result<ArrayRef> {
-        let (mut state, failed) = (Vec::new(), |error| exec_datafusion_err!("{error}"));
+        let mut state = Vec::new();
+        let failed = |error| exec_datafusion_err!("{error}");
         let results: Vec<_> = self
             .operands(arrays)
             .map_err(failed)?

@@ -87,9 +87,8 @@ fn missing_times([previous, time, step]: [i64; 3]) -> Result<Vec<Option<i64>>> {
 
 pub(super) fn all() -> [ScalarUDF; 4] {
     use DataType::Int64;
-    let (time, list) = (timestamp_type, || {
-        DataType::new_list(timestamp_type(), true)
-    });
+    let time = timestamp_type;
+    let list = || DataType::new_list(timestamp_type(), true);
     let times = |all: Vec<Option<i64>>| Arc::new(Int64Array::from(all)) as ArrayRef;
     let lists = |all: Vec<Vec<Option<i64>>>| {
         Arc::new(ListArray::from_iter_primitive::<Int64Type, _, _>(

@@ -79,8 +79,10 @@ impl AggregateCall {
         input: &Schema,
         is_append_only: bool,
     ) -> Result<Self> {
-        let (function, mut order) = (call.aggregate, call.order_bys);
-        let (name, mut operands) = (function.fun().name(), function.expressions());
+        let function = call.aggregate;
+        let mut order = call.order_bys;
+        let name = function.fun().name();
+        let mut operands = function.expressions();
         let operand = operands
             .first()
             .map_or(Ok(DataType::Null), |it| it.data_type(input))?;
@@ -143,10 +145,8 @@ impl AggregateCall {
     }
 
     pub(crate) fn prepare<'a>(&self, input: &'a Changes) -> Result<CallInput<'a>> {
-        let (arrays, mut is_included) = (
-            input.evaluate_all(&self.operands.exprs)?,
-            input.test(self.filter.as_ref())?,
-        );
+        let arrays = input.evaluate_all(&self.operands.exprs)?;
+        let mut is_included = input.test(self.filter.as_ref())?;
         for nulls in arrays
             .iter()
             .filter(|_| self.skips_nulls)
@@ -161,12 +161,13 @@ impl AggregateCall {
             Strategy::Sum | Strategy::Average(_) => Datum::numbers(&arrays[0])?,
             _ => Vec::new(),
         };
-        let encoded = match self.stores_values || matches!(self.strategy, Strategy::First) {
-            true => Some((
+        let encoded = if self.stores_values || matches!(self.strategy, Strategy::First) {
+            Some((
                 self.order.encode(input)?,
                 self.operands.codec.encode(&arrays)?,
-            )),
-            false => None,
+            ))
+        } else {
+            None
         };
         Ok(CallInput {
             weights: &input.weights,
@@ -206,8 +207,8 @@ impl AggregateCall {
                 }
                 Some((order, value)) if !matches!(&state.partial, Datum::Row(first) if first[..] <= *order) =>
                 {
-                    (state.partial, state.result) =
-                        (Datum::Row(order.to_vec()), Datum::Row(value.to_vec()));
+                    state.partial = Datum::Row(order.to_vec());
+                    state.result = Datum::Row(value.to_vec());
                 }
                 _ => {}
             }
@@ -266,7 +267,9 @@ impl AggregateCall {
     }
 
     fn recompute(&self, prefix: &[u8], store: &StateStore) -> Result<Datum> {
-        let (mut values, mut rows, mut bytes) = (Vec::new(), 0, 0);
+        let mut values = Vec::new();
+        let mut rows = 0;
+        let mut bytes = 0;
         store.scan(prefixed(prefix), |key, entry| {
             let (value, count) = stored_value(key, entry)?;
             let count = if self.function.is_distinct() {
@@ -274,7 +277,8 @@ impl AggregateCall {
             } else {
                 count
             };
-            (rows, bytes) = (rows + count, bytes + count * value.len());
+            rows = rows + count;
+            bytes = bytes + count * value.len();
             values.push((value.to_vec(), count));
             check_size(rows, bytes).map(|()| true)
         })?;

@@ -52,8 +52,10 @@ impl Aggregate {
 
 impl Operator for Aggregate {
     fn apply(&self, inputs: &[Changes], step: &mut Step<'_>) -> Result<Changes> {
-        let (input, is_global) = (&inputs[0], self.groups.exprs.is_empty());
-        let (ends, keys) = (self.window_ends(input, step)?, self.groups.encode(input)?);
+        let input = &inputs[0];
+        let is_global = self.groups.exprs.is_empty();
+        let ends = self.window_ends(input, step)?;
+        let keys = self.groups.encode(input)?;
         let operands: Vec<_> = self
             .calls
             .iter()
@@ -62,10 +64,8 @@ impl Operator for Aggregate {
         // Without GROUP BY there is one group, also of no rows.
         let mut groups = HashMap::<&[u8], Vec<usize>>::from_iter(is_global.then(Default::default));
         (0..input.len()).for_each(|row| groups.entry(keys.get(row)).or_default().push(row));
-        let (mut output, mut columns) = (
-            EncodedChanges::default(),
-            vec![Vec::new(); self.calls.len()],
-        );
+        let mut output = EncodedChanges::default();
+        let mut columns = vec![Vec::new(); self.calls.len()];
         let results =
             |states: &[CallState]| Vec::from_iter(states.iter().map(|it| it.result.clone()));
         for (group, rows) in groups {

@@ -25,11 +25,12 @@ impl ExactSum {
             self.grow(value.mul_add(weight as f64, -product));
         }
         self.grow(product);
-        match self.terms.iter().all(|it| it.is_finite()) {
-            true => Ok(()),
-            false => Err(DataflowError::Limit(
+        if self.terms.iter().all(|it| it.is_finite()) {
+            Ok(())
+        } else {
+            Err(DataflowError::Limit(
                 "a sum exceeds the range of a double".to_owned(),
-            )),
+            ))
         }
     }
 
@@ -37,7 +38,8 @@ impl ExactSum {
         self.terms.retain_mut(|term| {
             let sum = carried + *term;
             let added = sum - carried;
-            (*term, carried) = ((carried - (sum - added)) + (*term - added), sum);
+            *term = (carried - (sum - added)) + (*term - added);
+            carried = sum;
             *term != 0.0
         });
         self.terms.push(carried);

@@ -51,10 +51,8 @@ pub fn failed_rows(store: &StateStore) -> Result<Option<(u64, String)>> {
     ) else {
         return Ok(None);
     };
-    let (count, reason) = (
-        decode(&count)?,
-        String::from_utf8_lossy(&key[REASON_PREFIX.len()..]),
-    );
+    let count = decode(&count)?;
+    let reason = String::from_utf8_lossy(&key[REASON_PREFIX.len()..]);
     Ok(Some((
         count,
         format!(

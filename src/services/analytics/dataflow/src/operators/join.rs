@@ -83,7 +83,8 @@ impl Join {
             .interval
             .as_ref()
             .map_or((0, 0), |it| (it.1, it.2));
-        let (mut candidates, mut bytes) = (Vec::new(), 0);
+        let mut candidates = Vec::new();
+        let mut bytes = 0;
         for (probe, position) in probes.iter().map(|it| it.position).enumerate() {
             let Some((key, time)) = position else {
                 continue;
@@ -142,20 +143,16 @@ impl Join {
                 .filter(|_| !self.matches_nulls)
                 .filter_map(|it| it.logical_nulls()),
         );
-        let (keys, rows) = (
-            own.keys.codec.encode(&keys)?,
-            own.rows.encode(input.rows.columns())?,
-        );
+        let keys = own.keys.codec.encode(&keys)?;
+        let rows = own.rows.encode(input.rows.columns())?;
         let mut probes = BTreeMap::new();
         for (index, time) in times.into_iter().enumerate() {
-            let (row, position) = (
-                rows.get(index),
-                nulls
-                    .iter()
-                    .all(|it| it.is_valid(index))
-                    .then(|| keys.get(index))
-                    .zip(time),
-            );
+            let row = rows.get(index);
+            let position = nulls
+                .iter()
+                .all(|it| it.is_valid(index))
+                .then(|| keys.get(index))
+                .zip(time);
             probes
                 .entry(row)
                 .or_insert(Probe {
@@ -188,7 +185,9 @@ impl Join {
                 Ok(Vec::new())
             }
         };
-        let (other, own_nulls, other_nulls) = (1 - side, nulls_of(side)?, nulls_of(1 - side)?);
+        let other = 1 - side;
+        let own_nulls = nulls_of(side)?;
+        let other_nulls = nulls_of(1 - side)?;
         for Candidate {
             probe,
             key,
@@ -196,7 +195,8 @@ impl Join {
             copies,
         } in self.find_matches(side, &probes, step)?
         {
-            let (probe, row) = (&mut probes[probe], &key[row_start..]);
+            let probe = &mut probes[probe];
+            let row = &key[row_start..];
             probe.matches += copies;
             if self.emits_pairs() {
                 let weight = probe

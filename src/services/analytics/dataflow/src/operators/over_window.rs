@@ -91,10 +91,8 @@ impl OverWindow {
         store: &mut StateStore,
         output: &mut Output,
     ) -> Result<()> {
-        let (partition, first) = (
-            prefixed(prefix),
-            changes.keys().next().cloned().unwrap_or_default(),
-        );
+        let partition = prefixed(prefix);
+        let first = changes.keys().next().cloned().unwrap_or_default();
         let mut states = match store.first(partition.start..first.clone(), true)? {
             Some((_, previous)) => decode::<StoredRow>(&previous)?.states,
             None => vec![Vec::new(); self.calls.len()],
@@ -128,11 +126,9 @@ impl OverWindow {
 impl Operator for OverWindow {
     fn apply(&self, inputs: &[Changes], step: &mut Step<'_>) -> Result<Changes> {
         let input = &inputs[0];
-        let (partitions, order, rows) = (
-            self.partitions.encode(input)?,
-            self.order.encode(input)?,
-            self.rows.encode(input.rows.columns())?,
-        );
+        let partitions = self.partitions.encode(input)?;
+        let order = self.order.encode(input)?;
+        let rows = self.rows.encode(input.rows.columns())?;
         let operands = self
             .calls
             .iter()

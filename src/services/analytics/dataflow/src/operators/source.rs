@@ -25,7 +25,8 @@ fn unordered() -> DataflowError {
 
 /// Removes some of a table's keys.
 fn truncate(input: Input<'_>, codec: &RowCodec, step: &mut Step<'_>) -> Result<Changes> {
-    let (mut keys, mut output) = (Vec::new(), EncodedChanges::default());
+    let mut keys = Vec::new();
+    let mut output = EncodedChanges::default();
     step.store
         .scan(prefixed(&step.keys.data(&[])), |key, value| {
             for (_, partition, row) in decode::<Vec<Version>>(value)? {
@@ -53,11 +54,9 @@ impl Source {
         codec: &RowCodec,
         step: &mut Step<'_>,
     ) -> Result<Changes> {
-        let (rows, partition, mut output) = (
-            codec.encode(columns)?,
-            input.partition.1,
-            EncodedChanges::default(),
-        );
+        let rows = codec.encode(columns)?;
+        let partition = input.partition.1;
+        let mut output = EncodedChanges::default();
         let mut emit = |versions: &[Version], weight| match versions.iter().max() {
             Some((_, _, Some(row))) => output.push(&[row], weight),
             _ => Ok(()),

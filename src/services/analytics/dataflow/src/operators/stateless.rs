@@ -56,18 +56,21 @@ pub(crate) struct Unnest {
 
 impl Operator for Unnest {
     fn apply(&self, inputs: &[Changes], step: &mut Step<'_>) -> Result<Changes> {
-        let (input, element) = (&inputs[0], &step.schema.fields()[self.column]);
+        let input = &inputs[0];
+        let element = &step.schema.fields()[self.column];
         let mut columns = input.rows.columns().to_vec();
         let lists = std::mem::replace(
             &mut columns[self.column],
             new_null_array(element.data_type(), input.len()),
         );
         let lists = cast(&lists, &DataType::List(Arc::clone(element)))?;
-        let (lists, mut pairs) = (lists.as_list::<i32>(), Vec::new());
+        let lists = lists.as_list::<i32>();
+        let mut pairs = Vec::new();
         for (row, bounds) in lists.offsets().windows(2).enumerate() {
-            match lists.is_null(row) {
-                true => pairs.extend(self.preserves_nulls.then_some((row, None))),
-                false => pairs.extend((bounds[0]..bounds[1]).map(|it| (row, Some(it as u32)))),
+            if lists.is_null(row) {
+                pairs.extend(self.preserves_nulls.then_some((row, None)))
+            } else {
+                pairs.extend((bounds[0]..bounds[1]).map(|it| (row, Some(it as u32))))
             }
         }
         let bytes: usize = columns

@@ -41,7 +41,8 @@ impl TopN {
         store: &StateStore,
         output: &mut EncodedChanges,
     ) -> Result<Option<Vec<u8>>> {
-        let (mut next, mut rest) = (0, None);
+        let mut next = 0;
+        let mut rest = None;
         store.scan(prefixed(prefix), |key, entry| {
             let (count, length): (usize, usize) = decode(entry)?;
             rest = (next >= self.positions.end).then(|| key.to_vec());
@@ -63,12 +64,11 @@ impl TopN {
 
 impl Operator for TopN {
     fn apply(&self, inputs: &[Changes], step: &mut Step<'_>) -> Result<Changes> {
-        let (input, mut output) = (&inputs[0], EncodedChanges::default());
-        let (partitions, order, rows) = (
-            self.partitions.encode(input)?,
-            self.order.encode(input)?,
-            self.input.encode(input.rows.columns())?,
-        );
+        let input = &inputs[0];
+        let mut output = EncodedChanges::default();
+        let partitions = self.partitions.encode(input)?;
+        let order = self.order.encode(input)?;
+        let rows = self.input.encode(input.rows.columns())?;
         let mut changed = BTreeMap::<_, Vec<_>>::new();
         (0..input.len()).for_each(|it| changed.entry(partitions.get(it)).or_default().push(it));
         for (partition, indexes) in changed {

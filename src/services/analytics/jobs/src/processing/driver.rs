@@ -82,24 +82,20 @@ pub fn run_processor(
     load: SettingsLoader,
     open: fn(&ProcessorContext) -> Result<Box<dyn Processor>, JobError>,
 ) -> io::Result<()> {
-    let (channel, control) = (
-        Arc::new(WorkerChannel::open(c"tailwater-job")?),
-        Arc::new(Control::default()),
-    );
+    let channel = Arc::new(WorkerChannel::open(c"tailwater-job")?);
+    let control = Arc::new(Control::default());
     channel.limit_memory(MEMORY_BYTES_MAX)?;
     let setup: ProcessorSetup = channel.receive()?;
     let (kafka, registry) = setup
         .login
         .apply(&load(&setup.login.settings).map_err(io::Error::other)?)?;
-    let (context, shared) = (
-        ProcessorContext {
-            setup,
-            kafka,
-            registry,
-            channel: Arc::clone(&channel),
-        },
-        Arc::clone(&control),
-    );
+    let context = ProcessorContext {
+        setup,
+        kafka,
+        registry,
+        channel: Arc::clone(&channel),
+    };
+    let shared = Arc::clone(&control);
     // The producer sends on the runtime's thread while the processor computes.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
@@ -156,10 +152,8 @@ impl<'a> Driver<'a> {
         processor: Box<dyn Processor>,
     ) -> Result<Self, JobError> {
         let setup = &context.setup;
-        let (mut inputs, mut outputs) = (
-            Inputs::connect(&context.kafka).await?,
-            Outputs::new(setup.spec.state_topic(setup.id)),
-        );
+        let mut inputs = Inputs::connect(&context.kafka).await?;
+        let mut outputs = Outputs::new(setup.spec.state_topic(setup.id));
         refresh_outputs(setup, &mut inputs, &mut outputs).await?;
         let mut config = TransactionConfig::new(&*outputs.state_topic);
         config.producer.batch_bytes_max = outputs.batch_bytes_max();
@@ -204,10 +198,8 @@ impl<'a> Driver<'a> {
     /// Reads the state topic to its high watermark.
     async fn restore(&mut self) -> Result<(), JobError> {
         let topic = TopicSnapshot::load(&mut self.inputs.client, &self.outputs.state_topic).await?;
-        let (available, start) = (
-            topic.partitions[&0].clone(),
-            self.processor.restore_offset(),
-        );
+        let available = topic.partitions[&0].clone();
+        let start = self.processor.restore_offset();
         let damaged = |what: &str| {
             JobError::Fatal(format!(
                 "state topic {} {what}; delete this job and create a new one",
@@ -283,7 +275,8 @@ impl<'a> Driver<'a> {
                 .fingerprints
                 .entry(name.clone())
                 .or_insert_with(|| input.start_fingerprints.clone());
-            let (reader, accepted) = (self.inputs.reader(name), &input.accepted_loss.end_offsets);
+            let reader = self.inputs.reader(name);
+            let accepted = &input.accepted_loss.end_offsets;
             if let Some(loss) = reader.continue_after(last, accepted).await? {
                 report_loss(&mut self.checkpoint.status, &loss);
             }
@@ -337,7 +330,8 @@ impl<'a> Driver<'a> {
         polled_ms: i64,
         chunks: &[(InputPartition, Vec<Record>, i64)],
     ) -> Result<(), JobError> {
-        let (setups, status) = (&self.context.setup.inputs, &mut self.checkpoint.status);
+        let setups = &self.context.setup.inputs;
+        let status = &mut self.checkpoint.status;
         if !setups.keys().any(|it| self.processor.needs_tombstones(it)) {
             return Ok(());
         }
@@ -389,10 +383,8 @@ impl<'a> Driver<'a> {
         if let Some(handler) = self.processor.start(&mut self.outputs)? {
             control.handler.get_or_init(|| handler);
         }
-        let (is_stopping, mut refreshed) = (
-            || control.is_stopping.load(Ordering::Relaxed),
-            Instant::now(),
-        );
+        let is_stopping = || control.is_stopping.load(Ordering::Relaxed);
+        let mut refreshed = Instant::now();
         'polls: while !is_stopping() {
             if refreshed.elapsed() >= REFRESH_INTERVAL || self.is_buffer_full() {
                 Box::pin(self.refresh()).await?;
@@ -462,7 +454,8 @@ impl<'a> Driver<'a> {
 
     /// Moves an input's position past `records`, to `next_offset`.
     fn advance(&mut self, input: &InputPartition, records: &[Record], next_offset: i64) {
-        let ((topic, partition), start) = (input, self.inputs.position(input));
+        let (topic, partition) = input;
+        let start = self.inputs.position(input);
         if let Some(fingerprints) = self.checkpoint.fingerprints.get_mut(&**topic) {
             let reader = self.inputs.reader(topic);
             reader.extend_fingerprint(fingerprints, *partition, start..next_offset, records);
@@ -476,7 +469,8 @@ impl<'a> Driver<'a> {
         input: &InputPartition,
         records: &[Record],
     ) -> Result<usize, JobError> {
-        let (setup, status) = (&self.context.setup, &mut self.checkpoint.status);
+        let setup = &self.context.setup;
+        let status = &mut self.checkpoint.status;
         let describe = |reason: &str| {
             shorten(&format!(
                 "cannot process {}-{} at offset {}: {reason}",
@@ -555,15 +549,14 @@ impl<'a> Driver<'a> {
             has_changed |= report_missing(status, name, records, &input.accepted_loss);
             prune_missing(status, name, &fingerprints[name]);
         }
-        let (offsets, mut outcome) = (self.inputs.positions(), Ok(()));
+        let offsets = self.inputs.positions();
+        let mut outcome = Ok(());
         has_changed |= offsets != self.checkpoint.offsets
             || !self.outputs.is_empty()
             || self.checkpoint_age_ms() > self.checkpoint_age_max_ms;
         if has_changed {
-            (
-                self.checkpoint.offsets,
-                self.checkpoint.status.last_commit_ms,
-            ) = (offsets, Some(now_ms()));
+            self.checkpoint.offsets = offsets;
+            self.checkpoint.status.last_commit_ms = Some(now_ms());
             let record = Record::new(
                 serde_json::to_vec(&self.checkpoint).expect("a checkpoint is valid JSON"),
             )

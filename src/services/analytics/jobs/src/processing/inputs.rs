@@ -78,10 +78,8 @@ impl Inputs {
 
     async fn refresh(&mut self) -> Result<(), SourceError> {
         for (name, (_, reader)) in &mut self.readers {
-            let (stable, all) = (
-                reader.refresh().await?,
-                TopicSnapshot::load(&mut self.client, name).await?,
-            );
+            let stable = reader.refresh().await?;
+            let all = TopicSnapshot::load(&mut self.client, name).await?;
             for ((partition, stable), all) in stable
                 .partitions
                 .into_iter()
@@ -91,7 +89,8 @@ impl Inputs {
                     .partitions
                     .entry((Arc::clone(name), partition))
                     .or_default();
-                (progress.last_stable_offset, progress.high_watermark) = (stable.end, all.end);
+                progress.last_stable_offset = stable.end;
+                progress.high_watermark = all.end;
             }
         }
         self.refresh_due = Instant::now() + REFRESH_INTERVAL;

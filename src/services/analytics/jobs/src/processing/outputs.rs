@@ -113,7 +113,8 @@ impl Outputs {
     pub fn mirror(&mut self, outer: &Self, name: &str) {
         let real = &outer.topics[name];
         for topic in self.topics.values_mut() {
-            (topic.partitions, topic.is_unused) = (real.partitions, real.is_unused);
+            topic.partitions = real.partitions;
+            topic.is_unused = real.is_unused;
         }
     }
 
@@ -150,10 +151,8 @@ impl Outputs {
                     "topic {name} does not exist; if it was a view or its name starts with {STATE_TOPIC_PREFIX}, delete this job and create a new one"
                 ))
             };
-            let (topic, configs) = (
-                find(client, name).await?.ok_or_else(missing)?,
-                client.configs(name).await?,
-            );
+            let topic = find(client, name).await?.ok_or_else(missing)?;
+            let configs = client.configs(name).await?;
             let text = |key| {
                 configs
                     .iter()
@@ -233,7 +232,8 @@ impl Outputs {
     /// # Errors
     /// The reason for rejecting the input from which the record came.
     pub fn check(&self, name: &str, record: &Record) -> Result<(), String> {
-        let (topic, bytes) = (&self.topics[name], Self::size_bytes(record));
+        let topic = &self.topics[name];
+        let bytes = Self::size_bytes(record);
         let [before_ms, after_ms] = topic.timestamp_limits_ms;
         if record.timestamp > 0 && !(-before_ms..=after_ms).contains(&(record.timestamp - now_ms()))
         {

@@ -218,11 +218,12 @@ async fn create_own_topic(
             .await?
             .get(name)
             .is_some_and(|it| it.contains("compact"));
-        return match is_compacted && topic.partitions.values().all(|it| it.end == 0) {
-            true => Ok(topic.id),
-            false => Err(JobError::Invalid(format!(
+        return if is_compacted && topic.partitions.values().all(|it| it.end == 0) {
+            Ok(topic.id)
+        } else {
+            Err(JobError::Invalid(format!(
                 "topic {name} already exists: a view needs a new topic, or an empty compacted one"
-            ))),
+            )))
         };
     }
     Box::pin(create_state_topic(client, name, configs))
@@ -299,10 +300,8 @@ pub(crate) async fn store(
     topic: String,
     records: &[Record],
 ) -> Result<(), JobError> {
-    let (mut producer, topic) = (
-        Producer::new(client, ProducerConfig::default()),
-        topic.into(),
-    );
+    let mut producer = Producer::new(client, ProducerConfig::default());
+    let topic = topic.into();
     for record in records {
         producer.send(&topic, Some(0), record).await?;
     }

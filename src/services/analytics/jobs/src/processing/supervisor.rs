@@ -31,7 +31,9 @@ pub(crate) type Request = (String, Responder);
 
 /// Runs the job's worker until the job is stopped or needs a new token.
 pub(crate) async fn run(runner: &Runner) -> Result<(), JobError> {
-    let (runtime, job, spec) = (&runner.runtime, &runner.job, &runner.job.settings.spec);
+    let runtime = &runner.runtime;
+    let job = &runner.job;
+    let spec = &runner.job.settings.spec;
     // Otherwise an instance that was fenced would fence its successor.
     runtime.log.sync().await?;
     let jobs = runtime.state().jobs();
@@ -61,7 +63,8 @@ pub(crate) async fn run(runner: &Runner) -> Result<(), JobError> {
         waiting: Mutex::default(),
         has_progressed: AtomicBool::new(false),
     };
-    let (usage, (sender, receiver)) = (worker.usage(), worker.split());
+    let usage = worker.usage();
+    let (sender, receiver) = worker.split();
     let ended = tokio::select! {
         biased;
         ended = supervisor.receive(receiver) => ended,
@@ -88,7 +91,9 @@ pub(crate) async fn run(runner: &Runner) -> Result<(), JobError> {
 }
 
 async fn setup(runner: &Runner, login: &mut OwnerLogin) -> Result<ProcessorSetup, JobError> {
-    let (config, job, settings) = (&runner.runtime.config, &runner.job, &runner.job.settings);
+    let config = &runner.runtime.config;
+    let job = &runner.job;
+    let settings = &runner.job.settings;
     let mut inputs = BTreeMap::new();
     for name in topics::selectors(&settings.spec) {
         let id = TopicSnapshot::load(&mut login.client, name).await?.id;
@@ -242,13 +247,12 @@ impl Supervisor<'_> {
 
     /// Completes when the worker must be killed. It counts CPU time, so a busy machine fails no job.
     async fn enforce_limits(&self, usage: impl Fn() -> Option<Duration>) -> JobError {
-        let (limit, mut at_progress) = (
-            self.runner
-                .runtime
-                .processor_type(self.runner.job.settings.spec.kind())
-                .cpu_time_max(),
-            Duration::ZERO,
-        );
+        let limit = self
+            .runner
+            .runtime
+            .processor_type(self.runner.job.settings.spec.kind())
+            .cpu_time_max();
+        let mut at_progress = Duration::ZERO;
         loop {
             sleep(MEASUREMENT_INTERVAL).await;
             match usage() {

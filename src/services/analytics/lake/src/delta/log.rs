@@ -63,8 +63,9 @@ pub(crate) struct LogSegment {
 impl LogSegment {
     /// Lists the log, ignoring files that were written at or after `before_ms`.
     pub(crate) async fn list(location: &Location, before_ms: i64) -> Result<Self> {
-        let (mut segment, mut parts, mut count) =
-            (Self::default(), BTreeMap::<_, Vec<_>>::new(), 0);
+        let mut segment = Self::default();
+        let mut parts = BTreeMap::<_, Vec<_>>::new();
+        let mut count = 0;
         let visit = |name: &str, file: &object_store::ObjectMeta| {
             let Some((version, rest)) =
                 split_name(name).filter(|_| file.last_modified.timestamp_millis() < before_ms)
@@ -91,7 +92,8 @@ impl LogSegment {
             .into_iter()
             .rfind(|((_, total), names)| names.len() == *total)
         {
-            (segment.checkpoint, segment.commits.start) = (names, version + 1);
+            segment.checkpoint = names;
+            segment.commits.start = version + 1;
         }
         Ok(segment)
     }
@@ -226,11 +228,14 @@ impl LogState {
             };
             let prefix = self.app_prefix.clone();
             let last = blocking(move || {
-                let is_from_sink = |it: &Value| match is_counting {
-                    true => SinkState::has_counts(it),
-                    false => it["txn"]["appId"]
-                        .as_str()
-                        .is_some_and(|id| id.starts_with(&prefix)),
+                let is_from_sink = |it: &Value| {
+                    if is_counting {
+                        SinkState::has_counts(it)
+                    } else {
+                        it["txn"]["appId"]
+                            .as_str()
+                            .is_some_and(|id| id.starts_with(&prefix))
+                    }
                 };
                 let found = actions(&bytes)
                     .flatten()
@@ -315,11 +320,12 @@ impl LogState {
     /// Rejects a table from which other engines may remove the offsets of an idle sink.
     pub(super) fn check_offset_retention(&self) -> Result<()> {
         const PROPERTY: &str = "delta.setTransactionRetentionDuration";
-        match self.metadata["configuration"][PROPERTY].is_null() {
-            true => Ok(()),
-            false => Err(JobError::Fatal(format!(
+        if self.metadata["configuration"][PROPERTY].is_null() {
+            Ok(())
+        } else {
+            Err(JobError::Fatal(format!(
                 "the table sets {PROPERTY}, which lets the sink's offsets expire and its rows repeat; unset it, or use a new table if the sink has not committed for that long"
-            ))),
+            )))
         }
     }
 

@@ -227,7 +227,8 @@ impl Committer for DeltaCommitter {
             stored => stored.clone(),
         };
         metadata["schemaString"] = schema::format(&fields.into())?.into();
-        (self.schema, self.new_metadata) = (Some(schema), Some(metadata));
+        self.schema = Some(schema);
+        self.new_metadata = Some(metadata);
         Ok(())
     }
 
@@ -285,10 +286,8 @@ impl Committer for DeltaCommitter {
         {
             return Err("the table sets delta.appendOnly").or_fatal("change or delete rows");
         }
-        let (leading, options) = (
-            self.leading_actions(operation, offsets),
-            self.options.clone(),
-        );
+        let leading = self.leading_actions(operation, offsets);
+        let options = self.options.clone();
         let removals = removed
             .into_iter()
             .map(move |file| remove_action(&file, changes_data));
@@ -346,7 +345,8 @@ fn add_action(options: &TableOptions, file: &DataFile, changes_data: bool) -> Va
     let mut stats =
         json!({"numRecords": file.rows, "minValues": {}, "maxValues": {}, "nullCount": {}});
     for column in &file.columns {
-        let (name, data_type) = (column.field.name(), column.field.data_type());
+        let name = column.field.name();
+        let data_type = column.field.data_type();
         stats["nullCount"][name] = column.nulls.into();
         if let Some((min, max)) = column
             .bounds

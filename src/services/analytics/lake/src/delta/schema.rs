@@ -50,7 +50,8 @@ fn format_type(data_type: &DataType) -> Option<Value> {
         }
         DataType::Map(entries, _) => {
             let entries = format_type(entries.data_type())?;
-            let (key, value) = (&entries["fields"][0], &entries["fields"][1]);
+            let key = &entries["fields"][0];
+            let value = &entries["fields"][1];
             json!({"type": "map", "keyType": key["type"], "valueType": value["type"], "valueContainsNull": value["nullable"]})
         }
         _ => primitives()

@@ -291,9 +291,10 @@ impl RestCatalog {
     /// Sends a GET, or a POST with a body. Renews an expired token.
     async fn request(&mut self, path: &str, body: Option<&Value>) -> Result<CatalogResponse> {
         let response = self.send(self.build(path, body)).await?;
-        match matches!(response.status.as_u16(), 401 | 419) && self.log_in().await? {
-            true => self.send(self.build(path, body)).await,
-            false => Ok(response),
+        if matches!(response.status.as_u16(), 401 | 419) && self.log_in().await? {
+            self.send(self.build(path, body)).await
+        } else {
+            Ok(response)
         }
     }
 
@@ -318,10 +319,8 @@ impl RestCatalog {
             if let Some(signer) = &self.signer {
                 signer.sign(&mut request).await?;
             }
-            let (mut response, mut body) = (
-                self.http.execute(request).await.map_err(failed)?,
-                Vec::new(),
-            );
+            let mut response = self.http.execute(request).await.map_err(failed)?;
+            let mut body = Vec::new();
             while let Some(chunk) = response.chunk().await.map_err(failed)? {
                 if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
                     return Err(self

@@ -224,7 +224,8 @@ impl IcebergCommitter {
             snapshot_id: latest.current_snapshot_id(),
         });
 
-        let (mut updates, mut schema) = (Vec::new(), latest.current_schema().clone());
+        let mut updates = Vec::new();
+        let mut schema = latest.current_schema().clone();
         let changes_schema = table.changes_schema;
         if changes_schema {
             schema = next_schema(&latest, &table.schema)
@@ -286,7 +287,8 @@ impl IcebergCommitter {
             return Ok(false);
         }
 
-        (self.offsets, self.must_overwrite) = (offsets.clone(), false);
+        self.offsets = offsets.clone();
+        self.must_overwrite = false;
         if let Err(error) = manifests::delete_expired(&table.location, &latest, &expired).await {
             tracing::warn!(source = self.options.source, %error, "deleting expired files failed");
         }
@@ -384,9 +386,10 @@ impl Committer for IcebergCommitter {
 
     async fn verify(&mut self) -> Result<()> {
         let latest = self.catalog.load().await?.ok_or_else(conflict)?;
-        match self.stored_offsets(&latest)? == self.offsets {
-            true => Ok(()),
-            false => Err(conflict()),
+        if self.stored_offsets(&latest)? == self.offsets {
+            Ok(())
+        } else {
+            Err(conflict())
         }
     }
 }

@@ -69,18 +69,14 @@ impl SnapshotWriter {
 
     /// Writes a snapshot that applies `changes` to the current one.
     pub(super) async fn write(&self, changes: &FileChanges) -> Result<Snapshot> {
-        let (id, parent, sequence_number) = (
-            self.id,
-            self.table.current_snapshot_id(),
-            self.table.next_sequence_number(),
-        );
+        let id = self.id;
+        let parent = self.table.current_snapshot_id();
+        let sequence_number = self.table.next_sequence_number();
         let mut manifests = Vec::new();
         for files in changes.added.chunks(MANIFEST_FILES_MAX) {
-            let (mut writer, this, files) = (
-                self.new_manifest(self.table.default_partition_spec_id())?,
-                self.clone(),
-                files.to_vec(),
-            );
+            let mut writer = self.new_manifest(self.table.default_partition_spec_id())?;
+            let this = self.clone();
+            let files = files.to_vec();
             let add = move || {
                 files
                     .iter()
@@ -125,7 +121,8 @@ impl SnapshotWriter {
             .iter()
             .map(|it| self.location.url_of(&it.name))
             .collect();
-        let (mut replaced, mut unchanged) = (Vec::new(), Vec::new());
+        let mut replaced = Vec::new();
+        let mut unchanged = Vec::new();
         for manifest in manifests::read_list(&self.location, parent).await? {
             if affected.contains(manifest.manifest_path.as_str()) {
                 replaced.push(self.copy_manifests(&[manifest], &urls).await?);
@@ -148,10 +145,8 @@ impl SnapshotWriter {
         for source in sources {
             let manifest = manifests::read(&self.location, source).await?;
             for entry in manifest.entries().iter().filter(|it| it.is_alive()) {
-                let (file, id) = (
-                    entry.data_file.clone(),
-                    entry.snapshot_id.unwrap_or(source.added_snapshot_id),
-                );
+                let file = entry.data_file.clone();
+                let id = entry.snapshot_id.unwrap_or(source.added_snapshot_id);
                 let sequence = entry.sequence_number.unwrap_or(source.sequence_number);
                 let file_sequence = entry.file_sequence_number.or(Some(source.sequence_number));
                 match removed.contains(entry.file_path()) {

@@ -35,7 +35,8 @@ struct DeleteCache {
 
 impl DeleteCache {
     fn restart_at(&mut self, offset: i64) {
-        (self.offsets, self.size_bytes) = (offset..offset, 0);
+        self.offsets = offset..offset;
+        self.size_bytes = 0;
         self.deletes.clear();
     }
 
@@ -61,9 +62,10 @@ impl DeleteCache {
                 && version.origin.partition != i64::from(partition)
                 && version.origin.timestamp_ms <= peak_ms
             {
-                let found = match version.origin.timestamp_ms < deleted_ms {
-                    true => Deletion::Later,
-                    false => Deletion::Unordered,
+                let found = if version.origin.timestamp_ms < deleted_ms {
+                    Deletion::Later
+                } else {
+                    Deletion::Unordered
                 };
                 version.deletion = version.deletion.max(Some(found));
             }
@@ -97,7 +99,8 @@ impl DeleteHistory {
         offsets: &Offsets,
     ) -> Result<Option<String>> {
         let committed = std::mem::replace(&mut self.merged, offsets.clone());
-        let (topic, oldest) = (&self.context.topic, lock(merger).pending.oldest_rows());
+        let topic = &self.context.topic;
+        let oldest = lock(merger).pending.oldest_rows();
         let queries = Vec::from_iter(committed.keys().filter_map(|&partition| {
             let other = oldest
                 .iter()
@@ -116,7 +119,8 @@ impl DeleteHistory {
             none => none.insert(TopicReader::new(self.context.connect().await?, topic)),
         };
         let starts = Box::pin(reader.client().offsets_or_end(&queries)).await?;
-        let (log_starts, mut warning) = (reader.refresh().await?.start_offsets(), None);
+        let log_starts = reader.refresh().await?.start_offsets();
+        let mut warning = None;
         for ((name, partition, _), start) in queries.into_iter().zip(starts) {
             let end = committed[&partition];
             if start >= end {

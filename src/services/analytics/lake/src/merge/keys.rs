@@ -55,7 +55,8 @@ pub(super) fn admit(merger: &mut Merger, partition: i32, record: &Record) -> Res
     if let (Some(partitioners), Some(key)) = (&mut merger.keys.partitioners, &record.key) {
         let framing = merger.decoder.key_framing(record)?;
         if partitioners.admit(partition, key, &framing).is_none() {
-            let (topic, offset) = (&merger.options.topic, record.offset);
+            let topic = &merger.options.topic;
+            let offset = record.offset;
             return Err(moved(&format!("{topic}-{partition} at offset {offset}")));
         }
     }
@@ -72,10 +73,11 @@ pub(crate) async fn restore_key_state(
     may_move: bool,
 ) -> Result<()> {
     let partitions = &context.topic.partitions;
-    let mut state = match committed.is_empty() || stored.is_empty() {
-        true => KeyState::default(),
-        false => serde_json::from_str(stored)
-            .or_fatal(&format!("read table property {KEY_STATE_PROPERTY}"))?,
+    let mut state = if committed.is_empty() || stored.is_empty() {
+        KeyState::default()
+    } else {
+        serde_json::from_str(stored)
+            .or_fatal(&format!("read table property {KEY_STATE_PROPERTY}"))?
     };
     let must_read;
     (state.partitioners, must_read) = match state.partitioners.take() {

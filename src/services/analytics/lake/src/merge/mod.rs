@@ -188,8 +188,10 @@ impl Merger {
 
     /// Applies the chunk's changes but the `rejected` upserts, and returns all of the chunk's rejections.
     pub(crate) fn apply(&mut self, rejected: Vec<Rejection>) -> Result<Vec<Rejection>> {
-        let (mut rejected, mut rejections) = (rejected.into_iter().peekable(), Vec::new());
-        let (rows, mut upserts) = (std::mem::take(&mut self.rows), 0);
+        let mut rejected = rejected.into_iter().peekable();
+        let mut rejections = Vec::new();
+        let rows = std::mem::take(&mut self.rows);
+        let mut upserts = 0;
         for (index, change) in std::mem::take(&mut self.changes).into_iter().enumerate() {
             if let Ok((_, change, columns)) = &change {
                 self.keys.check_columns(change, columns.as_deref())?;
@@ -331,7 +333,8 @@ async fn rewrite_file(
     location: &Location,
     file: &Arc<StoredFile>,
 ) -> Result<bool> {
-    let (reader, schema) = (FileReader::open(location, file).await?, output.schema()?);
+    let reader = FileReader::open(location, file).await?;
+    let schema = output.schema()?;
     let keys = schema
         .index_of(KEY)
         .and_then(|it| schema.project(&[it]))

@@ -178,10 +178,13 @@ impl PendingChanges {
             last.has_delete |= version.has_delete;
             version.has_delete = last.has_delete;
             if last.oldest.supersedes(version.oldest) {
-                (last.oldest, last.starts_with_delete) = (version.oldest, version.is_deleted);
+                last.oldest = version.oldest;
+                last.starts_with_delete = version.is_deleted;
             }
-            (version.oldest, version.starts_with_delete) = (last.oldest, last.starts_with_delete);
-            let (old, new) = (last.origin, &mut version.origin);
+            version.oldest = last.oldest;
+            version.starts_with_delete = last.starts_with_delete;
+            let old = last.origin;
+            let new = &mut version.origin;
             if old.partition == new.partition {
                 // A change is not older than the one before it, whatever its timestamp.
                 new.timestamp_ms = new.timestamp_ms.max(old.timestamp_ms);

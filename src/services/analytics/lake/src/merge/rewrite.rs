@@ -84,7 +84,8 @@ impl Rewrite {
                 .map(|it| it.as_primitive::<Int64Type>().clone())
                 .or_fatal(MERGING)
         };
-        let (partitions, timestamps) = (integers(PARTITION)?, integers(TIMESTAMP)?);
+        let partitions = integers(PARTITION)?;
+        let timestamps = integers(TIMESTAMP)?;
         let origins = partitions
             .iter()
             .zip(&timestamps)
@@ -94,7 +95,8 @@ impl Rewrite {
                     timestamp_ms: micros? / 1000,
                 })
             });
-        let (mut remains, mut completed) = (Vec::new(), Vec::new());
+        let mut remains = Vec::new();
+        let mut completed = Vec::new();
         for (row, (key, origin)) in keys(stored)?.zip(origins).enumerate() {
             let version = self.pending.versions.get(key);
             let is_newer = version
@@ -103,7 +105,8 @@ impl Rewrite {
                 && self.finished.insert(key.into());
             remains.push(version.is_none() || is_newer);
             if let Some(version) = self.pending.versions.get_mut(key) {
-                (version.deletion, version.starts_with_delete) = (None, false);
+                version.deletion = None;
+                version.starts_with_delete = false;
                 if origin.is_some_and(|old| old.partition != version.origin.partition) {
                     self.pending.moved = Some(key.into());
                 }
@@ -140,7 +143,8 @@ impl Rewrite {
 
     /// Removes and returns some of the remaining new rows in the order of their keys, or no batch at the end.
     pub(super) fn next_rows(&mut self) -> Result<Option<RecordBatch>> {
-        let (mut positions, mut completed) = (Vec::new(), Vec::new());
+        let mut positions = Vec::new();
+        let mut completed = Vec::new();
         while positions.len() < BATCH_ROWS
             && completed.len() < SINGLE_ROWS_MAX
             && let Some((key, version)) = self.pending.versions.pop_first()
@@ -178,7 +182,8 @@ impl Rewrite {
         stored: Option<RecordBatch>,
     ) -> Result<(RecordBatch, Option<String>)> {
         let pending = |(batch, row): (usize, usize)| self.pending.batches[batch].slice(row, 1);
-        let (mut row, mut missing) = (pending(version.row.expect("an upsert has a row")), None);
+        let mut row = pending(version.row.expect("an upsert has a row"));
+        let mut missing = None;
         for (field, source) in &version.unchanged {
             let old = match source {
                 ValueSource::Pending(position) => Some(pending(*position)),

@@ -71,7 +71,8 @@ async fn serve(
         }
         ("/v1/p/namespaces/shop/tables", None) => {
             let new: CreateTableRequest = serde_json::from_str(&body).unwrap();
-            let (order, location) = (SortOrder::unsorted_order(), catalog.location.clone());
+            let order = SortOrder::unsorted_order();
+            let location = catalog.location.clone();
             TableMetadataBuilder::new(
                 new.schema,
                 new.partition_spec.unwrap(),

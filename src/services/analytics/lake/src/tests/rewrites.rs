@@ -18,7 +18,8 @@ pub(super) const FORMATS: [Format; 2] = [Format::Iceberg, Format::Delta];
 /// Returns an unpartitioned table.
 async fn table(format: Format, mode: SinkMode) -> Fixture {
     let mut table = Fixture::new(format).await;
-    (table.spec.mode, table.spec.partition_by) = (mode, None);
+    table.spec.mode = mode;
+    table.spec.partition_by = None;
     table
 }
 
@@ -95,10 +96,8 @@ async fn merge_reads_only_the_files_whose_bounds_admit_a_key() {
 async fn iceberg_deletes_replaced_files_that_no_snapshot_has() {
     let table = table(Format::Iceberg, SinkMode::Merge).await;
     table.run([3]).await.unwrap();
-    let (tagged, id) = (
-        table.files(".parquet").remove(0),
-        table.table().unwrap().current_snapshot_id().unwrap(),
-    );
+    let tagged = table.files(".parquet").remove(0);
+    let id = table.table().unwrap().current_snapshot_id().unwrap();
     let tag = SnapshotReference::new(
         id,
         SnapshotRetention::Tag {

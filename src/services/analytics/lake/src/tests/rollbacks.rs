@@ -17,10 +17,8 @@ async fn location(table: &Fixture) -> Location {
 async fn commit_as_other(table: &Fixture, operation: &str, count: u64) {
     let location = location(table).await;
     let segment = log::LogSegment::list(&location, i64::MAX).await.unwrap();
-    let (first, commit) = (
-        segment.commits.end,
-        json!({"commitInfo": {"operation": operation}}),
-    );
+    let first = segment.commits.end;
+    let commit = json!({"commitInfo": {"operation": operation}});
     for version in first..first + count {
         let path = table.directory.path().join(log::commit_name(version));
         std::fs::write(path, commit.to_string()).unwrap();

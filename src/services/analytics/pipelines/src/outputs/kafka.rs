@@ -59,10 +59,8 @@ impl SchemaIds {
 
 fn remote_registry(spec: &KafkaOutput, secrets: &Secrets) -> Result<Option<RegistryClient>> {
     let read = |name: &Option<String>| name.as_ref().map(|it| secrets.read(it)).transpose();
-    let (login, ca) = (
-        read(&spec.registry_secret)?,
-        read(&spec.registry_ca_secret)?,
-    );
+    let login = read(&spec.registry_secret)?;
+    let ca = read(&spec.registry_ca_secret)?;
     let url = match &spec.registry {
         None if login.is_none() && ca.is_none() => return Ok(None),
         None => return invalid("`registry_secret` and `registry_ca_secret` need `registry`"),
@@ -167,10 +165,8 @@ impl Output for RemoteTopic {
                 "`registry` needs an analytics service with a schema registry of its own",
             );
         }
-        let (client, config) = (
-            self.client.take().expect("an output starts once"),
-            TransactionConfig::new(format!("tailwater-pipeline-{id}")),
-        );
+        let client = self.client.take().expect("an output starts once");
+        let config = TransactionConfig::new(format!("tailwater-pipeline-{id}"));
         self.producer = Some(
             block_on(TransactionalProducer::init(client, config))
                 .map_err(|it| failed(&self.spec, it))?,

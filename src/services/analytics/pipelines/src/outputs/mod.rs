@@ -98,7 +98,9 @@ struct Batcher {
 
 impl Batcher {
     fn write(&mut self, records: &[Record]) -> Result<(Vec<Rejection>, Option<Interruption>)> {
-        let (started, mut index, mut rejections) = (Instant::now(), 0, Vec::new());
+        let started = Instant::now();
+        let mut index = 0;
+        let mut rejections = Vec::new();
         while index < records.len() && (rejections.is_empty() || !self.stops_at_rejection) {
             if index > 0 && started.elapsed() >= COMMIT_INTERVAL {
                 return Ok((rejections, Some(Interruption { index, error: None })));

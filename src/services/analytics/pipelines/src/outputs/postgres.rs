@@ -221,7 +221,8 @@ impl Output for PostgresTable {
             "UPDATE {} SET next_offset = {offset} WHERE pipeline = '{}'; COMMIT",
             self.offsets, self.id
         ))?;
-        (self.committed, self.is_in_transaction) = (offset, false);
+        self.committed = offset;
+        self.is_in_transaction = false;
         Ok(())
     }
 }

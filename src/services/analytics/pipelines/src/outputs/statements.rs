@@ -68,8 +68,10 @@ impl StatementBuilder {
 
     /// Returns the statements for some of the first `records`, and the number of those.
     pub(super) fn build(&mut self, records: &[Record]) -> Result<(String, usize)> {
-        let (mut sql, mut last, mut keys, mut count) =
-            ("NULL".to_owned(), Statement::default(), BTreeSet::new(), 0);
+        let mut sql = "NULL".to_owned();
+        let mut last = Statement::default();
+        let mut keys = BTreeSet::new();
+        let mut count = 0;
         while count < records.len() && sql.len() < BATCH_BYTES {
             let next = self.statement(&records[count])?;
             if next.head == last.head
@@ -83,7 +85,8 @@ impl StatementBuilder {
             }
             sql.push_str(&next.row);
             keys.extend(next.key.clone());
-            (last, count) = (next, count + 1);
+            last = next;
+            count = count + 1;
         }
         Ok((format!("{sql}{};", last.tail), count))
     }
@@ -137,7 +140,8 @@ impl StatementBuilder {
 
     /// Converts a field of `row`.
     fn cell<'a>(&self, column: &'a Column, json: &str, row: &RowFields) -> Result<Cell<'a>> {
-        let (name, has_text) = (&column.name, json.contains('"'));
+        let name = &column.name;
+        let has_text = json.contains('"');
         if has_text && row.bits.contains(name) && column.output_function != "byteaout" {
             return rejected(format!(
                 "field {name} is a bit string in Base64: list it in `text_columns`, or use the type bytea"
@@ -179,7 +183,8 @@ impl StatementBuilder {
     }
 
     fn row_cells(&self, key: Option<&RowFields>, row: &RowFields) -> Result<Vec<Cell<'_>>> {
-        let (table, mut cells) = (&self.table, Vec::new());
+        let table = &self.table;
+        let mut cells = Vec::new();
         for (name, json) in &row.fields {
             let Some(column) = self.columns.iter().find(|it| it.name == *name) else {
                 return rejected(format!(
@@ -209,7 +214,8 @@ impl StatementBuilder {
     }
 
     fn write_row(&self, key: Option<&RowFields>, row: &RowFields) -> Result<Statement> {
-        let (table, cells) = (&self.table, self.row_cells(key, row)?);
+        let table = &self.table;
+        let cells = self.row_cells(key, row)?;
         let mut insert = Statement {
             head: format!(
                 "INSERT INTO {table} AS target ({}) OVERRIDING SYSTEM VALUE VALUES ",

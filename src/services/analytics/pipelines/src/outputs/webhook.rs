@@ -89,7 +89,8 @@ impl Output for Webhook {
     }
 
     fn write(&mut self, records: &[Record]) -> Result<Written> {
-        let (record, mut delays_ms) = (&records[0], RETRY_DELAYS_MS.into_iter());
+        let record = &records[0];
+        let mut delays_ms = RETRY_DELAYS_MS.into_iter();
         if record
             .key
             .as_ref()

@@ -107,7 +107,8 @@ impl FileTail {
 
     fn drop_chunk(&mut self) {
         self.update_context();
-        (self.chunk, self.consumed) = (Bytes::new(), 0);
+        self.chunk = Bytes::new();
+        self.consumed = 0;
     }
 
     fn line_bytes(&self) -> Option<usize> {
@@ -136,10 +137,8 @@ impl FileTail {
             .directory
             .read(&file.entry, file, wanted)?
             .filter(|it| it.len() == file.context_bytes() + wanted);
-        (self.chunk, self.consumed) = (
-            content.ok_or(ErrorKind::Interrupted)?.into(),
-            file.context_bytes(),
-        );
+        self.chunk = content.ok_or(ErrorKind::Interrupted)?.into();
+        self.consumed = file.context_bytes();
         let is_settled = !self.directory.selects(&file.entry)
             && file.entry.modified.0
                 < tailwater_service::now_ms().cast_signed() / 1000 - SETTLED_SECONDS;
@@ -240,7 +239,8 @@ impl Source for FileTail {
                 is_in_long_line,
             } => {
                 let file = &mut self.files[self.current];
-                (file.offset, file.is_in_long_line) = (file.offset + count as u64, is_in_long_line);
+                file.offset = file.offset + count as u64;
+                file.is_in_long_line = is_in_long_line;
                 self.consumed += count;
             }
         }

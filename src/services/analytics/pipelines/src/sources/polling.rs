@@ -69,7 +69,8 @@ impl HttpPoller {
 
     /// Returns the body of a response, up to one byte beyond the limit.
     fn get(&self) -> Result<Vec<u8>> {
-        let (client, mut body) = (&self.client, Vec::new());
+        let client = &self.client;
+        let mut body = Vec::new();
         let url = self.url.replace(
             PLACEHOLDER,
             &utf8_percent_encode(&self.position.cursor, NON_ALPHANUMERIC).to_string(),

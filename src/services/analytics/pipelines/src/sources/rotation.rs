@@ -164,11 +164,12 @@ impl Directory {
     /// Resolves links, and fails for the places that the operator has not allowed.
     pub(super) fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         let path = path.canonicalize()?;
-        match path.starts_with("/proc") || !self.secrets.allows_source(&path) {
-            true => Err(io::Error::other(
+        if path.starts_with("/proc") || !self.secrets.allows_source(&path) {
+            Err(io::Error::other(
                 "a pipeline may not read secrets, /proc, or anything outside the service's --analytics-source-dirs",
-            )),
-            false => Ok(path),
+            ))
+        } else {
+            Ok(path)
         }
     }
 
@@ -218,9 +219,10 @@ impl Directory {
             .resolve(&self.path.join(&entry.name))
             .and_then(File::open)
             .map_err(raced)?;
-        match file.metadata()?.ino() == entry.inode {
-            true => Ok(file),
-            false => Err(ErrorKind::Interrupted.into()),
+        if file.metadata()?.ino() == entry.inode {
+            Ok(file)
+        } else {
+            Err(ErrorKind::Interrupted.into())
         }
     }
 
@@ -238,10 +240,12 @@ impl Directory {
         position: &FilePosition,
         bytes: usize,
     ) -> io::Result<Option<Vec<u8>>> {
-        let (file, context) = (self.open(entry)?, position.context_bytes());
+        let file = self.open(entry)?;
+        let context = position.context_bytes();
         let read = |bytes| read_at(&file, position.offset - context as u64, bytes);
         // The check comes last, in case the file is rewritten meanwhile.
-        let (content, found) = (read(context + bytes)?, read(context)?);
+        let content = read(context + bytes)?;
+        let found = read(context)?;
         Ok(
             (content.starts_with(&found) && fingerprint(&found) == position.context)
                 .then_some(content),
@@ -358,7 +362,8 @@ impl Directory {
 
     /// Returns an event that can be harmless or have lost lines, given the files that are `ignored`.
     fn suspicious_event(&self, change: &Change, ignored: &[Entry]) -> Option<String> {
-        let (old, new) = (&change.position.entry, change.found.as_ref()?);
+        let old = &change.position.entry;
+        let new = change.found.as_ref()?;
         let is_renamed = new.name != old.name;
         let is_related = |it: &&Entry| {
             it.modified > old.modified
@@ -421,7 +426,9 @@ impl Directory {
     ) -> io::Result<Scan> {
         let mut entries = self.list()?;
         let mut scan = self.begin_scan(&entries, version.filter(|_| !is_recent))?;
-        let (listed, mut changes, mut ignored) = (entries.clone(), Vec::new(), Vec::new());
+        let listed = entries.clone();
+        let mut changes = Vec::new();
+        let mut ignored = Vec::new();
         for position in known {
             let found = self.locate(position, &entries, known)?;
             match found.clone() {
@@ -458,7 +465,8 @@ impl Directory {
             let mut is_missed = !is_recent && self.is_rotation_of_unknown(&entry, known);
             for change in &mut changes {
                 if self.is_missed(&entry, change)? {
-                    (is_missed, change.has_successor) = (true, true);
+                    is_missed = true;
+                    change.has_successor = true;
                 }
             }
             if is_missed && entry.is_compressed() {
@@ -478,11 +486,12 @@ impl Directory {
             }
         }
         scan.files.sort_by_key(|it| self.selects(&it.entry));
-        match scan.files.len() <= FILES_MAX {
-            true => Ok(scan),
-            false => Err(io::Error::other(format!(
+        if scan.files.len() <= FILES_MAX {
+            Ok(scan)
+        } else {
+            Err(io::Error::other(format!(
                 "more than {FILES_MAX} files match; remove those that have been read"
-            ))),
+            )))
         }
     }
 }

@@ -228,10 +228,8 @@ pub(crate) fn correct_plan(plan: LogicalPlan) -> Result<LogicalPlan> {
             }
         }
         let node = nodes::correct(node)?;
-        let (names, is_filter) = (
-            NamePreserver::new(&node),
-            matches!(node, LogicalPlan::Filter(_)),
-        );
+        let names = NamePreserver::new(&node);
+        let is_filter = matches!(node, LogicalPlan::Filter(_));
         node.map_expressions(|expr| {
             let name = names.save(&expr);
             let corrected = if is_filter {
@@ -300,11 +298,9 @@ fn correct_expr(expr: Expr, null_is_false: bool) -> Result<Transformed<Expr>> {
 
 /// Spells out the cases in which `IN (list)` is null. The optimizer merges lists as if there were no nulls.
 fn null_aware_list(mut test: InList) -> Result<Expr> {
-    let (count, is_negated, is_known) = (
-        test.list.len(),
-        test.negated,
-        test.expr.clone().is_not_null(),
-    );
+    let count = test.list.len();
+    let is_negated = test.negated;
+    let is_known = test.expr.clone().is_not_null();
     test.list.retain(|item| !is_null(item));
     let result = match test.list.len() {
         0 => return Ok(unknown()),
@@ -359,11 +355,12 @@ fn check_correlation(subquery: &Subquery) -> Result<()> {
         };
         Ok(changes_rows && !node.all_out_ref_exprs().is_empty())
     })?;
-    match is_affected {
-        true => not_impl_err!(
+    if is_affected {
+        not_impl_err!(
             "OFFSET or an aggregate without GROUP BY in a correlated EXISTS, IN, ANY or ALL"
-        ),
-        false => Ok(()),
+        )
+    } else {
+        Ok(())
     }
 }
 

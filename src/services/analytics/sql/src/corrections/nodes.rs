@@ -74,22 +74,20 @@ fn is_correlated(plan: &LogicalPlan) -> bool {
 
 /// Hides that columns are unique, which the optimizer would still believe after `unnest` has repeated them.
 fn without_unique_keys(plan: &Arc<LogicalPlan>) -> Result<LogicalPlan> {
-    let (keys, rows) = (
-        plan.schema().functional_dependencies(),
-        LogicalPlanBuilder::from(Arc::clone(plan)),
-    );
+    let keys = plan.schema().functional_dependencies();
+    let rows = LogicalPlanBuilder::from(Arc::clone(plan));
     let columns = plan
         .schema()
         .columns()
         .into_iter()
         .enumerate()
-        .map(
-            |(index, column)| match keys.iter().any(|it| it.source_indices.contains(&index)) {
-                true => opaque(vec![column.clone().into()])
-                    .alias_qualified(column.relation, column.name),
-                false => column.into(),
-            },
-        );
+        .map(|(index, column)| {
+            if keys.iter().any(|it| it.source_indices.contains(&index)) {
+                opaque(vec![column.clone().into()]).alias_qualified(column.relation, column.name)
+            } else {
+                column.into()
+            }
+        });
     rows.project(columns)?.build()
 }
 

@@ -235,7 +235,8 @@ fn parse_array(text: &str) -> Option<Rc<[Value]>> {
     while !rest.is_empty() {
         let (item, after) = match rest.strip_prefix('"') {
             Some(quoted) => {
-                let (mut item, mut characters) = (String::new(), quoted.chars());
+                let mut item = String::new();
+                let mut characters = quoted.chars();
                 loop {
                     match characters.next()? {
                         '"' => break,

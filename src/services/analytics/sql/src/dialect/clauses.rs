@@ -148,7 +148,8 @@ impl ClauseRewriter {
         else {
             return None;
         };
-        let (name, operands) = (normalized(name.0.last()?.as_ident()?), operands(args));
+        let name = normalized(name.0.last()?.as_ident()?);
+        let operands = operands(args);
         let array = match (name.as_str(), &operands[..]) {
             ("unnest", [array]) => Expr::clone(array),
             _ => rows_as_array(&name, &operands)?,

@@ -40,10 +40,8 @@ const SORTING: [&str; 3] = ["array_max", "array_min", "array_sort"];
 
 pub(super) fn coerce(plan: LogicalPlan) -> Result<LogicalPlan> {
     let coerced = plan.transform_up_with_subqueries(|node| {
-        let (scope, names) = (
-            Scope(merge_schema(&node.inputs())),
-            NamePreserver::new(&node),
-        );
+        let scope = Scope(merge_schema(&node.inputs()));
+        let names = NamePreserver::new(&node);
         let mut node = node
             .clone()
             .map_expressions(|expr| {
@@ -193,13 +191,14 @@ fn coerce_union(union: &Union) -> Result<LogicalPlan> {
             }
             columns.push(expr);
         }
-        inputs.push(match targets.iter().any(Option::is_some) {
-            true => Arc::new(
+        inputs.push(if targets.iter().any(Option::is_some) {
+            Arc::new(
                 LogicalPlanBuilder::from(Arc::clone(input))
                     .project(columns)?
                     .build()?,
-            ),
-            false => Arc::clone(input),
+            )
+        } else {
+            Arc::clone(input)
         });
     }
     Ok(LogicalPlan::Union(Union::try_new_with_loose_types(inputs)?))
@@ -265,9 +264,12 @@ impl Scope {
         if matches!(expr, Expr::Alias(_)) {
             return Ok(expr);
         }
-        let mark = |it: Expr| match self.type_of(&it) == JSON {
-            true => mark_operand(it, &node.inputs()).map(Transformed::yes),
-            false => Ok(Transformed::no(it)),
+        let mark = |it: Expr| {
+            if self.type_of(&it) == JSON {
+                mark_operand(it, &node.inputs()).map(Transformed::yes)
+            } else {
+                Ok(Transformed::no(it))
+            }
         };
         let mut expr = expr.map_children(mark)?.data;
         correct_subscript(&mut expr);
@@ -543,9 +545,10 @@ impl Scope {
             }
         }
         let Some((_, compares)) = CHOICES.iter().find(|it| it.0 == name) else {
-            return match find(name).is_some() || PASS_JSON.contains(&name) {
-                true => Ok(()),
-                false => self.use_content(&mut call.args),
+            return if find(name).is_some() || PASS_JSON.contains(&name) {
+                Ok(())
+            } else {
+                self.use_content(&mut call.args)
             };
         };
         match self.unify(&mut Vec::from_iter(&mut call.args))? {

@@ -123,15 +123,17 @@ impl ScalarUDFImpl for Conversion {
             .map(|it| context.get_data_type(it))
             .collect::<Result<_>>()?;
         Ok(
-            match self.return_type(&types)? == types[0] && !matches!(self.0, AT_MOST_ONE | OPAQUE) {
-                true => ExprSimplifyResult::Simplified(arguments.swap_remove(0)),
-                false => ExprSimplifyResult::Original(arguments),
+            if self.return_type(&types)? == types[0] && !matches!(self.0, AT_MOST_ONE | OPAQUE) {
+                ExprSimplifyResult::Simplified(arguments.swap_remove(0))
+            } else {
+                ExprSimplifyResult::Original(arguments)
             },
         )
     }
 
     fn invoke_with_args(&self, call: ScalarFunctionArgs) -> Result<ColumnarValue> {
-        let (from, to) = (call.args[0].data_type(), call.return_type());
+        let from = call.args[0].data_type();
+        let to = call.return_type();
         if self.0 == AT_MOST_ONE
             && let Some(lists) = call.args[0].to_array(1)?.as_list_opt::<i32>()
             && lists.iter().flatten().any(|it| it.len() > 1)

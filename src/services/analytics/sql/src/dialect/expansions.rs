@@ -49,8 +49,8 @@ fn expand(expr: &mut Expr) -> Option<Expr> {
             list,
             negated,
         } => {
-            let (fields, (comparison, junction)) =
-                (row(expr)?, if *negated { (NotEq, And) } else { (Eq, Or) });
+            let fields = row(expr)?;
+            let (comparison, junction) = if *negated { (NotEq, And) } else { (Eq, Or) };
             let tests = list
                 .iter_mut()
                 .map(|it| compare_rows(&fields, &comparison, &row(it)?));

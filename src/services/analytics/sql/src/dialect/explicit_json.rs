@@ -74,9 +74,10 @@ fn is_explicit_column(plan: &LogicalPlan, index: usize) -> bool {
 /// Makes it evident in an operand of type JSON if a subquery has asked for that.
 pub(super) fn mark_operand(operand: Expr, inputs: &[&LogicalPlan]) -> Result<Expr> {
     Ok(
-        match !is_explicit_json(&operand) && is_explicit(&operand, inputs) {
-            true => invoke(CAST, vec![operand, lit(ScalarValue::try_from(JSON)?)]),
-            false => operand,
+        if !is_explicit_json(&operand) && is_explicit(&operand, inputs) {
+            invoke(CAST, vec![operand, lit(ScalarValue::try_from(JSON)?)])
+        } else {
+            operand
         },
     )
 }

@@ -238,10 +238,8 @@ impl Function {
             .min_by_key(|(cost, _)| *cost)
             .map(|(_, overload)| overload);
         best.ok_or_else(|| {
-            let (name, types) = (
-                self.name.trim_start_matches('#'),
-                Vec::from_iter(types.iter().map(type_name)),
-            );
+            let name = self.name.trim_start_matches('#');
+            let types = Vec::from_iter(types.iter().map(type_name));
             match (name.starts_with(char::is_alphabetic), &types[..]) {
                 (false, [left, right]) => {
                     plan_datafusion_err!("operator does not exist: {left} {name} {right}")
@@ -309,7 +307,8 @@ impl ScalarUDFImpl for Function {
 
     fn invoke_with_args(&self, call: ScalarFunctionArgs) -> Result<ColumnarValue> {
         let types = Vec::from_iter(call.args.iter().map(ColumnarValue::data_type));
-        let (overload, result) = (self.resolve(&types)?, call.return_type());
+        let overload = self.resolve(&types)?;
+        let result = call.return_type();
         // The UTC offset in text counts, except where PostgreSQL ignores it: in a cast, and in a literal beside a time without a zone.
         // `coercion` has converted other text there.
         let has_local_time = types
@@ -325,13 +324,14 @@ impl ScalarUDFImpl for Function {
                 to => convert(value, to),
             };
         map_rows(&call, prepare, |row| {
-            match !overload.is_variadic && row.contains(&Value::Null) {
-                true => Ok(Value::Null),
-                false => match (overload.evaluate)(row)? {
+            if !overload.is_variadic && row.contains(&Value::Null) {
+                Ok(Value::Null)
+            } else {
+                match (overload.evaluate)(row)? {
                     // Results are trusted to be valid, which saves parsing them.
                     json @ Value::Json(_) => Ok(json),
                     value => cast(value, result),
-                },
+                }
             }
         })
     }
@@ -356,7 +356,8 @@ pub(super) fn map_rows(
         };
         columns.push(Value::from_array(&array)?.into_iter());
     }
-    let (mut row, mut results) = (vec![Value::Null; columns.len()], Vec::with_capacity(rows));
+    let mut row = vec![Value::Null; columns.len()];
+    let mut results = Vec::with_capacity(rows);
     for _ in 0..rows {
         for (index, column) in columns.iter_mut().enumerate() {
             if let Some(value) = column.next() {
@@ -366,8 +367,9 @@ pub(super) fn map_rows(
         results.push(evaluate(&row)?);
     }
     let array = Value::to_array(&results, call.return_type())?;
-    Ok(match is_constant {
-        true => ColumnarValue::Scalar(ScalarValue::try_from_array(&array, 0)?),
-        false => ColumnarValue::Array(array),
+    Ok(if is_constant {
+        ColumnarValue::Scalar(ScalarValue::try_from_array(&array, 0)?)
+    } else {
+        ColumnarValue::Array(array)
     })
 }

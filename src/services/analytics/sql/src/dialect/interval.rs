@@ -112,7 +112,8 @@ impl Interval {
     /// Multiplies or divides each field. Fractions of months become days, and fractions of days become time.
     pub(super) fn scale(self, apply: impl Fn(f64) -> f64) -> Option<Self> {
         let to_micro = |value: f64| (value * 1e6).round_ties_even() / 1e6;
-        let (months, days) = (apply(self.months.into()), apply(self.days.into()));
+        let months = apply(self.months.into());
+        let days = apply(self.days.into());
         let days_of_months = to_micro(months.fract() * f64::from(DAYS_PER_MONTH));
         let seconds = to_micro((days.fract() + days_of_months.fract()) * 86_400.0);
         let days = days.trunc() + days_of_months.trunc() + (seconds / 86_400.0).trunc();
@@ -123,9 +124,10 @@ impl Interval {
 
     pub(super) fn after(self, time: NaiveDateTime) -> Option<NaiveDateTime> {
         let months = Months::new(self.months.unsigned_abs());
-        let time = match self.months < 0 {
-            true => time.checked_sub_months(months)?,
-            false => time.checked_add_months(months)?,
+        let time = if self.months < 0 {
+            time.checked_sub_months(months)?
+        } else {
+            time.checked_add_months(months)?
         };
         time.checked_add_signed(TimeDelta::days(self.days.into()))?
             .checked_add_signed(TimeDelta::microseconds(self.micros))
@@ -135,19 +137,19 @@ impl Interval {
 impl fmt::Display for Interval {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // A positive field has a sign if the one before it is negative.
-        let (mut separator, mut plus) = ("", "");
+        let mut separator = "";
+        let mut plus = "";
         for (count, unit) in [
             (self.months / 12, "year"),
             (self.months % 12, "mon"),
             (self.days, "day"),
         ] {
             if count != 0 {
-                let (sign, plural) = (
-                    if count > 0 { plus } else { "" },
-                    if count == 1 { "" } else { "s" },
-                );
+                let sign = if count > 0 { plus } else { "" };
+                let plural = if count == 1 { "" } else { "s" };
                 write!(f, "{separator}{sign}{count} {unit}{plural}")?;
-                (separator, plus) = (" ", if count < 0 { "+" } else { "" });
+                separator = " ";
+                plus = if count < 0 { "+" } else { "" };
             }
         }
         if self.micros != 0 || separator.is_empty() {

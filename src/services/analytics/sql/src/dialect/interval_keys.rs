@@ -28,10 +28,8 @@ pub(super) fn group_by_length(node: LogicalPlan) -> Result<LogicalPlan> {
         _ => return Ok(node),
     };
     let columns = node.schema().columns();
-    let (mut outputs, count) = (
-        Vec::from_iter(columns.iter().cloned().map(Expr::Column)),
-        aggregates.len(),
-    );
+    let mut outputs = Vec::from_iter(columns.iter().cloned().map(Expr::Column));
+    let count = aggregates.len();
     for (index, (key, column)) in keys.iter_mut().zip(columns).enumerate() {
         let data_type = key.get_type(input.schema());
         if matches!(&data_type, Ok(DataType::List(it)) if matches!(it.data_type(), DataType::Interval(_)))

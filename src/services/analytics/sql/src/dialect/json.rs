@@ -55,7 +55,8 @@ fn next_value<'a>(json: &'a str, parser: &mut Jiter<'_>) -> Option<&'a str> {
 
 /// Returns an object's last member with this name.
 fn member<'a>(json: &'a str, name: &str) -> Option<&'a str> {
-    let (mut parser, mut found) = (Jiter::new(json.as_bytes()), None);
+    let mut parser = Jiter::new(json.as_bytes());
+    let mut found = None;
     let mut next = parser.next_object().ok()?;
     while let Some(key) = next {
         let is_wanted = key == name;
@@ -84,7 +85,8 @@ fn field(json: Json, name: Text) -> Result<Option<Json>> {
 }
 
 pub(super) fn items(json: &str) -> Option<Vec<&str>> {
-    let (mut parser, mut items) = (Jiter::new(json.as_bytes()), Vec::new());
+    let mut parser = Jiter::new(json.as_bytes());
+    let mut items = Vec::new();
     let mut next = parser.next_array().ok()?;
     while next.is_some() {
         items.push(next_value(json, &mut parser)?);
@@ -203,7 +205,8 @@ pub(super) fn define(functions: &mut Functions) {
 
 /// Returns an object's members in the order of `jsonb`: by the length of the name, and then by the name.
 fn members(json: &str) -> Option<Vec<(String, &str)>> {
-    let (mut parser, mut members) = (Jiter::new(json.as_bytes()), BTreeMap::new());
+    let mut parser = Jiter::new(json.as_bytes());
+    let mut members = BTreeMap::new();
     let mut next = parser.next_object().ok()?;
     while let Some(name) = next {
         members.insert(
@@ -316,10 +319,11 @@ fn define_conversions(functions: &mut Functions) {
     functions.add("#present", |json: Json| {
         (&*json.0 != "null").then_some(json)
     });
-    functions.add("#no_string", |json: Json| match is_string(&json.0) {
-        true => exec_err!("{:.80} is a JSON string, as in a field whose values differ in type: use x #>> '{{}}' for its content, or x::json::text to keep its quotes", json.0),
-        false => Ok(json),
-    });
+    functions.add("#no_string", |json: Json| if is_string(&json.0) {
+exec_err!("{:.80} is a JSON string, as in a field whose values differ in type: use x #>> '{{}}' for its content, or x::json::text to keep its quotes", json.0)
+} else {
+Ok(json)
+});
     functions.add("#elements", |json: Json| {
         elements(&json, |it| Some(it.into()))
     });

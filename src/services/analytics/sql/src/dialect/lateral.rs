@@ -62,19 +62,18 @@ fn replace(join: &Join) -> Result<Option<LogicalPlan>> {
     })?;
     // An outer join keeps the rows whose list is null, and so those whose list is empty.
     let is_outer = join.join_type == JoinType::Left;
-    let list = match is_outer {
-        true => when(
+    let list = if is_outer {
+        when(
             array_length(resolved.data.clone()).gt(lit(0)),
             resolved.data,
         )
-        .end()?,
-        false => resolved.data,
+        .end()?
+    } else {
+        resolved.data
     };
     let left = || join.left.schema().columns().into_iter().map(Expr::Column);
-    let (element, named) = (
-        Column::from_name(ELEMENT),
-        join.right.schema().columns().swap_remove(0),
-    );
+    let element = Column::from_name(ELEMENT);
+    let named = join.right.schema().columns().swap_remove(0);
     let mut plan = LogicalPlanBuilder::from(Arc::clone(&join.left))
         .project(left().chain([list.alias(ELEMENT)]))?
         .unnest_column_with_options(

@@ -138,7 +138,9 @@ fn resolve_select(
     let other_keys = keys.iter().zip(&targets).filter(|it| it.1.is_none());
     let inputs = BTreeSet::from_iter(other_keys.flat_map(|(key, _)| mentioned(key)));
     let has_wildcard = columns.0.contains(&None);
-    let (mut taken, mut restored, mut needs_restoring) = (BTreeSet::new(), Vec::new(), false);
+    let mut taken = BTreeSet::new();
+    let mut restored = Vec::new();
+    let mut needs_restoring = false;
     for (index, (item, column)) in select.projection.iter_mut().zip(columns.0).enumerate() {
         let Some((name, expr)) = column else { continue };
         let is_implicit = matches!(item, SelectItem::UnnamedExpr(_));
@@ -163,9 +165,10 @@ fn resolve_select(
                 Ident::with_quote('"', name)
             },
         });
-        *item = match is_input && hidden.is_none() {
-            true => SelectItem::UnnamedExpr(expr),
-            false => SelectItem::ExprWithAlias { expr, alias },
+        *item = if is_input && hidden.is_none() {
+            SelectItem::UnnamedExpr(expr)
+        } else {
+            SelectItem::ExprWithAlias { expr, alias }
         };
     }
     // DataFusion cannot carry a sort key past `unnest` by itself.
@@ -181,7 +184,8 @@ fn resolve_select(
             expr: key.expr.clone(),
             alias,
         });
-        (*target, needs_restoring) = (Some(index), true);
+        *target = Some(index);
+        needs_restoring = true;
     }
     if needs_restoring && has_wildcard {
         return not_impl_err!(

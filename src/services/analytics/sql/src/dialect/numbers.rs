@@ -17,9 +17,10 @@ pub(super) fn result_type(name: &str, result: Type, arguments: &[DataType]) -> D
         |it: &DataType| matches!(it, DataType::Int16 | DataType::Int32 | DataType::Date32);
     let is_arithmetic = matches!(name, "+" | "-" | "*" | "/" | "%" | "mod" | "abs");
     if result == Type::Int {
-        return match is_arithmetic && arguments.iter().all(is_narrow) {
-            true => DataType::Int32,
-            false => DataType::Int64,
+        return if is_arithmetic && arguments.iter().all(is_narrow) {
+            DataType::Int32
+        } else {
+            DataType::Int64
         };
     }
     let scales = Vec::from_iter(arguments.iter().map(|argument| match *argument {
@@ -53,16 +54,18 @@ fn finite(result: f64, operands: &[f64]) -> Result<f64> {
 }
 
 pub(super) fn divisor<T: bigdecimal::Zero>(value: T) -> Result<T> {
-    match value.is_zero() {
-        true => exec_err!("division by zero"),
-        false => Ok(value),
+    if value.is_zero() {
+        exec_err!("division by zero")
+    } else {
+        Ok(value)
     }
 }
 
 fn logarithm(value: f64, log: fn(f64) -> f64) -> Result<f64> {
-    match value <= 0.0 {
-        true => exec_err!("cannot take the logarithm of zero or a negative number"),
-        false => Ok(log(value)),
+    if value <= 0.0 {
+        exec_err!("cannot take the logarithm of zero or a negative number")
+    } else {
+        Ok(log(value))
     }
 }
 
@@ -105,7 +108,8 @@ fn to_char(number: &BigDecimal, pattern: &str) -> Result<String> {
             .into(),
     );
     let digits = format!("{digits:0>width$}");
-    let (mut rest, mut text) = (digits.chars().rev().peekable(), String::new());
+    let mut rest = digits.chars().rev().peekable();
+    let mut text = String::new();
     for place in whole.chars().rev() {
         text.extend(if place == ',' {
             rest.peek().map(|_| ',')
@@ -115,17 +119,16 @@ fn to_char(number: &BigDecimal, pattern: &str) -> Result<String> {
     }
     let mut text = String::from_iter(text.chars().rev());
     if rest.next().is_some() {
-        (text, decimals) = (whole.replace(['9', '0'], "#"), "#".repeat(fraction.len()));
+        text = whole.replace(['9', '0'], "#");
+        decimals = "#".repeat(fraction.len());
     }
     let sign = if rounded < BigDecimal::zero() {
         "-"
     } else {
         ""
     };
-    let (point, width) = (
-        if places.contains('.') { "." } else { "" },
-        if is_padded { whole.len() + 1 } else { 0 },
-    );
+    let point = if places.contains('.') { "." } else { "" };
+    let width = if is_padded { whole.len() + 1 } else { 0 };
     Ok(format!(
         "{:>width$}{point}{decimals}{}",
         sign.to_owned() + &text,
@@ -151,15 +154,19 @@ pub(super) fn define(functions: &mut Functions) {
     for name in ["^", "power", "pow"] {
         functions.add(name, |a: f64, b: f64| finite(a.powf(b), &[a, b]));
     }
-    functions.add("sqrt", |a: f64| match a < 0.0 {
-        true => exec_err!("cannot take the square root of a negative number"),
-        false => Ok(a.sqrt()),
+    functions.add("sqrt", |a: f64| {
+        if a < 0.0 {
+            exec_err!("cannot take the square root of a negative number")
+        } else {
+            Ok(a.sqrt())
+        }
     });
     functions.add("width_bucket", |a: f64, low: f64, high: f64, count: i64| {
         let bucket = (count as f64 * (a - low) / divisor(high - low)?).floor() + 1.0;
-        match count > 0 && !bucket.is_nan() {
-            true => Ok((bucket as i64).clamp(0, count.saturating_add(1))),
-            false => exec_err!("width_bucket needs numbers and a positive count"),
+        if count > 0 && !bucket.is_nan() {
+            Ok((bucket as i64).clamp(0, count.saturating_add(1)))
+        } else {
+            exec_err!("width_bucket needs numbers and a positive count")
         }
     });
     functions.add("degrees", |a: f64| finite(a / 1_f64.to_radians(), &[a]));

@@ -71,9 +71,10 @@ impl Pattern {
             let end = self
                 .root
                 .end_of_match(text, start..text.len(), self.root.is_greedy)?;
-            from = match start == end {
-                true => text[end..].chars().next().map(|it| end + it.len_utf8()),
-                false => Some(end),
+            from = if start == end {
+                text[end..].chars().next().map(|it| end + it.len_utf8())
+            } else {
+                Some(end)
             };
             Some(start..end)
         })

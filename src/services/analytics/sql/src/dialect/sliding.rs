@@ -19,7 +19,8 @@ fn mean(values: &[f64]) -> f64 {
 }
 
 fn variance(values: &[f64], is_sample: bool) -> Option<f64> {
-    let (mean, divisor) = (mean(values), values.len() - usize::from(is_sample));
+    let mean = mean(values);
+    let divisor = values.len() - usize::from(is_sample);
     (divisor > 0).then(|| values.iter().map(|it| (it - mean).powi(2)).sum::<f64>() / divisor as f64)
 }
 

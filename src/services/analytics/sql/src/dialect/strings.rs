@@ -41,7 +41,8 @@ fn regex(pattern: &str, flags: &str) -> Result<Rc<Pattern>> {
 
 /// Replaces the escapes and classes that mean something else to the `regex` crate.
 fn translate(pattern: &str) -> Result<String> {
-    let (mut translated, mut characters) = (String::new(), pattern.chars());
+    let mut translated = String::new();
+    let mut characters = pattern.chars();
     while let Some(character) = characters.next() {
         match (
             character,
@@ -76,7 +77,9 @@ fn translate(pattern: &str) -> Result<String> {
 
 /// Returns the regular expression for a pattern of `SIMILAR TO`.
 fn similar_to(pattern: &str, escape: &str) -> String {
-    let (mut regex, mut characters, mut is_in_class) = ("^(?:".to_owned(), pattern.chars(), false);
+    let mut regex = "^(?:".to_owned();
+    let mut characters = pattern.chars();
+    let mut is_in_class = false;
     while let Some(character) = characters.next() {
         match character {
             _ if escape.starts_with(character) => {
@@ -97,7 +100,8 @@ fn similar_to(pattern: &str, escape: &str) -> String {
 
 /// Returns a pattern of `LIKE` with the backslash in place of another escape character.
 fn like_escape(pattern: &str, escape: &str) -> String {
-    let (mut converted, mut characters) = (String::new(), pattern.chars());
+    let mut converted = String::new();
+    let mut characters = pattern.chars();
     while let Some(character) = characters.next() {
         match character {
             _ if escape.starts_with(character) => {
@@ -147,7 +151,8 @@ fn replace(text: &str, pattern: &str, replacement: &str, flags: &str) -> Result<
                 .flatten()
                 .map_or("", |range| &text[range])
         };
-        let (mut expanded, mut characters) = (String::new(), replacement.chars());
+        let mut expanded = String::new();
+        let mut characters = replacement.chars();
         while let Some(character) = characters.next() {
             match (
                 character,
@@ -161,15 +166,18 @@ fn replace(text: &str, pattern: &str, replacement: &str, flags: &str) -> Result<
         }
         expanded
     };
-    let (regex, mut replaced, mut copied) = (regex(pattern, flags)?, String::new(), 0);
+    let regex = regex(pattern, flags)?;
+    let mut replaced = String::new();
+    let mut copied = 0;
     for found in regex
         .matches(text)
         .take(if flags.contains('g') { usize::MAX } else { 1 })
     {
         replaced += &text[copied..found.start];
-        match replacement.contains('\\') {
-            true => replaced += &expand(&regex.groups(text, found.clone())?),
-            false => replaced += replacement,
+        if replacement.contains('\\') {
+            replaced += &expand(&regex.groups(text, found.clone())?);
+        } else {
+            replaced += replacement;
         }
         copied = found.end;
     }
@@ -178,7 +186,8 @@ fn replace(text: &str, pattern: &str, replacement: &str, flags: &str) -> Result<
 
 /// Implements `regexp_split_to_array`, which ignores empty matches at either end.
 fn split(text: Text, pattern: Text) -> Result<Rc<[Value]>> {
-    let (mut parts, mut start) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut start = 0;
     for found in regex(&pattern, "")?.matches(&text) {
         if found.start < text.len() && found.end > start {
             parts.push(&text[start..found.start]);
@@ -193,7 +202,8 @@ fn substring(text: &str, start: i64, count: i64) -> Result<String> {
     if count < 0 {
         return exec_err!("negative substring length not allowed");
     }
-    let (skipped, end) = (start.max(1) - 1, start.saturating_add(count).max(1) - 1);
+    let skipped = start.max(1) - 1;
+    let end = start.saturating_add(count).max(1) - 1;
     Ok(text
         .chars()
         .take(end as usize)
@@ -221,8 +231,9 @@ fn format(arguments: &[Value]) -> Result<Option<String>> {
     let Value::Text(pattern) = convert(arguments[0].clone(), Type::Text)? else {
         return Ok(None);
     };
-    let (mut text, mut characters, mut values) =
-        (String::new(), pattern.chars(), arguments[1..].chunks(1));
+    let mut text = String::new();
+    let mut characters = pattern.chars();
+    let mut values = arguments[1..].chunks(1);
     while let Some(character) = characters.next() {
         match (character, character.eq(&'%').then(|| characters.next())) {
             (literal, None | Some(Some('%'))) => text.push(literal),
@@ -235,9 +246,10 @@ fn format(arguments: &[Value]) -> Result<Option<String>> {
                     && value
                         .chars()
                         .all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_'));
-                match specifier == 's' || is_plain {
-                    true => text += &value,
-                    false => text += &format!("\"{}\"", value.replace('"', "\"\"")),
+                if specifier == 's' || is_plain {
+                    text += &value;
+                } else {
+                    text += &format!("\"{}\"", value.replace('"', "\"\""));
                 }
             }
             _ => return exec_err!("format() supports only %s, %I and %%"),

@@ -19,10 +19,8 @@ const VALUES: &str = "#values";
 /// Rewrites `EXISTS` outside of filters, and correlated scalar subqueries that have no aggregate.
 pub(super) fn aggregate(plan: LogicalPlan) -> Result<LogicalPlan> {
     let rewritten = plan.transform_up_with_subqueries(|node| {
-        let (names, is_projection) = (
-            NamePreserver::new(&node),
-            matches!(node, LogicalPlan::Projection(_)),
-        );
+        let names = NamePreserver::new(&node);
+        let is_projection = matches!(node, LogicalPlan::Projection(_));
         let input = match &node {
             LogicalPlan::Aggregate(it) => Some(Arc::clone(&it.input)),
             LogicalPlan::Window(it) => Some(Arc::clone(&it.input)),
@@ -145,17 +143,16 @@ fn only_value(subquery: Subquery) -> Result<Expr> {
         rows = &it.input;
     }
     if let LogicalPlan::Sort(sort) = rows {
-        (values, rows) = (values.order_by(sort.expr.clone()).build()?, &sort.input);
+        values = values.order_by(sort.expr.clone()).build()?;
+        rows = &sort.input;
     } else if let (Some(_), LogicalPlan::Projection(it)) = (limited, rows)
         && let keys = sort_keys(&it.input)?
         && !keys.is_empty()
     {
-        (values, rows) = (
-            array_agg(it.expr[0].clone().unalias())
-                .order_by(keys)
-                .build()?,
-            &it.input,
-        );
+        values = array_agg(it.expr[0].clone().unalias())
+            .order_by(keys)
+            .build()?;
+        rows = &it.input;
     }
     let plan =
         LogicalPlanBuilder::from(rows.clone()).aggregate(None::<Expr>, [values.alias(VALUES)])?;

@@ -208,12 +208,13 @@ fn rewrite(expr: &mut Expr) -> Option<Expr> {
         } => {
             let escape = escape_char.take().map_or_else(|| string('\\'), Expr::Value);
             let matches = call("#similar_to", [take(expr), take(pattern), escape]);
-            match negated {
-                true => Expr::UnaryOp {
+            if negated {
+                Expr::UnaryOp {
                     op: UnaryOperator::Not,
                     expr: matches.into(),
-                },
-                false => matches,
+                }
+            } else {
+                matches
             }
         }
         Expr::Like {

@@ -178,7 +178,9 @@ fn parse_tokens(mut rest: &str, tokens: &[Token<'_>]) -> Option<(NaiveDate, Date
         mut second,
         mut micro,
     ] = [1, 1, 1, 0, 0, 0, 0];
-    let (mut is_afternoon, mut is_twelve_hour, mut offset) = (false, false, 0);
+    let mut is_afternoon = false;
+    let mut is_twelve_hour = false;
+    let mut offset = 0;
     for token in tokens {
         let (name, width) = match *token {
             Token::Literal(literal) => {

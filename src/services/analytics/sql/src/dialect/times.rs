@@ -101,12 +101,13 @@ pub(super) fn parse_offset(text: &str) -> Option<i32> {
 
 /// Returns UTC or a zone such as `Europe/Oslo`. Abbreviations such as `CET` mean different things to different systems.
 fn named_zone(name: &str) -> Option<Tz> {
-    match ["UTC", "GMT", "Z"]
+    if ["UTC", "GMT", "Z"]
         .iter()
         .any(|it| it.eq_ignore_ascii_case(name))
     {
-        true => "+00:00".parse().ok(),
-        false => name.parse().ok().filter(|_| name.contains('/')),
+        "+00:00".parse().ok()
+    } else {
+        name.parse().ok().filter(|_| name.contains('/'))
     }
 }
 

@@ -350,10 +350,8 @@ impl Value {
                 );
                 let items =
                     Vec::from_iter(lists.iter().flatten().flat_map(|it| it.iter().cloned()));
-                let (items, nulls) = (
-                    Self::to_array(&items, item.data_type())?,
-                    lists.iter().map(Option::is_some).collect(),
-                );
+                let items = Self::to_array(&items, item.data_type())?;
+                let nulls = lists.iter().map(Option::is_some).collect();
                 Arc::new(ListArray::try_new(
                     Arc::clone(item),
                     offsets,
@@ -373,8 +371,10 @@ pub(super) fn micros_of_day(time: NaiveTime) -> i64 {
 
 /// Writes `HH:MM:SS`, and a fraction without trailing zeros.
 pub(super) fn write_clock(f: &mut fmt::Formatter<'_>, micros: u64) -> fmt::Result {
-    let (seconds, fraction) = (micros / 1_000_000, format!(".{:06}", micros % 1_000_000));
-    let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
+    let seconds = micros / 1_000_000;
+    let fraction = format!(".{:06}", micros % 1_000_000);
+    let hours = seconds / 3600;
+    let minutes = seconds / 60 % 60;
     let fraction = fraction.trim_end_matches('0').trim_end_matches('.');
     write!(f, "{hours:02}:{minutes:02}:{:02}{fraction}", seconds % 60)
 }
@@ -422,13 +422,14 @@ impl fmt::Display for Value {
                 let element = |item: &Self| {
                     let text = item.to_string();
                     let is_special = |c: char| c.is_ascii_whitespace() || "{},\"\\".contains(c);
-                    match *item != Self::Null
+                    if *item != Self::Null
                         && (text.is_empty()
                             || text.eq_ignore_ascii_case("null")
                             || text.contains(is_special))
                     {
-                        true => format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")),
-                        false => text,
+                        format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
+                    } else {
+                        text
                     }
                 };
                 write!(

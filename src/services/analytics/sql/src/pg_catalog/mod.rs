@@ -199,9 +199,10 @@ fn plain_name(name: &ObjectName) -> String {
 /// Returns whether `statement` reads a table of `pg_catalog`.
 pub(crate) fn is_catalog_query(statement: &Statement) -> bool {
     let found = visit_relations(statement, |name| {
-        match PG_CATALOG_TABLES.contains(&plain_name(name).trim_start_matches("pg_catalog.")) {
-            true => ControlFlow::Break(()),
-            false => ControlFlow::Continue(()),
+        if PG_CATALOG_TABLES.contains(&plain_name(name).trim_start_matches("pg_catalog.")) {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
         }
     });
     found.is_break()

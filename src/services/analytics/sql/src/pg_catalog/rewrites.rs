@@ -37,13 +37,14 @@ const TYPE_QUERY: &str = "\
 
 /// Returns the text to plan for a client's statement.
 pub(crate) fn substitute(sql: &str) -> &str {
-    match sql
+    if sql
         .trim_start()
         .starts_with("WITH RECURSIVE typeinfo_tree(")
         && sql.contains("pg_catalog.pg_type")
     {
-        true => TYPE_QUERY,
-        false => sql,
+        TYPE_QUERY
+    } else {
+        sql
     }
 }
 
@@ -71,7 +72,8 @@ fn rewrite_expr(expr: &mut Expr) -> Option<Expr> {
             op: BinaryOperator::PGCustomBinaryOperator(name),
             right,
         } => {
-            let (left, right) = (left.clone(), right.clone());
+            let left = left.clone();
+            let right = right.clone();
             match name.iter().map(String::as_str).collect::<Vec<_>>()[..] {
                 [PG_CATALOG, "="] => Expr::BinaryOp {
                     left,
@@ -112,7 +114,8 @@ fn rewrite_expr(expr: &mut Expr) -> Option<Expr> {
             let TableFactor::Table { name, .. } = &select.from.first()?.relation else {
                 return None;
             };
-            let (table, filter) = (plain_name(name), select.selection.as_ref()?.to_string());
+            let table = plain_name(name);
+            let filter = select.selection.as_ref()?.to_string();
             let table = table
                 .strip_prefix("pg_catalog.")
                 .filter(|_| filter.contains("pg_catalog.pg_attribute."))?;

@@ -60,7 +60,9 @@ impl StatementText {
 
 /// Returns the statements in `sql`, or a single empty one.
 pub(super) fn split(sql: &str) -> QueryResult<Vec<StatementText>> {
-    let (mut characters, mut location, mut start) = (sql.chars(), Location::new(1, 1), 0);
+    let mut characters = sql.chars();
+    let mut location = Location::new(1, 1);
+    let mut start = 0;
     let mut statements = Vec::new();
     for tokens in tokenize(sql)?.split_inclusive(|token| token.token == Token::SemiColon) {
         let mut text = String::new();

@@ -227,10 +227,8 @@ impl PostgresServer {
 
     /// Gives the session its key for cancel requests.
     fn register(&self, socket: &mut MessageSocket) -> QueryResult<()> {
-        let (pid, key) = (
-            i32::from_be_bytes(random_bytes()) & i32::MAX,
-            i32::from_be_bytes(random_bytes()),
-        );
+        let pid = i32::from_be_bytes(random_bytes()) & i32::MAX;
+        let key = i32::from_be_bytes(random_bytes());
         let mut sessions = lock(&self.sessions);
         sessions.retain(|_, cancel| cancel.strong_count() > 0);
         sessions.insert((pid, key), Arc::downgrade(&socket.cancel));

@@ -254,10 +254,8 @@ impl<'a> Session<'a> {
             return Err(ErrorKind::Syntax
                 .error("cannot insert multiple commands into a prepared statement"));
         };
-        let (name, statement) = (
-            parse.name.unwrap_or_default(),
-            PreparedStatement::new(text, &parse.type_oids),
-        );
+        let name = parse.name.unwrap_or_default();
+        let statement = PreparedStatement::new(text, &parse.type_oids);
         self.statements.remove(&name);
         let bytes: usize = self
             .statements
@@ -286,10 +284,8 @@ impl<'a> Session<'a> {
     }
 
     async fn bind(&mut self, mut bind: Bind) -> QueryResult<()> {
-        let (name, statement_name) = (
-            bind.portal_name.take().unwrap_or_default(),
-            bind.statement_name.take().unwrap_or_default(),
-        );
+        let name = bind.portal_name.take().unwrap_or_default();
+        let statement_name = bind.statement_name.take().unwrap_or_default();
         self.portals.remove(&name);
         if self.portals.len() >= PORTALS_MAX || name.len() > NAME_BYTES_MAX {
             return Err(ErrorKind::Busy.error(format!("a session can have {PORTALS_MAX} open portals, with names of up to {NAME_BYTES_MAX} bytes")));
@@ -390,7 +386,8 @@ impl<'a> Session<'a> {
                 "current transaction is aborted, commands ignored until end of transaction block",
             ));
         }
-        let (expected, given) = (statement.parameter_types.len(), bind.parameters.len());
+        let expected = statement.parameter_types.len();
+        let given = bind.parameters.len();
         if expected != given {
             return Err(ErrorKind::InvalidQuery.error(format!(
                 "the statement has {expected} parameters, but {given} were given"

@@ -103,10 +103,8 @@ impl MessageSocket {
         let malformed = || protocol_error("malformed or unsupported message");
         check_body(frame[0], &frame[5..]).ok_or_else(malformed)?;
         let mut context = DecodeContext::new(ProtocolVersion::PROTOCOL3_0);
-        (
-            context.awaiting_frontend_ssl,
-            context.awaiting_frontend_startup,
-        ) = (false, false);
+        context.awaiting_frontend_ssl = false;
+        context.awaiting_frontend_startup = false;
         PgWireFrontendMessage::decode(&mut frame, &context)
             .map_err(protocol_error)?
             .ok_or_else(malformed)
@@ -153,7 +151,8 @@ impl MessageSocket {
         &mut self,
         work: impl Future<Output = QueryResult<T>>,
     ) -> QueryResult<T> {
-        let (mut work, cancel) = (pin!(work), Arc::clone(&self.cancel));
+        let mut work = pin!(work);
+        let cancel = Arc::clone(&self.cancel);
         loop {
             tokio::select! {
                 biased;

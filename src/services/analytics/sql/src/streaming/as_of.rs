@@ -95,10 +95,8 @@ fn split(
 }
 
 fn replace(join: &Join, condition: &Expr, keys: &[&Expr]) -> Result<LogicalPlan> {
-    let (inputs, sides) = (
-        [&join.left, &join.right],
-        [&**join.left.schema(), &**join.right.schema()],
-    );
+    let inputs = [&join.left, &join.right];
+    let sides = [&**join.left.schema(), &**join.right.schema()];
     let (times, operator) = split(condition, sides, &[Operator::Gt, Operator::GtEq])?;
     if times[0].get_type(sides[0])?.is_string() {
         return plan_err!("the times in MATCH_CONDITION are text; cast them to timestamptz");
@@ -110,10 +108,8 @@ fn replace(join: &Join, condition: &Expr, keys: &[&Expr]) -> Result<LogicalPlan>
                 .map(|it| Ok(split(it, sides, &[Operator::Eq])?.0)),
         )
         .collect::<Result<_>>()?;
-    let (operand, column) = (
-        |index: usize| format!("#operand{index}"),
-        |side: usize, index: usize| format!("#column{side}_{index}"),
-    );
+    let operand = |index: usize| format!("#operand{index}");
+    let column = |side: usize, index: usize| format!("#column{side}_{index}");
     let padded = |side: usize| {
         let mut exprs = Vec::from_iter(
             compared

@@ -52,7 +52,8 @@ impl WindowCall {
         else {
             return Ok(None);
         };
-        let (name, count) = (name.to_string().to_lowercase(), list.args.len());
+        let name = name.to_string().to_lowercase();
+        let count = list.args.len();
         let (usage, intervals, has_keys) = match name.as_str() {
             "tumble" => ("time, size", 1, false),
             "hop" => ("time, slide, size", 2, false),
@@ -76,11 +77,9 @@ impl WindowCall {
                 "expected {name}(table, {usage}), with lengths such as interval '1 minute'"
             )));
         }
-        let (keys, intervals, time) = (
-            all.split_off(2 + intervals),
-            all.split_off(2),
-            all.remove(1),
-        );
+        let keys = all.split_off(2 + intervals);
+        let intervals = all.split_off(2);
+        let time = all.remove(1);
         let source = match all.remove(0) {
             Expr::Value(name) => Expr::Identifier(Ident::with_quote(
                 '"',
@@ -104,7 +103,8 @@ impl WindowCall {
 
     /// Returns the query that replaces the call. `columns` selects those of the source.
     fn query(&self, columns: &str) -> String {
-        let (source, length) = (&self.source, self.length(self.intervals.len() - 1));
+        let source = &self.source;
+        let length = self.length(self.intervals.len() - 1);
         let time = format!("({})::timestamptz", self.time);
         let partition = if self.keys.is_empty() {
             String::new()
@@ -135,10 +135,8 @@ impl WindowCall {
                 )
             }
             _ => {
-                let (name, keys) = (
-                    &self.time,
-                    String::from_iter(self.keys.iter().map(|it| format!("{it}, "))),
-                );
+                let name = &self.time;
+                let keys = String::from_iter(self.keys.iter().map(|it| format!("{it}, ")));
                 let pairs = format!(
                     r##"SELECT {keys}{time} AS "#time", lag({time}) OVER ({partition} ORDER BY {time}) AS "#previous" FROM {source}"##
                 );

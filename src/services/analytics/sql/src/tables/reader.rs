@@ -68,7 +68,8 @@ async fn read_all(
                 }
                 rows.flush().await?;
             }
-            (range.start, window) = (end, window.saturating_mul(16));
+            range.start = end;
+            window = window.saturating_mul(16);
         }
     }
     Ok(())
@@ -82,7 +83,8 @@ async fn read_latest(
     rows: &mut RowWriter<'_>,
 ) -> QueryResult<()> {
     let mut fetcher = RangeFetcher::connect(table).await?;
-    let (memory, mut bytes) = (table.query.reservation("latest"), 0);
+    let memory = table.query.reservation("latest");
+    let mut bytes = 0;
     let entry_bytes = |record: &Record| memory_bytes(record) + KEY_OVERHEAD_BYTES;
     let mut latest = HashMap::<Bytes, (i32, Record)>::new();
     let mut changes = ChangeDecoder::new(&table.topic.name, table.query.registry.clone(), false);
@@ -318,7 +320,8 @@ impl<'a> RowWriter<'a> {
             Err(reason @ (AppendError::Mismatch(_) | AppendError::UnknownField(_)))
                 if self.needs_wider_types(record)? =>
             {
-                let (table, record) = (self.spec.table.clone(), record.clone());
+                let table = self.spec.table.clone();
+                let record = record.clone();
                 let error = ErrorKind::TopicChanged.error(format!(
                     "the record in topic {}, partition {partition}, offset {} needs other columns than the rows that were \
                      already sent ({reason}). Run the query again: it will have those columns",

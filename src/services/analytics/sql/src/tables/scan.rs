@@ -89,7 +89,9 @@ impl TopicScanExec {
 
 /// Divides `ranges` into one or more parts of up to `part_offsets` offsets.
 fn split(ranges: OffsetRanges, part_offsets: u64) -> Vec<OffsetRanges> {
-    let (mut parts, mut part, mut room) = (Vec::new(), Vec::new(), part_offsets);
+    let mut parts = Vec::new();
+    let mut part = Vec::new();
+    let mut room = part_offsets;
     for (partition, mut range) in ranges {
         while !range.is_empty() {
             if room == 0 {
@@ -161,7 +163,8 @@ impl ExecutionPlan for TopicScanExec {
     }
 
     fn execute(&self, reader: usize, _: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
-        let (spec, ranges) = (Arc::clone(&self.spec), self.readers[reader].clone());
+        let spec = Arc::clone(&self.spec);
+        let ranges = self.readers[reader].clone();
         // The reader starts at the first poll, and waits while two batches are queued.
         let started = async move {
             let mut stream = RecordBatchReceiverStream::builder(Arc::clone(&spec.schema), 2);

@@ -119,10 +119,11 @@ impl ContinuousQuery {
                 ErrorKind::Unsupported.error("a continuous query must be a SELECT from topics")
             );
         }
-        let (logical, state) = (planner.plan(&[]).await?, planner.state());
+        let logical = planner.plan(&[]).await?;
+        let state = planner.state();
         check_expressions(&logical, false)?;
-        let (logical, mut properties) =
-            (state.optimize(&logical)?, state.execution_props().clone());
+        let logical = state.optimize(&logical)?;
+        let mut properties = state.execution_props().clone();
         check_expressions(&logical, true)?;
         properties.config_options = Some(Arc::clone(state.config_options()));
         let dataflow = Dataflow::compile(
@@ -193,9 +194,10 @@ impl ContinuousQuery {
                     .references
                     .omitted_value(&self.changes.unchanged_fields(record)?);
             }
-            let appended = match *is_view && !is_written_by(&input.0, record) {
-                true => Err(AppendError::Rejected(FOREIGN_RECORD.to_owned())),
-                false => builder.append(input.1, record),
+            let appended = if *is_view && !is_written_by(&input.0, record) {
+                Err(AppendError::Rejected(FOREIGN_RECORD.to_owned()))
+            } else {
+                builder.append(input.1, record)
             };
             match appended {
                 Ok(()) if !builder.is_full() => {}
@@ -211,7 +213,8 @@ impl ContinuousQuery {
                 _ => break,
             }
         }
-        let (count, rows) = (builder.len(), builder.finish());
+        let count = builder.len();
+        let rows = builder.finish();
         let outcome = self.dataflow.step(
             store,
             Some(Input {
@@ -235,7 +238,8 @@ impl ContinuousQuery {
             Err(error)
                 if records[0].value.is_none() && self.dataflow.tables.contains(&*input.0) =>
             {
-                let (offset, reason) = (records[0].offset, QueryError::from(error));
+                let offset = records[0].offset;
+                let reason = QueryError::from(error);
                 return Err(ErrorKind::InvalidValue.error(format!("cannot apply the deletion in {}-{} at offset {offset}, which must not be skipped: {reason}", input.0, input.1)));
             }
             Err(DataflowError::Late) => Processed::Late,
@@ -251,7 +255,8 @@ impl ContinuousQuery {
         offset: i64,
         emit: impl FnOnce(&mut StateStore, Changes) -> tailwater_dataflow::Result<()>,
     ) -> QueryResult<Processed> {
-        let (partition, truncated_keys) = (self.partition(input), self.step_records);
+        let partition = self.partition(input);
+        let truncated_keys = self.step_records;
         let rows = &self.builders[partition.0].0.finish();
         match self.dataflow.step(store, Some(Input { partition, records: &[], rows, truncated_keys, is_truncate: false }), emit) {
         Ok(()) if self.dataflow.is_truncating => self.step_records = STEP_RECORDS_MAX.min(2 * truncated_keys),

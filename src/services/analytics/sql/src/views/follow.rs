@@ -63,10 +63,8 @@ pub(crate) async fn write_changes(
     query: &Arc<QueryContext>,
 ) -> QueryResult<()> {
     let (plan, mut continuous) = Box::pin(ViewPlan::infer(&request.sql, query)).await?;
-    let (mut inputs, mut store) = (
-        Inputs::connect(&query.kafka).await?,
-        StateStore::in_memory()?,
-    );
+    let mut inputs = Inputs::connect(&query.kafka).await?;
+    let mut store = StateStore::in_memory()?;
     for name in &plan.inputs {
         let topic = TopicSnapshot::load(&mut query.connect().await?, name).await?;
         inputs.add(&topic, topic.start_offsets()).await?;

@@ -56,13 +56,13 @@ fn convert(json: &RawValue, column: &Field) -> QueryResult<Value> {
         Some(text) => Value::Text(text.into()),
     };
     let value = cast(given.clone(), column.data_type())?;
-    match column.data_type().is_decimal() && cast(given, &NUMERIC).is_ok_and(|exact| exact != value)
-    {
-        true => Err(invalid(format!(
+    if column.data_type().is_decimal() && cast(given, &NUMERIC).is_ok_and(|exact| exact != value) {
+        Err(invalid(format!(
             "{json} has more decimal places than column {}",
             column.name()
-        ))),
-        false => Ok(value),
+        )))
+    } else {
+        Ok(value)
     }
 }
 
@@ -140,11 +140,9 @@ impl Lookup {
                     .map(|it| (it, now_ms().cast_signed().saturating_sub_unsigned(age)))
             })
             .transpose()?;
-        let (encoded, read, mut rows) = (
-            codec.encode(&arrays)?,
-            self.state.snapshot()?,
-            String::new(),
-        );
+        let encoded = codec.encode(&arrays)?;
+        let read = self.state.snapshot()?;
+        let mut rows = String::new();
         for index in 0..keys.len() {
             let stored = read(&[&[ROW], encoded.get(index)].concat())?;
             let row = stored.as_deref().map(|it| split(it).1).filter(|row| {

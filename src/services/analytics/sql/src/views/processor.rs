@@ -68,11 +68,10 @@ fn open_cache(file: &Path) -> Result<(StateStore, i64), DataflowError> {
 /// # Errors
 /// The query cannot be planned, or the state file cannot be used.
 pub fn open_view(context: &ProcessorContext) -> Result<Box<dyn Processor>, JobError> {
-    let (setup, service) = (
-        &context.setup,
-        Arc::new(ServiceChannel::new(Arc::clone(&context.channel))),
-    );
-    let (spec, plan) = (settings(&setup.spec), ViewPlan::parse(&setup.plan)?);
+    let setup = &context.setup;
+    let service = Arc::new(ServiceChannel::new(Arc::clone(&context.channel)));
+    let spec = settings(&setup.spec);
+    let plan = ViewPlan::parse(&setup.plan)?;
     let session = Arc::new(QueryContext::new(
         plan.user.clone(),
         (context.kafka.clone(), context.registry.clone()),
@@ -106,12 +105,13 @@ impl View {
             .save(POSITION_KEY.into(), Some((self.cached_offset, now_ms())))
             .and_then(|()| self.store.commit())
             .map_err(failed)?;
-        match self.file_bytes() <= self.file_bytes_max {
-            true => Ok(()),
-            false => Err(JobError::Fatal(format!(
+        if self.file_bytes() <= self.file_bytes_max {
+            Ok(())
+        } else {
+            Err(JobError::Fatal(format!(
                 "the view's state exceeds {} MiB; raise --analytics-view-state and resume it",
                 self.file_bytes_max >> 20
-            ))),
+            )))
         }
     }
 }
@@ -182,8 +182,8 @@ impl Processor for View {
         status: &mut JobStatus,
     ) -> Result<(), JobError> {
         status.idle_partitions = self.query.advance(&mut self.store, inputs, self.policy)?;
-        (status.watermark_ms, status.state_bytes) =
-            (self.query.dataflow.watermark_ms(), Some(self.file_bytes()));
+        status.watermark_ms = self.query.dataflow.watermark_ms();
+        status.state_bytes = Some(self.file_bytes());
         status.warning = self
             .query
             .omitted_value

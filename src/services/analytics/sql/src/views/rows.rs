@@ -146,11 +146,9 @@ impl RowWriter {
         let values = objects(rows.clone())?;
         if let Some((columns, codec)) = &self.key {
             let keys = rows.project(columns)?;
-            let (encoded, keys, mut net) = (
-                codec.encode(keys.columns())?,
-                objects(keys)?,
-                HashMap::new(),
-            );
+            let encoded = codec.encode(keys.columns())?;
+            let keys = objects(keys)?;
+            let mut net = HashMap::new();
             self.check(Some(&keys), &values, &weights, outputs)?;
             weights.iter().zip(0..).for_each(|(weight, row)| {
                 net.entry((encoded.get(row), values.value(row)))
@@ -210,7 +208,8 @@ impl RowWriter {
         for (key, new) in store.pending().filter(|it| matches!(it.0[0], ROW | COUNT)) {
             let old = store.get_committed(key)?;
             if let (COUNT, Ok(hash)) = (key[0], key[1..].try_into().map(u128::from_be_bytes)) {
-                let (old, new) = (number(old.as_deref()), number(new));
+                let old = number(old.as_deref());
+                let new = number(new);
                 assert!(new >= 0, "only an existing row is deleted");
                 for copy in old.min(new)..old.max(new) {
                     outputs.push(
@@ -234,7 +233,8 @@ impl RowWriter {
                 );
             }
         }
-        (self.by_hash, self.buffered_bytes) = (HashMap::new(), 0);
+        self.by_hash = HashMap::new();
+        self.buffered_bytes = 0;
         Ok(())
     }
 }

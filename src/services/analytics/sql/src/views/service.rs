@@ -72,11 +72,12 @@ impl ProcessorType for Views {
 
 fn check_valid(view: &PlacedJob) -> Result<(), String> {
     let name = &view.job.spec.name;
-    match view.is_invalid {
-        true => Err(format!(
+    if view.is_invalid {
+        Err(format!(
             "view {name} or its input has failed, so its rows are incomplete: see `tailwater views status {name}`"
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -149,7 +150,8 @@ async fn lookup_one(
     name: Path<String>,
     Query(parameters): Query<Vec<(String, String)>>,
 ) -> Result<Response, JobError> {
-    let (mut request, mut key) = (json!({}), Vec::new());
+    let mut request = json!({});
+    let mut key = Vec::new();
     for (name, value) in parameters {
         match (name.as_str(), value.parse::<u64>()) {
             ("key", _) => key.push(value),
@@ -172,11 +174,9 @@ async fn lookup(
     Path(name): Path<String>,
     request: String,
 ) -> Result<Response, JobError> {
-    let (config, placed, principal) = (
-        &views.engine.config,
-        views.readable(&caller, &name).await?,
-        caller.principal(),
-    );
+    let config = &views.engine.config;
+    let placed = views.readable(&caller, &name).await?;
+    let principal = caller.principal();
     check_valid(&placed).map_err(JobError::Unavailable)?;
     let permit = views.lookups[usize::from(placed.is_local)]
         .acquire(&principal, 1)

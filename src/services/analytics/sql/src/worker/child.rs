@@ -69,7 +69,8 @@ fn run_query(task: Task, query: &Arc<QueryContext>) -> io::Result<()> {
         .thread_stack_size(STACK_BYTES)
         .enable_all()
         .build()?;
-    let ((sender, outcomes), running) = (channel(), Arc::clone(query));
+    let (sender, outcomes) = channel();
+    let running = Arc::clone(query);
     thread::Builder::new()
         .stack_size(STACK_BYTES)
         .spawn(move || {

@@ -123,9 +123,10 @@ impl Guest<'_> {
         capacity: usize,
         bytes: &[u8],
     ) -> Result<i32, Error> {
-        match bytes.len() <= capacity {
-            true => self.write(address, bytes).map(|()| bytes.len() as i32),
-            false => Err(Error::new("it passed a buffer that is too small")),
+        if bytes.len() <= capacity {
+            self.write(address, bytes).map(|()| bytes.len() as i32)
+        } else {
+            Err(Error::new("it passed a buffer that is too small"))
         }
     }
 
@@ -143,7 +144,8 @@ impl Guest<'_> {
 
 /// Defines the host function for an import. The error is a message for the user.
 pub(super) fn define(linker: &mut Linker<Host>, import: &ImportType<'_>) -> Result<(), String> {
-    let (module, name) = (import.module(), import.name());
+    let module = import.module();
+    let name = import.name();
     let unknown = || {
         format!(
             "invalid module: transforms have no function {module:.100}.{name:.100} of the type that it imports"

@@ -52,10 +52,9 @@ impl WasmProgram {
                 .consume_fuel(true)
                 .set_max_recursion_depth(CALL_DEPTH_MAX),
         );
-        let (module, mut linker) = (
-            Module::new(&engine, bytes).map_err(|error| format!("invalid module: {error}"))?,
-            Linker::new(&engine),
-        );
+        let module =
+            Module::new(&engine, bytes).map_err(|error| format!("invalid module: {error}"))?;
+        let mut linker = Linker::new(&engine);
         linker.allow_shadowing(true);
         module
             .imports()

@@ -30,8 +30,10 @@ impl Frame {
         let Some(mut header) = input.get(..HEADER_BYTES) else {
             return Ok(None);
         };
-        let (size, body_offset) = (header.get_u32() as usize, usize::from(header.get_u8()) * 4);
-        let (frame_type, channel) = (header.get_u8(), header.get_u16());
+        let size = header.get_u32() as usize;
+        let body_offset = usize::from(header.get_u8()) * 4;
+        let frame_type = header.get_u8();
+        let channel = header.get_u16();
         if size > FRAME_BYTES_MAX {
             let text = format!("the frame has {size} bytes and the limit is {FRAME_BYTES_MAX}");
             return Err(Failure::new(ConnectionError::FramingError, text));
@@ -104,12 +106,13 @@ impl Output {
     }
 
     pub(crate) fn check(&self) -> Result<()> {
-        match self.has_omitted_frame {
-            true => Err(Failure::new(
+        if self.has_omitted_frame {
+            Err(Failure::new(
                 AmqpError::FrameSizeTooSmall,
                 "a response exceeds the client's max-frame-size",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 }

@@ -217,8 +217,9 @@ fn outcome(state: Value<'_>) -> Result<Option<AcknowledgeType>> {
         .map_err(|_| Failure::unsupported("transactional and unknown delivery states"))?;
     // A released message could return to the same link at once, and forever. RabbitMQ rejects it too.
     let [_, undeliverable_here] = list.fields()?;
-    Ok(Some(match undeliverable_here.flag()? {
-        true => AcknowledgeType::Reject,
-        false => AcknowledgeType::Release,
+    Ok(Some(if undeliverable_here.flag()? {
+        AcknowledgeType::Reject
+    } else {
+        AcknowledgeType::Release
     }))
 }

@@ -126,7 +126,9 @@ impl<'a> Value<'a> {
 
     /// Takes the first value from `input`.
     pub(crate) fn read(input: &mut &'a [u8]) -> Result<Self> {
-        let (start, mut data, mut missing) = (*input, *input, 1_usize);
+        let start = *input;
+        let mut data = *input;
+        let mut missing = 1_usize;
         let mut descriptors = 0;
         while missing > 0 {
             match take(input, 1)?[0] {
@@ -135,7 +137,8 @@ impl<'a> Value<'a> {
                 code => (data, missing) = (take_data(input, code)?, missing - 1),
             }
         }
-        let (code, encoded) = (start[0], &start[..start.len() - input.len()]);
+        let code = start[0];
+        let encoded = &start[..start.len() - input.len()];
         let data = if code == DESCRIBED {
             &encoded[1..]
         } else {
@@ -263,7 +266,8 @@ impl<'a> Value<'a> {
             None => Elements::default(),
         };
         Ok(std::iter::from_fn(move || {
-            let (key, value) = (elements.next()?, elements.next()?);
+            let key = elements.next()?;
+            let value = elements.next()?;
             Some(key.and_then(|key| Ok((key, value?))))
         }))
     }

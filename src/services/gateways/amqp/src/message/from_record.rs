@@ -111,7 +111,8 @@ pub(crate) fn from_record(record: &Record, origin: &Origin<'_>) -> Vec<u8> {
         .filter_map(|it| Some((str::from_utf8(&it.key).ok()?, it.value.as_deref())));
     let mut headers = Headers(named.collect());
     let has_omitted_headers = headers.0.len() < record.headers.len();
-    let (key, value) = (record.key.as_deref(), record.value.as_deref());
+    let key = record.key.as_deref();
+    let value = record.value.as_deref();
     let subject = key.filter(|it| !headers.0.contains_key(SUBJECT) && str::from_utf8(it).is_ok());
     let mut message = Vec::with_capacity(256 + value.map_or(0, <[u8]>::len));
     let out = &mut message;

@@ -55,13 +55,13 @@ impl Section {
     fn read<'a>(input: &mut &'a [u8], previous: &mut Option<Self>) -> Result<(Self, Value<'a>)> {
         let whole = Value::read(input)?;
         let (section, content) = whole.one_of(SECTIONS)?;
-        let is_in_order =
-            previous
-                .replace(section)
-                .is_none_or(|it| match it.is_body() && section.is_body() {
-                    true => it == section && it != Self::Value,
-                    false => it < section,
-                });
+        let is_in_order = previous.replace(section).is_none_or(|it| {
+            if it.is_body() && section.is_body() {
+                it == section && it != Self::Value
+            } else {
+                it < section
+            }
+        });
         if !is_in_order {
             return Err(Failure::malformed(
                 "the message's sections are repeated or out of order",

@@ -17,8 +17,11 @@ const APPLICATION_PROPERTIES_MAX: usize = 1024;
 
 /// Returns a message's record, which shares no memory with it, and its `to` address.
 pub(crate) fn to_record(mut message: &[u8]) -> Result<(Record, Option<&str>)> {
-    let (mut record, mut to, mut previous) = (Record::default(), None, None);
-    let (mut body_start, mut body) = (None, None);
+    let mut record = Record::default();
+    let mut to = None;
+    let mut previous = None;
+    let mut body_start = None;
+    let mut body = None;
     while !message.is_empty() {
         let start = message;
         let (section, content) = Section::read(&mut message, &mut previous)?;
@@ -106,7 +109,8 @@ fn add_annotations(record: &mut Record, map: Value<'_>) -> Result<()> {
         }
         record.key = Some(Bytes::copy_from_slice(key.data));
     }
-    let (mut kept, mut count) = (Vec::new(), 0);
+    let mut kept = Vec::new();
+    let mut count = 0;
     put_compound(&mut kept, MAP, |out| {
         count = put_client_annotations(out, map);
         count

@@ -67,9 +67,10 @@ fn response_to(attach: &Attach<'_>, handle: u32) -> response::Attach {
             Some(1) => SenderSettleMode::Settled,
             _ => SenderSettleMode::Mixed,
         },
-        rcv_settle_mode: match attach.is_receiver && attach.settles_second {
-            true => ReceiverSettleMode::Second,
-            false => ReceiverSettleMode::First,
+        rcv_settle_mode: if attach.is_receiver && attach.settles_second {
+            ReceiverSettleMode::Second
+        } else {
+            ReceiverSettleMode::First
         },
         source: Some(Box::new(source)),
         target: Some(Box::new(TargetArchetype::Target(target))),
@@ -251,7 +252,8 @@ impl Link {
 
     /// Sends the flow or detach that is due. Returns whether both sides have detached.
     pub(super) fn poll(&mut self, channel: &Channel, out: &mut Output) -> bool {
-        let (handle, is_attached) = (self.worker.link.handle, self.response.is_none());
+        let handle = self.worker.link.handle;
+        let is_attached = self.response.is_none();
         match &mut self.state {
             LinkState::Incoming(link) if is_attached => link.poll_flow(handle, channel, out),
             LinkState::Outgoing(link) if is_attached => link.poll_flow(handle, channel, out),
@@ -259,13 +261,12 @@ impl Link {
             LinkState::Stopped => {
                 // A refusal is an attach without a terminus, and then a detach (2.6.3).
                 if let Some(mut refusal) = self.response.take() {
-                    (refusal.source, refusal.target) = (None, None);
+                    refusal.source = None;
+                    refusal.target = None;
                     channel.send(out, &refusal);
                 }
-                let (closed, error) = (
-                    self.client_detach.unwrap_or(true),
-                    self.failure.take().map(Into::into),
-                );
+                let closed = self.client_detach.unwrap_or(true);
+                let error = self.failure.take().map(Into::into);
                 channel.send(
                     out,
                     &response::Detach {

@@ -75,7 +75,8 @@ impl OutgoingLink {
             self.pending.is_empty(),
             "a worker sends one batch at a time"
         );
-        (self.pending, self.memory) = (messages.into(), Some(memory));
+        self.pending = messages.into();
+        self.memory = Some(memory);
     }
 
     pub(super) fn handle_drained(&mut self, drain: u64) {
@@ -144,7 +145,8 @@ impl OutgoingLink {
     }
 
     fn begin_delivery(&mut self, handle: u32, channel: &mut Channel) -> Result<u32> {
-        let (bytes, limit) = (self.pending[0].len() as u64, self.message_bytes_max);
+        let bytes = self.pending[0].len() as u64;
+        let limit = self.message_bytes_max;
         if bytes > limit {
             let text = format!(
                 "the next message has {bytes} bytes and the link's max-message-size is {limit}"
@@ -174,7 +176,8 @@ impl OutgoingLink {
         self.demand.taken += 1;
         self.pending.pop_front();
         if self.pending.is_empty() {
-            (self.pending, self.memory) = (VecDeque::new(), None);
+            self.pending = VecDeque::new();
+            self.memory = None;
         }
     }
 

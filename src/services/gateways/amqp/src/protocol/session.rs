@@ -258,7 +258,8 @@ impl Session {
             .links
             .get_mut(&handle)
             .expect("the link was just found");
-        let (end, mut messages) = (out.bytes.len() + TURN_BYTES, 0);
+        let end = out.bytes.len() + TURN_BYTES;
+        let mut messages = 0;
         while let LinkState::Outgoing(outgoing) = &mut link.state
             && outgoing.can_transfer()
             && self.channel.remote_window > 0

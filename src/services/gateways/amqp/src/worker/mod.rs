@@ -70,7 +70,8 @@ pub(crate) struct Worker {
 impl Worker {
     /// Runs `work` in a task, unless the user has too many links.
     pub(crate) fn spawn(&self, work: BoxFuture<'static, Result<()>>) -> Result<()> {
-        let (worker, gateway) = (self.clone(), &self.peer.gateway);
+        let worker = self.clone();
+        let gateway = &self.peer.gateway;
         let permit = gateway.links.try_acquire(self.peer.principal.clone());
         let guards = (
             permit.ok_or_else(|| Failure::limit("links"))?,
@@ -141,7 +142,8 @@ impl Worker {
         operation: Operation,
         may_create: bool,
     ) -> Result<Arc<Topic>> {
-        let (caller, name) = (&self.peer.caller, &*address.topic);
+        let caller = &self.peer.caller;
+        let name = &*address.topic;
         let topic = match Box::pin(self.look_up(name, operation)).await {
             Err(failure) if may_create && failure.is(AmqpError::NotFound) => {
                 let mut client = caller.client().await?;

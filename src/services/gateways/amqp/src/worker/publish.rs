@@ -103,7 +103,8 @@ impl Publisher {
             partition: it.address.partition,
             record: std::mem::take(&mut it.record),
         }));
-        let (peer, topic) = (&self.worker.peer, &address.topic);
+        let peer = &self.worker.peer;
+        let topic = &address.topic;
         let outcomes = send_records(&peer.gateway.resends, &peer.caller, topic, &records).await?;
         let failure = |error| self.worker.audited(error, "Write", "Topic", topic);
         Ok(outcomes

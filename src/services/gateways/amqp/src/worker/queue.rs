@@ -225,9 +225,10 @@ impl QueueReader {
             } else {
                 0
             };
-            let wait = match demand.drain.is_none() && settlements.is_empty() {
-                true => (self.active.elapsed() / 2).clamp(WAIT_MIN, WAIT_MAX),
-                false => Duration::ZERO,
+            let wait = if demand.drain.is_none() && settlements.is_empty() {
+                (self.active.elapsed() / 2).clamp(WAIT_MIN, WAIT_MAX)
+            } else {
+                Duration::ZERO
             };
             let is_empty = self.fetch(count, wait).await?;
             if let Some(drain) = demand.drain.filter(|_| is_wanted && is_empty) {
@@ -287,13 +288,12 @@ impl QueueReader {
         let memory = Arc::new(peer.reserve(records.len() * UNSETTLED_BYTES)?);
         let limit = self.member.delivery_limit();
         let headers: usize = records.iter().map(|it| it.record.headers.len()).sum();
-        let (records, messages) = match headers > INLINE_HEADERS_MAX {
-            true => {
-                WorkerPool::Compute
-                    .run(&peer.principal, move |_| encode(records, limit))
-                    .await?
-            }
-            false => encode(records, limit),
+        let (records, messages) = if headers > INLINE_HEADERS_MAX {
+            WorkerPool::Compute
+                .run(&peer.principal, move |_| encode(records, limit))
+                .await?
+        } else {
+            encode(records, limit)
         };
         for held in records {
             *self

@@ -137,7 +137,8 @@ impl StreamReader {
 
     /// Gives records to the link. Fails at an undecodable one, once the link has sent those before it.
     async fn send(&mut self, events: Vec<Event>) -> Result<()> {
-        let (mut messages, mut failure) = (Vec::new(), None);
+        let mut messages = Vec::new();
+        let mut failure = None;
         for Event { position, record } in events {
             match record.map(RawFormat::decode) {
                 Some(Ok((partition, record))) if self.includes(partition) => {

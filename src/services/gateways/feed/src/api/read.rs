@@ -80,7 +80,8 @@ async fn fetch(caller: &Caller, topic: &Arc<str>, range: &ReadRange) -> Result<F
     for _ in 0..FETCHES_MAX {
         let wait = deadline.saturating_duration_since(Instant::now());
         if let Some(fetched) = consumer.poll(wait).await?.pop() {
-            (next, end) = (fetched.next_offset, fetched.end_offset);
+            next = fetched.next_offset;
+            end = fetched.end_offset;
             if !fetched.records.is_empty() || !fetched.undecodable.is_empty() {
                 return Ok(fetched);
             }

@@ -150,7 +150,9 @@ impl Field {
 /// Removes the white space from valid JSON, and leaves its numbers as written. Returns `None` if it is too deep.
 fn compact(json: &str, depth_max: usize) -> Option<String> {
     let mut compacted = String::with_capacity(json.len());
-    let (mut depth, mut in_string, mut is_escaped) = (0, false, false);
+    let mut depth = 0;
+    let mut in_string = false;
+    let mut is_escaped = false;
     for c in json.chars() {
         match c {
             _ if is_escaped => is_escaped = false,
@@ -207,7 +209,8 @@ impl Renderer {
     /// # Errors
     /// Fails while the registry is needed and unavailable, so that an outage does not change a record's encoding.
     pub async fn render(&self, fetched: Fetched) -> Result<Page, ApiError> {
-        let (partition, next_offset) = (fetched.partition, fetched.next_offset);
+        let partition = fetched.partition;
+        let next_offset = fetched.next_offset;
         let has_schema = |record| [true, false].map(|is_key| self.schema_id(record, is_key));
         let may_block = fetched
             .records
@@ -219,9 +222,10 @@ impl Renderer {
             return self.page(partition, fetched.into_entries(), next_offset);
         }
         let renderer = self.clone();
-        let pool = match may_block {
-            true => WorkerPool::Calls,
-            false => WorkerPool::Compute,
+        let pool = if may_block {
+            WorkerPool::Calls
+        } else {
+            WorkerPool::Compute
         };
         let render = move |_: &_| renderer.page(partition, fetched.into_entries(), next_offset);
         pool.run(&self.principal, render).await?
@@ -292,9 +296,10 @@ impl Renderer {
         record: &'a Record,
         is_key: bool,
     ) -> (Option<&'a [u8]>, RequestedEncoding) {
-        match is_key {
-            true => (record.key.as_deref(), self.keys),
-            false => (record.value.as_deref(), self.values),
+        if is_key {
+            (record.key.as_deref(), self.keys)
+        } else {
+            (record.value.as_deref(), self.values)
         }
     }
 

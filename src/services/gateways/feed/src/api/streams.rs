@@ -167,10 +167,8 @@ impl AdmittedStream {
     }
 
     fn into_events(self, subscriber: Option<Subscriber>) -> Events {
-        let (caller, mut is_stopping) = (
-            self.subscription.caller.clone(),
-            self.streams.is_stopping.subscribe(),
-        );
+        let caller = self.subscription.caller.clone();
+        let mut is_stopping = self.streams.is_stopping.subscribe();
         // Completes with the stream's last item, if it has one. It is a task because it holds a lock of the login
         // while it verifies the credentials, and a stalled stream is not polled.
         let interrupted = JoinSet::from_iter([async move {

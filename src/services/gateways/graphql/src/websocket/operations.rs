@@ -43,7 +43,8 @@ impl QueuePlace {
     /// Adds a place to `queue`, whose channels close when their places are dropped.
     fn new(queue: &mut Vec<watch::Receiver<()>>) -> Self {
         queue.retain(|it| it.has_changed().is_ok());
-        let (earlier, own) = (queue.clone(), watch::Sender::new(()));
+        let earlier = queue.clone();
+        let own = watch::Sender::new(());
         queue.push(own.subscribe());
         Self { earlier, _own: own }
     }

@@ -196,9 +196,10 @@ pub(crate) fn digest<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> Digest {
 fn marker_topic(user: &str) -> String {
     let mut escaped = String::new();
     for byte in user.bytes() {
-        match byte.is_ascii_alphanumeric() {
-            true => escaped.push(char::from(byte)),
-            false => _ = write!(escaped, "-{byte:02x}"),
+        if byte.is_ascii_alphanumeric() {
+            escaped.push(char::from(byte))
+        } else {
+            _ = write!(escaped, "-{byte:02x}");
         }
     }
     if escaped.len() > 200 {
@@ -218,7 +219,8 @@ mod tests {
     #[test]
     fn every_user_has_a_distinct_legal_marker_topic() {
         assert_eq!(marker_topic("app_1"), "_http_idempotency.app-5f1");
-        let (long, longer) = ("é".repeat(99), "é".repeat(100));
+        let long = "é".repeat(99);
+        let longer = "é".repeat(100);
         let mut topics = ["a.b", "a_b", "a-2eb", &long, &longer].map(marker_topic);
         topics.sort();
         assert!(topics.windows(2).all(|pair| pair[0] != pair[1]));

@@ -57,7 +57,8 @@ impl Writer {
     /// Sets the caller of the next request. It never uses the producer of another login, whose principal may differ.
     pub(super) fn set_caller(&mut self, caller: Caller) {
         if caller.login_id() != self.caller.login_id() {
-            (self.producer, self.is_authorized) = (None, false);
+            self.producer = None;
+            self.is_authorized = false;
         }
         // Also for equal credentials: the earlier login may have been revoked.
         self.caller = caller;
@@ -161,10 +162,8 @@ impl Writer {
         consumer.poll_bytes_max = 1 << 20;
         // Most of the reading happens before the fencing, which keeps the time short in which a rival can interrupt.
         let query = |at| [(Arc::clone(&topic.name), self.partition, at)];
-        let (latest, oldest) = (
-            query(OffsetQuery::Latest),
-            query(OffsetQuery::At(now_ms() - RETENTION_MS)),
-        );
+        let latest = query(OffsetQuery::Latest);
+        let oldest = query(OffsetQuery::At(now_ms() - RETENTION_MS));
         let end = consumer.client().offsets_or_end(&latest).await?[0];
         let start = consumer.client().offsets(&oldest).await?[0].unwrap_or(end);
         self.indexed.1 = self.indexed.1.max(start.min(end));

@@ -139,9 +139,10 @@ impl SchemaParams {
                     ..EncodeOptions::default()
                 };
                 for (index, Outgoing { record, .. }) in records.iter_mut().enumerate() {
-                    let (name, Some(bytes)) = (match is_key {
-                        true => ("key", &mut record.key),
-                        false => ("value", &mut record.value),
+                    let (name, Some(bytes)) = (if is_key {
+                        ("key", &mut record.key)
+                    } else {
+                        ("value", &mut record.value)
                     }) else {
                         continue;
                     };

@@ -222,13 +222,12 @@ pub(crate) async fn produce_batch(
 ) -> Result<Response, ApiError> {
     let bytes = body.0.clone();
     let parse = move || parse_batch(&body, &schemas).map(|records| (records, schemas));
-    let (records, schemas) = match bytes.len() <= INLINE_BYTES_MAX {
-        true => parse()?,
-        false => {
-            WorkerPool::Compute
-                .run(&caller.principal(), |_| parse())
-                .await??
-        }
+    let (records, schemas) = if bytes.len() <= INLINE_BYTES_MAX {
+        parse()?
+    } else {
+        WorkerPool::Compute
+            .run(&caller.principal(), |_| parse())
+            .await??
     };
     let submission = Submission {
         topic,
@@ -239,9 +238,10 @@ pub(crate) async fn produce_batch(
     };
     let outcome = Box::pin(submission.write(&state, &caller, records, schemas)).await;
     let (results, is_replay) = Audit::topic(&caller, "Write", &submission.topic).access(outcome)?;
-    let status = match results.iter().all(Result::is_ok) {
-        true => StatusCode::OK,
-        false => StatusCode::MULTI_STATUS,
+    let status = if results.iter().all(Result::is_ok) {
+        StatusCode::OK
+    } else {
+        StatusCode::MULTI_STATUS
     };
     let results = results.into_iter();
     let results = results.map(|it| it.map_or_else(RecordResult::Failed, RecordResult::Written));

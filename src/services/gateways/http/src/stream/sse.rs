@@ -64,7 +64,8 @@ pub(crate) async fn stream_events(
 
 /// Encodes events. Small records are copied into one buffer, and large ones stay shared between subscribers.
 fn encode(events: Vec<Event>) -> Vec<Bytes> {
-    let (mut frames, mut buffer) = (Vec::new(), Vec::new());
+    let mut frames = Vec::new();
+    let mut buffer = Vec::new();
     for Event { position, record } in events {
         buffer.extend_from_slice(b"id: ");
         buffer.extend_from_slice(position.as_bytes());

@@ -82,7 +82,8 @@ impl Session {
     async fn run(&mut self, mut events: Events) -> Option<u16> {
         let mut pings = interval_at(Instant::now() + KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
         pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut last_heard, mut incoming) = (Instant::now(), 0);
+        let mut last_heard = Instant::now();
+        let mut incoming = 0;
         let error = 'events: loop {
             tokio::select! {
                 biased;
@@ -116,9 +117,10 @@ impl Session {
         let text =
             json!({"type": "error", "error_code": error.error_code, "message": error.message});
         self.send(Message::text(text.to_string())).await?;
-        Some(match error.is_transient() {
-            true => close_code::AGAIN,
-            false => close_code::POLICY,
+        Some(if error.is_transient() {
+            close_code::AGAIN
+        } else {
+            close_code::POLICY
         })
     }
 

@@ -21,9 +21,10 @@ const TOPIC_NAME_BYTES_MAX: usize = 249;
 pub(super) fn check_topic_name(name: &str) -> Result<(), ProxyError> {
     let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     let is_reserved = matches!(name, "" | "." | "..");
-    match !is_reserved && name.len() <= TOPIC_NAME_BYTES_MAX && name.bytes().all(is_legal) {
-        true => Ok(()),
-        false => Err(ProxyError::TopicNotFound(name.to_owned())),
+    if !is_reserved && name.len() <= TOPIC_NAME_BYTES_MAX && name.bytes().all(is_legal) {
+        Ok(())
+    } else {
+        Err(ProxyError::TopicNotFound(name.to_owned()))
     }
 }
 

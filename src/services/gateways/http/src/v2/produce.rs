@@ -176,7 +176,8 @@ fn registered_schema(
 
 /// Removes the white space between the tokens of valid JSON, so that equal keys select the same partition.
 fn compact(json: &str) -> String {
-    let (mut is_in_string, mut is_escaped) = (false, false);
+    let mut is_in_string = false;
+    let mut is_escaped = false;
     let mut compact = json.to_owned();
     compact.retain(|character| {
         is_in_string ^= character == '"' && !is_escaped;
@@ -214,11 +215,12 @@ impl EncodedRequest {
                 let Some(json) = json else { return Ok(None) };
                 let bytes = encoder.encode(json.get(), || format!("records[{index}].{field}"))?;
                 total_bytes += bytes.len();
-                match total_bytes <= ENCODED_BYTES_MAX {
-                    true => Ok(Some(Bytes::from(bytes))),
-                    false => Err(ProxyError::TooLarge(format!(
+                if total_bytes <= ENCODED_BYTES_MAX {
+                    Ok(Some(Bytes::from(bytes)))
+                } else {
+                    Err(ProxyError::TooLarge(format!(
                         "the encoded records exceed {ENCODED_BYTES_MAX} bytes"
-                    ))),
+                    )))
                 }
             };
             let encoded = Record {
@@ -287,7 +289,8 @@ async fn produce(
     let format = Format::from_media_type(&body.media_type);
     let format = format.ok_or(ProxyError::UnsupportedMediaType(expected))?;
     check_topic_name(name)?;
-    let (topic, registry) = (Arc::from(name), state.registry(caller));
+    let topic = Arc::from(name);
+    let registry = state.registry(caller);
     if let Format::Schema(_) = format {
         check_write_permission(caller, name).await?;
     }
@@ -350,7 +353,8 @@ async fn encode(
             let topic = Arc::clone(topic);
             let look_up = move |_: &_| {
                 let schema = |id: Option<i32>, is_key| {
-                    let (registry, subject) = (registry.as_deref(), subject_name(&topic, is_key));
+                    let registry = registry.as_deref();
+                    let subject = subject_name(&topic, is_key);
                     id.map(|id| registered_schema(registry, &subject, id, expected))
                         .transpose()
                 };
@@ -366,7 +370,8 @@ async fn encode(
 /// Builds the response. Its status is 200 even if records have failed, unless that was for lack of permission.
 fn response([key_id, value_id]: [Option<i32>; 2], outcomes: &[Outcome]) -> Response {
     let offset = |outcome: &Outcome| {
-        let (written, error) = (outcome.as_ref().ok(), outcome.as_ref().err());
+        let written = outcome.as_ref().ok();
+        let error = outcome.as_ref().err();
         json!({
             "partition": written.map(|written| written.partition),
             "offset": written.and_then(|written| written.offset),

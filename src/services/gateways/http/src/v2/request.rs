@@ -81,9 +81,12 @@ impl RequestBody {
 
 /// Parses JSON, and distinguishes a syntax error from a value of the wrong shape.
 pub(super) fn parse<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, ProxyError> {
-    serde_json::from_slice(bytes).map_err(|error| match error.is_data() {
-        true => ProxyError::Invalid(error.to_string()),
-        false => ProxyError::Malformed(error.to_string()),
+    serde_json::from_slice(bytes).map_err(|error| {
+        if error.is_data() {
+            ProxyError::Invalid(error.to_string())
+        } else {
+            ProxyError::Malformed(error.to_string())
+        }
     })
 }
 
@@ -143,7 +146,8 @@ mod tests {
     #[test]
     fn only_a_body_that_is_present_needs_a_json_media_type() {
         let body = |media_type: &str, text: &'static str| {
-            let (media_type, bytes) = (media_type.to_owned(), text.into());
+            let media_type = media_type.to_owned();
+            let bytes = text.into();
             RequestBody { media_type, bytes }.optional::<u8>()
         };
         assert!(matches!(body("", ""), Ok(None)));

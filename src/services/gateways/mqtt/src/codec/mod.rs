@@ -156,10 +156,8 @@ impl Codec {
     }
 
     fn read_connect_header(&mut self, body: &[u8]) -> Result<()> {
-        let (current, legacy) = (
-            body.strip_prefix(b"\0\x04MQTT"),
-            body.strip_prefix(b"\0\x06MQIsdp"),
-        );
+        let current = body.strip_prefix(b"\0\x04MQTT");
+        let legacy = body.strip_prefix(b"\0\x06MQIsdp");
         let Some(&[level, flags, _, _, ref fields @ ..]) = current.or(legacy) else {
             return Err(MqttError::Malformed);
         };
@@ -193,12 +191,11 @@ impl Codec {
 
     /// Like [`Self::encode`], but never omits anything.
     pub(crate) fn encode_exactly(&self, packet: Packet, output: &mut BytesMut) -> bool {
-        let (start, bytes_max) = (
-            output.len(),
-            self.send_bytes_max
-                .unwrap_or(usize::MAX)
-                .min(ENCODED_BYTES_MAX),
-        );
+        let start = output.len();
+        let bytes_max = self
+            .send_bytes_max
+            .unwrap_or(usize::MAX)
+            .min(ENCODED_BYTES_MAX);
         if matches!(&packet, Packet::Publish(it) if it.topic.len() + it.payload.len() + 4 > bytes_max)
         {
             return false;
@@ -374,7 +371,8 @@ pub fn fuzz_decoder(bytes: &[u8]) {
             version,
             ..Codec::default()
         };
-        let (mut input, mut left) = (BytesMut::from(bytes), bytes.len());
+        let mut input = BytesMut::from(bytes);
+        let mut left = bytes.len();
         while let Ok(Some((packet, size))) = codec.decode(&mut input) {
             left -= size;
             assert_eq!(input.len(), left);

@@ -49,7 +49,8 @@ pub(super) async fn open(
     address: IpAddr,
     permit: &ConnectionPermit,
 ) -> Option<Box<Connection>> {
-    let (mut outbox, mut footprint) = (Outbox::default(), Footprint::default());
+    let mut outbox = Outbox::default();
+    let mut footprint = Footprint::default();
     let accept = async {
         let read = timeout(
             CONNECT_TIMEOUT,
@@ -107,10 +108,8 @@ async fn authenticate(
     if connect.auth_data.is_some() {
         return Err(MqttError::Protocol("the authentication data has no method"));
     }
-    let (user, password) = (
-        connect.username.as_deref().unwrap_or_default(),
-        connect.password.as_deref().unwrap_or_default(),
-    );
+    let user = connect.username.as_deref().unwrap_or_default();
+    let password = connect.password.as_deref().unwrap_or_default();
     let device = gateway.access.authenticate(user, password, address).await?;
     permit.set_busy(true);
     permit.assign(&device.caller)?;
@@ -197,9 +196,10 @@ fn describe(version: Option<Version>, session: &Session) -> String {
         Some(Version::V5) => "5",
         _ => "3.1.1",
     };
-    match session.is_persistent() {
-        true => format!("MQTT {version}, persistent session"),
-        false => format!("MQTT {version}, clean session"),
+    if session.is_persistent() {
+        format!("MQTT {version}, persistent session")
+    } else {
+        format!("MQTT {version}, clean session")
     }
 }
 
@@ -225,7 +225,8 @@ async fn claim(
     device: Device,
     mailbox: Arc<Mailbox>,
 ) -> Result<Peer> {
-    let (instance, caller) = (gateway.instance().await?, &device.caller);
+    let instance = gateway.instance().await?;
+    let caller = &device.caller;
     let name = session_name(client_id, caller.owner());
     Ok(Peer {
         claim: instance.store.claim(&name, Some(&mailbox)).await?,
@@ -252,8 +253,9 @@ async fn load_session(peer: &Peer, discards: bool) -> Result<Option<Session>> {
         session.expiry_s = 0;
     }
     session.disconnected_ms.get_or_insert(now_ms());
-    match !session.is_persistent() || session.is_due(now_ms()) {
-        true => peer.instance.settle(&peer.claim, session).await,
-        false => Ok(Some(session)),
+    if !session.is_persistent() || session.is_due(now_ms()) {
+        peer.instance.settle(&peer.claim, session).await
+    } else {
+        Ok(Some(session))
     }
 }

@@ -93,7 +93,8 @@ impl Inbound {
         } else {
             u16::MAX
         });
-        let (mut batch, mut ids) = (Batch::default(), BTreeSet::new());
+        let mut batch = Batch::default();
+        let mut ids = BTreeSet::new();
         for request in self
             .requests
             .iter_mut()
@@ -167,7 +168,8 @@ impl Inbound {
         received: &mut BTreeSet<NonZeroU16>,
         outbox: &mut Outbox,
     ) -> Result<()> {
-        let (mut outcomes, count) = (outcomes.into_iter(), self.was_received.len());
+        let mut outcomes = outcomes.into_iter();
+        let count = self.was_received.len();
         self.isolated = self.isolated.saturating_sub(count);
         let answered = self
             .requests

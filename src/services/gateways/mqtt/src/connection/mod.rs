@@ -169,7 +169,8 @@ impl Connection {
 
     /// Serves until the client's DISCONNECT or an error.
     async fn run(&mut self) -> Result<()> {
-        let (mut turn, mut was_reading) = (None, true);
+        let mut turn = None;
+        let mut was_reading = true;
         loop {
             let mut now = Instant::now();
             if !was_reading {
@@ -210,7 +211,8 @@ impl Connection {
             }
             self.update_footprint()?;
             if self.paused_until > now {
-                (deadline, was_reading) = (deadline.min(self.paused_until), false);
+                deadline = deadline.min(self.paused_until);
+                was_reading = false;
             }
             tokio::select! {
                 biased;
@@ -273,7 +275,8 @@ impl Connection {
             let has_moved = self.subscriptions.checkpoint(&mut self.session);
             self.must_store |=
                 self.session.is_persistent() && (has_moved || self.has_acknowledgements);
-            (self.next_checkpoint, self.has_acknowledgements) = (now + CHECKPOINT_INTERVAL, false);
+            self.next_checkpoint = now + CHECKPOINT_INTERVAL;
+            self.has_acknowledgements = false;
         }
         let next = silent_at.map_or(self.next_checkpoint, |at| at.min(self.next_checkpoint));
         // Only DISCONNECT and CONNACK can tell a client of a gap.
@@ -370,7 +373,8 @@ impl Connection {
         let record = has_session.then(|| {
             self.subscriptions.checkpoint(&mut self.session);
             self.outbox.begin_store();
-            (self.must_store, self.has_acknowledgements) = (false, false);
+            self.must_store = false;
+            self.has_acknowledgements = false;
             session_record(self.peer.claim.name(), Some(&self.session))
         });
         if let Some(record) = &record
@@ -453,7 +457,8 @@ impl Connection {
 
     /// Reports the rejected messages of the current batch, and delays the connection and its user for them.
     fn charge_rejections(&mut self, outcomes: &[Result<()>]) {
-        let (now, mut pause) = (Instant::now(), Duration::ZERO);
+        let now = Instant::now();
+        let mut pause = Duration::ZERO;
         for (message, outcome) in self.inbound.batch_messages().zip(outcomes) {
             if let Err(error) = outcome {
                 self.peer.reject_message(message, error);

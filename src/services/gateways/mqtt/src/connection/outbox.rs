@@ -61,6 +61,7 @@ impl Outbox {
         let later = BytesMut::from(&self.held[self.storing_bytes..]);
         self.ready
             .extend_from_slice(&self.held[..self.storing_bytes]);
-        (self.held, self.storing_bytes) = (later, 0);
+        self.held = later;
+        self.storing_bytes = 0;
     }
 }

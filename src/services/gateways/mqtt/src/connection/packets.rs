@@ -62,10 +62,8 @@ impl Connection {
     }
 
     fn handle_publish(&mut self, publish: Publish) -> Result<()> {
-        let (id, alias) = (
-            publish.packet_id,
-            publish.properties.as_ref().and_then(|it| it.topic_alias),
-        );
+        let id = publish.packet_id;
+        let alias = publish.properties.as_ref().and_then(|it| it.topic_alias);
         let mut message = Box::new(Message::from_packet(
             publish,
             &self.peer.client_id,
@@ -90,7 +88,8 @@ impl Connection {
             Err(error) => self.peer.reject_message(&message, error),
             Ok(()) => {}
         }
-        let (qos, message) = (message.qos, admitted.map(|()| message));
+        let qos = message.qos;
+        let message = admitted.map(|()| message);
         self.inbound.push(Request::Publish { qos, id, message });
         Ok(())
     }
@@ -99,7 +98,8 @@ impl Connection {
     fn admit(&self, message: &mut Message) -> Result<()> {
         message.topic = self.peer.device.authorize_publish(&message.name)?;
         if message.retain && !message.payload.is_empty() {
-            let (table, principal) = (self.peer.instance.store.table(), &self.peer.principal);
+            let table = self.peer.instance.store.table();
+            let principal = &self.peer.principal;
             let replaced = table
                 .retained(&message.name)
                 .filter(|it| it.principal == *principal);
@@ -152,7 +152,9 @@ impl Connection {
             requested.push((subscription, options.retain_handling));
         }
         self.drain().await?;
-        let (mut status, mut reason_string, mut attached) = (Vec::new(), None, Vec::new());
+        let mut status = Vec::new();
+        let mut reason_string = None;
+        let mut attached = Vec::new();
         let mut layouts = WildcardLayouts::of(&self.session);
         for (subscription, handling) in requested {
             let granted =
@@ -262,12 +264,11 @@ impl Connection {
         self.drain().await?;
         let mut status = Vec::new();
         for filter in filters {
-            status.push(
-                match self.subscriptions.remove(&mut self.session, &filter) {
-                    true => UnsubscribeAckReason::Success,
-                    false => UnsubscribeAckReason::NoSubscriptionExisted,
-                },
-            );
+            status.push(if self.subscriptions.remove(&mut self.session, &filter) {
+                UnsubscribeAckReason::Success
+            } else {
+                UnsubscribeAckReason::NoSubscriptionExisted
+            });
             self.peer.device.limits().take_turn().await;
         }
         if status.contains(&UnsubscribeAckReason::Success) {

@@ -34,7 +34,8 @@ impl Peer {
         messages: Vec<Message>,
         session: Option<Record>,
     ) -> impl Future<Output = Result<()>> + use<> {
-        let (claim, principal) = (Arc::clone(&self.claim), Arc::clone(&self.principal));
+        let claim = Arc::clone(&self.claim);
+        let principal = Arc::clone(&self.principal);
         self.instance.transactions.submit(AtomicWrite {
             claim,
             principal,

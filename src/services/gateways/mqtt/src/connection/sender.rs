@@ -75,7 +75,8 @@ impl Sender<'_> {
         self.resend()?;
         self.postponed = Vec::from_iter(self.session.in_flight.iter().filter_map(unsent_source));
         self.in_flight_bytes = self.session.in_flight_bytes();
-        let (sources, mut empty) = (self.session.topics.len() + 1, 0);
+        let sources = self.session.topics.len() + 1;
+        let mut empty = 0;
         while empty < sources {
             self.check_room_for_new()?;
             let turn = self.window.turn % sources;
@@ -83,7 +84,8 @@ impl Sender<'_> {
                 Some(listener) => self.send_backlog(turn, listener)? || self.send_retained(turn),
                 None => self.send_shared(),
             };
-            (self.window.turn, empty) = (turn + 1, if has_progressed { 0 } else { empty + 1 });
+            self.window.turn = turn + 1;
+            empty = if has_progressed { 0 } else { empty + 1 };
             self.work += 1;
         }
         Ok(())
@@ -116,18 +118,17 @@ impl Sender<'_> {
     }
 
     fn report_deleted(&mut self, topic: usize, partition: usize, offsets: Range<i64>) {
-        let (topic, first, last) = (
-            &self.session.topics[topic].topic,
-            offsets.start,
-            offsets.end - 1,
-        );
+        let topic = &self.session.topics[topic].topic;
+        let first = offsets.start;
+        let last = offsets.end - 1;
         let records = format!("offsets {first} to {last} of {topic}-{partition} were deleted");
         self.peer.report_gap(&mut self.session.gap, &records);
     }
 
     /// Reports the deleted and undecodable records among a page's `offsets`, unless the session has passed them.
     fn report_missing(&mut self, topic: usize, page: &Page, offsets: &Range<i64>) {
-        let (progress, partition) = (&self.session.topics[topic], page.partition);
+        let progress = &self.session.topics[topic];
+        let partition = page.partition;
         let unread =
             offsets.start.max(progress.cursor.of(partition))..offsets.end.min(page.offsets.end);
         if let Some(offset) = page.first_undecodable(&unread) {
@@ -186,7 +187,8 @@ impl Sender<'_> {
                     .count(),
             )?;
             let InFlight { id, delivery, .. } = &self.session.in_flight[index];
-            let (id, delivery) = (*id, delivery.clone().expect("the releases are sent"));
+            let id = *id;
+            let delivery = delivery.clone().expect("the releases are sent");
             let message = self
                 .find(&delivery)?
                 .filter(|it| self.peer.device.authorize_read(&it.name).is_ok());
@@ -318,7 +320,8 @@ impl Sender<'_> {
 
     /// Considers the next retained message of a topic's first scan. Returns `false` if there is no scan.
     fn send_retained(&mut self, topic: usize) -> bool {
-        let (progress, instance) = (&mut self.session.topics[topic], &self.peer.instance);
+        let progress = &mut self.session.topics[topic];
+        let instance = &self.peer.instance;
         let Some(scan) = progress.scans.front_mut() else {
             return false;
         };
@@ -331,7 +334,8 @@ impl Sender<'_> {
             return true;
         };
         scan.after = Some(Arc::clone(&name));
-        let (message, filter) = (&retained.message, scan.filter.clone());
+        let message = &retained.message;
+        let filter = scan.filter.clone();
         self.work += (name.len() + filter.pattern().len() + self.session.subscriptions.len())
             / WORK_UNIT_BYTES;
         let arrives_later = !retained.location.is_before(&scan.at);
@@ -409,21 +413,22 @@ impl Sender<'_> {
         needs_store: bool,
     ) -> bool {
         let mut packet = Box::new(message.to_packet(options.subscription_ids.clone(), self.now_ms));
-        (packet.dup, packet.retain, packet.packet_id) = (is_repeat, options.retain, id);
+        packet.dup = is_repeat;
+        packet.retain = options.retain;
+        packet.packet_id = id;
         packet.qos = QoS::try_from(options.qos).unwrap_or(QoS::ExactlyOnce);
         let is_added = (is_repeat || !message.has_expired(self.now_ms))
             && self.outbox.push(Packet::Publish(packet), needs_store);
-        match is_added {
-            true => self.peer.registration.count_out(1),
-            false => {
-                _ = self
-                    .peer
-                    .instance
-                    .environment
-                    .metrics
-                    .dropped_messages
-                    .inc()
-            }
+        if is_added {
+            self.peer.registration.count_out(1)
+        } else {
+            _ = self
+                .peer
+                .instance
+                .environment
+                .metrics
+                .dropped_messages
+                .inc()
         }
         is_added
     }

@@ -26,17 +26,19 @@ impl Subscriptions {
     /// Resumes a session's subscriptions. Fails if the device has lost the permission for one.
     pub(super) async fn resume(peer: &Peer, session: &mut Session) -> Result<Self> {
         Box::pin(track_shared_topics(peer, session)).await?;
-        let (mut resumed, mut topics) = (Self::default(), Vec::new());
+        let mut resumed = Self::default();
+        let mut topics = Vec::new();
         resumed.listeners.resize_with(session.topics.len(), || None);
         for Subscription { filter, .. } in &session.subscriptions {
             let of_filter = peer.device.authorize_read(filter.pattern())?;
-            match filter.is_shared() {
-                true => resumed.join(
+            if filter.is_shared() {
+                resumed.join(
                     peer,
                     filter,
                     Box::pin(peer.device.authorize_group(filter)).await?,
-                )?,
-                false => topics.extend(of_filter),
+                )?
+            } else {
+                topics.extend(of_filter)
             }
         }
         let unfinished = session
@@ -105,7 +107,8 @@ impl Subscriptions {
                 if !ends.has_reached(&progress.cursor)
                     && ends.0.len() >= progress.cursor.0.len() =>
             {
-                let (to, from) = (&ends.0, &progress.cursor.0);
+                let to = &ends.0;
+                let from = &progress.cursor.0;
                 peer.report_gap(
                     &mut session.gap,
                     &format!(
@@ -224,7 +227,8 @@ impl Subscriptions {
 
 /// Updates [`Session::shared_topics`], and reports those that have been deleted since. Creates missing topics.
 pub(super) async fn track_shared_topics(peer: &Peer, session: &mut Session) -> Result<()> {
-    let (mut topics, mut ids) = (BTreeSet::new(), BTreeMap::new());
+    let mut topics = BTreeSet::new();
+    let mut ids = BTreeMap::new();
     for Subscription { filter, .. } in &session.subscriptions {
         if filter.is_shared() {
             topics.extend(peer.instance.environment.routes.topics_of(filter.pattern()));

@@ -70,7 +70,8 @@ mod tests {
 
     #[test]
     fn stays_bounded_and_yields_every_offset_once_and_in_order() {
-        let (mut backlog, mut read) = (Backlog::default(), [vec![], vec![], vec![]]);
+        let mut backlog = Backlog::default();
+        let mut read = [vec![], vec![], vec![]];
         let matched = || {
             (5..5000)
                 .step_by(7)

@@ -14,7 +14,8 @@ const LEVEL_BYTES_MAX: usize = 256;
 
 /// Returns the levels under which a filter is indexed.
 pub(super) fn path_of(filter: &Filter) -> Vec<&str> {
-    let (mut path, mut wildcards) = (Vec::new(), 0);
+    let mut path = Vec::new();
+    let mut wildcards = 0;
     for level in filter.pattern().split('/') {
         wildcards += usize::from(level == "+");
         if path.len() == DEPTH_MAX || wildcards > WILDCARDS_MAX || level.len() > LEVEL_BYTES_MAX {

@@ -270,7 +270,8 @@ impl Hub {
 
     /// Adds the events of one partition to the backlogs that they match.
     fn dispatch(&self, events: Vec<Event>, ends: &[i64]) {
-        let (mut messages, mut undecodable) = (Vec::with_capacity(events.len()), Vec::new());
+        let mut messages = Vec::with_capacity(events.len());
+        let mut undecodable = Vec::new();
         for bytes in events.into_iter().filter_map(|it| it.record) {
             match RawFormat::decode(bytes) {
                 Ok((_, record)) => messages.push(self.convert(&record)),
@@ -366,13 +367,15 @@ impl Hub {
         if state.leaderless != leaderless {
             state.matcher.wake_all();
         }
-        (state.high_watermarks, state.leaderless) = (known, leaderless);
+        state.high_watermarks = known;
+        state.leaderless = leaderless;
         Ok(Some(Offsets(ends)))
     }
 
     /// Waits until the hub has passed the records that were acknowledged before the call. Returns like [`Self::probe`].
     pub(crate) async fn catch_up(&self) -> Result<Offsets> {
-        let (ends, mut advanced) = (self.probe().await?, self.advanced.subscribe());
+        let ends = self.probe().await?;
+        let mut advanced = self.advanced.subscribe();
         let known = self.last_high_watermarks();
         _ = timeout(
             CATCH_UP_TIMEOUT,
@@ -421,7 +424,8 @@ impl Hub {
         lock(&self.idle_consumers).push(consumer);
         if let Some(sparse) = page.take_if(|it| it.is_sparse()) {
             let mut client = self.environment.identity.client().await?;
-            let (partition, offsets) = (sparse.partition as i32, sparse.offsets.clone());
+            let partition = sparse.partition as i32;
+            let offsets = sparse.offsets.clone();
             let found =
                 Box::pin(find_compacted(&mut client, &self.topic, partition, offsets)).await;
             page = found.map(|compacted| Page {
@@ -444,7 +448,8 @@ impl Hub {
         consumer: &mut Consumer<Tokio>,
         Location { partition, offset }: Location,
     ) -> Result<Option<Page>> {
-        (consumer.poll_bytes_max, consumer.reset) = (FETCH_BYTES, Some(OffsetQuery::Earliest));
+        consumer.poll_bytes_max = FETCH_BYTES;
+        consumer.reset = Some(OffsetQuery::Earliest);
         consumer.clear();
         consumer.assign(&self.topic, partition as i32, offset);
         let fetched = consumer.poll(FETCH_WAIT).await?.pop();

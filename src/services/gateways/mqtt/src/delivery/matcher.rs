@@ -132,9 +132,10 @@ impl Matcher {
                 .get_mut(&id)
                 .expect("a listener removes its filters");
             let is_active = queue.suspended_at.is_none();
-            match is_active {
-                true => queue.push(partition, offset..offset + 1, ends),
-                false => _ = queue.unindexed.insert(filter.clone()),
+            if is_active {
+                queue.push(partition, offset..offset + 1, ends)
+            } else {
+                _ = queue.unindexed.insert(filter.clone());
             }
             is_active
         });
@@ -213,7 +214,8 @@ mod tests {
 
     #[test]
     fn suspended_listener_costs_nothing_and_gets_every_offset_once() {
-        let (mut matcher, mut ends) = (Matcher::default(), Offsets(vec![0, 0]));
+        let mut matcher = Matcher::default();
+        let mut ends = Offsets(vec![0, 0]);
         let filters = ["a", "+", "#"].map(|it| Filter::parse(it).unwrap());
         let id = matcher.register(&Mailbox::new(0), &filters, None, &ends);
         let mut read = [vec![], vec![]];

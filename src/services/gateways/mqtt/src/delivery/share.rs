@@ -47,7 +47,8 @@ pub(crate) async fn open_share(
     filter: &Filter,
     principal: &Arc<str>,
 ) -> Result<Arc<Claim>> {
-    let (store, group) = (&instance.store, filter.group_id());
+    let store = &instance.store;
+    let group = filter.group_id();
     // Fails for a compacted topic, also if the share exists.
     for topic in instance.environment.routes.topics_of(filter.pattern()) {
         instance.topics.get(&topic, Duration::ZERO).await?;
@@ -59,7 +60,8 @@ pub(crate) async fn open_share(
         Some(_) => {}
         None => store.table().check_quota(principal, SHARE_BYTES)?,
     }
-    let (mut starts, mut offsets) = (BTreeMap::new(), Committed::new());
+    let mut starts = BTreeMap::new();
+    let mut offsets = Committed::new();
     for topic in instance.environment.routes.topics_of(filter.pattern()) {
         let hub = instance.hubs.get(&topic).await?;
         let ends = hub.high_watermarks().await?;
@@ -156,7 +158,8 @@ struct Members {
 
 /// Gives a notice to all members, and waits for one of them to confirm it. Otherwise a later poll finds the gap again.
 async fn report_gap(members: &Weak<Members>, notice: GapNotice) {
-    let (notice, start) = (Arc::new(notice), Instant::now());
+    let notice = Arc::new(notice);
+    let start = Instant::now();
     if let Some(members) = members.upgrade() {
         for mailbox in &*lock(&members.mailboxes) {
             *lock(&mailbox.gap) = Some(Arc::clone(&notice));
@@ -301,7 +304,8 @@ impl Worker {
     async fn consume(&mut self) -> Result<()> {
         let mut client = self.environment.connect().await?;
         let topic = describe(&mut client, &self.topic).await?;
-        let (share, metrics) = (&self.share, &self.environment.metrics.queues);
+        let share = &self.share;
+        let metrics = &self.environment.metrics.queues;
         let environment = Arc::clone(&self.environment);
         let member = QueueMember::new(
             client,
@@ -311,7 +315,8 @@ impl Worker {
             &share.principal,
             metrics,
         );
-        let (gaps, members) = (Arc::clone(&member.gaps), Weak::clone(&self.members));
+        let gaps = Arc::clone(&member.gaps);
+        let members = Weak::clone(&self.members);
         if let Some(notice) = gaps.check().await {
             report_gap(&members, notice).await;
         }
@@ -328,7 +333,9 @@ impl Worker {
     }
 
     async fn deliver(&mut self, mut member: QueueMember, topic: &Topic) -> Result<()> {
-        let (mut renewed, mut succeeded, mut skipped) = (Instant::now(), Instant::now(), 0_usize);
+        let mut renewed = Instant::now();
+        let mut succeeded = Instant::now();
+        let mut skipped = 0_usize;
         while self.members.strong_count() > 0 || self.held.len() > self.waiting.len() {
             // The more records the filter skips, the more are acquired for each free place.
             let credit = self.lend();
@@ -378,7 +385,8 @@ impl Worker {
         topic_id: u128,
         records: Vec<ShareRecord>,
     ) -> Result<usize> {
-        let (start, mut skipped) = (self.share.starts.get(&topic_id), 0);
+        let start = self.share.starts.get(&topic_id);
+        let mut skipped = 0;
         for mut acquired in records {
             let message =
                 Message::from_record(&self.environment.routes, &self.topic, &acquired.record);
@@ -436,9 +444,10 @@ impl Worker {
     /// Commits what the members have settled, and forgets the records that the broker will deliver again.
     async fn settle(&mut self, consumer: &mut ShareConsumer<Tokio>, waits: bool) {
         let receiver = &mut self.settlements.1;
-        let first = match waits {
-            true => timeout(POLL_WAIT, receiver.recv()).await.ok().flatten(),
-            false => None,
+        let first = if waits {
+            timeout(POLL_WAIT, receiver.recv()).await.ok().flatten()
+        } else {
+            None
         };
         for (number, is_delivered) in first
             .into_iter()

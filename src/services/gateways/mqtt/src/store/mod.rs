@@ -97,11 +97,12 @@ impl Drop for Claim {
 fn check_configs(configs: &[ConfigEntry]) -> Result<()> {
     let value = |name| configs.iter().find(|it| it.name == name)?.value.as_deref();
     let lag_ms = value("min.compaction.lag.ms").and_then(|it| it.parse().ok());
-    match value("cleanup.policy") == Some("compact") && lag_ms >= Some(4 * LAG_MAX.as_millis()) {
-        true => Ok(()),
-        false => Err(MqttError::unavailable(format!(
+    if value("cleanup.policy") == Some("compact") && lag_ms >= Some(4 * LAG_MAX.as_millis()) {
+        Ok(())
+    } else {
+        Err(MqttError::unavailable(format!(
             "{STATE_TOPIC} needs cleanup.policy=compact and min.compaction.lag.ms=120000"
-        ))),
+        )))
     }
 }
 
@@ -144,7 +145,8 @@ impl Store {
                 .await?;
         }
         *lock(&store.caught_up) = Instant::now();
-        let (follower, environment) = (Arc::clone(&store), Arc::clone(environment));
+        let follower = Arc::clone(&store);
+        let environment = Arc::clone(environment);
         tokio::spawn(async move {
             let Err(error) = follower.follow(&environment, consumer).await;
             tracing::warn!(%error, "lost the MQTT state; closing all connections");

@@ -203,9 +203,10 @@ impl StateTable {
             .take(WAITING_MAX)
         {
             if earlier.id.0 == self.own_id && claim.takes_over {
-                let reason = match claim.is_deletion {
-                    true => MqttError::SessionDeleted,
-                    false => MqttError::TakenOver,
+                let reason = if claim.is_deletion {
+                    MqttError::SessionDeleted
+                } else {
+                    MqttError::TakenOver
                 };
                 self.taken_over.push((earlier.id.1, reason));
             }
@@ -448,11 +449,12 @@ impl StateTable {
     /// Fails if a principal may not store `bytes` more. Writes that are in flight are not counted yet.
     pub(crate) fn check_quota(&self, principal: &str, bytes: usize) -> Result<()> {
         let own = self.usage.by_principal.get(principal).copied().unwrap_or(0);
-        match bytes == 0
+        if bytes == 0
             || own + bytes <= self.bytes_max / 4 && self.usage.total + bytes <= self.bytes_max
         {
-            true => Ok(()),
-            false => Err(STATE_QUOTA),
+            Ok(())
+        } else {
+            Err(STATE_QUOTA)
         }
     }
 }
@@ -491,7 +493,8 @@ mod tests {
 
     #[test]
     fn session_of_a_silent_instance_becomes_due_and_leaves_nothing_behind() {
-        let (mut table, key) = (StateTable::new(OWN, 0), StateKey::Session("c".into()));
+        let mut table = StateTable::new(OWN, 0);
+        let key = StateKey::Session("c".into());
         table.apply(claim(OTHER, 1).with(&true), 0).unwrap();
         table.apply(key.with(&Session::default()), 0).unwrap();
         for _ in 0..SILENT_HEARTBEATS_MAX {

@@ -86,7 +86,8 @@ impl Appender {
                 Vec::from_iter(unwritten.iter().map(|(_, (topic, record))| {
                     (topic, record.key.as_deref().unwrap_or_default())
                 }));
-            let (targets, mut queued) = (self.topics.locate(keys).await, Vec::new());
+            let targets = self.topics.locate(keys).await;
+            let mut queued = Vec::new();
             for ((index, item), target) in unwritten.drain(..).zip(targets) {
                 match target {
                     Ok(target) => {
@@ -164,7 +165,9 @@ impl PartitionWriter {
         let mut rejections = HashMap::<Arc<str>, usize>::new();
         while let Some(round) = rounds.last() {
             let results = self.write(round).await?;
-            let (is_alone, mut rejected, mut failure) = (round.len() == 1, Vec::new(), None);
+            let is_alone = round.len() == 1;
+            let mut rejected = Vec::new();
+            let mut failure = None;
             for (append, mut result) in rounds.pop().into_iter().flatten().zip(results) {
                 match &result {
                     Err(MqttError::Rejected(_)) if is_alone => {

@@ -105,7 +105,8 @@ impl RetainedCleaner {
 
     /// Returns the tombstones for one transaction, and the offset up to which the table was applied.
     fn select(&self, topic: &TopicKey, expiring_by_ms: u64) -> (Vec<Record>, i64) {
-        let (table, mut bytes) = (self.store.table(), 0);
+        let table = self.store.table();
+        let mut bytes = 0;
         let names = table
             .retained_expiring(topic, expiring_by_ms)
             .take(NAMES_MAX);

@@ -66,7 +66,8 @@ impl StateProducer {
         self.store.check()?;
         if self.reader.is_none() {
             let connect = self.environment.connect_with(|it| {
-                (it.reads_uncommitted, it.request_timeout) = (true, READ_TIMEOUT);
+                it.reads_uncommitted = true;
+                it.request_timeout = READ_TIMEOUT;
             });
             self.reader = Some(Consumer::new(connect.await?));
         }
@@ -95,11 +96,13 @@ impl StateProducer {
     ///
     /// From here on, the transaction holds up all instances, so it must not wait for another partition.
     pub(super) async fn write_state(&mut self, records: Vec<Record>) -> Result<i64> {
-        let (partition, mut offsets) = ((STATE_TOPIC.into(), 0), Vec::new());
+        let partition = (STATE_TOPIC.into(), 0);
+        let mut offsets = Vec::new();
         for delivery in self.open().send_batch(&partition, records).await? {
             offsets.push(location_of(delivery.await?)?.offset);
         }
-        let (first, last) = (offsets[0], offsets[offsets.len() - 1]);
+        let first = offsets[0];
+        let last = offsets[offsets.len() - 1];
         let start = self.unfenced_before.max(self.store.table().next_offset);
         let fence = StateKey::Fence.with(&self.store.id);
         let is_fence = |it: &Record| it.key == fence.key && it.value == fence.value;
@@ -168,6 +171,7 @@ impl StateProducer {
 /// Takes over a transactional ID, which fences its previous producer and ends its transaction.
 async fn init(environment: &Environment, id: &str) -> Result<TransactionalProducer> {
     let mut config = TransactionConfig::new(id);
-    (config.timeout, config.pipeline.linger) = (TRANSACTION_TIMEOUT, Duration::ZERO);
+    config.timeout = TRANSACTION_TIMEOUT;
+    config.pipeline.linger = Duration::ZERO;
     Ok(TransactionalProducer::init(environment.connect().await?, config).await?)
 }

@@ -109,7 +109,8 @@ impl Topics {
 
     /// Returns the partition of each topic and key. Each topic is looked up once, so equal keys stay together.
     pub(super) async fn locate(&self, keys: Vec<(&Arc<str>, &[u8])>) -> Vec<Result<Target>> {
-        let (mut topics, mut targets) = (HashMap::new(), Vec::with_capacity(keys.len()));
+        let mut topics = HashMap::new();
+        let mut targets = Vec::with_capacity(keys.len());
         for (name, key) in keys {
             if !topics.contains_key(&**name) {
                 let found = self.get(name, METADATA_AGE_MAX).await;

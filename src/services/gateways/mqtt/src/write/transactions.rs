@@ -109,11 +109,13 @@ impl Transactions {
     }
 
     async fn commit(self, write: Arc<AtomicWrite>) -> Result<()> {
-        let queue = match write.messages.is_empty() {
-            true => &self.without_messages,
-            false => &self.with_messages,
+        let queue = if write.messages.is_empty() {
+            &self.without_messages
+        } else {
+            &self.with_messages
         };
-        let (deadline, mut stall_timeout) = (Instant::now() + KAFKA_TIMEOUT, STALL_TIMEOUT_MIN);
+        let deadline = Instant::now() + KAFKA_TIMEOUT;
+        let mut stall_timeout = STALL_TIMEOUT_MIN;
         loop {
             let targets = self.topics.locate_all(&write.messages).await?;
             let available = self.stalled.check(&targets);
@@ -182,7 +184,8 @@ struct TransactionWriter {
 impl TransactionWriter {
     async fn run(mut self, mut queue: mpsc::UnboundedReceiver<Attempt>) {
         while let Some(first) = queue.recv().await {
-            let (mut bytes, mut round) = (first.bytes(), vec![first]);
+            let mut bytes = first.bytes();
+            let mut round = vec![first];
             while bytes < TRANSACTION_BYTES
                 && let Ok(next) = queue.try_recv()
             {
@@ -256,7 +259,8 @@ async fn write_messages(
     stalled: &StalledPartitions,
     round: &[Attempt],
 ) -> Result<Option<Locations>> {
-    let (mut batches, mut stall_timeout) = (BTreeMap::<_, Vec<_>>::new(), Duration::ZERO);
+    let mut batches = BTreeMap::<_, Vec<_>>::new();
+    let mut stall_timeout = Duration::ZERO;
     for attempt in round {
         stall_timeout = stall_timeout.max(attempt.stall_timeout);
         for (message, target) in attempt.write.messages.iter().zip(&attempt.targets) {
@@ -270,7 +274,9 @@ async fn write_messages(
     for (partition, records) in batches {
         sent.push((producer.send_batch(&partition, records).await?, partition));
     }
-    let (deadline, count, mut all) = (Instant::now() + stall_timeout, sent.len(), Locations::new());
+    let deadline = Instant::now() + stall_timeout;
+    let count = sent.len();
+    let mut all = Locations::new();
     for (deliveries, partition) in sent {
         let acknowledged = async {
             let mut locations = Vec::with_capacity(deliveries.len());
@@ -311,14 +317,15 @@ fn state_records(round: &[Attempt], mut locations: Locations) -> Vec<Record> {
                 continue;
             }
             let key = StateKey::Retained(message.name.as_str().into());
-            records.push(match message.payload.is_empty() {
-                true => key.tombstone(),
-                false => key.with(&Retained {
+            records.push(if message.payload.is_empty() {
+                key.tombstone()
+            } else {
+                key.with(&Retained {
                     message: message.clone(),
                     topic_id: target.topic.id.as_u128(),
                     location: location.expect("each message is written"),
                     principal: Arc::clone(&write.principal),
-                }),
+                })
             });
         }
     }

@@ -118,7 +118,8 @@ impl Subscriptions {
     ) -> Result<Vec<Reply>> {
         let prepared = self.prepare(user, kind, &names).await;
         self.drop_unused_topics();
-        let (mut added, mut replies) = (prepared?, Vec::new());
+        let mut added = prepared?;
+        let mut replies = Vec::new();
         for name in names {
             self.active[kind as usize].extend(added.remove_entry(&name));
             replies.push(self.confirmation(
@@ -136,7 +137,8 @@ impl Subscriptions {
         mut names: Vec<String>,
     ) -> Result<Vec<Reply>> {
         check_count(names.len())?;
-        let (command, mut replies) = (["unsubscribe", "punsubscribe"][kind as usize], Vec::new());
+        let command = ["unsubscribe", "punsubscribe"][kind as usize];
+        let mut replies = Vec::new();
         if names.is_empty() {
             names.extend(self.active[kind as usize].keys().cloned());
         }
@@ -172,8 +174,10 @@ impl Subscriptions {
         names: &[String],
     ) -> Result<BTreeMap<String, ActiveSubscription>> {
         check_count(names.len())?;
-        let (gateway, principal) = (&user.gateway, user.caller.principal());
-        let (mut added, mut located) = (BTreeMap::new(), BTreeMap::<Arc<str>, TopicStart>::new());
+        let gateway = &user.gateway;
+        let principal = user.caller.principal();
+        let mut added = BTreeMap::new();
+        let mut located = BTreeMap::<Arc<str>, TopicStart>::new();
         for name in names {
             if self.active[kind as usize].contains_key(name) {
                 continue;

@@ -43,10 +43,8 @@ pub(crate) struct Input {
 impl Input {
     /// Returns the next request if it has arrived.
     pub(crate) fn next_request(&mut self) -> Result<Option<Vec<Bytes>>> {
-        let (mut rest, bytes_max) = (
-            &self.buffer[self.decoded_bytes..],
-            self.limit(REQUEST_BYTES_MAX),
-        );
+        let mut rest = &self.buffer[self.decoded_bytes..];
+        let bytes_max = self.limit(REQUEST_BYTES_MAX);
         let request = self.decoder.decode(&mut rest, bytes_max)?;
         self.decoded_bytes = self.buffer.len() - rest.len();
         self.is_exhausted = request.is_none();
@@ -90,10 +88,8 @@ impl Input {
     }
 
     fn make_room(&mut self) -> Result<()> {
-        let (waiting_bytes, bytes_max) = (
-            self.buffer.len() - self.decoded_bytes,
-            self.limit(INPUT_BYTES_MAX),
-        );
+        let waiting_bytes = self.buffer.len() - self.decoded_bytes;
+        let bytes_max = self.limit(INPUT_BYTES_MAX);
         if waiting_bytes >= bytes_max {
             return Err(RedisError::Limit(
                 bytes_max,
@@ -165,7 +161,8 @@ impl Connection {
         let chunks = self.output.take();
         let bytes = chunks.iter().map(Bytes::len).sum();
         let mut written = pin!(write_all(&mut self.socket, chunks));
-        let (input, mut memory) = (&mut self.input, PeakReservation::default());
+        let input = &mut self.input;
+        let mut memory = PeakReservation::default();
         let read_ahead = async {
             if let Some(caller) = &input.caller {
                 memory.cover(caller, bytes)?;

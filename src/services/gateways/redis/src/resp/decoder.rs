@@ -91,7 +91,8 @@ fn split_line(input: &[u8], bytes_max: usize) -> Result<Option<(&[u8], &[u8])>> 
 }
 
 fn decode_inline(line: &[u8], bytes_max: usize) -> Result<Vec<Bytes>> {
-    let (mut rest, mut words) = (line.trim_ascii_start(), Vec::<Bytes>::new());
+    let mut rest = line.trim_ascii_start();
+    let mut words = Vec::<Bytes>::new();
     while !rest.is_empty() {
         words.push(
             take_word(&mut rest)
@@ -115,7 +116,8 @@ fn decode_inline(line: &[u8], bytes_max: usize) -> Result<Vec<Bytes>> {
 
 /// Consumes a word with the quoting rules of redis-cli. Returns `None` unless a closing quote ends a quoted word.
 fn take_word(rest: &mut &[u8]) -> Option<Vec<u8>> {
-    let (mut word, mut quote) = (Vec::new(), None);
+    let mut word = Vec::new();
+    let mut quote = None;
     while let Some(&byte) = rest.split_off_first() {
         match (quote, byte) {
             (None, b'"' | b'\'') => quote = Some(byte),

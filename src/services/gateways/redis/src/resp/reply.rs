@@ -82,7 +82,8 @@ impl Output {
     }
 
     pub(super) fn put(&mut self, reply: Reply, protocol: Protocol) {
-        let (out, is_resp3) = (&mut self.tail, protocol == Protocol::Resp3);
+        let out = &mut self.tail;
+        let is_resp3 = protocol == Protocol::Resp3;
         match reply {
             Reply::Status(text) => put_header(out, '+', text),
             Reply::Error(error) => {

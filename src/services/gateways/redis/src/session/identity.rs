@@ -52,9 +52,10 @@ impl Identity {
     pub(super) async fn reset(&mut self) -> Result<()> {
         self.sign_out();
         self.name.clear();
-        match self.gateway.context.requires_credentials() {
-            true => Ok(()),
-            false => self.authenticate(&Credentials::default()).await,
+        if self.gateway.context.requires_credentials() {
+            Ok(())
+        } else {
+            self.authenticate(&Credentials::default()).await
         }
     }
 

@@ -141,7 +141,8 @@ impl Session {
 
     async fn complete_writes(&mut self) -> Result<()> {
         if !self.writes.is_empty() {
-            let (user, writes) = (self.user()?, std::mem::take(&mut self.writes));
+            let user = self.user()?;
+            let writes = std::mem::take(&mut self.writes);
             for reply in Box::pin(write_all(&user, writes)).await {
                 self.connection.send(reply).await?;
             }

@@ -66,10 +66,8 @@ pub(super) async fn count(stream: &Snapshot<'_>) -> Result<i64> {
     if !user.may(Operation::DescribeConfigs, &topic.name).await? {
         return count_with(stream, &mut Spans::new()).await;
     }
-    let (cache, leader_epoch) = (
-        &user.gateway.lengths,
-        topic.partition(*partition).map(|it| it.leader_epoch),
-    );
+    let cache = &user.gateway.lengths;
+    let leader_epoch = topic.partition(*partition).map(|it| it.leader_epoch);
     let log = LogId {
         topic_id: topic.id.as_u128(),
         partition: *partition,
@@ -96,7 +94,8 @@ async fn is_compacted(stream: &Snapshot<'_>) -> Result<bool> {
 
 /// Counts the parts of the stream that `spans` lacks, and adds them to it.
 async fn count_with(stream: &Snapshot<'_>, spans: &mut Spans) -> Result<i64> {
-    let (mut next, end) = (stream.offsets.start, stream.offsets.end);
+    let mut next = stream.offsets.start;
+    let end = stream.offsets.end;
     let width_max = (end - next) / SPANS_PER_STREAM;
     spans.retain(|start, span| *start >= next && span.end <= end);
     while next < end {

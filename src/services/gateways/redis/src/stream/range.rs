@@ -32,9 +32,10 @@ impl RangeQuery {
             return Ok(Reply::NullArray);
         }
         let offsets = stream.clamp(&self.offsets)?;
-        let entries = match self.is_reversed {
-            true => Entries::last(stream, offsets, self.count).await?,
-            false => Entries::first(stream, offsets, self.count, None).await?,
+        let entries = if self.is_reversed {
+            Entries::last(stream, offsets, self.count).await?
+        } else {
+            Entries::first(stream, offsets, self.count, None).await?
         };
         Ok(entries.into_reply(stream.user))
     }
@@ -63,7 +64,8 @@ impl Entries {
             // Decodes only the wanted entries, unless there are gaps.
             let mut window = offsets.start..offsets.start.saturating_add(width).min(offsets.end);
             let records = stream.fetch(&mut window).await?;
-            (offsets.start, width) = (window.start, width.saturating_mul(4));
+            offsets.start = window.start;
+            width = width.saturating_mul(4);
             for record in records.into_iter().take(count - entries.encoded.len()) {
                 let page_bytes = page_bytes.filter(|_| !entries.is_empty());
                 let entry = match record {
@@ -86,11 +88,14 @@ impl Entries {
         mut offsets: Range<i64>,
         count: usize,
     ) -> Result<Self> {
-        let (mut entries, mut width) = (Self::default(), count.min(FIRST_WINDOW_MAX) as i64);
+        let mut entries = Self::default();
+        let mut width = count.min(FIRST_WINDOW_MAX) as i64;
         while !offsets.is_empty() && entries.encoded.len() < count {
             let mut window = (offsets.end - width).max(offsets.start)..offsets.end;
-            (offsets.end, width) = (window.start, width.saturating_mul(2));
-            let (mut newest, missing) = (Self::default(), count - entries.encoded.len());
+            offsets.end = window.start;
+            width = width.saturating_mul(2);
+            let mut newest = Self::default();
+            let missing = count - entries.encoded.len();
             let mut undecodable = None;
             while !window.is_empty() {
                 for record in stream.fetch(&mut window).await? {
@@ -149,7 +154,8 @@ impl Entries {
 }
 
 fn encode(record: &Record) -> Box<[u8]> {
-    let (mut out, fields) = (Vec::new(), to_fields(record).into_flattened());
+    let mut out = Vec::new();
+    let fields = to_fields(record).into_flattened();
     put_header(&mut out, '*', 2);
     put_bulk(&mut out, id_of(record.offset).as_bytes());
     put_header(&mut out, '*', fields.len());

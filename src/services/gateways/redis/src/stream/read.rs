@@ -119,7 +119,8 @@ impl StreamReader {
 
     /// Returns the reply if any stream has entries.
     pub(crate) async fn read(&mut self) -> Result<Option<Reply>> {
-        let (page_bytes, mut found) = (REPLY_BYTES_MAX / self.cursors.len(), Vec::new());
+        let page_bytes = REPLY_BYTES_MAX / self.cursors.len();
+        let mut found = Vec::new();
         for cursor in &mut self.cursors {
             let entries = Box::pin(cursor.read(&self.user, self.count, page_bytes)).await?;
             if !entries.is_empty() {

@@ -45,9 +45,10 @@ impl Workload for Admin {
         sleep(Duration::from_millis(context.rng.below(300))).await;
         let node = context.client.any_node();
         let replicas = pick_replicas(&mut context.rng, &self.nodes);
-        let tp = match context.rng.one_in(3) {
-            true => (context.rng.pick(&INTERNAL), context.rng.pick(&[0, 1])),
-            false => context.rng.pick(&ALL),
+        let tp = if context.rng.one_in(3) {
+            (context.rng.pick(&INTERNAL), context.rng.pick(&[0, 1]))
+        } else {
+            context.rng.pick(&ALL)
         };
         let features = context.features;
         let replicas_of = |topic| &replicas[..replication_factor(features, topic)];

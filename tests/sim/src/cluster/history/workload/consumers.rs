@@ -36,7 +36,8 @@ impl Consumer {
 
     /// Handles a position that the leader's log no longer has, by starting again at its earliest offset.
     async fn reset(&mut self, context: &mut Context, reason: &str) -> Outcome {
-        let (tp, offset) = (self.tp, self.position.offset);
+        let tp = self.tp;
+        let offset = self.position.offset;
         let was_deleted = tp == TRIMMED && offset <= context.ledger().deleted_before;
         if !was_deleted && !context.ledger().may_lose(tp) {
             context.ledger().violate(format!(

@@ -113,7 +113,8 @@ impl Workload for IdempotentProducer {
             error @ (ResponseError::OutOfOrderSequenceNumber | ResponseError::UnknownProducerId),
         )) = result
         {
-            let (tp, sequence) = (self.tp, self.sequence);
+            let tp = self.tp;
+            let sequence = self.sequence;
             context.ledger().violate(format!("idempotence: {tp:?} rejected the next sequence {sequence} of {session:?} with {error:?}"));
         }
         result?;
@@ -223,7 +224,8 @@ impl TransactionalProducer {
         session: &ProducerSession,
         offset: i64,
     ) -> Outcome {
-        let (id, group) = (self.id.clone(), self.group.clone());
+        let id = self.id.clone();
+        let group = self.group.clone();
         self.retry(context, async |context| {
             if !session.uses_v2 {
                 let node = context
@@ -252,7 +254,8 @@ impl TransactionalProducer {
         let is_aborted = usize::try_from(offset)
             .is_ok_and(|at| ledger.transactions[at].decision == Decision::None);
         if is_aborted || offset < self.last_committed {
-            let (group, last) = (&self.group, self.last_committed);
+            let group = &self.group;
+            let last = self.last_committed;
             ledger.violate(format!("committed offsets: {group} has the offset of transaction {offset}, but {last} committed last"));
         }
     }

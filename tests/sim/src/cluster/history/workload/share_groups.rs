@@ -121,7 +121,8 @@ impl ShareMember {
             self.confirm(context, leader).await?;
         }
         let began = now();
-        let (offsets, received) = (self.fetch(context, session, leader.node).await?, now());
+        let offsets = self.fetch(context, session, leader.node).await?;
+        let received = now();
         if offsets.is_empty() {
             return Ok(());
         }
@@ -129,12 +130,10 @@ impl ShareMember {
         let mut outcomes = Vec::new();
         for offset in offsets {
             let mut all = self.deliveries.borrow_mut();
-            let (seen, outcome) = (
-                all.entry(offset).or_default(),
-                context
-                    .rng
-                    .pick(&[Accept, Accept, Accept, Accept, Release, Release, Reject]),
-            );
+            let seen = all.entry(offset).or_default();
+            let outcome = context
+                .rng
+                .pick(&[Accept, Accept, Accept, Accept, Release, Release, Reject]);
             seen.fetches.push((leader.epoch, began, received));
             seen.may_be_accepted |= outcome == Accept;
             outcomes.push((offset, outcome));
@@ -169,7 +168,8 @@ impl ShareMember {
             .read_partition(DEAD_LETTERS, Isolation::ReadUncommitted)
             .await?;
         let dead_letters: BTreeSet<_> = dead_letters.iter().map(RecordId::of).collect();
-        let (ledger, deliveries) = (context.ledger(), self.deliveries.borrow());
+        let ledger = context.ledger();
+        let deliveries = self.deliveries.borrow();
         for (offset, id) in ledger.confirmed.get(&self.tp).into_iter().flatten() {
             let is_committed = ledger
                 .transaction_of

@@ -179,7 +179,8 @@ impl Source<'_> {
         } else if is_upsert && spec.start == StartPosition::Latest {
             return untranslatable("a table that starts at the latest offset");
         }
-        let (mut table, mut in_value) = (KafkaTable::new(topic, query, is_upsert), Vec::new());
+        let mut table = KafkaTable::new(topic, query, is_upsert);
+        let mut in_value = Vec::new();
         if is_upsert {
             table.set_key(if stored.is_view { RECORD_KEY } else { "_key" }, true);
         } else if spec.start == StartPosition::Latest {
@@ -223,7 +224,8 @@ impl Source<'_> {
             return Ok(vec![table.statement(name)]);
         }
         // A tombstone of a stream is a row of nulls. Flink's JSON format skips it, and only its raw format does not.
-        let (json_name, raw_name) = (format!("json({topic})"), format!("raw({topic})"));
+        let json_name = format!("json({topic})");
+        let raw_name = format!("raw({topic})");
         let columns = comma_separated(self.fields.iter().map(|it| quoted(it.name())));
         let union = format!(
             "CREATE VIEW {} AS\nSELECT {columns} FROM {}\nUNION ALL SELECT {columns} FROM {} WHERE `_value` IS NULL",
@@ -244,12 +246,13 @@ impl Source<'_> {
         table.elements.push("`_value` STRING".to_owned());
         for (name, data_type) in in_value {
             // Flink has no null event time. The cast of this text fails the job, instead of misplacing the row.
-            let value = match self.time == Some(name) {
-                true => format!(
+            let value = if self.time == Some(name) {
+                format!(
                     "COALESCE(REPLACE(REPLACE(JSON_VALUE(`_value`, '$[\"{}\"]'), 'T', ' '), 'Z', ''), 'a record has no event time')",
                     name.replace('\'', "''")
-                ),
-                false => "NULL".to_owned(),
+                )
+            } else {
+                "NULL".to_owned()
             };
             table
                 .elements
@@ -265,10 +268,8 @@ pub(crate) async fn write_statements(
     plan: &ViewPlan,
     query: &Arc<QueryContext>,
 ) -> QueryResult<()> {
-    let (view, mut names) = (
-        settings(spec),
-        BTreeSet::from(["window_start", "window_end"].map(str::to_owned)),
-    );
+    let view = settings(spec);
+    let mut names = BTreeSet::from(["window_start", "window_end"].map(str::to_owned));
     for table in plan.tables.values() {
         names.extend(
             table
@@ -279,13 +280,11 @@ pub(crate) async fn write_statements(
                 .map(|it| it.name().clone()),
         );
     }
-    let (inputs, translation) = (
-        Box::pin(ContinuousQuery::compile(&view.sql, plan, query))
-            .await?
-            .dataflow
-            .inputs,
-        translate(&view.sql, names)?,
-    );
+    let inputs = Box::pin(ContinuousQuery::compile(&view.sql, plan, query))
+        .await?
+        .dataflow
+        .inputs;
+    let translation = translate(&view.sql, names)?;
     let idle_ms = watermark_policy(view).idle_timeout.as_millis();
     let mut statements = vec![
         "SET 'table.local-time-zone' = 'UTC'".to_owned(),
@@ -320,15 +319,11 @@ pub(crate) async fn write_statements(
             statements.extend(source.statements(name, spec, query)?);
         }
     }
-    let (name, columns, key) = (
-        format!("{}_flink", spec.name),
-        plan.result.columns()?,
-        plan.result.key.as_deref(),
-    );
-    let (mut sink, fields) = (
-        KafkaTable::new(&name, query, key.is_some()),
-        columns.arrow().fields(),
-    );
+    let name = format!("{}_flink", spec.name);
+    let columns = plan.result.columns()?;
+    let key = plan.result.key.as_deref();
+    let mut sink = KafkaTable::new(&name, query, key.is_some());
+    let fields = columns.arrow().fields();
     sink.elements = fields
         .iter()
         .map(|it| declaration(it))

@@ -54,13 +54,11 @@ pub(super) struct Translation {
 }
 
 pub(super) fn translate(sql: &str, columns: BTreeSet<String>) -> QueryResult<Translation> {
-    let (mut statement, mut translation) = (
-        crate::parser::parse(sql)?,
-        Translation {
-            columns,
-            ..Translation::default()
-        },
-    );
+    let mut statement = crate::parser::parse(sql)?;
+    let mut translation = Translation {
+        columns,
+        ..Translation::default()
+    };
     translation.has_sum = statement.to_string().to_lowercase().contains("sum(");
     // Flink's tables have other columns than ours.
     if let Statement::Query(query) = &statement
@@ -204,14 +202,15 @@ fn translate_call(function: &mut Function) -> QueryResult<()> {
 impl Translation {
     fn set_time(&mut self, topic: &str, column: String) -> QueryResult<()> {
         self.names.insert(column.clone());
-        match *self
+        if *self
             .time_columns
             .entry(topic.to_owned())
             .or_insert(column.clone())
             == column
         {
-            true => Ok(()),
-            false => untranslatable(format_args!("a second event time of topic {topic}")),
+            Ok(())
+        } else {
+            untranslatable(format_args!("a second event time of topic {topic}"))
         }
     }
 
@@ -227,7 +226,8 @@ impl Translation {
         else {
             return untranslatable(format_args!("{}({}, {time}, ..)", call.name, call.source));
         };
-        let (topic, time) = (normalized(topic), normalized(time));
+        let topic = normalized(topic);
+        let time = normalized(time);
         call.keys.visit(self).break_value().map_or(Ok(()), Err)?;
         let keys = if call.keys.is_empty() {
             String::new()
@@ -251,7 +251,8 @@ impl Translation {
     }
 
     fn table(&mut self, table: &mut TableFactor) -> QueryResult<()> {
-        let (window, plain) = (WindowCall::parse(table)?, table_names(table));
+        let window = WindowCall::parse(table)?;
+        let plain = table_names(table);
         let alias = match table {
             TableFactor::Derived { alias, .. } | TableFactor::NestedJoin { alias, .. } => alias,
             TableFactor::Table {
@@ -295,7 +296,8 @@ impl Translation {
         else {
             return Ok(());
         };
-        let ((stream, left), (table, right)) = (table_names(left)?, table_names(&join.relation)?);
+        let (stream, left) = table_names(left)?;
+        let (table, right) = table_names(&join.relation)?;
         let times = [&left, &right].map(|it| columns_of(match_condition, it).pop());
         let (
             JoinConstraint::On(on),
@@ -311,10 +313,8 @@ impl Translation {
         if !compares_columns(match_condition) || !compares_columns(on) {
             return untranslatable("an as-of join on expressions");
         }
-        let (view, keys) = (
-            quoted(&format!("{right}_versions")),
-            comma_separated(columns_of(on, &right)),
-        );
+        let view = quoted(&format!("{right}_versions"));
+        let keys = comma_separated(columns_of(on, &right));
         // Flink's deduplication drops a version that arrives after a newer one. An OVER aggregate sorts them first.
         let sorted = format!(
             "(SELECT *, COUNT(*) OVER (PARTITION BY {keys} ORDER BY {version} ROWS BETWEEN 1 PRECEDING AND CURRENT ROW) AS `_sorted` FROM {}) WHERE `_sorted` > 0",
@@ -322,15 +322,13 @@ impl Translation {
         );
         self.views.push(format!("CREATE VIEW {view} AS\nSELECT * FROM (SELECT *, ROW_NUMBER() OVER (PARTITION BY {keys} ORDER BY {version} DESC) AS `_rank` FROM {sorted}) WHERE `_rank` = 1"));
         if let TableFactor::Table { name, alias, .. } = &mut join.relation {
-            (*name, *alias) = (
-                vec![Ident::new(format!(
-                    "{view} FOR SYSTEM_TIME AS OF {}.{time} AS {}",
-                    quoted(&left),
-                    quoted(&right)
-                ))]
-                .into(),
-                None,
-            );
+            *name = vec![Ident::new(format!(
+                "{view} FOR SYSTEM_TIME AS OF {}.{time} AS {}",
+                quoted(&left),
+                quoted(&right)
+            ))]
+            .into();
+            *alias = None;
         }
         join.join_operator = JoinOperator::Left(constraint.clone());
         self.set_time(&stream, time.value)

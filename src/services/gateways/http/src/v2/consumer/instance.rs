@@ -77,7 +77,8 @@ async fn resolve(
     consumer: &mut Consumer<Tokio>,
     targets: BTreeMap<Position, SeekTarget>,
 ) -> Result<Committed, ProxyError> {
-    let (mut offsets, mut queries) = (Committed::new(), Vec::new());
+    let mut offsets = Committed::new();
+    let mut queries = Vec::new();
     for ((topic, index), target) in targets {
         match target {
             SeekTarget::Offset(offset) => drop(offsets.insert((topic, index), offset)),

@@ -129,8 +129,10 @@ fn render(
     max_bytes: usize,
 ) -> Result<Rendered, ProxyError> {
     let started = Instant::now();
-    let (mut json, mut unreturned) = (String::new(), Committed::new());
-    let (mut bytes, mut failure) = (0, None);
+    let mut json = String::new();
+    let mut unreturned = Committed::new();
+    let mut bytes = 0;
+    let mut failure = None;
     for from in fetched {
         let partition = (Arc::clone(&from.topic), from.partition);
         let undecodable = from.undecodable.first();
@@ -203,7 +205,9 @@ pub(super) async fn read_records(
         consumer,
         unreturned: Committed::new(),
     };
-    let (mut fetched, mut bytes, mut memory) = (Vec::new(), 0, 0);
+    let mut fetched = Vec::new();
+    let mut bytes = 0;
+    let mut memory = 0;
     loop {
         rewind.consumer.poll_bytes_max = READ_BYTES_MAX - memory;
         let wait = limits.time_left().min(FETCH_WAIT_MAX);

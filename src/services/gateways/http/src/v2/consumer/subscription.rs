@@ -88,11 +88,12 @@ impl TopicSelector {
 }
 
 fn check_topic_count(count: usize) -> Result<(), ProxyError> {
-    match count <= TOPICS_MAX {
-        true => Ok(()),
-        false => Err(ProxyError::Invalid(format!(
+    if count <= TOPICS_MAX {
+        Ok(())
+    } else {
+        Err(ProxyError::Invalid(format!(
             "the subscription has {count} topics, and the limit is {TOPICS_MAX}"
-        ))),
+        )))
     }
 }
 
@@ -208,10 +209,13 @@ impl Subscription {
             self.resolved_at = Instant::now();
         }
         let mut group = GroupConfig::new(&config.group);
-        (group.start, group.reset) = (config.start, Some(config.start));
-        (group.session_timeout, group.heartbeat_interval) = (SESSION_TIMEOUT, HEARTBEAT_INTERVAL);
+        group.start = config.start;
+        group.reset = Some(config.start);
+        group.session_timeout = SESSION_TIMEOUT;
+        group.heartbeat_interval = HEARTBEAT_INTERVAL;
         group.auto_commit = config.auto_commit;
-        let (caller, topics) = (caller.clone(), self.topics.clone());
+        let caller = caller.clone();
+        let topics = self.topics.clone();
         let mut membership = std::mem::take(&mut self.membership);
         self.task.spawn(async move {
             let maintained = Box::pin(membership.maintain(&caller, group, topics)).await;
@@ -223,9 +227,10 @@ impl Subscription {
 
     /// Returns the member, or `None` if it has not joined. Fails if a rebalance does not end soon.
     pub(super) async fn member(&mut self) -> Result<Option<&mut GroupConsumer>, ProxyError> {
-        match self.wait_for_task(Instant::now() + REBALANCE_WAIT).await? {
-            true => Ok(self.membership.member.as_deref_mut()),
-            false => Err(ProxyError::Rebalancing),
+        if self.wait_for_task(Instant::now() + REBALANCE_WAIT).await? {
+            Ok(self.membership.member.as_deref_mut())
+        } else {
+            Err(ProxyError::Rebalancing)
         }
     }
 

@@ -38,9 +38,10 @@ impl SharedInstance {
     /// Waits until the earlier requests for this instance have ended.
     pub(super) async fn lock(&self) -> Result<MutexGuard<'_, Instance>, ProxyError> {
         let instance = self.instance.lock().await;
-        match *self.is_closed.borrow() {
-            true => Err(ProxyError::InstanceNotFound),
-            false => Ok(instance),
+        if *self.is_closed.borrow() {
+            Err(ProxyError::InstanceNotFound)
+        } else {
+            Ok(instance)
         }
     }
 
