@@ -208,7 +208,7 @@ fn rewrite(expr: &mut Expr) -> Option<Expr> {
         } => {
             let escape = escape_char.take().map_or_else(|| string('\\'), Expr::Value);
             let matches = call("#similar_to", [take(expr), take(pattern), escape]);
-            if negated {
+            if *negated {
                 Expr::UnaryOp {
                     op: UnaryOperator::Not,
                     expr: matches.into(),
