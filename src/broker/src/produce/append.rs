@@ -21,14 +21,14 @@ pub(crate) struct ShardAppend {
     pub(super) timeout: Duration,
     pub(super) parts: Parts<ProducePartition>,
     pub(super) times: ProduceTimes,
-    /// Whether the request exceeds the [`DisklessQuota`](super::DisklessQuota). The owner rejects those batches, because
-    /// it must expect their retries.
+    /// Whether the request exceeds the [`DisklessQuota`](super::DisklessQuota). The owning shard
+    /// rejects the diskless batches, because only it can tell their partitions to expect a retry.
     pub(super) rejects_diskless: bool,
 }
 
 impl ShardAppend {
-    /// Returns whether this shard's partitions can be appended now: the WAL has space and no earlier append is queued for
-    /// it, or this append may overtake those.
+    /// Returns whether this shard's batches can be appended without queueing. That is so if the WAL
+    /// has space and no earlier append waits for it, or if this append may overtake the queue.
     #[inline]
     pub(super) fn has_room(&self, broker: &BrokerShard) -> bool {
         (broker.append_queue.is_empty() && broker.storage.has_capacity())
@@ -102,7 +102,8 @@ impl ShardAppend {
                 None => *part = ProducePartition::Done(Err(BrokerError::ShuttingDown.into())),
             }
         }
-        if let Some(results) = results.filter(|results| results.times.done_ns >= self.times.done_ns)
+        if let Some(results) = results
+            && results.times.done_ns >= self.times.done_ns
         {
             self.times = results.times;
         }
@@ -114,6 +115,7 @@ impl ShardAppend {
     /// While the WAL is full, appends queue, each for at most its request's timeout.
     pub(crate) async fn append(mut self: Box<Self>, broker: Rc<BrokerShard>) -> Box<Self> {
         self.times.taken_ns = now().as_nanos();
+
         if !self.has_room(&broker) {
             count(Counter::BackpressureWalSpace);
             let bytes = self.open().map(PendingBatch::bytes).sum();
@@ -126,16 +128,19 @@ impl ShardAppend {
                 return self;
             }
         }
+
         let mut delayed = DelayedProduce::default();
         self.append_now(&broker, &mut delayed, wall_clock_ms());
         poll_fn(|cx| delayed.poll(&mut self.parts, &mut self.times, cx)).await;
         self
     }
 
+    /// Fails every batch after a timeout in the queue.
     fn give_up(&mut self, broker: &BrokerShard) {
         tracing::debug!(acks = ?self.acks, "produce timed out waiting for WAL space");
         self.times = ProduceTimes::default();
         self.reject(|part| {
+            // Until this batch is retried, the partition must not accept the producer's next one.
             let partition = broker.partitions.borrow().find(part.tp);
             if let (Ok(partition), Ok(batch)) = (partition, &part.batch) {
                 partition.expect_retry(&batch.header);
@@ -156,13 +161,18 @@ impl ShardAppend {
     ) {
         let acks = self.effective_acks();
         let deadline = Instant::from_nanos(self.times.taken_ns) + self.timeout;
-        // A new batch that must be durable triggers a WAL fsync by itself. In all other cases, start the wait now: the
-        // first poll may come late, after the connection's earlier responses have been sent.
+
+        // A new batch that must be durable triggers a WAL fsync by itself. Any other wait has to be
+        // started below, because the first poll may come only after the connection's earlier
+        // responses have been sent.
         let mut start_now = acks == Acks::Leader;
         if self.parts.len() > 1 && acks != Acks::None {
             delayed.reserve(self.count_owned_by(broker.shard));
         }
+
+        // While this guard lives, the request's appends are grouped for the WAL.
         let _group = (self.parts.len() > 1).then(|| broker.storage.group_appends());
+
         for (index, part) in self.parts.iter_mut().enumerate() {
             let pending = match part {
                 ProducePartition::Open(pending) if pending.owner == broker.shard => pending,
@@ -178,8 +188,10 @@ impl ShardAppend {
                     partition.expect_retry(&batch.header);
                     return Err(PartitionError::NotEnoughReplicas.into());
                 }
+
                 let (appended, produced) = append_batch(broker, &partition, pending, acks, now_ms)?;
                 start_now |= appended.is_duplicate || partition.write_caching();
+
                 // A duplicate is acknowledged only once the original batch satisfies `acks`.
                 let skips_wait = appended.is_duplicate && mutant::is(Mutant::DuplicateAckedEarly);
                 if acks != Acks::None && !skips_wait {
@@ -190,11 +202,13 @@ impl ShardAppend {
             });
             *part = ProducePartition::Done(outcome);
         }
+
         if start_now {
             delayed.start();
         } else {
             delayed.find_wal_batch();
         }
+
         self.times.appended_ns = now().as_nanos();
         self.times.done_ns = self.times.appended_ns;
     }
@@ -232,6 +246,8 @@ fn append_batch(
             return Err(with_log_start(rejection.clone()));
         }
     };
+
+    // Each of these errors is retriable, so the partition must expect the batch again.
     if let Err(error) = partition.check_accepts_produce(acks.needs_followers()) {
         partition.expect_retry(&validated.header);
         return Err(error.into());
@@ -240,6 +256,7 @@ fn append_batch(
         partition.expect_retry(&validated.header);
         return Err(BrokerError::BehindBucket.into());
     }
+
     let params = AppendParams {
         now_ms,
         producer_expiration_ms: broker.image.borrow().settings().producer_id_expiration_ms,
@@ -257,6 +274,8 @@ fn append_batch(
         }
         Err(error) => return Err(error.into()),
     };
+
+    // A duplicate was counted when it first arrived.
     if !appended.is_duplicate {
         let traffic = Traffic {
             bytes_in,
@@ -265,6 +284,7 @@ fn append_batch(
         };
         broker.count_traffic(pending.tp, traffic);
     }
+
     let produced = Produced {
         base_offset: appended.base_offset,
         log_append_time_ms: validated.log_append_time_ms,

@@ -13,13 +13,19 @@ use tailwater_storage::{Storage, TopicPartition};
 
 use crate::Parts;
 
-/// A virtual finish time in bytes, and the arrival number.
-type Tag = (u64, u64);
+/// An append's rank in the queue. The lowest tag is admitted first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Tag {
+    /// The virtual time, in bytes, at which the append would finish under fair sharing.
+    finish: u64,
+    /// The arrival number, which breaks ties.
+    arrival: u64,
+}
 
 /// A shard's appends that wait for capacity.
 #[derive(Default)]
 pub(crate) struct AppendQueue {
-    /// Each is notified when it becomes the first.
+    /// The waiting appends. Each is notified when it reaches the head of the queue.
     waiters: RefCell<BTreeMap<Tag, Rc<Notify>>>,
     flows: RefCell<BTreeMap<TopicPartition, Flow>>,
     /// The finish time of the last append that was admitted.
@@ -31,6 +37,7 @@ pub(crate) struct AppendQueue {
 #[derive(Default)]
 struct Flow {
     count: usize,
+    /// The virtual finish time of the last of them.
     finish: u64,
 }
 
@@ -60,6 +67,8 @@ impl AppendQueue {
     ) -> QueuedAppend<'_> {
         let partitions = Parts::from_iter(partitions);
         let mut flows = self.flows.borrow_mut();
+
+        // The append starts after the queued appends of all its partitions, and not before now.
         let earlier = partitions
             .iter()
             .filter_map(|tp| Some(flows.get(tp)?.finish));
@@ -71,8 +80,12 @@ impl AppendQueue {
                 finish,
             };
         }
+
         self.arrivals.update(|count| count + 1);
-        let tag = (finish, self.arrivals.get());
+        let tag = Tag {
+            finish,
+            arrival: self.arrivals.get(),
+        };
         let became_first = Rc::new(Notify::new());
         self.waiters
             .borrow_mut()
@@ -98,8 +111,11 @@ impl QueuedAppend<'_> {
                 self.became_first.notified().await;
             }
             storage.wait_for_capacity().await;
+
+            // An append with a lower tag may have arrived during the wait.
             if self.is_first() {
-                return self.queue.clock.set(self.tag.0);
+                self.queue.clock.set(self.tag.finish);
+                return;
             }
         }
     }
@@ -116,6 +132,7 @@ impl Drop for QueuedAppend<'_> {
                 flows.remove(tp);
             }
         }
+
         waiters.remove(&self.tag);
         if let Some(first) = waiters.values().next() {
             first.notify_one();

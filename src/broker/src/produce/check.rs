@@ -34,94 +34,90 @@ pub(crate) struct CheckFailure {
     pub(crate) exceeds_limit: bool,
 }
 
-/// Returns the batch error that Kafka would report ahead of an invalid `acks`, if any.
-pub(crate) fn rejection_before_acks(
-    batch: &[u8],
-    topic: &Topic,
-    partition: i32,
-    zstd_allowed: bool,
-    workspace: &mut Workspace,
-) -> Option<Box<ProduceRejection>> {
-    let rules = ValidationRules {
-        walk: ValidationMode::HeaderOnly,
-        ..rules(&topic.config, zstd_allowed)
-    };
-
-    let error = validate(batch, &rules, 0, workspace).err()?;
-    let rejected = rejection(&error, topic, partition, &rules);
-    rejected.before_acks.then_some(rejected.rejection)
+/// The inputs of one batch's validation, apart from its bytes.
+#[derive(Clone, Copy)]
+pub(super) struct BatchCheck<'a> {
+    pub(super) topic: &'a Topic,
+    pub(super) partition: i32,
+    /// Whether the request's version allows zstd.
+    pub(super) zstd_allowed: bool,
+    /// When the request arrived, in Unix ms.
+    pub(super) now_ms: i64,
 }
 
-/// Validates one partition's batch, and rewrites it if the topic's configuration requires that.
-pub(crate) fn check(
-    batch: Bytes,
-    topic: &Topic,
-    partition: i32,
-    zstd_allowed: bool,
-    now_ms: i64,
-    limits: Limits,
-    workspace: &mut Workspace,
-) -> Result<ValidatedBatch, CheckFailure> {
-    let rules = ValidationRules {
-        limits,
-        ..rules(&topic.config, zstd_allowed)
-    };
+impl BatchCheck<'_> {
+    /// Validates the batch, and rewrites it if the topic's configuration requires that.
+    pub(super) fn run(
+        self,
+        batch: &Bytes,
+        limits: Limits,
+        workspace: &mut Workspace,
+    ) -> Result<ValidatedBatch, CheckFailure> {
+        let rules = self.rules(limits);
+        let reject = |error| rejection(&error, self.topic, self.partition, &rules);
 
-    let reject = |error| rejection(&error, topic, partition, &rules);
-    let validated = validate(&batch, &rules, now_ms, workspace).map_err(reject)?;
-    let rewritten = match validated.rewrite {
-        Rewrite::None => Rewritten {
-            header: validated.header,
+        let validated = validate(batch, &rules, self.now_ms, workspace).map_err(reject)?;
+        let rewritten = match validated.rewrite {
+            Rewrite::None => Rewritten {
+                header: validated.header,
+                batch: batch.clone(),
+            },
+            _ => rewrite(batch, &validated, &rules, workspace).map_err(reject)?,
+        };
+        Ok(self.finish(rewritten))
+    }
+
+    /// Like [`Self::run`], but yields while it decompresses, validates and recompresses.
+    pub(super) async fn run_in_steps(
+        self,
+        batch: &Bytes,
+        limits: Limits,
+        workspace: &mut Workspace,
+    ) -> Result<ValidatedBatch, CheckFailure> {
+        let rules = self.rules(limits);
+        let reject = |error| rejection(&error, self.topic, self.partition, &rules);
+
+        let validating = validate_in_steps(batch, &rules, self.now_ms, workspace, yield_now);
+        let validated = validating.await.map_err(reject)?;
+        let rewriting = rewrite_in_steps(batch, &validated, &rules, workspace, yield_if_due);
+        let rewritten = Box::pin(rewriting).await.map_err(reject)?;
+        Ok(self.finish(rewritten))
+    }
+
+    /// Returns the batch error that Kafka would report ahead of an invalid `acks`, if any.
+    pub(super) fn rejection_before_acks(
+        self,
+        batch: &[u8],
+        workspace: &mut Workspace,
+    ) -> Option<Box<ProduceRejection>> {
+        let rules = ValidationRules {
+            walk: ValidationMode::HeaderOnly,
+            ..self.rules(Limits::default())
+        };
+
+        let error = validate(batch, &rules, 0, workspace).err()?;
+        let failure = rejection(&error, self.topic, self.partition, &rules);
+        failure.before_acks.then_some(failure.rejection)
+    }
+
+    #[inline]
+    fn rules(self, limits: Limits) -> ValidationRules {
+        topic_rules(&self.topic.config, self.zstd_allowed, limits)
+    }
+
+    #[inline]
+    fn finish(self, Rewritten { header, batch }: Rewritten) -> ValidatedBatch {
+        let uses_append_time = self.topic.config.log_append_time;
+        ValidatedBatch {
             batch,
-        },
-        _ => rewrite(&batch, &validated, &rules, workspace).map_err(reject)?,
-    };
-    Ok(finish(rewritten, topic, now_ms))
-}
-
-/// Like [`check`], but yields while it decompresses, validates and recompresses.
-pub(crate) async fn check_in_steps(
-    batch: Bytes,
-    topic: &Topic,
-    partition: i32,
-    zstd_allowed: bool,
-    now_ms: i64,
-    limits: Limits,
-    workspace: &mut Workspace,
-) -> Result<ValidatedBatch, CheckFailure> {
-    let rules = ValidationRules {
-        limits,
-        ..rules(&topic.config, zstd_allowed)
-    };
-    let reject = |error| rejection(&error, topic, partition, &rules);
-    let validated = validate_in_steps(&batch, &rules, now_ms, workspace, yield_now)
-        .await
-        .map_err(reject)?;
-    let rewritten = Box::pin(rewrite_in_steps(
-        &batch,
-        &validated,
-        &rules,
-        workspace,
-        yield_if_due,
-    ))
-    .await;
-    Ok(finish(rewritten.map_err(reject)?, topic, now_ms))
-}
-
-#[inline]
-fn finish(Rewritten { header, batch }: Rewritten, topic: &Topic, now_ms: i64) -> ValidatedBatch {
-    ValidatedBatch {
-        batch,
-        header,
-        log_append_time_ms: if topic.config.log_append_time {
-            now_ms
-        } else {
-            -1
-        },
+            header,
+            log_append_time_ms: if uses_append_time { self.now_ms } else { -1 },
+        }
     }
 }
 
-fn rules(config: &TopicConfig, zstd_allowed: bool) -> ValidationRules {
+/// Translates a topic's configuration into the rules of the record validator.
+fn topic_rules(config: &TopicConfig, zstd_allowed: bool, limits: Limits) -> ValidationRules {
     ValidationRules {
         // Compaction must be able to read every key; an unreadable batch would be kept forever.
         walk: if config.validate_records || config.compact {
@@ -140,7 +136,7 @@ fn rules(config: &TopicConfig, zstd_allowed: bool) -> ValidationRules {
         compression: compression(config.compression),
         key_required: config.compact,
         zstd_allowed,
-        limits: Limits::default(),
+        limits,
     }
 }
 
@@ -161,16 +157,14 @@ fn compression(wanted: Compression) -> Option<RecordCompression> {
     )
 }
 
+/// Converts a validation error into the response that Kafka gives for it.
 fn rejection(
     error: &RecordError,
     topic: &Topic,
     partition: i32,
     rules: &ValidationRules,
 ) -> CheckFailure {
-    let name = || format!("{}-{partition}", topic.name);
     let error_message = error.to_string();
-    let mut message = None;
-    let mut record_errors = Vec::new();
     let problem = match error.kind() {
         ErrorKind::CorruptMessage => BrokerError::CorruptMessage(error_message),
         ErrorKind::UnsupportedCompressionType => {
@@ -185,8 +179,12 @@ fn rejection(
         ErrorKind::InvalidTimestamp => BrokerError::InvalidTimestamp(error_message),
         ErrorKind::InvalidRecord => BrokerError::InvalidRecord(error_message),
     };
+
+    // List the invalid records, if the error concerns individual ones (KIP-467).
+    let mut message = None;
+    let mut record_errors = Vec::new();
     if let Some(problems) = error.problems() {
-        let name = name();
+        let name = format!("{}-{partition}", topic.name);
         message = Some(problems.message(&name));
         let described = problems.described().iter();
         record_errors = described
@@ -196,6 +194,8 @@ fn rejection(
             })
             .collect();
     }
+
+    // Kafka finds these errors while it parses the request, before it looks at the partition.
     let before_acks = matches!(
         error,
         RecordError::Empty

@@ -27,8 +27,15 @@ const GROWTH_BYTES_MAX: usize = 16 << 20;
 /// The time limit for validating one request, which holds working memory that other large requests wait for.
 const ELAPSED_MAX: Duration = Duration::from_secs(5);
 
+/// The copies of an error message that a request holds until its response has been sent.
+const MESSAGE_COPIES: usize = 3;
+
+/// The bytes of gzip or zstd data, and of any other data, that take about 100 µs to check.
+const SLOW_CODEC_QUICK_BYTES_MAX: usize = 8 << 10;
+const FAST_CODEC_QUICK_BYTES_MAX: usize = 32 << 10;
+
 /// How much of a slice (the work allowed between two yields) one attempt to validate a batch may use.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Attempt {
     /// Like `Usual`, but only if that is unlikely to keep other tasks waiting.
     Quick,
@@ -41,8 +48,11 @@ pub(super) enum Attempt {
 /// The validation budget of one request: the work left before the next yield, and the extra memory used so far.
 #[derive(Debug)]
 pub(super) struct CheckBudget {
+    /// The work left in the current slice.
     left_bytes: usize,
+    /// The memory used beyond the request frame.
     grown_bytes: usize,
+    /// Whether validation has taken longer than [`ELAPSED_MAX`].
     is_overdue: bool,
 }
 
@@ -76,6 +86,8 @@ impl CheckBudget {
         let codec = BatchHeader::peek_codec(batch).unwrap_or(Codec::None);
         let weight = recompression_weight(codec, config.compression);
         let available = self.left_bytes / weight;
+
+        // Estimate the size of the records after decompression.
         let wanted = match (codec, attempt) {
             (Codec::None, _) => batch.len(),
             (_, Attempt::Quick | Attempt::Usual) => {
@@ -84,9 +96,11 @@ impl CheckBudget {
             (_, Attempt::WholeSlice) => available,
         };
         let wanted = wanted.max(batch.len()).max(BATCH_BYTES_MIN);
+
         if wanted > available {
             return None;
         }
+
         self.left_bytes -= wanted * weight;
         Some(Limits {
             decompressed_bytes_max: wanted as u64,
@@ -109,7 +123,7 @@ impl CheckBudget {
     pub(super) fn add_rejection(&mut self, rejection: &ProduceRejection) {
         let per_record = rejection.record_errors.iter().map(|(_, message)| message);
         let messages = per_record.chain([&rejection.message]).flatten();
-        self.grown_bytes += 3 * messages.map(String::len).sum::<usize>();
+        self.grown_bytes += MESSAGE_COPIES * messages.map(String::len).sum::<usize>();
     }
 }
 
@@ -122,12 +136,14 @@ pub(super) fn is_slow_to_check(batch: &[u8], config: &TopicConfig) -> bool {
         BatchHeader::parse(batch)
             .is_ok_and(|header| header.record_count.unsigned_abs() > STEP_RECORDS_MAX)
     };
+
     match (codec, config.compression) {
+        // Uncompressed records are only skipped over, so their number matters more than their size.
         (Codec::None, Compression::Producer | Compression::Uncompressed) => {
-            work_bytes > 32 << 10 && has_many_records()
+            work_bytes > FAST_CODEC_QUICK_BYTES_MAX && has_many_records()
         }
-        (Codec::Gzip | Codec::Zstd, _) => work_bytes > 8 << 10,
-        _ => work_bytes > 32 << 10,
+        (Codec::Gzip | Codec::Zstd, _) => work_bytes > SLOW_CODEC_QUICK_BYTES_MAX,
+        _ => work_bytes > FAST_CODEC_QUICK_BYTES_MAX,
     }
 }
 
@@ -135,6 +151,7 @@ pub(super) fn is_slow_to_check(batch: &[u8], config: &TopicConfig) -> bool {
 /// only reading that byte.
 fn recompression_weight(codec: Codec, wanted: Compression) -> usize {
     match (wanted, codec) {
+        // A batch that already has the topic's codec is not recompressed.
         (Compression::Gzip(_), Codec::Gzip) | (Compression::Zstd(_), Codec::Zstd) => 1,
         (Compression::Zstd(10..), _) => 256,
         (Compression::Gzip(_) | Compression::Zstd(4..), _) => 16,

@@ -35,8 +35,8 @@ impl DelayedProduce {
         self.waits.is_empty()
     }
 
-    /// [Starts](CommitWait::start) the wait of the last append that the log has yet to complete, which covers the earlier
-    /// ones.
+    /// [Starts](CommitWait::start) the wait of the last append that is not complete yet. The log
+    /// completes appends in order, so that wait covers the earlier ones too.
     pub(super) fn start(&mut self) {
         for (_, wait) in self.waits.iter_mut().rev() {
             if wait.start() {
@@ -53,7 +53,8 @@ impl DelayedProduce {
         }
     }
 
-    /// Completes when every wait has ended. The result in `parts` of each partition that failed becomes its error.
+    /// Completes when every wait has ended. A partition whose wait fails gets the error as its
+    /// result in `parts`.
     pub(super) fn poll(
         &mut self,
         parts: &mut [ProducePartition],
@@ -70,6 +71,8 @@ impl DelayedProduce {
                 times.replicated_ns = ack.at.as_nanos();
                 times.slowest_follower = ack.broker_id;
             }
+
+            // Record the stages for the latency metrics.
             if !self.has_times
                 && let Some(wal_batch) = wait.wal_batch_times()
             {
@@ -78,6 +81,7 @@ impl DelayedProduce {
             }
             times.awaited_journal |= wait.awaits_journal();
             times.done_ns = times.done_ns.max(poll_began().as_nanos());
+
             self.waits.truncate(self.waits.len() - 1);
         }
         Poll::Ready(())

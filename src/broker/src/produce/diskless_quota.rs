@@ -1,5 +1,8 @@
-//! Limits what the requests that wait for a journal hold on their connection's shard, so that a slow or unavailable
-//! bucket leaves request memory and mesh credits to other topics.
+//! Limits the resources that produce requests for diskless topics hold on their connection's shard.
+//!
+//! Such a request waits until its batches are in the bucket's journal. Without a limit, a slow or
+//! unavailable bucket would take all request memory and all credits for cross-shard messages, and
+//! block the other topics.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,7 +17,9 @@ pub(super) const PARTITION_BYTES: usize = 512;
 
 /// One shard's budgets for produce requests with batches of diskless topics.
 pub(crate) struct DisklessQuota {
+    /// The request memory that diskless requests may hold.
     bytes: Semaphore,
+    /// For each owning shard, the half of its mesh credits that diskless requests may hold.
     credits: RefCell<BTreeMap<ShardId, Semaphore>>,
 }
 
@@ -26,8 +31,8 @@ impl DisklessQuota {
         }
     }
 
-    /// Admits a request of this size, or returns `None` if its diskless batches must be rejected. A request that waited
-    /// here would hold its memory.
+    /// Admits a request of this size, or returns `None` if its diskless batches must be rejected.
+    /// It never waits, because a waiting request would still hold its memory.
     pub(super) fn try_admit(&self, bytes: usize) -> Option<Permit> {
         self.bytes
             .try_acquire((bytes as u64).min(self.bytes.total()))

@@ -1,4 +1,12 @@
 //! Produce handling: validates batches, sends them to their owning shards, and waits for `acks`.
+//!
+//! The server creates one [`Produce`] for each request, on the shard of the connection:
+//!
+//! 1. `validator` checks each batch, which needs no partition state.
+//! 2. `transactional` has the coordinator confirm the partitions of transactional batches.
+//! 3. `submit` sends each batch to the shard that owns its partition.
+//! 4. `append` appends the batch there, after a wait in `append_queue` if the WAL is full.
+//! 5. `delayed_produce` waits until the batch is as durable as `acks` demands.
 
 mod append;
 mod append_queue;
@@ -10,12 +18,13 @@ mod part;
 mod schema_check;
 mod submit;
 mod transactional;
+mod validator;
 
 use crate::BrokerError;
 use crate::transaction::ProducerTransaction;
 use std::time::Duration;
 use tailwater_metadata::MetadataError;
-use tailwater_partition::PartitionError;
+use tailwater_partition::{Acks, PartitionError};
 use tailwater_storage::WalBatchTimes;
 
 /// The request-level parameters of a Produce request.
@@ -42,6 +51,17 @@ impl ProduceParams {
             internal_allowed: false,
             transaction: None,
             timeout,
+        }
+    }
+
+    /// Returns the level that `acks` asks for, or `None` if its value is invalid.
+    #[inline]
+    fn required_acks(&self) -> Option<Acks> {
+        match self.acks {
+            0 => Some(Acks::None),
+            1 => Some(Acks::Leader),
+            -1 => Some(Acks::All),
+            _ => None,
         }
     }
 }
@@ -92,23 +112,22 @@ pub struct ProduceRejection {
 }
 
 impl From<BrokerError> for Box<ProduceRejection> {
-    /// Omits the error message, as Kafka does except for record-level errors. Only the errors that Kafka lacks keep
-    /// theirs: a mirror topic's names the source cluster, a read-only broker's the bucket, a full partition's or broker's
-    /// the limit, and a failed schema ID lookup's or a bucket conflict's the reason.
     fn from(error: BrokerError) -> Self {
+        // Kafka sends a message only for record-level errors. Add one for the errors that Kafka
+        // lacks, where the code alone would not tell the user which cluster, bucket or limit is meant.
+        let needs_message = matches!(
+            error,
+            BrokerError::Metadata(
+                MetadataError::Mirrored { .. }
+                    | MetadataError::Frozen(_)
+                    | MetadataError::ReadOnlyBroker(_)
+            ) | BrokerError::MemoryFull(_)
+                | BrokerError::BehindBucket
+                | BrokerError::PartitionFull(_)
+                | BrokerError::SchemasUnavailable(_)
+        );
         Self::new(ProduceRejection {
-            message: matches!(
-                error,
-                BrokerError::Metadata(
-                    MetadataError::Mirrored { .. }
-                        | MetadataError::Frozen(_)
-                        | MetadataError::ReadOnlyBroker(_)
-                ) | BrokerError::MemoryFull(_)
-                    | BrokerError::BehindBucket
-                    | BrokerError::PartitionFull(_)
-                    | BrokerError::SchemasUnavailable(_)
-            )
-            .then(|| error.to_string()),
+            message: needs_message.then(|| error.to_string()),
             error,
             record_errors: Vec::new(),
             log_start_offset: -1,

@@ -45,7 +45,7 @@ impl PendingBatch {
     /// Returns the producer ID and epoch if the batch is transactional.
     pub(super) fn transactional_producer(&self) -> Option<(i64, i16)> {
         let header = &self.batch.as_ref().ok()?.header;
-        let is_one = header.attributes.is_transactional();
-        is_one.then_some((header.producer_id, header.producer_epoch))
+        let is_transactional = header.attributes.is_transactional();
+        is_transactional.then_some((header.producer_id, header.producer_epoch))
     }
 }

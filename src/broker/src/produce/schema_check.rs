@@ -1,4 +1,8 @@
-//! Schema ID validation of a produced batch (`confluent.key.schema.validation`, `confluent.value.schema.validation`).
+//! Schema ID validation of a produced batch (`confluent.key.schema.validation`,
+//! `confluent.value.schema.validation`).
+//!
+//! It has two steps. [`check_and_scan`] collects the IDs that the records carry, and needs only CPU
+//! time. [`check_registered`] then looks them up, and may wait until `_schemas` has been read.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -12,7 +16,7 @@ use tailwater_record::{
 use tailwater_storage::TopicPartition;
 
 use super::ProduceRejection;
-use super::check::{CheckFailure, ValidatedBatch, check};
+use super::check::{BatchCheck, CheckFailure, ValidatedBatch};
 use crate::BrokerError;
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
@@ -57,35 +61,45 @@ pub(super) struct ScannedBatch {
     ids: UsedIds,
 }
 
-/// Like [`check`], and also collects the schema IDs that the topic validates.
+impl ScannedBatch {
+    /// Wraps a batch of a topic without schema validation.
+    pub(super) fn without_ids(validated: ValidatedBatch) -> Self {
+        Self {
+            validated,
+            ids: UsedIds::new(),
+        }
+    }
+}
+
+/// The first use of a schema ID in a batch.
+#[derive(Clone, Copy)]
+struct IdUse {
+    field: Field,
+    id: i32,
+    record_index: i32,
+}
+
+/// Runs `check`, and collects the batch's schema IDs if its topic validates them.
 pub(super) fn check_and_scan(
+    check: BatchCheck<'_>,
     batch: &Bytes,
-    topic: &Topic,
-    partition: i32,
-    zstd_allowed: bool,
-    now_ms: i64,
     limits: Limits,
     workspace: &mut Workspace,
 ) -> Result<ScannedBatch, CheckFailure> {
-    let validated = check(
-        batch.clone(),
-        topic,
-        partition,
-        zstd_allowed,
-        now_ms,
-        limits,
-        workspace,
-    )?;
-    let fields: &[Field] = match topic.config.schema_validation {
-        None => &[],
+    let validated = check.run(batch, limits, workspace)?;
+
+    let fields: &[Field] = match check.topic.config.schema_validation {
+        None => return Ok(ScannedBatch::without_ids(validated)),
         Some(SchemaValidation::Keys) => &[Field::Key],
         Some(SchemaValidation::Values) => &[Field::Value],
         Some(SchemaValidation::Both) => &[Field::Key, Field::Value],
     };
-    let ids = scan(batch, &topic.name, fields, limits, workspace)?;
+    let ids = scan(batch, &check.topic.name, fields, limits, workspace)?;
     Ok(ScannedBatch { validated, ids })
 }
 
+/// Collects the schema IDs in `fields` of every record. Fails at the first record without a valid
+/// ID.
 fn scan(
     batch: &[u8],
     topic: &str,
@@ -99,6 +113,7 @@ fn scan(
     };
     let header = BatchHeader::parse(batch).map_err(unreadable)?;
     let mut records = RecordStream::new(batch, &header, &limits, workspace).map_err(unreadable)?;
+
     let mut ids = UsedIds::new();
     let mut index = 0;
     while let Some(record) = records.next().map_err(unreadable)? {
@@ -125,10 +140,14 @@ fn add_ids(
         Field::Key => record.key,
         Field::Value => record.value,
     };
+
+    // A null key or value has no schema.
     let Some(data) = data else {
         return Ok(());
     };
-    let in_headers = record.headers.filter(|it| it.key == field.header());
+
+    // An ID may be in a header, in the data's prefix, or in both. At least one is required.
+    let in_headers = record.headers.filter(|header| header.key == field.header());
     let in_headers = in_headers.map(|header| header.value.and_then(schema_id));
     let mut result = Err("has no schema ID");
     for id in in_headers.chain(schema_id(data).map(Some)) {
@@ -162,33 +181,56 @@ pub(super) async fn check_registered(
     if ids.is_empty() {
         return Ok(validated);
     }
+
     let subjects = [Field::Key, Field::Value].map(|field| field.subject(&topic.name));
     let subject = |field: Field| subjects[field as usize].as_str();
-    let wanted: Vec<_> = ids.into_iter().collect();
-    let key = |((field, id), _): ((Field, i32), i32)| (subject(field), id);
-    let mut missing = match unregistered(broker, wait, &wanted, key).await {
+    let uses: Vec<IdUse> = ids
+        .into_iter()
+        .map(|((field, id), record_index)| IdUse {
+            field,
+            id,
+            record_index,
+        })
+        .collect();
+    let subject_and_id = |used: IdUse| (subject(used.field), used.id);
+    let mut missing = match unregistered(broker, wait, &uses, subject_and_id).await {
         Ok(missing) => missing,
         Err(error) => {
             let tp = TopicPartition::new(topic.id, partition);
             return Err(retriable(broker, tp, validated.header, error).await);
         }
     };
-    missing.sort_by_key(|(_, index)| *index);
-    missing.dedup_by_key(|(_, index)| *index);
-    missing.truncate(RECORD_PROBLEMS_MAX);
-    let describe = |&((field, id), index): &((Field, i32), i32)| {
-        let subject = subject(field);
-        format!("Record {index} has schema ID {id}, which is not registered for subject {subject}.")
-    };
-    let Some(first) = missing.first() else {
+    if missing.is_empty() {
         return Ok(validated);
+    }
+
+    // Report one error for each of the first invalid records.
+    missing.sort_by_key(|used| used.record_index);
+    missing.dedup_by_key(|used| used.record_index);
+    missing.truncate(RECORD_PROBLEMS_MAX);
+    let describe = |used: &IdUse| {
+        let IdUse {
+            field,
+            id,
+            record_index,
+        } = *used;
+        let subject = subject(field);
+        format!(
+            "Record {record_index} has schema ID {id}, which is not registered for subject \
+         {subject}."
+        )
     };
-    let record_errors = missing.iter().map(|item| (item.1, Some(describe(item))));
-    Err(invalid(describe(first), record_errors.collect()))
+    let record_errors = missing
+        .iter()
+        .map(|used| (used.record_index, Some(describe(used))));
+    Err(invalid(describe(&missing[0]), record_errors.collect()))
 }
 
-/// Rejects a batch with `error`, or with the partition's error if it is not led here. Tells the partition to expect a
-/// retry, because it would otherwise accept the next batch of a producer that it does not know.
+/// Rejects a batch with the retriable `error`, or with the partition's own error if this broker
+/// does not lead it.
+///
+/// Also tells the partition to expect a retry. A partition that does not know the producer yet
+/// would otherwise accept the producer's next batch first.
 async fn retriable(
     broker: &Rc<BrokerShard>,
     tp: TopicPartition,
@@ -206,6 +248,7 @@ async fn retriable(
         Ok(Err(error)) => error.into(),
         Err(stopped) => stopped.into(),
     };
+
     CheckFailure {
         rejection: error.into(),
         includes_log_start: false,

@@ -27,12 +27,19 @@ pub(super) async fn add_or_verify_first(
         // As in Kafka, a transactional batch without a transactional ID fails the whole request.
         return all.reject(|_| Some(BrokerError::TransactionalIdDenied));
     };
+
+    // All transactional batches must come from the same producer.
     let producer_of = PendingBatch::transactional_producer;
-    let mut producers: BTreeSet<_> = all.open().filter_map(producer_of).collect();
-    let (Some(producer), true) = (producers.pop_first(), producers.is_empty()) else {
-        let error = BrokerError::Transaction(TransactionError::InvalidProducerIdMapping);
-        return all.reject(|_| Some(error.clone()));
+    let producers: BTreeSet<_> = all.open().filter_map(producer_of).collect();
+    let producer = match producers.first() {
+        Some(producer) if producers.len() == 1 => *producer,
+        _ => {
+            let error = BrokerError::Transaction(TransactionError::InvalidProducerIdMapping);
+            return all.reject(|_| Some(error.clone()));
+        }
     };
+
+    // Collect the partitions: by topic name for the coordinator, and by topic ID for this broker.
     let image = broker.image();
     let mut partitions = Partitions::new();
     let mut tps = Parts::new();
@@ -43,6 +50,7 @@ pub(super) async fn add_or_verify_first(
         }
         tps.push(part.tp);
     }
+
     let requested_ms = wall_clock_ms();
     let added =
         match add_or_verify_partitions(broker, transaction, producer, partitions, &tps).await {
@@ -54,11 +62,15 @@ pub(super) async fn add_or_verify_first(
                 return all.reject(|part| producer_of(part).map(|_| error.clone()));
             }
         };
+
+    // Reject the batches whose partitions are not part of the transaction.
     all.reject(|part| {
         let missing = added.missing.get(&image.topic_by_id(part.tp.topic)?.name)?;
         let is_missing = producer_of(part).is_some() && missing.contains(&part.tp.partition);
         is_missing.then(|| not_in_transaction(transaction))
     });
+
+    // Attach the confirmation to the others. Their partitions check it when they append.
     let verification = TxnVerification {
         guard: added.guard,
         requested_ms,
@@ -71,18 +83,21 @@ pub(super) async fn add_or_verify_first(
     }
 }
 
-/// Tells the partitions that the transactional batches will be retried. A partition that does not know their producer
-/// would otherwise accept its next batch first.
+/// Tells the partitions that the transactional batches will be retried. A partition that does not
+/// know the producer yet would otherwise accept the producer's next batch first.
 async fn expect_retries(broker: &Rc<BrokerShard>, all: &ShardAppend) {
     let mut by_owner: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for part in all.open() {
-        if let (Some(_), Ok(batch)) = (part.transactional_producer(), &part.batch) {
+        if part.transactional_producer().is_some()
+            && let Ok(batch) = &part.batch
+        {
             by_owner
                 .entry(part.owner)
                 .or_default()
                 .push((part.tp, batch.header));
         }
     }
+
     for (owner, headers) in by_owner {
         let expect = async move |broker: &Rc<BrokerShard>| {
             for (tp, header) in headers {

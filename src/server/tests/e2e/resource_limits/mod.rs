@@ -5,6 +5,7 @@
 
 mod inflate;
 mod state;
+mod validation;
 
 use std::cell::Cell;
 use std::rc::Rc;
