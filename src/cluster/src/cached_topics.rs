@@ -1,7 +1,10 @@
-//! The topics of which this node may have acknowledged records that it has not synced (safety rule 9).
+//! The `write.caching` topics for which this node may have acknowledged records without syncing
+//! them (safety rule 9).
 //!
-//! Each is the name of an empty file in the cluster directory, which is created atomically. A file that outlives its
-//! purpose costs the node only its place in that topic's ELRs after the next crash.
+//! After a crash the node reports these topics to the controller, which removes it from their
+//! eligible leader replicas (ELRs). Each topic is stored as the name of an empty file in the
+//! cluster directory, because creating a file is atomic. A file that is no longer needed is
+//! harmless: it only costs the node its place in that topic's ELRs after the next crash.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -39,8 +42,8 @@ impl CachedTopics {
         self.ids.borrow().clone()
     }
 
-    /// Durably adds the `write.caching` topics of which `image` gives the broker a replica. `changes` are the records
-    /// since the last image, if they are known.
+    /// Durably adds every `write.caching` topic of which broker `broker_id` has a replica in
+    /// `image`. `changes` are the records since the last image, if they are known.
     pub(crate) async fn add_assigned(
         &self,
         image: &MetadataImage,
@@ -58,6 +61,8 @@ impl CachedTopics {
         if added.is_empty() {
             return Ok(());
         }
+
+        // Drop the files of deleted topics, so that the set cannot grow without limit.
         self.remove_if(|id| image.topic_by_id(id).is_none()).await?;
         for id in &added {
             let path = self.path(*id);
@@ -65,6 +70,7 @@ impl CachedTopics {
             let file = created.map_err(|error| ClusterError::io(&path, error))?;
             file.close().await;
         }
+
         self.sync().await?;
         self.ids.borrow_mut().extend(added);
         Ok(())
@@ -112,6 +118,7 @@ fn changed_topics<'a>(
     let Some(changes) = changes else {
         return all();
     };
+
     let mut topics = Vec::new();
     for change in changes {
         match change {

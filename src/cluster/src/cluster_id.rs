@@ -42,7 +42,8 @@ impl StoredClusterId {
     /// Atomically and durably replaces the ID.
     pub(crate) async fn replace(&self, id: Uuid) -> Result<(), ClusterError> {
         if let Some(old) = self.id.take() {
-            let [from, to] = [old, id].map(|id| self.dir.join(format!("{FILE_PREFIX}{id}")));
+            let from = self.dir.join(format!("{FILE_PREFIX}{old}"));
+            let to = self.dir.join(format!("{FILE_PREFIX}{id}"));
             dir::rename(&from, &to)
                 .await
                 .map_err(|error| ClusterError::io(&from, error))?;
@@ -55,7 +56,8 @@ impl StoredClusterId {
         if let Some(local) = self.get().filter(|local| *local != id) {
             return Err(ClusterError::WrongCluster { local, remote: id });
         }
-        // A file that is visible after a kill may not be durable yet, so it is synced at every startup.
+
+        // Sync the file at every startup. After a kill it may be visible without being durable.
         let path = self.dir.join(format!("{FILE_PREFIX}{id}"));
         let create = async {
             File::open_or_create(&path).await?.close().await;
@@ -64,6 +66,7 @@ impl StoredClusterId {
         create
             .await
             .map_err(|error| ClusterError::io(&path, error))?;
+
         self.id.set(Some(id));
         Ok(())
     }

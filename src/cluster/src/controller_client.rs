@@ -1,4 +1,8 @@
-//! Sends requests to the active controller, wherever it is.
+//! Sends requests to the active controller, on whichever node it runs.
+//!
+//! The controller is the Raft leader. If that is this node, a request is a local call. Otherwise
+//! the client tries the leader that it last heard of, follows the hints in `NotController`
+//! responses, and falls back to asking the configured voters in rotation.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -68,8 +72,11 @@ impl ControllerClient {
         request: ControllerRequest,
         limit: Duration,
     ) -> Result<(ControllerResponse, u64), NoResponse> {
-        // The leader must learn that an ISR change may still be committed, even if a retry would be rejected (KIP-497).
+        // Never repeat an ISR change whose outcome is unknown. The retry could be rejected although
+        // the first attempt may still be committed, and the partition's leader must know that
+        // (KIP-497).
         let may_repeat = !matches!(request, ControllerRequest::AlterPartition(_));
+
         let deadline = now() + limit;
         let attempts = async {
             let mut backoff = BACKOFF_MIN;
@@ -87,10 +94,13 @@ impl ControllerClient {
                     _ if may_repeat => {}
                     _ => return Err(NoResponse),
                 }
+
+                // Pause before the next attempt, unless an election brings news.
                 let _ = timeout(backoff, self.quorum.raft.changed()).await;
                 backoff = (backoff * 2).min(BACKOFF_MAX);
             }
         };
+
         timeout(limit, attempts.boxed_local())
             .await
             .unwrap_or(Err(NoResponse))
@@ -103,6 +113,8 @@ impl ControllerClient {
         if leader_id == Some(self.quorum.raft.id()) {
             return self.quorum.handle_controller_request(request.clone()).await;
         }
+
+        // Race the request against the election of another leader.
         let address = self.target(leader);
         let elected = async {
             while self
@@ -118,6 +130,8 @@ impl ControllerClient {
         if let Either::Left((Ok(outcome), _)) = select(sending, pin!(elected)).await {
             return outcome;
         }
+
+        // The attempt failed. It may have taken effect only if the request was sent.
         self.idle.borrow_mut().clear();
         if is_sent.get() {
             ControllerOutcome::Unknown
@@ -137,18 +151,24 @@ impl ControllerClient {
         if self.last_leader.replace(leader_id) != leader_id && leader_id.is_some() {
             self.controller.replace(leader_address.clone());
         }
+
         if let Some(address) = self.controller.borrow().clone() {
             return address;
         }
-        // The configured voters are asked too, because a node that is not a member hears of no elections.
+        // Alternate between the Raft leader, if one is known, and the configured voters. The voters
+        // are needed because a node that is not a Raft member hears of no elections.
         let voters = &self.quorum.configured_voters;
         let turn = self
             .next_candidate
             .replace(self.next_candidate.get().wrapping_add(1));
-        let leader_address = leader_address.filter(|_| turn.is_multiple_of(2));
-        leader_address.unwrap_or_else(|| voters[turn / 2 % voters.len()].address.clone())
+        match leader_address {
+            Some(address) if turn.is_multiple_of(2) => address,
+            _ => voters[turn / 2 % voters.len()].address.clone(),
+        }
     }
 
+    /// Sends `request` to `address`, and remembers what the response says about the controller's
+    /// location. Sets `is_sent` as soon as the request may have reached that node.
     async fn send(
         &self,
         address: &Address,
@@ -157,13 +177,18 @@ impl ControllerClient {
         is_sent: &Cell<bool>,
     ) -> Result<ControllerOutcome, PeerError> {
         // Unless this attempt gets a response, the next one tries another address. That includes cancellation.
-        let forget = ForgetOnDrop(&self.controller, address);
+        let forget = ForgetOnDrop {
+            controller: &self.controller,
+            address,
+        };
+
         self.idle.borrow_mut().retain(|idle| idle.addr() == address);
         let idle = self.idle.borrow_mut().pop();
         let mut connection = match idle {
             Some(connection) => connection,
             None => self.peers.connect(address, ShardId(0)).await?,
         };
+
         let request = PeerRequest {
             cluster_id: self.quorum.cluster_id.get(),
             body: RequestBody::Controller(request.clone()),
@@ -173,9 +198,12 @@ impl ControllerClient {
         let (PeerResponse::Controller(outcome), _) = response else {
             return Err(rpc::unexpected_response());
         };
+
         drop(forget);
         match &outcome {
-            ControllerOutcome::Done { .. } => drop(self.controller.replace(Some(address.clone()))),
+            ControllerOutcome::Done { .. } => {
+                self.controller.replace(Some(address.clone()));
+            }
             ControllerOutcome::NotController { leader_address } => {
                 let hint = leader_address
                     .as_ref()
@@ -184,6 +212,7 @@ impl ControllerClient {
             }
             ControllerOutcome::Unknown => {}
         }
+
         let mut idle = self.idle.borrow_mut();
         if idle.len() < IDLE_CONNECTIONS_MAX {
             idle.push(connection);
@@ -193,11 +222,16 @@ impl ControllerClient {
 }
 
 /// Clears the known controller when dropped, if it is still the given address.
-struct ForgetOnDrop<'a>(&'a RefCell<Option<Address>>, &'a Address);
+struct ForgetOnDrop<'a> {
+    controller: &'a RefCell<Option<Address>>,
+    address: &'a Address,
+}
 
 impl Drop for ForgetOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.borrow_mut().take_if(|known| known == self.1);
+        self.controller
+            .borrow_mut()
+            .take_if(|known| known == self.address);
     }
 }
 

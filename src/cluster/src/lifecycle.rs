@@ -1,4 +1,9 @@
 //! The broker's registration, heartbeats and controlled shutdown (KIP-631).
+//!
+//! [`BrokerLifecycle::run`] registers the broker, which gives it a broker epoch, and then keeps its
+//! session alive with heartbeats. A broker that responds to heartbeats but receives no metadata is
+//! *stuck*. It stops sending heartbeats on purpose, so that the controller fences it and moves its
+//! leaderships.
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -21,7 +26,7 @@ use crate::{ClusterConfig, ClusterError};
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// A registration that is rejected as a duplicate is retried for this many sessions, in case the other process has died.
 const DUPLICATE_RETRY_SESSIONS: u32 = 5;
-/// A broker that does not receive metadata sends one heartbeat in this many sessions.
+/// A stuck broker sends only one heartbeat in this many session timeouts.
 const STUCK_HEARTBEAT_SESSIONS: u32 = 10;
 /// A broker reports that it is not ready after this many sessions without a controller.
 const DISCONNECTED_SESSIONS: u32 = 3;
@@ -38,7 +43,8 @@ enum Phase {
     Running,
     /// The broker asks the controller to move its leaderships.
     ShuttingDown,
-    /// The controller has moved them by this metadata version.
+    /// The controller has moved the leaderships. The broker may stop once it has applied this
+    /// metadata version.
     MayStop(u64),
 }
 
@@ -57,7 +63,7 @@ pub(crate) struct BrokerLifecycle {
     last_response: Cell<Instant>,
     /// Whether that response asked for probes of the bucket.
     should_probe_bucket: Cell<bool>,
-    /// When the controller last both responded and delivered metadata.
+    /// When this broker last had a responding controller while it was not stuck.
     informed_at: Cell<Instant>,
 }
 
@@ -122,7 +128,7 @@ impl BrokerLifecycle {
             .map(drop)
     }
 
-    /// Returns the broker epoch.
+    /// Registers the broker, and returns its broker epoch.
     async fn register(&self) -> Result<i64, ClusterError> {
         let request = self.publisher.registration(self.identity.clone());
         let mut give_up_at = None;
@@ -143,6 +149,9 @@ impl BrokerLifecycle {
                     continue;
                 }
             };
+
+            // A duplicate may be this node's previous process, whose session has yet to expire.
+            // Retry that for a while, and fail on any other error.
             let give_up_at = *give_up_at
                 .get_or_insert(now() + self.quorum.session_timeout() * DUPLICATE_RETRY_SESSIONS);
             if !matches!(reason, MetadataError::DuplicateBrokerRegistration(_))
@@ -162,17 +171,23 @@ impl BrokerLifecycle {
         loop {
             let began = now();
             let phase = self.phase.get();
-            // Without metadata, a response to a heartbeat does not show that this broker still leads its partitions.
+
+            // A stuck broker cannot know that it still leads its partitions, even if the controller
+            // responds to its heartbeats.
             let is_informed = self.has_controller() && !is_stuck;
             if is_informed {
                 self.informed_at.set(now());
             }
-            // This returns only while every shard makes progress, so a stuck shard gets the broker fenced.
+            // The health check returns only while every shard makes progress, so a stalled shard
+            // gets the broker fenced.
             let health = self.broker.check_health(is_informed).await;
+
             let metadata_version = self.publisher.version();
-            is_stuck = progress.stuck_for(metadata_version, now()) > self.quorum.session_timeout()
+            let session_timeout = self.quorum.session_timeout();
+            is_stuck = progress.stuck_for(metadata_version, now()) > session_timeout
                 || progress.leader_silence(self.quorum.last_leader_contact())
-                    > self.quorum.session_timeout().max(2 * self.election_timeout);
+                    > session_timeout.max(2 * self.election_timeout);
+
             let request = BrokerHeartbeatRequest {
                 broker_id: self.identity.id,
                 broker_epoch,
@@ -184,13 +199,15 @@ impl BrokerLifecycle {
                     .broker
                     .probe_bucket(health.has_bucket_errors || self.should_probe_bucket.get()),
             };
-            // A broker that does not receive metadata would not act on its elections, so it lets its session expire. It
-            // still asks occasionally, to learn whether it has been replaced.
+
+            // A stuck broker would not act on elections, so it lets its session expire. It still
+            // sends an occasional heartbeat, to learn whether it has been replaced.
             let is_overdue = now() - self.last_response.get()
                 > self.quorum.session_timeout() * STUCK_HEARTBEAT_SESSIONS;
             if !is_stuck || !self.publisher.is_unfenced() || is_overdue {
                 self.send_heartbeat(request, &mut progress).await?;
             }
+
             if (is_stuck || !self.has_controller()) && now() >= next_warning {
                 next_warning = now() + WARNING_INTERVAL;
                 warn_disconnected(
@@ -199,6 +216,7 @@ impl BrokerLifecycle {
                     &self.identity,
                 );
             }
+
             self.wait_for_next_heartbeat(began, phase, metadata_version)
                 .await;
         }
@@ -235,7 +253,8 @@ impl BrokerLifecycle {
         Ok(())
     }
 
-    /// Waits for the interval to pass, unless there is news since the heartbeat that reported `phase` and `version`.
+    /// Waits until the next heartbeat is due. Returns early if the phase is no longer `phase`, or
+    /// if the last heartbeat reported `version` 0 and the first metadata image has arrived since.
     async fn wait_for_next_heartbeat(&self, began: Instant, phase: Phase, version: u64) {
         let interval = match phase {
             Phase::ShuttingDown => SHUTDOWN_HEARTBEAT_INTERVAL,
@@ -259,6 +278,7 @@ impl BrokerLifecycle {
         if !self.has_controller() {
             return;
         }
+
         let handover = async {
             self.broker.prepare_handover().await;
             self.set_phase(Phase::ShuttingDown);
@@ -271,10 +291,8 @@ impl BrokerLifecycle {
             }
             false
         };
-        if !timeout(CONTROLLED_SHUTDOWN_MAX, Box::pin(handover))
-            .await
-            .unwrap_or(false)
-        {
+        let is_confirmed = timeout(CONTROLLED_SHUTDOWN_MAX, Box::pin(handover)).await;
+        if !is_confirmed.unwrap_or(false) {
             tracing::warn!(
                 "stopping without a controlled shutdown; the controller did not confirm it in time"
             );
@@ -301,8 +319,8 @@ fn warn_disconnected(is_stuck: bool, has_lost_entries: bool, identity: &BrokerId
     }
 }
 
-/// Detects that the broker's metadata is behind the controller's and no longer advances, or that the controller cannot
-/// connect to this node to send any.
+/// Detects the two ways in which a broker gets stuck: its metadata is behind the controller's and
+/// no longer advances, or the controller cannot connect to this node to send any.
 struct MetadataProgress {
     applied_version: u64,
     committed_version: u64,

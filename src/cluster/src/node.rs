@@ -1,4 +1,8 @@
 //! Starts and stops a node's control plane, and connects it to the broker.
+//!
+//! [`Node::start`] opens the metadata quorum, builds the controller client, the metadata publisher
+//! and the broker lifecycle on top of it, and runs each as a task on shard 0. The first task that
+//! fails stops the node; see [`Node::failed`].
 
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
@@ -32,7 +36,8 @@ use crate::{ClusterConfig, ClusterError, PeerConnector, StorageSettings, peer_mo
 const CLUSTER_LISTENER: &str = "CLUSTER";
 /// The longest that a request waits for the active controller.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(15);
-/// The same for an admin request while most voters are unreachable. Other admin requests may be waiting behind it.
+/// The longest that an admin request waits while most voters are unreachable. It is short, because
+/// other admin requests may be waiting behind it.
 const LOST_QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest that the response to an admin request waits for this node to apply the changes.
 const PUBLICATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,7 +46,7 @@ const ADMIN_REQUESTS_MAX: u64 = 4;
 /// The longest that a stopping controller waits for its successor.
 const RESIGNATION_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What a node starts from.
+/// The inputs of [`Node::start`].
 pub struct NodeParams {
     /// The node's configuration. It has at least one voter.
     pub config: ClusterConfig,
@@ -112,6 +117,7 @@ impl Node {
                 data_dir,
                 ..
             } = params;
+
             let cached_topics = CachedTopics::load(&data_dir.join(CLUSTER_DIR_NAME)).await?;
             let publisher = Rc::new(MetadataPublisher::new(
                 Rc::clone(&quorum),
@@ -120,9 +126,12 @@ impl Node {
                 data_dir.clone(),
                 cached_topics,
             ));
+
+            // A backup may lack acknowledged records. The mark makes the registration say so.
             if config.restored_from_backup {
                 publisher.set_loss_mark(true).await?;
             }
+
             let lifecycle = BrokerLifecycle::new(
                 identity,
                 &config,
@@ -131,6 +140,7 @@ impl Node {
                 Rc::clone(&client),
                 Rc::clone(&publisher),
             );
+
             let services = Rc::new(Services {
                 broker: broker.clone(),
                 quorum,
@@ -139,6 +149,7 @@ impl Node {
                 admin_requests: Semaphore::new(ADMIN_REQUESTS_MAX),
             });
             broker.set_control_plane(Rc::new(BrokerLink(Rc::downgrade(&services))));
+
             let mut node = Self {
                 services,
                 lifecycle: Rc::new(lifecycle),
@@ -154,26 +165,32 @@ impl Node {
         let Services { quorum, broker, .. } = &*self.services;
         let monitor = peer_monitor::run(Rc::clone(quorum), peers.clone(), broker.clone());
         self.tasks.push(spawn("peer monitor", Box::pin(monitor)));
+
         let broker = broker.clone();
         let connector = peers.clone();
         self.spawn("controller", async move |quorum, _| {
             quorum.run(&broker, &connector).await;
             Ok(())
         });
+
         self.spawn("metadata log", async |quorum, _| {
             Err(quorum.raft.failed().await.into())
         });
+
         self.spawn("restored voters", async move |quorum, _| {
             quorum.add_restored_voters(&data_dir).await
         });
+
         let connector = peers.clone();
         self.spawn("broker lifecycle", async move |quorum, lifecycle| {
-            // A registration would outlast a misconfigured new node, and attract replicas.
+            // Check a new node's configuration before it registers. The registration of a
+            // misconfigured node would remain after it exits, and would attract replicas.
             if quorum.cluster_id.get().is_none() {
                 check_voters(quorum, &connector).await?;
             }
             lifecycle.run().await
         });
+
         self.spawn("voter discovery", async move |quorum, lifecycle| {
             discover(quorum, &peers, || lifecycle.is_registered()).await
         });
@@ -198,6 +215,8 @@ impl Node {
     /// Returns the cluster ID, or `None` until the node has joined a cluster for the first time.
     pub fn cluster_id(&self) -> Option<Uuid> {
         let quorum = &self.services.quorum;
+
+        // A recovery gives the quorum a new ID, but the cluster keeps the first one.
         quorum
             .former_ids()
             .first()
@@ -246,6 +265,9 @@ impl Node {
                 return;
             }
             self.lifecycle.controlled_shutdown().await;
+
+            // An active controller also hands over the quorum's leadership, if there is another
+            // voter.
             let quorum = &self.services.quorum;
             let voters = quorum
                 .raft
@@ -256,7 +278,7 @@ impl Node {
             if quorum.is_active_controller() && voters.count() > 1 {
                 let resign = async {
                     quorum.raft.resign().await;
-                    // The successor may need this node's vote.
+                    // Stay until a successor is elected, because it may need this node's vote.
                     while quorum
                         .leader()
                         .is_none_or(|leader| leader.id == quorum.raft.id())
@@ -292,17 +314,22 @@ async fn open_quorum(
     failure: &Rc<Failure>,
 ) -> Result<Quorum, ClusterError> {
     let dir = params.data_dir.join(CLUSTER_DIR_NAME);
+
+    // Prepare the first state of the cluster, if this directory is being converted.
     let converted = params.standalone_metadata.take().map(|standalone| {
         let converted =
             standalone.into_cluster(params.directory, params.node_id, params.generation.0);
         converted.map_err(|error| ClusterError::Conversion(error.to_string()))
     });
+
+    // A directory that was restored from the bucket has a plan for the whole cluster.
     let plan = ClusterPlan::load(&params.data_dir).await;
     let plan = plan.map_err(|error| ClusterError::io(&params.data_dir, error))?;
     let converted = match (converted.transpose()?, &plan) {
         (Some(alone), Some(plan)) => Some(restored_state(params, plan, alone).await?),
         (converted, _) => converted,
     };
+
     let prepared = prepare_dir(&params.data_dir, &dir, converted.is_some()).await;
     prepared.map_err(|error| ClusterError::io(&dir, error))?;
     let quorum = Quorum::open(QuorumParams {
@@ -317,6 +344,8 @@ async fn open_quorum(
         failure: Rc::clone(failure),
     });
     let quorum = quorum.await?;
+
+    // Commit the converted state as the only voter, and then mark the directory.
     if let Some(state) = converted {
         let formed = quorum
             .form_alone(params.config.advertise.to_string(), &state)
@@ -325,6 +354,7 @@ async fn open_quorum(
         if failure.is_reported() {
             return Err(failure.wait().await);
         }
+
         let cluster = state.image().cluster().expect("the state is converted");
         quorum.cluster_id.join(cluster.quorum_id()).await?;
         let marked = params.storage.convert_to_cluster_node().await;
@@ -337,6 +367,8 @@ async fn open_quorum(
     Ok(quorum)
 }
 
+/// Creates the cluster directory durably. With `must_be_empty`, first removes what an interrupted
+/// conversion has left.
 async fn prepare_dir(
     data_dir: &Path,
     cluster_dir: &Path,
@@ -349,6 +381,7 @@ async fn prepare_dir(
     dir::sync(data_dir).await
 }
 
+/// Returns the identity with which this process registers.
 fn identity(params: &NodeParams, quorum: &Quorum) -> BrokerIdentity {
     let rack = params
         .settings
@@ -373,6 +406,7 @@ fn identity(params: &NodeParams, quorum: &Quorum) -> BrokerIdentity {
 }
 
 impl Services {
+    /// Sends a request of the broker to the active controller.
     async fn call_controller(
         &self,
         request: ControllerRequest,
@@ -387,6 +421,8 @@ impl Services {
             // The shards limit these, and they must not wait behind admin requests.
             return Ok(self.client.call(request, CONTROLLER_TIMEOUT).await?.0);
         }
+
+        // Admin requests wait for one of a few permits, within the same time limit.
         let is_quorum_lost = self.quorum.peer_status.borrow().is_quorum_lost;
         let limit = if is_quorum_lost {
             LOST_QUORUM_TIMEOUT
@@ -401,7 +437,9 @@ impl Services {
             .call(request, deadline - now().min(deadline))
             .await?;
         drop(permit);
-        // A client expects its next request to this broker to see the change.
+
+        // Wait until this broker has applied the change, because the client expects its next
+        // request to see it.
         let _ = timeout(PUBLICATION_TIMEOUT, self.publisher.wait_for(version)).await;
         Ok(response)
     }

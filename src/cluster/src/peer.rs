@@ -45,7 +45,10 @@ pub enum PeerError {
 impl PeerError {
     /// Returns whether the peer's machine is up, and nothing listens on its port.
     pub(crate) fn is_refused(&self) -> bool {
-        matches!(self, Self::Connection(Error::Unreachable { reason, .. }) if reason.kind() == io::ErrorKind::ConnectionRefused)
+        let Self::Connection(Error::Unreachable { reason, .. }) = self else {
+            return false;
+        };
+        reason.kind() == io::ErrorKind::ConnectionRefused
     }
 }
 
@@ -54,12 +57,12 @@ impl PeerError {
 pub struct PeerConnector {
     config: Arc<RwLock<Arc<Config>>>,
     resolver: Resolver,
-    /// See [`Self::set_moves`].
+    /// The nodes that have moved, as pairs of their old and new addresses.
     moves: Arc<OnceLock<Vec<(Address, Address)>>>,
 }
 
 impl PeerConnector {
-    /// Creates a connector without TLS. `sasl` must be of a mechanism that also authenticates the server.
+    /// Creates a connector without TLS. The mechanism of `sasl` must also authenticate the server.
     pub fn new(node_id: i32, sasl: Option<SaslCredentials>) -> Self {
         let config = Config {
             client_id: format!("tailwater-node-{node_id}"),
@@ -93,14 +96,17 @@ impl PeerConnector {
     /// Fails if the peer is unreachable or either side does not authenticate the other.
     pub async fn connect(&self, to: &Address, shard: ShardId) -> Result<PeerConnection, PeerError> {
         let config = Arc::clone(&self.config.read().unwrap_or_else(PoisonError::into_inner));
-        let moved = self
-            .moves
-            .get()
-            .into_iter()
-            .flatten()
-            .find(|(old, _)| old == to);
-        let to = moved.map_or(to, |(_, new)| new);
-        let runtime = ToShard(shard, self.resolver.clone());
+
+        let moves = self.moves.get().map_or(&[][..], Vec::as_slice);
+        let to = match moves.iter().find(|(old, _)| old == to) {
+            Some((_, new)) => new,
+            None => to,
+        };
+
+        let runtime = ToShard {
+            shard,
+            resolver: self.resolver.clone(),
+        };
         let opening = Box::pin(Connection::open(&runtime, to, &config));
         let opened = timeout(OPEN_TIMEOUT, opening).await;
         match opened.map_err(|_| timed_out(to, OPEN_TIMEOUT))? {
@@ -153,15 +159,19 @@ fn timed_out(addr: &Address, after: Duration) -> Error {
     Error::TimedOut { addr, after }
 }
 
-/// A client runtime whose connections begin with the cluster listener's preamble for this shard.
-struct ToShard(ShardId, Resolver);
+/// A client runtime whose connections ask the cluster listener to serve them on a given shard.
+struct ToShard {
+    shard: ShardId,
+    resolver: Resolver,
+}
 
 impl Runtime for ToShard {
     type Stream = ShardStream;
 
     async fn connect(&self, to: &Address, at_most: Duration) -> io::Result<ShardStream> {
+        // Try each of the host's addresses, and keep the last error if none accepts.
         let mut connected = Err(io::ErrorKind::NotFound.into());
-        for ip in self.1.resolve(&to.host).await? {
+        for ip in self.resolver.resolve(&to.host).await? {
             let host = ip.to_string();
             let port = to.port;
             connected = OnShard.connect(&Address { host, port }, at_most).await;
@@ -169,9 +179,11 @@ impl Runtime for ToShard {
                 break;
             }
         }
+
+        // The preamble names the shard. It precedes the TLS handshake.
         let mut stream = connected?;
         stream
-            .send(&cluster_rpc::preamble(self.0.0), at_most)
+            .send(&cluster_rpc::preamble(self.shard.0), at_most)
             .await?;
         Ok(stream)
     }

@@ -1,6 +1,9 @@
-//! Keeps a connection to every other node, to measure the round trip and to notice at once when a process exits.
+//! Keeps a connection to every other node, to measure the round trip and to notice at once when a
+//! process exits.
 //!
-//! The timeouts of elections, sessions and followers grow with the round trip. The monitor itself fences nobody.
+//! One task for each node pings it and records [`Observations`]. [`run`] summarizes those into a
+//! [`PeerStatus`] for the quorum and the broker, whose timeouts for elections, sessions and
+//! followers grow with the round trip. The monitor itself fences no broker.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -32,17 +35,22 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// The observations of one node.
 struct Observations {
+    /// The latest samples, newest first.
     round_trips: VecDeque<Duration>,
     responded_at: Instant,
+    /// When the connection broke, unless the node has responded since.
     disconnected_at: Option<Instant>,
+    /// Whether all the node's addresses refused the last connection, which means that its process
+    /// is not running.
     is_refusing: bool,
 }
 
 impl Observations {
+    /// Returns the round trip, or zero if it is short or has not been sampled often enough.
     fn round_trip(&self) -> Duration {
         let shortest = self.round_trips.iter().copied().min();
         shortest
-            .filter(|it| *it >= ROUND_TRIP_MIN && self.round_trips.len() == SAMPLES)
+            .filter(|shortest| *shortest >= ROUND_TRIP_MIN && self.round_trips.len() == SAMPLES)
             .unwrap_or_default()
     }
 
@@ -78,6 +86,7 @@ pub(crate) async fn run(quorum: Rc<Quorum>, connector: PeerConnector, broker: Br
     let quorum = &monitor.quorum;
     let mut peers = BTreeMap::<i32, Peer>::new();
     loop {
+        // Start and stop the watchers to match the current members.
         let members = quorum.raft.status().members;
         let addresses = monitor.addresses(&members);
         peers.retain(|id, peer| addresses.get(id) == Some(&peer.addresses));
@@ -87,10 +96,11 @@ pub(crate) async fn run(quorum: Rc<Quorum>, connector: PeerConnector, broker: Br
                 .or_insert_with(|| monitor.start(id, addresses));
         }
 
+        // Adapt Raft's timeouts to the slowest voter.
         let voters = members
             .iter()
-            .filter(|it| it.is_voter)
-            .map(|it| it.member.id.node_id);
+            .filter(|status| status.is_voter)
+            .map(|status| status.member.id.node_id);
         let voters: Vec<i32> = voters.collect();
         let round_trips = voters
             .iter()
@@ -98,30 +108,36 @@ pub(crate) async fn run(quorum: Rc<Quorum>, connector: PeerConnector, broker: Br
         quorum
             .raft
             .set_round_trip(round_trips.max().unwrap_or_default());
+
         let status = summarize(&peers, &voters);
         if quorum.peer_status.replace(status.clone()) != status {
             broker.set_peer_status(status).await;
         }
+
         let observed = pin!(monitor.observed.notified());
         let changed = pin!(quorum.raft.changed());
         _ = timeout(PING_INTERVAL, select(observed, changed)).await;
     }
 }
 
+/// Combines the observations of all other nodes. `voters` includes this node if it votes.
 fn summarize(peers: &BTreeMap<i32, Peer>, voters: &[i32]) -> PeerStatus {
     let mut status = PeerStatus::default();
     let mut exited = Vec::new();
     for (id, peer) in peers {
         let seen = peer.observations.borrow();
         status.round_trip = status.round_trip.max(seen.round_trip());
-        status
-            .disconnected
-            .extend(seen.disconnected_at.map(|at| (*id, at)));
-        exited.extend((seen.is_refusing && seen.disconnected_at.is_some()).then_some(*id));
+        if let Some(disconnected_at) = seen.disconnected_at {
+            status.disconnected.extend([(*id, disconnected_at)]);
+            if seen.is_refusing {
+                exited.push(*id);
+            }
+        }
         if seen.is_refusing || seen.responded_at.elapsed() > SILENCE_MAX {
             status.unreachable.push(*id);
         }
     }
+
     let lacks_majority = |absent: &[i32]| {
         !voters.is_empty()
             && voters.iter().filter(|id| !absent.contains(id)).count() <= voters.len() / 2
@@ -148,8 +164,11 @@ impl PeerMonitor {
                     .push(voter.address.clone());
             }
         }
+
         all.remove(&self.quorum.raft.id().node_id);
-        all.values_mut().for_each(Vec::dedup);
+        for addresses in all.values_mut() {
+            addresses.dedup();
+        }
         all
     }
 
@@ -168,6 +187,7 @@ impl PeerMonitor {
         }
     }
 
+    /// Pings node `id` forever. After a failure it tries the node's next address.
     async fn watch(
         self: Rc<Self>,
         id: i32,
@@ -188,6 +208,7 @@ impl PeerMonitor {
                     self.observed.notify_one();
                 }
             }
+
             if std::mem::replace(&mut seen.borrow_mut().is_refusing, is_refusing) != is_refusing {
                 self.observed.notify_one();
             }
@@ -208,12 +229,16 @@ impl PeerMonitor {
             self.quorum
                 .check_peer(id, &rpc::identify(&mut connection).await?)?;
             seen.borrow_mut().record_response(sent_at);
+
+            // Take the first samples without a pause, so that the round trip is known early.
             if samples < SAMPLES {
                 samples += 1;
                 self.observed.notify_one();
                 continue;
             }
-            // No response is due, so this ends early only if the peer closes the connection.
+
+            // Wait for the next ping by reading. No response is due, so the read ends early only if
+            // the peer closes the connection.
             match connection.wait_for_response(PING_INTERVAL).await {
                 Err(ClientError::TimedOut { .. }) => {}
                 Err(error) => return Err(error.into()),

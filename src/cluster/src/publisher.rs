@@ -1,4 +1,7 @@
 //! Hands committed metadata to this node's shards.
+//!
+//! Before an image is published, whatever the node must remember about it after a crash is made
+//! durable: the cluster ID, the feature level and the `write.caching` topics.
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -124,9 +127,11 @@ impl MetadataPublisher {
             let cluster = image
                 .cluster()
                 .expect("committed metadata is that of a cluster");
+
+            // Stop if another process has taken over this node ID.
             let registration = cluster.broker(identity.id);
             let Some(registration) =
-                registration.filter(|of| of.identity.incarnation == identity.incarnation)
+                registration.filter(|found| found.identity.incarnation == identity.incarnation)
             else {
                 return Err(ClusterError::RegistrationLost {
                     node_id: identity.id,
@@ -134,6 +139,8 @@ impl MetadataPublisher {
             };
             let version = image.version();
             let is_unfenced = !registration.is_fenced;
+
+            // Store what must survive a crash before any shard acts on the image.
             if self.version() == 0 {
                 self.quorum.cluster_id.join(cluster.quorum_id()).await?;
             }
@@ -150,18 +157,20 @@ impl MetadataPublisher {
                     .add_assigned(&image, changes.as_deref(), identity.id)
                     .await?;
             }
+
             self.broker.publish_metadata(Arc::new(image), changes).await;
             self.version.set(version);
-            match (self.is_unfenced.replace(is_unfenced), is_unfenced) {
-                (false, true) => tracing::info!(
+            let was_unfenced = self.is_unfenced.replace(is_unfenced);
+            if is_unfenced && !was_unfenced {
+                tracing::info!(
                     broker_epoch,
                     "this broker is unfenced and serves partitions"
-                ),
-                (true, false) => tracing::info!(
+                );
+            } else if was_unfenced && !is_unfenced {
+                tracing::info!(
                     broker_epoch,
                     "this broker is fenced and leads no partitions"
-                ),
-                _ => {}
+                );
             }
             self.published.notify_all();
         }

@@ -14,7 +14,7 @@ use tailwater_shards::{Instant, now, resolve, sleep, spawn};
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval at which a connection checks for the result of a name's first lookup, which any shard may run.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Well above the number of nodes. At the limit, the cache is cleared.
+/// The most hosts in the cache, well above the number of nodes. At the limit, the cache is cleared.
 const HOSTS_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
@@ -43,11 +43,13 @@ impl Resolver {
         }
     }
 
+    /// Returns the cached result for `name`, and starts a lookup in the background if one is due.
     fn get_and_refresh(&self, name: &str) -> Option<Result<Vec<IpAddr>, String>> {
         let mut hosts = self.hosts();
         if hosts.len() > HOSTS_MAX {
             hosts.clear();
         }
+
         let host = hosts.entry(name.to_owned()).or_default();
         if !host.is_looking_up
             && host
@@ -66,6 +68,8 @@ impl Resolver {
         let host = hosts.entry(name).or_default();
         host.is_looking_up = false;
         host.looked_up_at = Some(now());
+
+        // Keep the last good addresses when a lookup fails.
         if result.is_ok() || !matches!(host.addresses, Some(Ok(_))) {
             host.addresses = Some(result.map(|found| found.iter().map(SocketAddr::ip).collect()));
         }

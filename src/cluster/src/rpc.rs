@@ -19,15 +19,17 @@ use tailwater_shards::spawn_blocking;
 use uuid::Uuid;
 
 use crate::cluster_id::kafka_format;
-use crate::lag_client::{EncodedLag, LagRequest};
+use crate::consumer_lag::{EncodedLag, LagRequest};
 use crate::peer::call_control_plane;
 use crate::{PeerConnection, PeerError, StorageSettings};
 
-/// The version of every payload. Each node identifies its peers before it relies on them, so this
-/// also keeps out the requests that are not control plane messages.
+/// The format version of every payload. A node identifies each peer before it sends anything else,
+/// so this check also keeps incompatible nodes from replicating.
 const FORMAT_VERSION: u8 = 2;
 /// The version that the development builds before 0.1.0 sent.
 const PRERELEASE_VERSION: u8 = 1;
+/// The bytes before the header: the format version, and the header's length as a little-endian `u32`.
+const PREFIX_BYTES: usize = 5;
 /// The size limit of a CBOR header.
 const HEADER_BYTES_MAX: usize = 16 << 20;
 /// The most data items in a header. An item of one byte can take some tens of bytes when decoded.
@@ -129,8 +131,10 @@ pub(crate) fn encode(header: &impl Serialize, attachment: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(256 + attachment.len());
     out.extend_from_slice(&[FORMAT_VERSION, 0, 0, 0, 0]);
     ciborium::into_writer(header, &mut out).expect("writing to a vector cannot fail");
-    let header_bytes = u32::try_from(out.len() - 5).unwrap_or(u32::MAX);
-    out[1..5].copy_from_slice(&header_bytes.to_le_bytes());
+
+    // Fill in the header's length, now that it is known.
+    let header_bytes = u32::try_from(out.len() - PREFIX_BYTES).unwrap_or(u32::MAX);
+    out[1..PREFIX_BYTES].copy_from_slice(&header_bytes.to_le_bytes());
     out.extend_from_slice(attachment);
     out.into()
 }
@@ -153,12 +157,15 @@ pub(crate) async fn decode<T: DeserializeOwned + Send + 'static>(
             "unsupported message format {version}; use a newer version of Tailwater"
         ));
     }
+
     let header_bytes = payload.try_get_u32_le().map_err(truncated)? as usize;
     if header_bytes > payload.len().min(HEADER_BYTES_MAX) {
         return Err(format!("invalid message size {header_bytes}"));
     }
     let header = payload.split_to(header_bytes);
-    // The decoder's message could quote the input, which may contain passwords.
+
+    // Bound the decoder's memory first. Its own error message is dropped, because it could quote
+    // the input, which may contain passwords.
     let parse = move || {
         let items =
             count_items(&header).ok_or("message declares a length that exceeds its size")?;
@@ -170,6 +177,7 @@ pub(crate) async fn decode<T: DeserializeOwned + Send + 'static>(
         ciborium::from_reader(&header[..])
             .map_err(|_| "malformed message; the nodes may run incompatible versions".to_owned())
     };
+
     let header = if header_bytes > INLINE_HEADER_BYTES_MAX {
         spawn_blocking(parse).await?
     } else {
@@ -185,9 +193,13 @@ fn count_items(mut cbor: &[u8]) -> Option<usize> {
     const TEXT_STRING: u8 = 3;
     const ARRAY: u8 = 4;
     const MAP: u8 = 5;
+
     let mut items = 0;
     while let Ok(initial) = cbor.try_get_u8() {
         items += 1;
+
+        // The low five bits are the item's argument, or say how many bytes it has. The high three
+        // bits are the item's type.
         let argument = match initial & 0x1f {
             value @ ..24 => u64::from(value),
             size @ 24..28 => cbor.try_get_uint(1 << (size - 24)).ok()?,
@@ -241,7 +253,7 @@ pub(crate) async fn check_identity(
     broker: &BrokerRegistration,
 ) -> Result<(), PeerError> {
     let peer = identify(connection).await?;
-    if (peer.cluster_id, peer.member.node_id) == (Some(cluster_id), broker.identity.id) {
+    if peer.cluster_id == Some(cluster_id) && peer.member.node_id == broker.identity.id {
         return Ok(());
     }
     Err(PeerError::Rejected(format!(

@@ -25,7 +25,8 @@ impl StorageSettings {
     /// while a bucket or encryption is introduced one node at a time. `is_new` says whether the node has no data yet.
     pub(crate) fn conflicts_with(&self, cluster: &Self, is_new: bool) -> bool {
         let both_upload = self.bucket.is_some() && cluster.bucket.is_some();
-        (both_upload && self != cluster) || (is_new && cluster.is_encrypted && !self.is_encrypted)
+        let would_weaken_encryption = is_new && cluster.is_encrypted && !self.is_encrypted;
+        (both_upload && self != cluster) || would_weaken_encryption
     }
 }
 

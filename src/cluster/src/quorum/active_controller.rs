@@ -69,10 +69,13 @@ impl ActiveController {
         let committed_version = Cell::new(state.image().version());
         let mut controller = Controller::activate(state, config, since_origin(now()));
         if let Some((node_id, last_contact)) = previous {
-            // After a long election, the previous controller may be alive. It needs time to send a heartbeat.
+            // Count the previous controller's session from its last contact, so that a dead one is
+            // fenced sooner. Leave it a quarter of a session, because after a long election it may
+            // be alive and need time to send a heartbeat.
             let earliest = since_origin(now()).saturating_sub(config.session_timeout * 3 / 4);
             controller.backdate_session(node_id, since_origin(last_contact).max(earliest));
         }
+
         let defaults = controller.set_voter_count(voters);
         let this = Self {
             controller: RefCell::new(controller),
@@ -98,7 +101,9 @@ impl ActiveController {
     /// Decides a request, and waits until every record that the response depends on is committed.
     pub(super) async fn handle(&self, request: ControllerRequest) -> ControllerOutcome {
         let (response, version) = self.decide(request).await;
-        // A broker sends one heartbeat at a time, so a slow commit must not delay the response: its session would expire.
+
+        // Respond to a heartbeat without waiting for the commit. A broker sends one heartbeat at a
+        // time, so a slow commit would make its session expire.
         let is_urgent = matches!(response, ControllerResponse::BrokerHeartbeat(Ok(_)));
         while !is_urgent
             && self.committed_version.get() < version
@@ -109,13 +114,15 @@ impl ActiveController {
             }
             self.progress.notified().await;
         }
+
         ControllerOutcome::Done {
             response,
             metadata_version: self.committed_version.get(),
         }
     }
 
-    /// Returns the response, and the metadata version that it depends on.
+    /// Decides a request and queues its records. Returns the response, and the metadata version
+    /// that the response depends on.
     async fn decide(&self, request: ControllerRequest) -> (ControllerResponse, u64) {
         let is_large =
             request.has_more_items_than(INLINE_ITEMS_MAX, self.controller.borrow().state().image());
@@ -125,16 +132,22 @@ impl ActiveController {
             None
         };
         let _turn = self.turn.acquire(1).await;
+
         self.controller.borrow_mut().set_time(since_origin(now()));
         let decision = if is_large {
             // If this future is dropped meanwhile, the copy is discarded and the request has no effect.
             let mut copy = self.controller.borrow().clone();
-            let (decision, copy) = spawn_blocking(move || (copy.handle(request), copy)).await;
+            let (decision, copy) = spawn_blocking(move || {
+                let decision = copy.handle(request);
+                (decision, copy)
+            })
+            .await;
             self.controller.replace(copy);
             decision
         } else {
             self.controller.borrow_mut().handle(request)
         };
+
         let reason = match decision.response {
             ControllerResponse::RegisterBroker(_) => None,
             _ => Some("the broker requested it"),
@@ -192,6 +205,7 @@ impl ActiveController {
                 self.queued.notified().await;
                 continue;
             }
+
             let id = random_u64();
             let base_version = self.committed_version.get();
             if let Err(error) = raft
@@ -204,12 +218,14 @@ impl ActiveController {
                 // An entry from this node's previous leadership came first, and this one was skipped.
                 return RaftError::NotLeader;
             }
+
             self.committed_version
                 .set(base_version + records.len() as u64);
             self.progress.notify_all();
         }
     }
 
+    /// Takes the records of the next Raft entry from the queue: whole decisions, and at least one.
     fn next_entry(&self) -> Vec<Bytes> {
         let mut queue = self.queue.borrow_mut();
         let mut records = Vec::new();
@@ -229,12 +245,17 @@ impl ActiveController {
         refused: &RefusedConnections,
         session_timeout: impl Fn() -> Duration,
     ) {
-        // Refusals from before this term say nothing about the processes that run now.
+        // Forget the connections that were refused before this term. Those processes may have
+        // restarted.
         drop(refused.take());
         loop {
             let _ = timeout(TICK_INTERVAL, refused.added.notified()).await;
             let tick = |controller: &mut Controller| {
                 controller.set_session_timeout(session_timeout());
+
+                // A refused connection proves that a process has exited, so fence its broker
+                // without waiting for the session timeout. The address and directory must still be
+                // the broker's.
                 let mut records = Vec::new();
                 for (member, address) in refused.take() {
                     let is_same = |broker: &BrokerRegistration| {
@@ -250,6 +271,7 @@ impl ActiveController {
                     }
                 }
                 log_broker_changes(&records, Some("it refuses connections"));
+
                 let periodic = controller.tick();
                 log_broker_changes(&periodic, Some("its session timed out"));
                 records.extend(periodic);
@@ -260,12 +282,13 @@ impl ActiveController {
     }
 }
 
+/// Converts an instant to the controller's notion of time.
 fn since_origin(instant: Instant) -> Duration {
     instant - Instant::from_nanos(0)
 }
 
-/// Logs the changes to brokers. `reason` is `None` for a registration. That starts fenced, which is not logged as a state,
-/// because it is no failure.
+/// Logs the changes to brokers in `records`. `reason` is `None` for a registration. A new broker
+/// starts out fenced, but that state is not logged, because it is not a failure.
 fn log_broker_changes(records: &[MetadataRecord], reason: Option<&str>) {
     for record in records {
         match record {
@@ -292,8 +315,10 @@ fn log_broker_changes(records: &[MetadataRecord], reason: Option<&str>) {
     }
 }
 
-/// Encodes a decision as one batch, or as several if it exceeds `bytes_max`. It is then not atomic, so a topic's creation
-/// or growth stays in one batch with the partition states that follow it.
+/// Encodes a decision as one batch, or as several if it exceeds `bytes_max`.
+///
+/// A decision that is split is not atomic. To keep every state valid, a record that creates or
+/// grows a topic stays in one batch with the partition states that follow it.
 fn into_batches(records: &[MetadataRecord], bytes_max: usize) -> Vec<Batch> {
     let continues = |first: &MetadataRecord, second: &MetadataRecord| {
         matches!(

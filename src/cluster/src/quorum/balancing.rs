@@ -1,8 +1,10 @@
 //! Runs the [balancer](tailwater_metadata::balancer) while this node is the active controller.
+//!
+//! Each round collects the brokers' load reports, lets the balancer plan on a worker thread, and
+//! commits the moves that it proposes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use tailwater_broker::Broker;
@@ -15,60 +17,58 @@ use tailwater_shards::{Counter, count, spawn_blocking, timeout};
 
 use super::active_controller::ActiveController;
 use super::metadata_log::CommittedMetadata;
-use crate::PeerConnector;
-use crate::rpc::{PeerResponse, RequestBody};
-use crate::rpc_client::RpcClient;
+use crate::peer_clients::LOAD_REPORT_TIMEOUT;
+use crate::{PeerClients, PeerConnector};
 
-/// The longest wait for one broker's report, and the most brokers that are asked at a time.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most brokers that are asked for their load at a time.
 const REPORTS_IN_FLIGHT_MAX: usize = 16;
 
 /// Asks the brokers for their load.
 pub(super) struct LoadClient<'a> {
     broker: &'a Broker,
-    peers: &'a PeerConnector,
-    /// One client for each active broker.
-    clients: BTreeMap<i32, RpcClient>,
+    peers: PeerClients,
 }
 
 impl<'a> LoadClient<'a> {
-    pub(super) fn new(broker: &'a Broker, peers: &'a PeerConnector) -> Self {
+    pub(super) fn new(broker: &'a Broker, connector: &PeerConnector) -> Self {
         Self {
             broker,
-            peers,
-            clients: BTreeMap::new(),
+            peers: PeerClients::new(broker, connector.clone()),
         }
     }
 
-    /// Returns the reports of the active brokers that respond in time. Asks none unless the balancer is enabled.
-    async fn collect(&mut self, image: &MetadataImage) -> BTreeMap<i32, LoadReport> {
-        let cluster = image.cluster().filter(|_| balancer::is_enabled(image));
-        let brokers = cluster.into_iter().flat_map(|cluster| cluster.brokers());
-        let mut kept = std::mem::take(&mut self.clients);
-        for id in brokers.filter(|it| it.is_active()).map(|it| it.identity.id) {
-            let new =
-                || RpcClient::new(self.broker.downgrade(), self.peers.clone(), REPORT_TIMEOUT);
-            self.clients
-                .insert(id, kept.remove(&id).unwrap_or_else(new));
+    /// Returns the reports of the active brokers that respond in time, by broker ID. Sends no
+    /// request unless the balancer is enabled.
+    async fn collect(&self, image: &MetadataImage) -> BTreeMap<i32, LoadReport> {
+        let mut ids = BTreeSet::new();
+        if let Some(cluster) = image.cluster()
+            && balancer::is_enabled(image)
+        {
+            let active = cluster.brokers().filter(|broker| broker.is_active());
+            ids.extend(active.map(|broker| broker.identity.id));
         }
-        let calls = self
-            .clients
-            .keys()
-            .map(|id| timeout(REPORT_TIMEOUT, Box::pin(self.report(*id))));
-        let results: Vec<_> = stream::iter(calls)
-            .buffer_unordered(REPORTS_IN_FLIGHT_MAX)
-            .collect()
-            .await;
-        results.into_iter().flatten().flatten().collect()
+        self.peers.retain_nodes(|id| ids.contains(&id));
+
+        let calls = ids
+            .iter()
+            .map(|id| timeout(LOAD_REPORT_TIMEOUT, Box::pin(self.report(*id))));
+        let mut results = stream::iter(calls).buffer_unordered(REPORTS_IN_FLIGHT_MAX);
+        let mut reports = BTreeMap::new();
+        while let Some(result) = results.next().await {
+            if let Ok(Some((id, report))) = result {
+                reports.insert(id, report);
+            }
+        }
+        reports
     }
 
+    /// Returns broker `id` and its report, or `None` if the request fails.
     async fn report(&self, id: i32) -> Option<(i32, LoadReport)> {
         if id == self.broker.local_broker_id() {
             return Some((id, self.broker.load_report().await.ok()?));
         }
-        match self.clients[&id].call(id, RequestBody::Load, &[]).await {
-            Ok((PeerResponse::Load(report), _)) => Some((id, report)),
-            Ok(_) => None,
+        match self.peers.load_report(id).await {
+            Ok(report) => Some((id, report)),
             Err(error) => {
                 tracing::debug!(broker = id, %error, "load request failed");
                 None
@@ -82,7 +82,7 @@ impl<'a> LoadClient<'a> {
 pub(super) async fn run(
     active: &ActiveController,
     metadata: &CommittedMetadata,
-    mut loads: LoadClient<'_>,
+    loads: LoadClient<'_>,
 ) {
     let mut balancer = Balancer::default();
     loop {
@@ -92,9 +92,11 @@ pub(super) async fn run(
                 metadata.changed().await;
             }
         };
+
+        // While the balancer is off and has no moves to finish, only wait for a new configuration.
         if settings.balancer.mode == BalancerMode::Off && !balancer::has_moves(&active.image()) {
             balancer = Balancer::default();
-            loads.clients.clear();
+            loads.peers.retain_nodes(|_| false);
             publish(
                 active,
                 BalancerStatus {
@@ -106,15 +108,25 @@ pub(super) async fn run(
             publish(active, BalancerStatus::default());
             continue;
         }
+
+        // Planning can take long, so the balancer moves to a worker thread and back.
         let observation = active.observe(loads.collect(&active.image()).await);
-        let round = spawn_blocking(move || (balancer.run_round(&observation), balancer));
-        let ((mut changes, status), returned) = round.await;
+        let round = spawn_blocking(move || {
+            let plan = balancer.run_round(&observation);
+            (plan, balancer)
+        });
+        let (plan, returned) = round.await;
         balancer = returned;
+
+        let (mut changes, status) = plan;
         active
             .update(|controller| controller.apply_balancing(&mut changes))
             .await;
-        changes.iter().for_each(log_change);
+        for change in &changes {
+            log_change(change);
+        }
         publish(active, status);
+
         let _ = timeout(settings.balancer.interval, reconfigured).await;
     }
 }
@@ -137,12 +149,16 @@ fn log_change(change: &Change) {
 /// Replaces the status, and logs the blocking obstacles that are new.
 fn publish(active: &ActiveController, status: BalancerStatus) {
     let mut published = active.balancer_status.borrow_mut();
-    for obstacle in status.obstacles.iter().filter(|it| it.is_blocking) {
-        if published
+    for obstacle in status
+        .obstacles
+        .iter()
+        .filter(|obstacle| obstacle.is_blocking)
+    {
+        let was_reported = published
             .obstacles
             .iter()
-            .all(|it| it.kind != obstacle.kind)
-        {
+            .any(|known| known.kind == obstacle.kind);
+        if !was_reported {
             tracing::warn!(reason = %obstacle.message, affected = obstacle.count, "balancer is blocked");
         }
     }

@@ -1,4 +1,8 @@
-//! Contacts the configured voters at startup: forms a new cluster, or notices that they belong to another one.
+//! Contacts the configured voters at startup: forms a new cluster, or notices that they belong to
+//! another one.
+//!
+//! A node *probes* a voter by asking for its identity. If all voters are empty and agree on who the
+//! voters are, the voter with the lowest node ID initializes the Raft membership.
 
 use std::time::Duration;
 
@@ -32,7 +36,8 @@ pub(crate) async fn discover(
         if is_registered() {
             return Ok(());
         }
-        // One voter forms the cluster, so that all agree on its first membership.
+
+        // Only the first voter forms the cluster, so that all agree on its first membership.
         let is_first = voters
             .first()
             .is_some_and(|first| first.node_id == quorum.raft.id().node_id);
@@ -40,6 +45,7 @@ pub(crate) async fn discover(
             quorum.raft.initialize(members).await?;
             tracing::info!(voters = voters.len(), "forming a new cluster");
         }
+
         if now() >= next_warning {
             next_warning = now() + WARNING_INTERVAL;
             warn_about(voters, &probes);
@@ -56,11 +62,15 @@ pub(crate) async fn check_voters(
     let voters = quorum.configured_voters.iter();
     let probes = join_all(voters.map(|voter| probe(quorum, peers, voter))).await;
     check_cluster_id(quorum, &probes)?;
+
+    // Fail if this node's storage settings conflict with those of a majority.
     let local = &quorum.storage;
     let is_new = quorum.cluster_id.get().is_none();
     let settings = probes.iter().flatten().map(|peer| peer.storage.clone());
-    let mut conflicting = settings.filter(|remote| local.conflicts_with(remote, is_new));
-    if let Some(remote) = conflicting.nth(probes.len() / 2) {
+    let conflicting: Vec<_> = settings
+        .filter(|remote| local.conflicts_with(remote, is_new))
+        .collect();
+    if let Some(remote) = conflicting.get(probes.len() / 2).cloned() {
         return Err(ClusterError::StorageMismatch {
             local: local.clone(),
             remote,
@@ -110,6 +120,8 @@ fn check_cluster_id(quorum: &Quorum, probes: &[Probe]) -> Result<(), ClusterErro
     let Some(local) = quorum.cluster_id.get() else {
         return Ok(());
     };
+
+    // A single voter is enough to show that the quorum was recovered without this node.
     if let Some(peer) = probes
         .iter()
         .flatten()
@@ -117,6 +129,7 @@ fn check_cluster_id(quorum: &Quorum, probes: &[Probe]) -> Result<(), ClusterErro
     {
         return Err(ClusterError::QuorumReplaced(peer.member.node_id));
     }
+
     let former_ids = quorum.former_ids();
     let ids = probes.iter().flatten().filter_map(|peer| peer.cluster_id);
     let foreign: Vec<_> = ids
@@ -157,18 +170,20 @@ fn mismatch(voters: &[Voter], voter: &Voter, peer: &PeerIdentity) -> Option<Stri
     }
 }
 
+/// Logs why this node has not registered yet.
 fn warn_about(voters: &[Voter], probes: &[Probe]) {
     let mut has_warned = false;
     for (voter, probe) in voters.iter().zip(probes) {
-        let reason = probe.as_ref().map_or_else(
-            |error| Some(error.clone()),
-            |peer| mismatch(voters, voter, peer),
-        );
+        let reason = match probe {
+            Ok(peer) => mismatch(voters, voter, peer),
+            Err(error) => Some(error.clone()),
+        };
         if let Some(reason) = reason {
             tracing::warn!(voter = voter.node_id, address = %voter.address, reason, "waiting for a voter");
             has_warned = true;
         }
     }
+
     if !has_warned {
         tracing::warn!(
             "waiting to register; a majority of the voters must have their metadata log, and no other process this node ID"

@@ -1,4 +1,9 @@
-//! Keeps the Raft membership in line with the registered brokers, and changes voters on request (KIP-853).
+//! Keeps the Raft membership in line with the registered brokers, and changes voters on request
+//! (KIP-853).
+//!
+//! Every registered broker receives the metadata log, either as a voter or as a learner (which
+//! Kafka calls an observer). A member is identified by its node ID and the ID of its metadata
+//! directory, so a node that has lost its disk returns as a new member.
 
 use std::time::Duration;
 
@@ -34,6 +39,7 @@ pub(super) enum MembershipChange {
 impl MembershipChange {
     /// Returns the next step that can be taken now.
     pub(super) fn next(cluster: &ClusterImage, status: &QuorumStatus) -> Option<Self> {
+        // Add any broker that is not a member, or whose address has changed.
         let is_listed =
             |member: &Member| status.members.iter().any(|known| known.member == *member);
         if let Some(member) = cluster
@@ -43,6 +49,8 @@ impl MembershipChange {
         {
             return Some(Self::SetMember(member));
         }
+
+        // Then deal with the members that no registration matches any more.
         status.members.iter().find_map(|known| {
             let old = known.member.id;
             let registered = cluster
@@ -50,6 +58,8 @@ impl MembershipChange {
                 .map(|broker| member_of(broker).id);
             match registered {
                 Some(new) if new == old => None,
+                // A stale learner can simply go. A stale voter stays until its replacement has
+                // caught up.
                 _ if !known.is_voter => Some(Self::RemoveLearner(old)),
                 Some(new) if is_caught_up(status, new) => Some(Self::ReplaceVoter { old, new }),
                 _ => None,
@@ -97,15 +107,19 @@ fn find(status: &QuorumStatus, id: MemberId) -> Option<&MemberStatus> {
 
 /// Returns whether a member responds to the leader, and has almost all of its entries.
 pub(super) fn is_caught_up(status: &QuorumStatus, id: MemberId) -> bool {
-    status.leader == Some(id)
-        || find(status, id).is_some_and(|known| {
-            known
-                .last_contact
-                .is_some_and(|at| now() - at < RESPONSIVE_FOR)
-                && known
-                    .matched
-                    .is_some_and(|matched| matched + CAUGHT_UP_LAG_MAX >= status.applied)
-        })
+    if status.leader == Some(id) {
+        return true;
+    }
+    let Some(member) = find(status, id) else {
+        return false;
+    };
+    let is_responsive = member
+        .last_contact
+        .is_some_and(|at| now() - at < RESPONSIVE_FOR);
+    let has_entries = member
+        .matched
+        .is_some_and(|matched| matched + CAUGHT_UP_LAG_MAX >= status.applied);
+    is_responsive && has_entries
 }
 
 /// Makes an observer a voter, once it has caught up.
@@ -126,6 +140,8 @@ pub(super) async fn add_voter(raft: &RaftNode, id: MemberId) -> Result<(), Metad
             "A cluster has at most {VOTERS_MAX} voters."
         )));
     }
+
+    // A voter that is far behind would delay commits until it has caught up.
     let deadline = now() + CATCH_UP_WAIT;
     while !is_caught_up(&raft.status(), id) {
         if now() >= deadline {
@@ -135,6 +151,7 @@ pub(super) async fn add_voter(raft: &RaftNode, id: MemberId) -> Result<(), Metad
         }
         sleep(CATCH_UP_POLL).await;
     }
+
     voters.push(id);
     set_voters(raft, voters).await
 }
@@ -146,6 +163,8 @@ pub(super) async fn remove_voter(raft: &RaftNode, id: MemberId) -> Result<(), Me
     if !voters.contains(&id) {
         return Err(MetadataError::VoterNotFound(id.node_id));
     }
+
+    // The remaining voters must be able to commit without this one.
     voters.retain(|voter| *voter != id);
     let responsive = voters.iter().filter(|voter| is_caught_up(&status, **voter));
     if responsive.count() <= voters.len() / 2 {
@@ -175,9 +194,14 @@ pub(super) async fn set_voters(
 pub(super) fn describe(status: &QuorumStatus, leader: MemberId) -> QuorumDescription {
     let offset = |entries: u64| i64::try_from(entries).unwrap_or(i64::MAX);
     let member = |known: &MemberStatus| {
-        let is_leader = known.member.id == leader;
-        let last_contact = is_leader.then(now).or(known.last_contact);
-        let matched = known.matched.max(is_leader.then_some(status.applied));
+        let mut last_contact = known.last_contact;
+        let mut matched = known.matched;
+        // The leader does not track itself.
+        if known.member.id == leader {
+            last_contact = Some(now());
+            matched = matched.max(Some(status.applied));
+        }
+
         let age_ms = |at| i64::try_from((now() - at).as_millis()).unwrap_or(i64::MAX);
         QuorumMember {
             node_id: known.member.id.node_id,

@@ -1,4 +1,9 @@
 //! The entries of the metadata log, and the state that the committed ones build.
+//!
+//! The first entry holds the cluster's initial state. Every later entry holds records, and the
+//! metadata version on which the controller decided them. An entry whose base version is not the
+//! current one is skipped on every node: it comes from a controller that was deposed before the
+//! entry was committed.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -39,7 +44,9 @@ pub(super) fn records_entry(id: u64, base_version: u64, records: &[Bytes]) -> By
     out.u64(id);
     out.u64(base_version);
     out.count(records.len());
-    records.iter().for_each(|record| out.bytes(record));
+    for record in records {
+        out.bytes(record);
+    }
     out.into_vec().into()
 }
 
@@ -128,25 +135,30 @@ impl CommittedMetadata {
         let mut from = Reader::new(body);
         let id = from.u64()?;
         let base_version = from.u64()?;
+
+        // Skip an entry that was decided on an outdated state.
         let is_current = |state: &MetadataState| {
             state.image().version() == base_version || mutant::is(Mutant::StaleDecisionApplied)
         };
         let Some(mut state) = self.state().filter(is_current) else {
             return Ok(());
         };
+
+        // Apply the records to a copy, so that an error leaves the state unchanged.
         let records = (0..from.count(4)?).map(|_| MetadataRecord::decode(from.bytes()?));
         let records = records.collect::<Result<Vec<_>, _>>()?;
         from.finish()?;
         state.apply_batch(&records)?;
         self.state.replace(Some(state));
         self.last_entry_id.set(Some(id));
+
+        // Keep the records for the next publication, unless too many have accumulated.
         self.unpublished_bytes
             .update(|bytes| bytes.saturating_add(body.len()));
-        match &mut *self.unpublished.borrow_mut() {
-            Some(known) if self.unpublished_bytes.get() <= UNPUBLISHED_BYTES_MAX => {
-                known.extend(records)
-            }
-            too_many => *too_many = None,
+        if self.unpublished_bytes.get() > UNPUBLISHED_BYTES_MAX {
+            self.unpublished.take();
+        } else if let Some(known) = self.unpublished.borrow_mut().as_mut() {
+            known.extend(records);
         }
         self.changed.notify_all();
         Ok(())
@@ -163,7 +175,8 @@ impl StateMachine for CommittedMetadata {
 
     fn snapshot(&self) -> LocalBoxFuture<'static, Bytes> {
         if self.failure.is_reported() {
-            // The state may lack an entry that the snapshot would replace.
+            // Never complete. The state may lack an entry, which the snapshot would delete from the
+            // log.
             return std::future::pending().boxed_local();
         }
         let state = self.state();

@@ -1,4 +1,13 @@
-//! This node's part in the metadata quorum: its Raft member, and the active controller while that member leads.
+//! This node's part in the metadata quorum: its Raft member, and the active controller while that
+//! member leads.
+//!
+//! [`Quorum`] is created once at startup. It has three jobs:
+//!
+//! - [`Quorum::handle_peer_request`] dispatches every control plane request from another node.
+//! - [`Quorum::run`] waits until this node is elected, runs an [`ActiveController`] for that term,
+//!   and discards it when the term ends.
+//! - It answers questions about the quorum for the rest of the control plane, such as who leads and
+//!   how long a session lasts.
 
 mod active_controller;
 mod balancing;
@@ -35,7 +44,7 @@ use crate::cluster_id::{StoredClusterId, kafka_format};
 use crate::error::Failure;
 use crate::rpc::{self, ControllerOutcome, PeerIdentity, PeerRequest, PeerResponse, RequestBody};
 use crate::{
-    ClusterConfig, ClusterError, PeerConnector, PeerError, StorageSettings, Voter, lag_client,
+    ClusterConfig, ClusterError, PeerConnector, PeerError, StorageSettings, Voter, consumer_lag,
 };
 use active_controller::ActiveController;
 use balancing::LoadClient;
@@ -54,11 +63,13 @@ const ENTRIES_PER_SNAPSHOT: u64 = 2000;
 const REACTIVATION_PAUSE: Duration = Duration::from_millis(20);
 /// The interval at which the membership is compared with the registrations when the metadata does not change.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(250);
-/// The time without requests after which a controller resigns, in tenths of a session. It is longer than a heartbeat's
-/// timeout, and ends before the sessions expire.
+/// The number of checks without a request after which a controller resigns. There are ten checks in
+/// a session timeout, so this is longer than a heartbeat's timeout, and ends before the sessions
+/// expire.
 const SILENT_CHECKS_MAX: u32 = 7;
 const MISMATCH_WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// The least length of a session in round trips. Half of it must suffice to connect, authenticate and send a heartbeat.
+/// The shortest session, in round trips. Half of it must suffice to connect, authenticate and send
+/// a heartbeat.
 const SESSION_ROUND_TRIPS: u32 = 16;
 /// The longest session that round trips can cause.
 const ADAPTED_SESSION_MAX: Duration = Duration::from_secs(10);
@@ -74,6 +85,7 @@ pub(crate) struct Quorum {
     had_logs: bool,
     /// Whether this node was restored from the bucket, and has yet to add the other voters.
     has_cluster_plan: Cell<bool>,
+    /// Whether a request from another cluster has been logged.
     has_seen_other_cluster: Cell<bool>,
     storage: StorageSettings,
     next_mismatch_warning: Cell<Instant>,
@@ -90,7 +102,7 @@ pub(crate) struct Quorum {
     failure: Rc<Failure>,
 }
 
-/// What a [`Quorum`] starts from.
+/// The inputs of [`Quorum::open`].
 pub(crate) struct QuorumParams<'a> {
     /// The cluster directory, inside the data directory.
     pub(crate) dir: &'a Path,
@@ -123,6 +135,7 @@ impl Quorum {
             election_timeout: config.election_timeout,
             entries_per_snapshot: ENTRIES_PER_SNAPSHOT,
         };
+
         let log_dir = params.dir.join(LOG_DIR_NAME);
         let open = async || {
             let metadata = Rc::new(CommittedMetadata::new(
@@ -138,6 +151,9 @@ impl Quorum {
             );
             Ok((Box::pin(opening).await?, metadata))
         };
+
+        // With other voters, a log that is outdated or corrupt can be discarded and copied from
+        // them.
         let has_other_voters = config.voters.iter().any(|voter| voter.node_id != node_id);
         if config.restored_from_backup && has_other_voters {
             discard_restored_log(&log_dir, &transport, node_id).await?;
@@ -153,6 +169,7 @@ impl Quorum {
             }
             opened => opened?,
         };
+
         transport
             .peers
             .set_moves(moved_voters(config, node_id, &raft.status().members));
@@ -228,10 +245,15 @@ impl Quorum {
         if peer.has_replaced(self.cluster_id.get()) {
             self.failure.report(ClusterError::QuorumReplaced(node_id));
         }
-        let ids = peer.cluster_id.zip(self.cluster_id.get());
-        if peer.member.node_id != node_id || ids.is_some_and(|(theirs, ours)| theirs != ours) {
+
+        let is_other_cluster = match (peer.cluster_id, self.cluster_id.get()) {
+            (Some(theirs), Some(ours)) => theirs != ours,
+            _ => false,
+        };
+        if peer.member.node_id != node_id || is_other_cluster {
             return Err(rpc::unexpected_response());
         }
+
         let theirs = &peer.storage;
         if *theirs != self.storage && now() >= self.next_mismatch_warning.get() {
             self.next_mismatch_warning
@@ -252,11 +274,10 @@ impl Quorum {
     /// Returns when a Raft leader last contacted this node, or `None` if none has or if this node leads.
     pub(crate) fn last_leader_contact(&self) -> Option<Instant> {
         let status = self.raft.status();
-        let leads = status.leader == Some(self.raft.id());
-        status
-            .last_leader_contact
-            .filter(|_| !leads)
-            .map(|(_, at)| at)
+        if status.leader == Some(self.raft.id()) {
+            return None;
+        }
+        status.last_leader_contact.map(|(_, at)| at)
     }
 
     fn is_voter(&self, node_id: i32) -> bool {
@@ -283,16 +304,20 @@ impl Quorum {
         rpc::encode(&response, &attachment)
     }
 
+    /// Returns the response and its attachment, or the reason for rejecting the request.
     async fn try_handle_peer_request(
         &self,
         broker: &Broker,
         payload: Bytes,
     ) -> Result<(PeerResponse, Bytes), String> {
         let (request, attachment): (PeerRequest, _) = rpc::decode(payload).await?;
+
+        // Reject a request from another cluster.
         if let (Some(theirs), Some(ours)) = (request.cluster_id, self.known_cluster_id())
             && theirs != ours
         {
-            // A node from before a recovery finds that out and exits.
+            // Warn once, unless the sender belongs to the quorum that a recovery has replaced. Such
+            // a node notices that by itself and exits.
             if !self.former_ids().contains(&theirs) && !self.has_seen_other_cluster.replace(true) {
                 let cluster = kafka_format(theirs);
                 tracing::warn!(
@@ -305,6 +330,7 @@ impl Quorum {
                 kafka_format(ours)
             ));
         }
+
         Ok(match request.body {
             RequestBody::Identify => (PeerResponse::Identity(self.identity()), Bytes::new()),
             RequestBody::Raft => {
@@ -323,7 +349,7 @@ impl Quorum {
                 (PeerResponse::Controller(outcome), Bytes::new())
             }
             RequestBody::ConsumerLag(request) => {
-                let lags = Box::pin(lag_client::handle(broker, request)).await?;
+                let lags = Box::pin(consumer_lag::handle(broker, request)).await?;
                 (PeerResponse::ConsumerLag(lags), Bytes::new())
             }
             RequestBody::Load => {
@@ -364,6 +390,9 @@ impl Quorum {
             let leader_address = leader.map(|leader| leader.address);
             return ControllerOutcome::NotController { leader_address };
         };
+
+        // Requests about the quorum's membership are handled here, and all others by the
+        // controller.
         let member = |node_id, directory| MemberId { node_id, directory };
         let response = match request {
             ControllerRequest::DescribeQuorum(_) => ControllerResponse::DescribeQuorum(
@@ -380,7 +409,7 @@ impl Quorum {
                 ControllerResponse::RemoveVoter(membership::remove_voter(&self.raft, id).await)
             }
             ControllerRequest::UnregisterBroker(request) if self.is_voter(request.broker_id) => {
-                // Its process would exit, and the quorum would have one vote less.
+                // An unregistered broker exits, and the quorum would then lack its vote.
                 ControllerResponse::UnregisterBroker(Err(MetadataError::InvalidRequest(format!(
                     "Node {0} is a voter. Remove its vote first: `tailwater cluster remove-voter {0}`.",
                     request.broker_id
@@ -429,9 +458,11 @@ impl Quorum {
 
     /// Runs the active controller until one of its commits fails.
     async fn lead(&self, term: u64, loads: LoadClient<'_>) {
+        // The first leader of a new cluster commits the initial state, and is then activated again.
         let Some(state) = self.metadata.state() else {
             return self.create_initial_state().await;
         };
+
         let status = self.raft.status();
         let previous = status
             .last_leader_contact
@@ -447,6 +478,7 @@ impl Quorum {
         ));
         self.active.replace(Some(Rc::clone(&active)));
         tracing::info!(term, "this node is now the active controller");
+
         let commits = async {
             let error = active.commit_decisions(&self.raft, &self.metadata).await;
             tracing::debug!(%error, "metadata commit failed");
@@ -460,10 +492,13 @@ impl Quorum {
         select(pin!(commits), pin!(background)).await;
     }
 
-    /// Hands over the quorum's leadership if no other node sends requests although a majority responds to Raft. Their
-    /// connections to this node must be blocked, and it would otherwise fence all of them. Never returns.
+    /// Resigns if no other node sends requests although a majority responds to Raft. Never returns.
+    ///
+    /// In that case this node can connect to the others, but they cannot connect to it. It would
+    /// receive no heartbeats, and fence all of them.
     async fn resign_if_unreachable(&self) {
-        // Checks are counted instead of time, so that a pause of this process is not taken for silence.
+        // Count checks instead of measuring time, so that a pause of this process is not taken for
+        // silence.
         let mut silent_checks = 0;
         loop {
             sleep(self.session_timeout() / 10).await;
@@ -484,6 +519,7 @@ impl Quorum {
         }
     }
 
+    /// Commits the empty metadata of a new cluster, with a random cluster ID.
     async fn create_initial_state(&self) {
         let cluster_id = Uuid::from_bytes(random_uuid());
         let empty = self.metadata.empty_state();
@@ -501,12 +537,16 @@ impl Quorum {
             let turn = self.membership_turn.acquire(1).await;
             let status = self.raft.status();
             let voters = membership::voters(&status);
+
+            // A leader that has been removed from the voters steps down.
             if !voters.contains(&self.raft.id()) {
                 self.raft.resign().await;
             } else if voters.len() != voter_count {
                 voter_count = voters.len();
                 active.set_voter_count(voter_count).await;
             }
+
+            // Make one change at a time, and look again at once if it succeeded.
             let state = self.metadata.state();
             let cluster = state.as_ref().and_then(|state| state.image().cluster());
             if let Some(change) =
@@ -517,14 +557,18 @@ impl Quorum {
                     Err(error) => tracing::debug!(%error, "membership change failed"),
                 }
             }
+
             drop(turn);
             let _ = timeout(MEMBERSHIP_INTERVAL, self.metadata.changed()).await;
         }
     }
 }
 
-/// Gives a restored node a new Raft identity, because its log lacks votes and entries that it has acknowledged. That needs
-/// a running quorum: if most voters did it at once, the metadata would be lost.
+/// Gives a node that was restored from a backup a new Raft identity, because its log lacks votes
+/// and entries that it has acknowledged.
+///
+/// Fails unless the other voters are running. If most voters discarded their logs at once, the
+/// metadata would be lost.
 async fn discard_restored_log(
     log_dir: &Path,
     transport: &PeerTransport,
@@ -539,9 +583,12 @@ async fn discard_restored_log(
     )
     .await;
     let peer = peer.ok_or(ClusterError::RestoredWithoutQuorum)?;
+
     if !mutant::is(Mutant::RestoredNodeKeepsRaftIdentity) {
         RaftNode::discard(log_dir).await?;
     }
+
+    // Adopt the new quorum ID if the cluster was recovered after the backup was taken.
     if let Some(id) = peer.cluster_id.filter(|_| peer.has_replaced(own_id)) {
         transport.cluster_id.replace(id).await?;
     }

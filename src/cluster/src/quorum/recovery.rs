@@ -1,4 +1,8 @@
 //! Forms a new quorum from the data directory of one stopped node, after most voters are lost.
+//!
+//! The node's metadata log is replayed, and the result becomes the first snapshot of a quorum with
+//! a new ID, in which that node is the only voter. The new ID keeps the old nodes out if they
+//! return.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -37,6 +41,7 @@ pub fn recover_quorum(
     Box::pin(async move {
         let opened = open_stopped_node(&config).await;
         let (node_id, lock) = opened.map_err(|error| ClusterError::Recovery(error.to_string()))?;
+
         let cluster_dir = config.data_dir.join(CLUSTER_DIR_NAME);
         let log_dir = cluster_dir.join(LOG_DIR_NAME);
         if !dir::exists(&log_dir)
@@ -45,6 +50,7 @@ pub fn recover_quorum(
         {
             return Err(never_joined());
         }
+
         let stored_id = StoredClusterId::load(&cluster_dir).await?;
         let mut member = StoppedMember::open(&log_dir, node_id).await?;
         let image = recover(&mut member, &stored_id, node_id, is_dry_run).await;
@@ -57,6 +63,8 @@ pub fn recover_quorum(
     })
 }
 
+/// Replays the member's log, and returns the metadata that it held. Unless this is a dry run, also
+/// makes the member the only voter of a new quorum.
 async fn recover(
     member: &mut StoppedMember,
     stored_id: &StoredClusterId,
@@ -69,16 +77,18 @@ async fn recover(
     if failure.is_reported() {
         return Err(failure.wait().await);
     }
+
     let state = metadata.state().ok_or_else(never_joined)?;
     let image = state.image().clone();
     let registration = image.cluster().and_then(|cluster| cluster.broker(node_id));
     let address = cluster_address(registration.ok_or_else(never_joined)?);
+
     if !is_dry_run {
         let quorum_id = Uuid::from_bytes(random_uuid());
         let state = state
             .into_recovered(node_id, quorum_id)
             .map_err(ClusterError::UnreadableMetadata)?;
-        // The ID changes first, so that the old nodes never see the new term.
+        // Change the ID first, so that the old nodes never see the new term.
         stored_id.replace(quorum_id).await?;
         member
             .become_only_voter(address.to_string(), state.snapshot())

@@ -28,6 +28,8 @@ pub(crate) async fn restored_state(
             "the restored node, {node_id}, must be in --voters"
         )));
     }
+
+    // The other nodes must be empty, or two clusters would claim the same bucket.
     if let Some(peer) = discovery::find_running_quorum(&params.peers, voters, node_id, None).await {
         return Err(ClusterError::Conversion(format!(
             "voter {} already belongs to a running cluster; restore on one node only, and start the others with \
@@ -35,6 +37,7 @@ pub(crate) async fn restored_state(
             peer.member.node_id
         )));
     }
+
     let factors = &plan.replication_factors;
     if let Some(&replication_factor) = factors.values().max()
         && usize::from(replication_factor) > voters.len()
@@ -45,13 +48,14 @@ pub(crate) async fn restored_state(
             "restored topics get at most one replica per voter; add brokers, and run `tailwater cluster rebalance --replication-factor`"
         );
     }
+
     let state = alone.into_restored_cluster(&others, factors, Uuid::from_bytes(random_uuid()));
     state.map_err(|error| ClusterError::Conversion(error.to_string()))
 }
 
 impl Quorum {
-    /// Returns whether this is a restored node whose broker does not lead yet. Until it does, no other broker may
-    /// register, or an unclean election could choose an empty replica.
+    /// Returns whether this node was restored and its broker is not active yet. Until it is, no
+    /// other broker may register, because an unclean election could choose an empty replica.
     pub(super) fn is_restored_node_starting(&self) -> bool {
         let is_active = || {
             let state = self.metadata.state()?;
@@ -61,8 +65,8 @@ impl Quorum {
         self.has_cluster_plan.get() && is_active() != Some(true)
     }
 
-    /// Gives the configured voters their votes once all have caught up, and removes the directory's [`ClusterPlan`].
-    /// Does nothing without one.
+    /// Gives the configured voters their votes once all have caught up, and then removes the
+    /// directory's [`ClusterPlan`]. Does nothing if there is no plan.
     pub(crate) async fn add_restored_voters(&self, data_dir: &Path) -> Result<(), ClusterError> {
         if !self.has_cluster_plan.get() {
             return Ok(());
@@ -82,13 +86,17 @@ impl Quorum {
         if membership::voters(&status).len() > 1 {
             return true;
         }
-        let caught_up = self.configured_voters.iter().map(|voter| {
+
+        let mut voters = Vec::new();
+        for voter in self.configured_voters.iter() {
             let mut ids = status.members.iter().map(|known| known.member.id);
-            ids.find(|id| id.node_id == voter.node_id && membership::is_caught_up(&status, *id))
-        });
-        match caught_up.collect() {
-            Some(voters) => membership::set_voters(&self.raft, voters).await.is_ok(),
-            None => false,
+            let caught_up = ids
+                .find(|id| id.node_id == voter.node_id && membership::is_caught_up(&status, *id));
+            let Some(id) = caught_up else {
+                return false;
+            };
+            voters.push(id);
         }
+        membership::set_voters(&self.raft, voters).await.is_ok()
     }
 }

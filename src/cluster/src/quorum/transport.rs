@@ -1,4 +1,8 @@
 //! Carries Raft messages over the cluster listeners, and notices members whose process has died.
+//!
+//! A voter has two addresses: the one recorded in the metadata log, and the one configured in
+//! `--voters`. They usually agree. After a failure a link alternates between them, so that a quorum
+//! can still form when most voters have moved.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,10 +20,11 @@ use crate::cluster_id::StoredClusterId;
 use crate::rpc::{self, PeerRequest, PeerResponse, RequestBody};
 use crate::{ClusterConfig, PeerConnection, PeerConnector, PeerError, Voter};
 
-/// Well above the number of voters, so that only replaced members accumulate to it.
+/// The limit on [`PeerTransport::use_configured`]. It is well above the number of voters, so only
+/// replaced members can fill it.
 const ADDRESS_HINTS_MAX: usize = 64;
 
-/// The members whose address has refused a connection since the active controller last looked.
+/// The members whose address has refused a connection since the active controller last checked.
 #[derive(Default)]
 pub(super) struct RefusedConnections {
     /// By node ID, so that the number of members limits its size.
@@ -61,6 +66,7 @@ impl Transport for PeerTransport {
     }
 }
 
+/// The connection of this node's Raft member to one other member.
 struct PeerLink {
     transport: PeerTransport,
     member: MemberId,
@@ -97,13 +103,15 @@ impl PeerLink {
     async fn send(&mut self, request: Bytes, limit: Duration) -> Result<Bytes, PeerError> {
         if let Some(connection) = self.connection.take() {
             match self.send_on(connection, request.clone(), limit).await {
-                // Reconnect at once: a refusal shows that the process has died. Raft tolerates duplicate requests.
+                // Reconnect at once, because a refused connection shows that the process has died.
+                // Raft tolerates the duplicate request.
                 Err(PeerError::Connection(ClientError::Broken { .. })) => {}
                 result => return result,
             }
         }
+
+        // Assume a failure, so that the next attempt uses the other address even if this one is cancelled.
         let uses_configured = self.uses_configured;
-        // If this attempt fails or is cancelled, the next one uses the other address.
         self.select_address(!uses_configured);
         let connection = self.connect(uses_configured).await?;
         let response = self.send_on(connection, request, limit).await?;
@@ -111,6 +119,7 @@ impl PeerLink {
         Ok(response)
     }
 
+    /// Chooses the address for the next attempt, also for later links to the same member.
     fn select_address(&mut self, uses_configured: bool) {
         self.uses_configured = uses_configured && self.configured.is_some();
         let mut members = self.transport.use_configured.borrow_mut();
@@ -132,6 +141,8 @@ impl PeerLink {
         };
         let address =
             address.ok_or_else(|| PeerError::Rejected("invalid member address".to_owned()))?;
+
+        // Tell the active controller about a refusal, so that it can fence the broker at once.
         let connected = self.transport.peers.connect(&address, ShardId(0)).await;
         if connected.as_ref().is_err_and(PeerError::is_refused) {
             let refused = &self.transport.refused;
@@ -166,26 +177,26 @@ pub(super) fn moved_voters(
     node_id: i32,
     members: &[MemberStatus],
 ) -> Vec<(Address, Address)> {
-    let recorded = |id| {
-        members
+    // Returns a node's recorded address if no configured node has that address any more.
+    let retired_address = |node_id| {
+        let known = members
             .iter()
-            .find(|it| it.member.id.node_id == id)?
-            .member
-            .address
-            .parse::<Address>()
-            .ok()
+            .find(|known| known.member.id.node_id == node_id)?;
+        let recorded: Address = known.member.address.parse().ok()?;
+        let is_in_use = recorded == config.advertise
+            || config.voters.iter().any(|voter| voter.address == recorded);
+        (!is_in_use).then_some(recorded)
     };
-    let is_retired = |old: &Address| {
-        *old != config.advertise && config.voters.iter().all(|voter| voter.address != *old)
-    };
-    let moves = config.voters.iter().map(|voter| {
-        Some((
-            recorded(voter.node_id).filter(is_retired)?,
-            voter.address.clone(),
-        ))
-    });
-    recorded(node_id)
-        .filter(is_retired)
-        .and(moves.collect::<Option<Vec<_>>>())
-        .unwrap_or_default()
+
+    if retired_address(node_id).is_none() {
+        return Vec::new();
+    }
+    let mut moves = Vec::new();
+    for voter in &config.voters {
+        let Some(recorded) = retired_address(voter.node_id) else {
+            return Vec::new();
+        };
+        moves.push((recorded, voter.address.clone()));
+    }
+    moves
 }

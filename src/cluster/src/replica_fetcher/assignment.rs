@@ -63,6 +63,7 @@ impl Assignment {
         if self.replicas.borrow().get(&tp).is_some_and(is_same) {
             return;
         }
+
         self.remove(tp);
         let replica = Rc::new(Replica::new(partition, leader_epoch));
         self.replicas.borrow_mut().insert(tp, replica);
@@ -95,7 +96,7 @@ impl Assignment {
         let replicas = self.replicas.borrow();
         let selected = replicas
             .values()
-            .filter(|of| of.state.get() == state && predicate(of));
+            .filter(|replica| replica.state.get() == state && predicate(replica));
         selected.cloned().collect()
     }
 
@@ -128,17 +129,20 @@ impl Assignment {
         }
     }
 
-    /// Pauses a replica after an error that occurred `at`, for longer after each consecutive one.
+    /// Pauses a replica after an error that occurred at time `at`. The pause grows with each
+    /// consecutive error.
     pub(super) fn retry_later(&self, replica: &Rc<Replica>, error: &FetchError, at: Instant) {
         if !self.pause(replica, ReplicaState::Paused) {
             return;
         }
+
         let delay = replica.backoff.next_delay();
         if let Some(suppressed) = self.log_limiter.admit(error, delay, at) {
             let partition = replica.partition.name();
             let leader = self.id.leader_id;
             tracing::warn!(%partition, leader, %error, suppressed, "cannot replicate partition; retrying");
         }
+
         let key = (at + delay, replica.partition.tp());
         self.retries.borrow_mut().insert(key, Rc::clone(replica));
         self.updated.notify_all();
@@ -147,7 +151,11 @@ impl Assignment {
     /// Resumes the replicas whose retry is due.
     pub(super) fn resume_due(&self) {
         let mut retries = self.retries.borrow_mut();
-        while let Some(first) = retries.first_entry().filter(|first| first.key().0 <= now()) {
+        while let Some(first) = retries.first_entry() {
+            let (due, _) = *first.key();
+            if due > now() {
+                break;
+            }
             self.resume(&first.remove());
         }
     }
@@ -160,6 +168,8 @@ impl Assignment {
             if self.has_new_replicas.get() || self.is_empty() {
                 return;
             }
+
+            // Sleep until the partitions change or the next retry is due.
             let next_retry = self.retries.borrow().keys().next().map(|(at, _)| *at);
             match next_retry {
                 Some(at) => _ = tailwater_shards::timeout(at - now(), updated).await,

@@ -1,4 +1,8 @@
 //! A fetcher's connection to its leader.
+//!
+//! The leader holds a fetch until it has records, but responds at once when another request arrives
+//! on the connection. To *interrupt* a fetch, for example because it lacks a new partition, the
+//! follower therefore sends a cheap ApiVersions request behind it.
 
 use std::collections::VecDeque;
 use std::future::pending;
@@ -41,7 +45,7 @@ pub(super) struct LeaderConnection {
     pub(super) broker_epoch: i64,
     /// The fetches in flight, oldest first.
     sent: VecDeque<(FetchRequest, ResponseLimits)>,
-    /// Whether another request follows them.
+    /// Whether an interrupting ApiVersions request follows those fetches.
     is_interrupted: bool,
 }
 
@@ -52,7 +56,7 @@ impl LeaderConnection {
             .broker
             .image()
             .cluster()
-            .and_then(|of| of.broker(id.leader_id))
+            .and_then(|cluster| cluster.broker(id.leader_id))
             .cloned();
         let leader = leader.ok_or(FetchError::Stale)?;
         Ok(Self {
@@ -88,7 +92,8 @@ impl LeaderConnection {
 
     /// Makes the leader respond to the fetches in flight at once.
     pub(super) async fn interrupt(&mut self) -> Result<(), FetchError> {
-        if !self.is_idle() && !std::mem::replace(&mut self.is_interrupted, true) {
+        if !self.is_idle() && !self.is_interrupted {
+            self.is_interrupted = true;
             self.connection
                 .send(0, &ApiVersionsRequest::default(), Duration::ZERO)
                 .await?;
@@ -96,7 +101,8 @@ impl LeaderConnection {
         Ok(())
     }
 
-    /// Waits until a response begins to arrive, or forever if no fetch is in flight. This call alone may be cancelled.
+    /// Waits until a response begins to arrive, or forever if no fetch is in flight. Unlike the
+    /// other methods, this one may be cancelled.
     pub(super) async fn wait_for_response(&mut self) -> Result<(), FetchError> {
         let Some((request, _)) = self.sent.front() else {
             return pending().await;
@@ -114,6 +120,8 @@ impl LeaderConnection {
     ) -> Result<(FetchRequest, FetchResponse, Option<Permit>), FetchError> {
         let connection = &mut *self.connection;
         let (request, limits) = self.sent.pop_front().expect("a fetch is in flight");
+
+        // Read the response's size first, and leave the rest in the socket until there is memory.
         let bytes = connection.next_response_bytes(RESPONSE_DELAY_MAX).await?;
         let limit = limits.record_bytes_max + limits.overhead_bytes;
         if bytes > limit {
@@ -125,10 +133,14 @@ impl LeaderConnection {
                 limits.is_in_sync,
             )
             .await;
+
         connection.set_response_limit(limit);
         let response = connection.receive::<FetchRequest>().await?;
         connection.set_response_limit(OTHER_RESPONSE_BYTES_MAX);
-        if self.sent.is_empty() && std::mem::take(&mut self.is_interrupted) {
+
+        // The response to an interruption follows that of the last fetch.
+        if self.sent.is_empty() && self.is_interrupted {
+            self.is_interrupted = false;
             connection.receive::<ApiVersionsRequest>().await?;
         }
         Ok((request, response, permit))

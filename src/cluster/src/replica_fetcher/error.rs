@@ -108,11 +108,12 @@ impl LogLimiter {
         if error.is_transient() && delay < BACKOFF_MAX {
             return None;
         }
-        if self
+
+        let is_too_soon = self
             .last_logged
             .get()
-            .is_some_and(|at| now - at < LOG_INTERVAL)
-        {
+            .is_some_and(|at| now - at < LOG_INTERVAL);
+        if is_too_soon {
             self.suppressed.update(|count| count + 1);
             return None;
         }

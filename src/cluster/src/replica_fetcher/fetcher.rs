@@ -1,9 +1,15 @@
-//! The loop between one shard and one leader. Each round waits until the last appends are stored, fetches, and appends.
-//! Under load, a round goes on with pipelined fetches until anything but an append happens.
+//! The loop between one shard and one leader.
+//!
+//! Each round has three steps: wait until the last appends are stored, send a fetch that
+//! acknowledges them, and append the response's records. Under load the disk and the network would
+//! then alternate, so a round continues with *pipelined* fetches, which ask for more records while
+//! earlier ones are still being stored. The pipeline *drains*, and the round ends, as soon as
+//! anything other than a plain append happens.
 
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
+use tailwater_metadata::config::BrokerSettings;
 
 use futures_util::future::{Either, FutureExt, select};
 use tailwater_broker::fetch::{ReplicaId, ThrottleSide};
@@ -42,10 +48,13 @@ const BATCH_LIMIT_BYTES_MIN: usize = 160 << 20;
 /// The response for one partition, with the position at which it was requested.
 type Fetched = (Rc<Replica>, Position, PartitionData);
 
-/// What a fetcher waits for during a round.
+/// The events that a fetcher waits for during a round.
 enum RoundEvent {
+    /// A response has begun to arrive.
     Response,
+    /// The records of the oldest response are stored.
     Stored(Result<Positions, FetchError>),
+    /// The assignment has a partition that the fetches in flight lack.
     NewReplicas,
 }
 
@@ -58,6 +67,7 @@ pub(super) struct Fetcher {
     /// The memory of the last response beyond this fetcher's share, until its records are stored.
     response_memory: Option<Permit>,
     backoff: Backoff,
+    /// When to repeat the positions next; see [`Self::repeat_positions`].
     repeat_at: Instant,
     /// While the replication throttle is exceeded, the time at which to check it again.
     throttled_until: Option<Instant>,
@@ -81,14 +91,17 @@ impl Fetcher {
     pub(super) async fn run(mut self) {
         while !self.assignment.is_empty() {
             if self.shared.broker.is_disk_full() {
-                // Fetches continue, slowly and with one batch at most, because a new log start offset frees space.
+                // Keep fetching, slowly and one batch at most, because a new log start offset frees
+                // space.
                 sleep(DISK_FULL_DELAY).await;
             }
             if self.throttled_until.is_some_and(|until| until <= now()) {
                 self.charge_throttle(0).await;
             }
+
             self.update_session().await;
             self.response_memory = None;
+
             if self.session.len() == 0 {
                 _ = timeout(
                     self.wait_max(REPEAT_INTERVAL),
@@ -105,17 +118,19 @@ impl Fetcher {
 
     /// Shortens a wait so that it ends when the throttle must be checked.
     fn wait_max(&self, wait: Duration) -> Duration {
-        // Requests count in whole milliseconds.
-        let throttled = self
-            .throttled_until
-            .map(|until| until - now() + Duration::from_millis(1));
-        wait.min(throttled.unwrap_or(wait))
+        let Some(until) = self.throttled_until else {
+            return wait;
+        };
+        // Round up, because a request's wait is in whole milliseconds.
+        wait.min(until - now() + Duration::from_millis(1))
     }
 
     /// Brings the positions of the changed partitions up to date, after waiting until their records are stored.
     async fn update_session(&mut self) {
         self.assignment.resume_due();
         self.repeat_positions();
+
+        // Take the replicas that cannot be fetched now out of the session.
         let changed = self.assignment.take_changed();
         let mut replicas = Vec::with_capacity(changed.len());
         for tp in changed {
@@ -128,7 +143,9 @@ impl Fetcher {
                 None => self.session.remove(tp),
             }
         }
-        // The second pass is for log start offsets that could move only once the records were stored.
+
+        // A log start offset can move only once the records below it are stored, and the move must
+        // be stored too. Those replicas therefore need a second pass.
         let moved = self.store(replicas).await;
         for replica in self.store(moved).await {
             self.put(&replica, now());
@@ -138,7 +155,7 @@ impl Fetcher {
     /// Waits until the replicas' logs are stored, and updates their positions. Returns the replicas whose log start
     /// offset has moved instead.
     async fn store(&mut self, replicas: Vec<Rc<Replica>>) -> Vec<Rc<Replica>> {
-        // All waits begin before the first is awaited, so that they share one fsync.
+        // Begin all waits before awaiting the first, so that they share one fsync.
         let begin = |replica: &Rc<Replica>| {
             replica
                 .check_current()
@@ -147,8 +164,12 @@ impl Fetcher {
         let waits: Vec<_> = replicas.iter().map(begin).collect();
         let mut results = Vec::with_capacity(waits.len());
         for wait in waits {
-            results.push(async { Ok(wait?.await?) }.await);
+            results.push(match wait {
+                Ok(wait) => wait.await.map_err(FetchError::from),
+                Err(error) => Err(error),
+            });
         }
+
         let mut moved = Vec::new();
         let at = now();
         for (replica, stored) in replicas.into_iter().zip(results) {
@@ -161,6 +182,7 @@ impl Fetcher {
         moved
     }
 
+    /// Lists the replica's current position in the next request.
     fn put(&mut self, replica: &Rc<Replica>, at: Instant) {
         match replica.position() {
             Ok(position) => self
@@ -176,14 +198,17 @@ impl Fetcher {
         self.assignment.retry_later(replica, error, at);
     }
 
-    /// Periodically lists the replicas that wait for the leader to act on their position, even if it has not changed. A
-    /// leader considers an ISR expansion when it gets a position, and a request that was delayed on another connection
-    /// may have replaced the latest one.
+    /// Periodically lists the replicas that wait for the leader to act on their position, even if
+    /// that position has not changed.
+    ///
+    /// A leader considers an ISR expansion only when it gets a position. Also, a request that was
+    /// delayed on another connection may have replaced the latest position with an older one.
     fn repeat_positions(&mut self) {
         if now() < self.repeat_at {
             return;
         }
         self.repeat_at = now() + REPEAT_INTERVAL;
+
         let is_in_sync = self.assignment.id.is_in_sync;
         let waits = |replica: &Replica| {
             !is_in_sync || replica.partition.high_watermark().0 < replica.partition.log_end()
@@ -197,35 +222,36 @@ impl Fetcher {
     async fn run_round(&mut self) -> Result<(), FetchError> {
         let (params, limits) = self.request_params().ok_or(FetchError::Stale)?;
         let epoch = self.leader_broker_epoch().ok_or(FetchError::Stale)?;
-        let mut connection = match self
+
+        // Reuse the connection unless the leader has restarted. A new one needs a new fetch session.
+        let open = self
             .connection
             .take()
-            .filter(|open| open.broker_epoch == epoch)
-        {
+            .filter(|open| open.broker_epoch == epoch);
+        let mut connection = match open {
             Some(connection) => connection,
             None => {
                 self.session.reset();
-                self.exchange(
-                    epoch,
-                    LeaderConnection::open(&self.shared, self.assignment.id),
-                )
-                .await?
+                let opening = LeaderConnection::open(&self.shared, self.assignment.id);
+                self.exchange(epoch, opening).await?
             }
         };
+
         let request = self.session.request(params);
         self.exchange(epoch, connection.send(request, limits))
             .await?;
+
+        // Continue while a fetch is in flight, or while several responses wait for the disk. A single
+        // such response is left to the next round, which acknowledges it just as early.
         let mut pipeline = Pipeline::default();
-        // The next round acknowledges a single response just as early.
-        while !connection.is_idle() || !pipeline.is_draining && pipeline.unstored() > 1 {
+        while !connection.is_idle() || (!pipeline.is_draining && pipeline.unstored() > 1) {
             let fetches_again = match self.next_event(&mut connection, &mut pipeline).await? {
                 RoundEvent::Response => {
                     self.handle_response(&mut connection, &mut pipeline).await?
                 }
                 RoundEvent::Stored(stored) => {
-                    pipeline.is_draining |= stored
-                        .and_then(|positions| self.put_stored(positions))
-                        .is_err();
+                    let listed = stored.and_then(|positions| self.put_stored(positions));
+                    pipeline.is_draining |= listed.is_err();
                     true
                 }
                 RoundEvent::NewReplicas => {
@@ -233,12 +259,14 @@ impl Fetcher {
                     false
                 }
             };
+
             if fetches_again && !pipeline.is_draining {
-                let response_bytes_max = params.response_bytes_max / pipeline::DEPTH_MAX as i32;
-                match self.session.pipelined_request(RequestParams {
-                    response_bytes_max,
+                // The responses of a full pipeline share the memory of one ordinary response.
+                let pipelined = RequestParams {
+                    response_bytes_max: params.response_bytes_max / pipeline::DEPTH_MAX as i32,
                     ..params
-                }) {
+                };
+                match self.session.pipelined_request(pipelined) {
                     Some(request) => {
                         self.exchange(epoch, connection.send(request, limits))
                             .await?
@@ -246,14 +274,18 @@ impl Fetcher {
                     None => pipeline.is_draining = true,
                 }
             }
+
+            // End the fetches in flight early, so that the next round can begin.
             if pipeline.is_draining {
                 self.exchange(epoch, connection.interrupt()).await?;
             }
         }
+
         self.connection = Some(connection);
         Ok(())
     }
 
+    /// Waits for the round's next event. A draining pipeline waits only for responses.
     async fn next_event(
         &self,
         connection: &mut LeaderConnection,
@@ -268,24 +300,17 @@ impl Fetcher {
         if pipeline.is_draining {
             return self.unless_obsolete(epoch, response).await;
         }
+
         let local = pin!(async {
-            Ok(
-                match select(
-                    pin!(pipeline.next_stored()),
-                    pin!(self.assignment.new_replicas()),
-                )
-                .await
-                {
-                    Either::Left((stored, _)) => RoundEvent::Stored(stored),
-                    Either::Right(_) => RoundEvent::NewReplicas,
-                },
-            )
+            let stored = pin!(pipeline.next_stored());
+            let new_replicas = pin!(self.assignment.new_replicas());
+            match select(stored, new_replicas).await {
+                Either::Left((stored, _)) => Ok(RoundEvent::Stored(stored)),
+                Either::Right(_) => Ok(RoundEvent::NewReplicas),
+            }
         });
-        self.unless_obsolete(
-            epoch,
-            select(local, response).map(|first| first.factor_first().0),
-        )
-        .await
+        let first = select(local, response).map(|first| first.factor_first().0);
+        self.unless_obsolete(epoch, first).await
     }
 
     /// Receives and applies a response. Returns whether to fetch again without waiting for the disk.
@@ -294,11 +319,13 @@ impl Fetcher {
         connection: &mut LeaderConnection,
         pipeline: &mut Pipeline,
     ) -> Result<bool, FetchError> {
-        // A fetcher that waited for memory while it holds some could wait for itself.
+        // Release the last response's memory first. A fetcher that waited for memory while it holds
+        // some could wait for itself.
         while self.response_memory.is_some() && pipeline.unstored() > 0 {
             _ = pipeline.next_stored().await;
         }
         self.response_memory = None;
+
         let (request, response, permit) = self
             .exchange(
                 connection.broker_epoch,
@@ -308,14 +335,18 @@ impl Fetcher {
         let fetched = self.session.accept(&request, response)?;
         self.backoff.reset();
         self.response_memory = permit;
+
         let records = || {
             fetched
                 .iter()
                 .filter_map(|(.., data)| data.records.as_deref())
         };
-        // A single batch suggests a producer that waits for its acknowledgement, which another fetch would only delay.
+        // Pipeline only under load. A single batch suggests a producer that waits for its
+        // acknowledgement, which another fetch would only delay.
         let is_loaded = records().flat_map(batches).nth(1).is_some();
         pipeline.is_draining |= !self.may_pipeline(records().map(<[u8]>::len).sum());
+
+        // A replica that leaves the session during the append needs an ordinary fetch.
         let partitions = self.session.len();
         let changed = self.apply(fetched, is_pipelined(&request)).await;
         pipeline.is_draining |= self.session.len() < partitions;
@@ -349,14 +380,9 @@ impl Fetcher {
     }
 
     fn leader_broker_epoch(&self) -> Option<i64> {
-        Some(
-            self.shared
-                .broker
-                .image()
-                .cluster()?
-                .broker(self.assignment.id.leader_id)?
-                .epoch,
-        )
+        let image = self.shared.broker.image();
+        let leader = image.cluster()?.broker(self.assignment.id.leader_id)?;
+        Some(leader.epoch)
     }
 
     /// Runs a step of network I/O like [`Self::unless_obsolete`], for at most [`EXCHANGE_TIMEOUT`].
@@ -392,26 +418,23 @@ impl Fetcher {
         let image = self.shared.broker.image();
         let settings = image.settings();
         let broker_id = shared.broker.local_broker_id();
+
+        // The response's size is limited by the fetcher's memory share, the throttle and the
+        // setting.
         let share = if shared.broker.is_disk_full() {
             0
         } else {
             shared.memory.share_bytes()
         };
         let config = &settings.replica_fetch;
-        // Throttled records count only afterwards, so limit a response that can have some to one second's worth. If both
-        // sides use the balancer's rate, the leader does that, because only it knows when it withholds those records.
-        let rate = ThrottleSide::Follower.bytes_per_s(settings).filter(|_| {
-            !self.assignment.id.is_in_sync
-                && config
-                    .follower_bytes_per_s
-                    .or(config.leader_bytes_per_s)
-                    .is_some()
-                && self.session.values().any(|it| self.is_throttled(it))
-        });
-        let share = share.min(rate.unwrap_or(u64::MAX));
+        let share = share.min(
+            self.throttled_response_bytes_max(settings)
+                .unwrap_or(u64::MAX),
+        );
         let response_bytes_max = config
             .response_bytes_max
             .min(i32::try_from(share).unwrap_or(i32::MAX));
+
         let params = RequestParams {
             replica: ReplicaId {
                 broker_id,
@@ -421,6 +444,8 @@ impl Fetcher {
             partition_bytes_max: config.partition_bytes_max,
             response_bytes_max,
         };
+
+        // The leader always returns the first batch whole, so accept more than was requested.
         let own_limit = settings
             .batch_bytes_max
             .max(response_bytes_max)
@@ -433,6 +458,26 @@ impl Fetcher {
         Some((params, limits))
     }
 
+    /// Returns one second's worth of the replication throttle, if the next response can have
+    /// throttled records. They are charged only after they arrive, so the response must be small.
+    fn throttled_response_bytes_max(&self, settings: &BrokerSettings) -> Option<u64> {
+        let rate = ThrottleSide::Follower.bytes_per_s(settings)?;
+
+        // Without a configured rate, both sides use the balancer's. The leader then limits the
+        // response, because only it knows when it withholds throttled records.
+        let config = &settings.replica_fetch;
+        let is_configured =
+            config.follower_bytes_per_s.is_some() || config.leader_bytes_per_s.is_some();
+        let is_limited = !self.assignment.id.is_in_sync
+            && is_configured
+            && self
+                .session
+                .values()
+                .any(|replica| self.is_throttled(replica));
+        is_limited.then_some(rate)
+    }
+
+    /// Logs a failed round, and waits before the next one unless the partitions change.
     async fn back_off(&self, error: &FetchError) {
         let assignment = &self.assignment;
         let delay = self.backoff.next_delay();
@@ -454,6 +499,7 @@ impl Fetcher {
             if self.is_throttled(&replica) {
                 throttled_bytes += data.records.as_ref().map_or(0, bytes::Bytes::len);
             }
+
             let before = replica.end_position();
             let action = replica.check_current().and_then(|()| {
                 if is_pipelined {
@@ -462,23 +508,28 @@ impl Fetcher {
                     action_for(position, replica.may_have_gaps(), data)
                 }
             });
-            match async {
-                self.apply_partition(&replica, action?, &mut spent_bytes)
-                    .await
-            }
-            .await
-            {
+            let applied = match action {
+                Ok(action) => {
+                    self.apply_partition(&replica, action, &mut spent_bytes)
+                        .await
+                }
+                Err(error) => Err(error),
+            };
+            match applied {
                 Ok(()) if replica.end_position() != before => changed.push(replica),
                 Ok(()) => {}
                 Err(error) => self.fail(&replica, &error, at),
             }
         }
+
         if throttled_bytes > 0 {
             self.charge_throttle(throttled_bytes).await;
         }
         changed
     }
 
+    /// Carries out the action for one partition. `spent_bytes` counts the work since the last
+    /// yield.
     async fn apply_partition(
         &mut self,
         replica: &Rc<Replica>,
@@ -512,6 +563,7 @@ impl Fetcher {
                 return Ok(());
             }
         };
+
         self.change_log(Rc::clone(replica), async move |replica| {
             replica.truncate(truncation).await
         });
@@ -550,9 +602,12 @@ impl Fetcher {
             .await;
         let was_throttled = self.throttled_until.is_some();
         self.throttled_until = wait.map(|wait| now() + wait);
+
         let assignment = &self.assignment;
         if wait.is_some() && !was_throttled {
-            for replica in assignment.select(ReplicaState::Active, |of| self.is_throttled(of)) {
+            for replica in
+                assignment.select(ReplicaState::Active, |replica| self.is_throttled(replica))
+            {
                 assignment.pause(&replica, ReplicaState::Throttled);
             }
         } else if was_throttled {

@@ -6,10 +6,13 @@ use tailwater_shards::sync::{Permit, Semaphore};
 
 /// A shard's budget for records that are fetched and not yet stored.
 ///
-/// Half of it is divided evenly among the fetchers, so that a slow leader does not delay the others. A response exceeds
-/// its fetcher's share if its first batch does (KIP-74). It then stays in the socket until a pool has room for the
-/// excess, or is entirely free if the excess is larger than the pool. In-sync replicas have one such pool of a quarter of
-/// the budget, and replicas that are catching up have another.
+/// Half of the budget is divided evenly among the fetchers, so that a slow leader does not delay
+/// the others. The other half forms two equal pools, one for in-sync replicas and one for replicas
+/// that are catching up.
+///
+/// A response exceeds its fetcher's share if its first batch does (KIP-74). It then stays in the
+/// socket until its pool has room for the excess. An excess that is larger than the pool waits
+/// until the pool is entirely free.
 pub(super) struct FetcherMemory {
     divided_bytes: u64,
     fetcher_count: Cell<u64>,

@@ -1,7 +1,10 @@
-//! Followers' fetchers. Each shard has one per leader for its in-sync replicas, and one per leader for the replicas that
-//! are catching up, so that those never delay an acknowledgement. If the leader has a different shard count, there is
-//! such a pair for each of its shards that leads some of the partitions. A fetch then never needs the leader's mesh,
-//! whose credits are held by the produce requests that wait for it.
+//! The fetchers with which a shard's followers copy their leaders' logs.
+//!
+//! For each leader, a shard has one fetcher for its in-sync replicas and another for the replicas
+//! that are catching up, so that catching up never delays an acknowledgement. If the leader has a
+//! different shard count, there is such a pair for each of the leader's shards that owns some of the
+//! partitions. A fetch therefore never crosses shards on the leader, where it could wait for mesh
+//! credits that are held by the very produce requests that wait for the fetch.
 //!
 //! - `assignment` holds a fetcher's partitions, and which of them have changed or are paused.
 //! - `fetcher` runs the rounds: wait for the disk, send a fetch, apply the response.
@@ -13,7 +16,7 @@
 //!
 //! # Invariants
 //!
-//! - A fetch offset is both the log end offset and stored, because it acknowledges all records below it.
+//! - A fetch offset acknowledges all records below it, so those records must be stored before it is sent.
 //! - A response changes a replica only in the leader epoch, and at the offset, for which it was requested.
 
 mod assignment;
@@ -26,10 +29,11 @@ mod replica;
 mod response;
 mod session;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use tailwater_partition::Partition;
 
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use tailwater_broker::Broker;
@@ -79,6 +83,7 @@ async fn run(broker: Broker, connect: Box<Connect>, memory_bytes: u64) {
         running: BTreeMap::new(),
         assigned: BTreeMap::new(),
     };
+
     loop {
         for tp in fetchers.shared.broker.changed_replicas().await {
             fetchers.reassign(tp);
@@ -87,7 +92,7 @@ async fn run(broker: Broker, connect: Box<Connect>, memory_bytes: u64) {
     }
 }
 
-/// What all fetchers of a shard use.
+/// The state that all fetchers of a shard share.
 struct Shared {
     broker: Broker,
     connect: Box<Connect>,
@@ -95,10 +100,23 @@ struct Shared {
     attaches: Semaphore,
 }
 
+/// A fetcher's task, and the partitions that it follows.
+struct RunningFetcher {
+    assignment: Rc<Assignment>,
+    task: Task<()>,
+}
+
+/// A partition that this shard follows, and the fetcher that it belongs to.
+struct Followed {
+    fetcher: FetcherId,
+    partition: Rc<Partition>,
+    leader_epoch: i32,
+}
+
 /// The fetchers of one shard.
 struct Fetchers {
     shared: Rc<Shared>,
-    running: BTreeMap<FetcherId, (Rc<Assignment>, Task<()>)>,
+    running: BTreeMap<FetcherId, RunningFetcher>,
     /// The fetcher of each followed partition.
     assigned: BTreeMap<TopicPartition, FetcherId>,
 }
@@ -106,42 +124,62 @@ struct Fetchers {
 impl Fetchers {
     /// Gives a partition to the fetcher that its current state calls for, if any.
     fn reassign(&mut self, tp: TopicPartition) {
-        let followed = self.shared.broker.replica(tp).and_then(|partition| {
-            let leader = partition.followed_leader()?;
-            let image = self.shared.broker.image();
-            let registration = image.cluster().and_then(|of| of.broker(leader.broker_id));
-            let shards = registration.map_or(1, |of| of.identity.shards.max(1));
-            let id = FetcherId {
-                leader_id: leader.broker_id,
-                leader_shard: owner(tp, shards),
-                is_in_sync: leader.is_in_sync,
-            };
-            Some((id, partition, leader.leader_epoch))
-        });
-        let id = followed.as_ref().map(|(id, ..)| *id);
-        if let Some(before) = self.assigned.remove(&tp).filter(|of| Some(*of) != id) {
-            self.running[&before].0.remove(tp);
+        let followed = self.followed(tp);
+
+        // Take the partition from its previous fetcher, unless it stays there.
+        let next_fetcher = followed.as_ref().map(|followed| followed.fetcher);
+        if let Some(previous) = self.assigned.remove(&tp)
+            && Some(previous) != next_fetcher
+        {
+            self.running[&previous].assignment.remove(tp);
         }
-        let Some((id, partition, leader_epoch)) = followed else {
+
+        // Give it to its new fetcher, and start that one if necessary.
+        let Some(followed) = followed else {
             return;
         };
-        self.assigned.insert(tp, id);
-        let (assignment, _) = self.running.entry(id).or_insert_with(|| {
-            let assignment = Rc::new(Assignment::new(id));
+        self.assigned.insert(tp, followed.fetcher);
+        let running = self.running.entry(followed.fetcher).or_insert_with(|| {
+            let assignment = Rc::new(Assignment::new(followed.fetcher));
             let fetcher = Fetcher::new(Rc::clone(&self.shared), Rc::clone(&assignment));
-            (
-                assignment,
-                spawn("replica fetcher", Box::pin(fetcher.run())),
-            )
+            let task = spawn("replica fetcher", Box::pin(fetcher.run()));
+            RunningFetcher { assignment, task }
         });
-        assignment.insert(partition, leader_epoch);
+        running
+            .assignment
+            .insert(followed.partition, followed.leader_epoch);
     }
 
-    /// Ends the fetchers that have no partitions. They stop by themselves, because a truncation must not be cancelled.
+    /// Returns how this shard follows `tp`, or `None` if it does not.
+    fn followed(&self, tp: TopicPartition) -> Option<Followed> {
+        let partition = self.shared.broker.replica(tp)?;
+        let leader = partition.followed_leader()?;
+
+        let image = self.shared.broker.image();
+        let registration = image
+            .cluster()
+            .and_then(|cluster| cluster.broker(leader.broker_id));
+        let leader_shards = registration.map_or(1, |broker| broker.identity.shards.max(1));
+        let fetcher = FetcherId {
+            leader_id: leader.broker_id,
+            leader_shard: owner(tp, leader_shards),
+            is_in_sync: leader.is_in_sync,
+        };
+        Some(Followed {
+            fetcher,
+            partition,
+            leader_epoch: leader.leader_epoch,
+        })
+    }
+
+    /// Forgets the fetchers that have no partitions. Their tasks are left to end by themselves,
+    /// because a truncation must not be cancelled.
     fn close_unused(&mut self) {
-        let unused = self.running.extract_if(.., |_, (of, _)| of.is_empty());
-        for (_, (_, task)) in unused {
-            task.detach();
+        let unused = self
+            .running
+            .extract_if(.., |_, fetcher| fetcher.assignment.is_empty());
+        for (_, fetcher) in unused {
+            fetcher.task.detach();
         }
         self.shared.memory.set_fetcher_count(self.running.len());
     }

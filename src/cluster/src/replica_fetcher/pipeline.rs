@@ -12,12 +12,13 @@ use super::error::FetchError;
 use super::replica::Replica;
 use super::session::Position;
 
+/// The most responses that are in flight or wait for the disk.
 pub(super) const DEPTH_MAX: usize = 4;
 
 /// The size above which a response ends a pipeline. Larger writes use the disk better than more frequent ones.
 pub(super) const RESPONSE_BYTES_MAX: u64 = 256 << 10;
 
-/// The positions that one response has brought its replicas to.
+/// The positions that replicas have reached by appending one response.
 pub(super) type Positions = Vec<(Rc<Replica>, Position)>;
 
 /// The fetches that follow an ordinary one, until everything that they returned is stored.
@@ -51,6 +52,7 @@ impl Pipeline {
         if waits.is_empty() {
             return;
         }
+
         let stored = async move {
             let mut positions = Vec::with_capacity(waits.len());
             for (wait, position, replica) in waits {

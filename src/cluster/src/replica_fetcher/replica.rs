@@ -107,10 +107,12 @@ impl Replica {
             .follower_throttled
             .contains(index, broker_id);
         let state = self.partition.state();
-        rate.is_some() && is_listed || state.is_some_and(|it| it.is_balancing_to(broker_id))
+        let is_balancing = state.is_some_and(|state| state.is_balancing_to(broker_id));
+        (rate.is_some() && is_listed) || is_balancing
     }
 
-    /// Returns whether uncommitted batches can follow a gap. The source of a mirror may have been compacted earlier.
+    /// Returns whether a gap in the offsets may precede uncommitted batches. That is so for a
+    /// compacted topic, and for a mirror, whose source may have been compacted.
     pub(super) fn may_have_gaps(&self) -> bool {
         let topic = self.partition.topic();
         topic.config.compact || topic.origin.is_some()
@@ -123,6 +125,7 @@ impl Replica {
             return Ok(false);
         };
         self.check_current()?;
+
         let partition = &self.partition;
         partition.follow_high_watermark(leader.high_watermark);
         let log_start = leader.log_start.min(partition.high_watermark().0);
@@ -142,9 +145,11 @@ impl Replica {
         batches: &[BatchRange],
         spent_bytes: &mut usize,
     ) -> Result<(), FetchError> {
-        // This comes first, so that a full disk regains the space that the leader's retention has freed.
+        // Adopt the leader's offsets first, so that a full disk regains the space that the leader's
+        // retention has freed.
         self.leader.set(Some(leader));
         self.follow_offsets()?;
+
         let expiration_ms = broker.image().settings().producer_id_expiration_ms;
         for BatchRange { header, range } in batches {
             let batch = records.slice(range.clone());
@@ -153,6 +158,9 @@ impl Replica {
                 Box::pin(self.truncate(truncation)).await?;
                 self.leader.set(Some(leader));
             }
+
+            // The replica may be removed or get a new leader during any of the waits above and
+            // below.
             broker
                 .wait_for_wal_capacity(self.partition.tp(), records.len() - range.start)
                 .await;
@@ -161,6 +169,7 @@ impl Replica {
             self.partition
                 .append_as_follower(batch, header, expiration_ms)?;
             count_many(Counter::ReplicationBytesIn, range.len() as u64);
+
             *spent_bytes += range.len() + BATCH_COST_BYTES;
             if *spent_bytes >= STEP_BYTES || is_yield_due() {
                 *spent_bytes = 0;
@@ -203,19 +212,24 @@ impl Replica {
         self.leader.set(None);
         self.partition.sync().await?;
         self.check_current()?;
+
         let partition = &self.partition;
-        let before = (partition.log_end(), partition.last_epoch());
+        let old_end_offset = partition.log_end();
+        let old_epoch = partition.last_epoch();
         partition
             .truncate(truncation, ready(Ok::<(), PartitionError>(())))
             .await?;
-        let after = (partition.log_end(), partition.last_epoch());
-        if after == before {
+
+        // A truncation that changes nothing would be requested again and again.
+        let new_end_offset = partition.log_end();
+        if new_end_offset == old_end_offset && partition.last_epoch() == old_epoch {
             return Err(FetchError::InvalidResponse(format!(
                 "{truncation:?} does not change the log"
             )));
         }
+
         count(Counter::ReplicaTruncations);
-        tracing::debug!(partition = %partition.name(), old_end_offset = before.0, new_end_offset = after.0, "truncated the log to match the leader");
+        tracing::debug!(partition = %partition.name(), old_end_offset, new_end_offset, "truncated the log to match the leader");
         Ok(())
     }
 }

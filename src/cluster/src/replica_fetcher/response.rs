@@ -47,6 +47,8 @@ pub(super) fn action_for(
     let log_start = data.log_start_offset;
     let high_watermark = data.high_watermark;
     let is_empty = position.log_start == position.offset;
+
+    // Two error codes tell the follower to continue elsewhere. All others are failures.
     match data.error_code {
         error_code::NONE => {}
         // Either the leader has deleted the next record, or it cannot verify the position of an empty log. A log that
@@ -61,11 +63,14 @@ pub(super) fn action_for(
         }
         code => return Err(FetchError::ErrorCode(code)),
     }
+
+    // A diverging epoch means that this log has records that the leader lacks (KIP-595). Check that
+    // it really ends before this log does.
     let epoch = data.diverging_epoch.epoch;
     let end_offset = data.diverging_epoch.end_offset;
     if end_offset >= 0 {
         let diverges = epoch < position.last_epoch
-            || epoch == position.last_epoch && end_offset < position.offset;
+            || (epoch == position.last_epoch && end_offset < position.offset);
         return if diverges && position.last_epoch >= 0 {
             Ok(Action::Diverged { epoch, end_offset })
         } else {
@@ -74,6 +79,7 @@ pub(super) fn action_for(
             )))
         };
     }
+
     if !is_offset(log_start) || high_watermark < 0 {
         return Err(FetchError::InvalidResponse(format!(
             "log start offset {log_start}, high watermark {high_watermark}"
@@ -97,11 +103,14 @@ pub(super) fn pipelined_action_for(
     position: Position,
     data: PartitionData,
 ) -> Result<Action, FetchError> {
-    let continues = |action: &Action| matches!(action, Action::Append { batches, .. } if batches.first().is_none_or(|first| first.header.base_offset == position.offset));
-    action_for(position, false, data)
-        .ok()
-        .filter(continues)
-        .ok_or(FetchError::Stale)
+    let action = action_for(position, false, data).map_err(|_| FetchError::Stale)?;
+    let Action::Append { batches, .. } = &action else {
+        return Err(FetchError::Stale);
+    };
+    match batches.first() {
+        Some(first) if first.header.base_offset != position.offset => Err(FetchError::Stale),
+        _ => Ok(action),
+    }
 }
 
 /// Returns whether a log can start at `offset`. The upper bound keeps offset arithmetic far from overflow.
@@ -125,6 +134,7 @@ fn valid_batches(
         let header = &batch.header;
         let base = header.base_offset;
         let epoch = header.partition_leader_epoch;
+
         let continues = match base.cmp(&end) {
             std::cmp::Ordering::Equal => true,
             // Only compaction leaves gaps, and only among committed records. A new leader's high watermark can be stale.
@@ -136,12 +146,14 @@ fn valid_batches(
                 position.log_start == end && valid.is_empty() && header.next_offset() > end
             }
         };
+
         let is_in_order = continues && is_offset(base) && header.last_offset_delta >= 0;
         if !is_in_order || !(last_epoch..=position.leader_epoch).contains(&epoch) {
             return Err(FetchError::InvalidResponse(format!(
                 "a batch at offset {base} in epoch {epoch} does not follow offset {end} in epoch {last_epoch}"
             )));
         }
+
         end = header.next_offset();
         last_epoch = epoch;
         valid.push(batch);

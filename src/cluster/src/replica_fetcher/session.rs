@@ -1,5 +1,8 @@
-//! A follower's side of a fetch session (KIP-227). It does no I/O, and its work per request is proportional to the
-//! partitions that changed.
+//! A follower's side of a fetch session (KIP-227). It does no I/O.
+//!
+//! The first request of a session is *full*: it lists every partition. Later ones are
+//! *incremental*: they list only the partitions whose position changed, and *forget* those that
+//! were removed. The work per request is therefore proportional to the changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,6 +40,7 @@ pub(super) struct RequestParams {
     pub(super) response_bytes_max: i32,
 }
 
+/// Returns whether `request` was built by [`FetchSession::pipelined_request`].
 pub(super) fn is_pipelined(request: &FetchRequest) -> bool {
     request
         .unknown_tagged_fields
@@ -103,6 +107,7 @@ impl<T: Clone> FetchSession<T> {
 
     /// Builds the next request. Unless its response is [accepted](Self::accept), the one after it is a full request.
     pub(super) fn request(&mut self, params: RequestParams) -> FetchRequest {
+        // Without a session, list all partitions and start at epoch 0.
         let id = std::mem::take(&mut self.id);
         let mut listed = std::mem::take(&mut self.unsent);
         if id == 0 {
@@ -111,6 +116,9 @@ impl<T: Clone> FetchSession<T> {
         } else {
             self.epoch = self.epoch.checked_add(1).unwrap_or(1);
         }
+
+        // The partitions are sorted by topic, so each one extends the last topic entry or starts a
+        // new one. A listed partition that has no position was removed.
         let mut topics: Vec<FetchTopic> = Vec::new();
         let mut forgotten: Vec<ForgottenTopic> = Vec::new();
         for tp in listed {
@@ -121,6 +129,7 @@ impl<T: Clone> FetchSession<T> {
                 forgotten.push(topic);
                 continue;
             };
+
             let partition = FetchPartition::default()
                 .with_partition(tp.partition)
                 .with_current_leader_epoch(position.leader_epoch)
@@ -133,6 +142,7 @@ impl<T: Clone> FetchSession<T> {
             topic.partitions.push(partition);
             topics.push(topic);
         }
+
         let replica = ReplicaState::default()
             .with_replica_id(BrokerId(params.replica.broker_id))
             .with_replica_epoch(params.replica.broker_epoch);
@@ -149,15 +159,21 @@ impl<T: Clone> FetchSession<T> {
 
     /// Builds a request that continues after the responses to all earlier ones, unless the session has ended.
     pub(super) fn pipelined_request(&mut self, params: RequestParams) -> Option<FetchRequest> {
-        self.id = Some(self.accepted_id).filter(|id| *id != 0)?;
+        if self.accepted_id == 0 {
+            return None;
+        }
+        self.id = self.accepted_id;
         Some(
             self.request(params)
                 .with_unknown_tagged_field(WireRequest::PIPELINED_TAG.into(), bytes::Bytes::new()),
         )
     }
 
-    /// Matches the response to `request` with the session's partitions, which must not have changed since, except that a
-    /// pipelined request omits the removed ones. If the leader has lost the session, returns no partitions.
+    /// Matches the response to `request` with the session's partitions. Returns no partitions if
+    /// the leader has lost the session.
+    ///
+    /// The session's partitions must not have changed since the request, with one exception: a
+    /// partition that was removed during a pipelined request is left out of the result.
     ///
     /// # Errors
     /// Fails if the whole request failed, or if the response has partitions or bytes that were not requested.
@@ -168,6 +184,8 @@ impl<T: Clone> FetchSession<T> {
     ) -> Result<Vec<(T, Position, PartitionData)>, FetchError> {
         let invalid = |what: &str| FetchError::InvalidResponse(what.to_owned());
         let is_incremental = request.session_epoch > 0;
+
+        // Every early return below ends the session, so that the next request is a full one.
         self.id = 0;
         self.accepted_id = 0;
         match response.error_code {
@@ -182,26 +200,29 @@ impl<T: Clone> FetchSession<T> {
         if is_incremental && ![0, request.session_id].contains(&response.session_id) {
             return Err(invalid("it belongs to another fetch session"));
         }
+
+        // Pair each partition of the response with the position at which it was requested.
         let mut seen = BTreeSet::new();
         let mut matched = Vec::new();
         for topic in response.responses {
             for data in topic.partitions {
                 let tp = TopicPartition::new(topic.topic_id, data.partition_index);
-                if is_pipelined(request)
-                    && self.unsent.contains(&tp)
-                    && !self.partitions.contains_key(&tp)
-                {
+                let was_removed = self.unsent.contains(&tp) && !self.partitions.contains_key(&tp);
+                if is_pipelined(request) && was_removed {
                     continue;
                 }
-                let requested = self.partitions.get(&tp).filter(|_| seen.insert(tp));
-                let (position, value) = requested
-                    .ok_or_else(|| invalid("a partition is repeated or was not requested"))?;
+                let is_first_mention = seen.insert(tp);
+                let (position, value) = match self.partitions.get(&tp) {
+                    Some(requested) if is_first_mention => requested,
+                    _ => return Err(invalid("a partition is repeated or was not requested")),
+                };
                 matched.push((value.clone(), *position, data));
             }
         }
         if !is_incremental && matched.len() < self.partitions.len() {
             return Err(invalid("a partition is missing"));
         }
+
         let records = || {
             matched
                 .iter()
@@ -214,6 +235,7 @@ impl<T: Clone> FetchSession<T> {
         {
             return Err(invalid("it has more bytes than requested"));
         }
+
         self.id = response.session_id;
         self.accepted_id = response.session_id;
         Ok(matched)

@@ -53,6 +53,7 @@ impl MarkerCall {
             .iter()
             .map(|target| target.leader_epoch)
             .collect();
+
         WritableTxnMarker::default()
             .with_producer_id(self.marker.producer_id.into())
             .with_producer_epoch(self.marker.producer_epoch)
@@ -62,18 +63,27 @@ impl MarkerCall {
             .with_unknown_tagged_field(FENCING_TAG.into(), encode_fencing(&self.marker, &epochs))
     }
 
+    /// Returns the error code of each target, or `None` if `result` is not for this marker and
+    /// exactly these partitions.
     fn output(&self, result: &WritableTxnMarkerResult) -> Option<Vec<i16>> {
-        let partitions = || {
-            let topics = result.topics.iter();
-            topics.flat_map(|topic| topic.partitions.iter().map(|of| (topic.name.as_str(), of)))
-        };
-        let requested = self
-            .targets
-            .iter()
-            .map(|target| (&*target.topic, target.partition));
-        let matches = result.producer_id.0 == self.marker.producer_id
-            && requested.eq(partitions().map(|(name, of)| (name, of.partition_index)));
-        matches.then(|| partitions().map(|(_, of)| of.error_code).collect())
+        if result.producer_id.0 != self.marker.producer_id {
+            return None;
+        }
+
+        let mut targets = self.targets.iter();
+        let mut codes = Vec::with_capacity(self.targets.len());
+        for topic in &result.topics {
+            for partition in &topic.partitions {
+                let target = targets.next()?;
+                if topic.name.as_str() != &*target.topic
+                    || partition.partition_index != target.partition
+                {
+                    return None;
+                }
+                codes.push(partition.error_code);
+            }
+        }
+        targets.next().is_none().then_some(codes)
     }
 }
 
@@ -117,6 +127,8 @@ impl AddPartitionsCall {
             .with_topics(topics.collect())
     }
 
+    /// Returns the partitions that are not in the transaction, or the coordinator's error. Returns
+    /// `None` if `result` is not for this transaction and exactly these partitions.
     fn output(
         &self,
         result: &AddPartitionsToTxnResult,
@@ -124,20 +136,27 @@ impl AddPartitionsCall {
         let partitions = || {
             result.topic_results.iter().flat_map(|topic| {
                 let results = topic.results_by_partition.iter();
-                results.map(|of| (topic.name.as_str(), of))
+                results.map(|partition| (topic.name.as_str(), partition))
             })
         };
+
         let requested = self.add.partitions.iter();
         let requested = requested
             .flat_map(|(name, indexes)| indexes.iter().map(move |index| (&**name, *index)));
         if result.transactional_id.as_str() != &*self.add.id
-            || !requested.eq(partitions().map(|(name, of)| (name, of.partition_index)))
+            || !requested
+                .eq(partitions().map(|(name, partition)| (name, partition.partition_index)))
         {
             return None;
         }
+
+        // `TransactionAbortable` marks a partition that is not in the transaction. Any other error
+        // fails the whole call.
         let mut missing = Partitions::new();
-        for (name, of) in partitions().filter(|(_, of)| of.partition_error_code != NONE) {
-            let code = of.partition_error_code;
+        for (name, partition) in
+            partitions().filter(|(_, partition)| partition.partition_error_code != NONE)
+        {
+            let code = partition.partition_error_code;
             if code != TransactionError::TransactionAbortable.code() {
                 let known = FORWARDED_ERRORS
                     .into_iter()
@@ -149,7 +168,7 @@ impl AddPartitionsCall {
             missing
                 .entry(name.into())
                 .or_default()
-                .insert(of.partition_index);
+                .insert(partition.partition_index);
         }
         Some(Ok(missing))
     }
@@ -158,7 +177,8 @@ impl AddPartitionsCall {
 impl Call for AddPartitionsCall {
     type Request = AddPartitionsToTxnRequest;
     type Output = Result<Partitions, TransactionError>;
-    /// The version that stands for `transaction.version` 2, with which alone a broker adds partitions.
+    /// Version 5 stands for `transaction.version` 2, the only one under which a broker adds
+    /// partitions itself.
     const VERSION: i16 = 5;
 
     fn partition_count(&self) -> usize {

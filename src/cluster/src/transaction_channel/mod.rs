@@ -1,8 +1,10 @@
 //! Transaction requests between brokers: WriteTxnMarkers and AddPartitionsToTxn.
 //!
-//! A broker handles one such request of a connection at a time, and responds when its slowest transaction has a result
-//! or after [`PEER_WAIT_MAX`](tailwater_broker::transaction::PEER_WAIT_MAX). Each API therefore has its own
-//! connections, and so have retries, which keeps a stuck partition or coordinator from delaying other transactions.
+//! A broker handles one such request at a time on each connection. It responds when the request's
+//! slowest transaction has a result, or after
+//! [`PEER_WAIT_MAX`](tailwater_broker::transaction::PEER_WAIT_MAX). Each API therefore has its own
+//! connections, and retries use other connections than first attempts. That keeps a stuck partition
+//! or coordinator from delaying other transactions.
 
 mod calls;
 mod queue;

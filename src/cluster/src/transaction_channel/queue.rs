@@ -1,4 +1,8 @@
-//! Queues calls per broker, and sends them in batches over a few connections that are opened on demand.
+//! Queues transaction calls for each broker, and sends them in batches.
+//!
+//! A caller puts its call into the [`Queue`] of the target broker and waits on a [`ResultSlot`]. Up
+//! to two *sender* tasks for each queue, started on demand and each with its own connection,
+//! combine the waiting calls into one request and hand out the results.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -48,18 +52,21 @@ pub(super) trait Call: Sized + 'static {
     ) -> Option<Vec<Self::Output>>;
 }
 
-/// Where a caller waits for its result.
+/// The place where a caller waits for its result.
 struct ResultSlot<T> {
     value: Cell<Option<T>>,
     done: Notify,
 }
 
 /// The sender's end of a [`ResultSlot`]. Dropping it ends the call, with or without a result.
-struct ResultSender<T>(Weak<ResultSlot<T>>);
+struct ResultSender<T> {
+    /// Weak, so that a sender can tell that the caller has given up.
+    slot: Weak<ResultSlot<T>>,
+}
 
 impl<T> Drop for ResultSender<T> {
     fn drop(&mut self) {
-        if let Some(slot) = self.0.upgrade() {
+        if let Some(slot) = self.slot.upgrade() {
             slot.done.notify_one();
         }
     }
@@ -85,7 +92,7 @@ impl<C: Call> Queue<C> {
             && partitions < BATCH_PARTITIONS_MAX
             && let Some((call, result)) = self.calls.borrow_mut().pop_front()
         {
-            if result.0.strong_count() > 0 {
+            if result.slot.strong_count() > 0 {
                 partitions += call.partition_count();
                 calls.push(call);
                 results.push(result);
@@ -95,8 +102,12 @@ impl<C: Call> Queue<C> {
     }
 }
 
-/// A queue's broker ID and kind of attempt.
-type QueueKey = (i32, Attempt);
+/// The destination of a queue's calls, and whether they are first attempts or retries.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct QueueKey {
+    broker_id: i32,
+    attempt: Attempt,
+}
 
 /// One shard's queues for one API.
 pub(super) struct CallQueues<C: Call> {
@@ -122,17 +133,22 @@ impl<C: Call> CallQueues<C> {
         attempt: Attempt,
         call: C,
     ) -> Option<C::Output> {
-        let key = (broker_id, attempt);
+        let key = QueueKey { broker_id, attempt };
         let queue = self.queue(key);
         if queue.calls.borrow().len() >= QUEUED_MAX {
             return None;
         }
+
         let slot = Rc::new(ResultSlot {
             value: Cell::new(None),
             done: Notify::new(),
         });
-        let result = ResultSender(Rc::downgrade(&slot));
+        let result = ResultSender {
+            slot: Rc::downgrade(&slot),
+        };
         queue.calls.borrow_mut().push_back((call, result));
+
+        // Wake an idle sender, or start another one if the limit allows it.
         let senders_max = match attempt {
             Attempt::First => 2,
             Attempt::Retry => 1,
@@ -143,6 +159,7 @@ impl<C: Call> CallQueues<C> {
             queue.senders.update(|count| count + 1);
             spawn("transaction channel", self.clone().run_sender(key, queue)).detach();
         }
+
         timeout(CALL_TIMEOUT, slot.done.notified()).await.ok()?;
         slot.value.take()
     }
@@ -165,7 +182,7 @@ impl<C: Call> CallQueues<C> {
 
     /// Sends the calls of a queue until it has been empty for [`IDLE_MAX`].
     async fn run_sender(self: Rc<Self>, key: QueueKey, queue: Rc<Queue<C>>) {
-        let broker_id = key.0;
+        let broker_id = key.broker_id;
         let mut connection = None;
         loop {
             let (calls, results) = queue.take_batch();
@@ -176,24 +193,27 @@ impl<C: Call> CallQueues<C> {
                 }
                 continue;
             }
+
             queue.busy.update(|count| count + 1);
             let outputs = Box::pin(self.send(broker_id, &mut connection, &calls)).await;
             queue.busy.update(|count| count - 1);
             match outputs {
                 Ok(outputs) => {
                     for (result, output) in results.iter().zip(outputs) {
-                        if let Some(slot) = result.0.upgrade() {
+                        if let Some(slot) = result.slot.upgrade() {
                             slot.value.set(Some(output));
                         }
                     }
                 }
                 Err(error) => {
                     tracing::debug!(broker_id, %error, "transaction request to another broker failed");
-                    // The callers retry, and may find that another broker leads by now.
+                    // Fail the queued calls too. Their callers retry, and may find that another
+                    // broker leads by now.
                     queue.calls.take();
                 }
             }
         }
+
         queue.senders.update(|count| count - 1);
         if queue.senders.get() == 0 {
             self.queues.borrow_mut().remove(&key);
@@ -210,12 +230,15 @@ impl<C: Call> CallQueues<C> {
     ) -> Result<Vec<C::Output>, PeerError> {
         let rejected = |reason: &str| PeerError::Rejected(reason.to_owned());
         let previous = kept.take();
+
         let found = self.broker.upgrade().and_then(|broker| {
             let registration = broker.image().cluster()?.broker(broker_id)?.clone();
             Some((broker.quorum_id(), registration))
         });
         let (cluster_id, registration) =
             found.ok_or_else(|| rejected("the broker is not registered"))?;
+
+        // Reuse the connection unless the broker has restarted since it was opened.
         let mut connection = match previous {
             Some((connection, epoch)) if epoch == registration.epoch => connection,
             _ => {
@@ -228,12 +251,14 @@ impl<C: Call> CallQueues<C> {
                 connected.map_err(|_| rejected("connecting timed out"))??
             }
         };
+
         let exchange = Box::pin(async {
             connection.reauthenticate_if_due(OnShard.now()).await?;
             connection.call(C::VERSION, &C::request(calls)).await
         });
         let response = timeout(RESPONSE_TIMEOUT, exchange).await;
         let response = response.map_err(|_| rejected("the request timed out"))??;
+
         let outputs = C::outputs(calls, response);
         let outputs = outputs.ok_or_else(|| rejected("the response does not match the request"))?;
         *kept = Some((connection, registration.epoch));

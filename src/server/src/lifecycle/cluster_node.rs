@@ -17,8 +17,7 @@ use std::sync::{Arc, OnceLock};
 use futures_util::future::{Either, FutureExt, join, select, select_all};
 use tailwater_broker::Broker;
 use tailwater_cluster::{
-    ClusterConfig, LagClient, Node, NodeParams, StorageSettings, connect_link_client,
-    connect_schema_log_client, connect_share_channel, connect_transaction_channel,
+    ClusterConfig, Node, NodeParams, PeerClients, StorageSettings, connect_transaction_channel,
     run_replica_fetchers,
 };
 use tailwater_metadata::Endpoint;
@@ -85,8 +84,8 @@ impl ClusterContext {
     }
 
     /// Creates a client that asks other nodes for consumer lag.
-    pub(super) fn lag_client(&self) -> LagClient {
-        LagClient::new(self.security.connector.clone())
+    pub(super) fn lag_client(&self, broker: &Broker) -> PeerClients {
+        PeerClients::new(broker, self.security.connector.clone())
     }
 }
 
@@ -103,9 +102,7 @@ impl ClusterShard {
         let broker = &clients.broker;
         let peers = &context.security.connector;
         connect_transaction_channel(broker, peers.clone());
-        connect_share_channel(broker, peers.clone());
-        connect_link_client(broker, peers.clone());
-        connect_schema_log_client(broker, peers.clone());
+        PeerClients::attach(broker, peers.clone());
         let server = Rc::new(clients.for_peers(Arc::clone(&context.security.listener), memory));
         let fetchers = run_replica_fetchers(broker.clone(), peers.clone(), memory.fetchers_bytes);
         let gauges =

@@ -25,7 +25,7 @@ use crate::config::advertised_brokers::kafka_uuid;
 use crate::constants::{DRAIN_BARRIER_MAX, DRAIN_MAX, STORAGE_SHUTDOWN_MAX};
 use crate::error::StartError;
 use crate::lifecycle::acceptor::{Acceptor, bind, listen_at_shards};
-use crate::lifecycle::cluster_node::{ClusterContext, ClusterShard, RunningNode};
+use crate::lifecycle::cluster_node::{ClusterShard, RunningNode};
 use crate::lifecycle::server::StartInfo;
 use crate::lifecycle::server_context::ServerContext;
 use crate::lifecycle::startup::{self, Booted, Recovery, ShardBootState};
@@ -206,7 +206,7 @@ impl ShardMain {
                     .context
                     .cluster
                     .as_ref()
-                    .map(ClusterContext::lag_client);
+                    .map(|cluster| cluster.lag_client(&broker));
                 LagCollector::new(broker, config.node_id, client)
             });
             vec![Arc::new(collector.collect().boxed_local().await)]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tailwater_broker::Broker;
 use tailwater_broker::metrics::{LAG_QUERIES_MAX, LagQuery, PartitionLag, ScrapePacer};
-use tailwater_cluster::LagClient;
+use tailwater_cluster::PeerClients;
 use tailwater_group::TopicOffsets;
 use tailwater_partition::BatchTime;
 use tailwater_shards::{now, timeout, wall_clock_ms};
@@ -81,13 +81,13 @@ pub(crate) struct LagCollector {
     broker: Broker,
     node_id: i32,
     /// Present on a cluster node.
-    client: Option<LagClient>,
+    client: Option<PeerClients>,
     /// The batches that the last round found, so that an idle group causes no further reads.
     oldest: RefCell<OldestBatches>,
 }
 
 impl LagCollector {
-    pub(crate) fn new(broker: Broker, node_id: i32, client: Option<LagClient>) -> Self {
+    pub(crate) fn new(broker: Broker, node_id: i32, client: Option<PeerClients>) -> Self {
         Self {
             broker,
             node_id,
@@ -172,7 +172,7 @@ impl LagCollector {
                 let started = now();
                 let found = match client {
                     Some(client) => {
-                        Box::pin(client.partition_lags(broker, leader, &chunk, read_time)).await
+                        Box::pin(client.partition_lags(leader, &chunk, read_time)).await
                     }
                     None => Ok(broker.partition_lags(chunk.clone(), read_time).await),
                 };

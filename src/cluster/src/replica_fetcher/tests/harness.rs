@@ -28,20 +28,20 @@ use tailwater_wire::{
 use uuid::Uuid;
 
 pub(super) const TOPIC: Uuid = Uuid::from_u128(7);
-pub(super) const LEADER: i32 = 1;
-pub(super) const FOLLOWER: i32 = 2;
+pub(crate) const LEADER: i32 = 1;
+pub(crate) const FOLLOWER: i32 = 2;
 const PORT: u16 = 9093;
 
 /// The follower's node. Its topic has two partitions, which have no leader at first.
-pub(super) struct Node {
-    pub(super) broker: Broker,
+pub(crate) struct Node {
+    pub(crate) broker: Broker,
     pub(super) faults: Faults,
     metadata: MetadataState,
-    listener: Listener,
+    pub(crate) listener: Listener,
 }
 
 /// Runs a test on the follower's only shard.
-pub(super) fn simulate(test: impl AsyncFn(&mut Node) + Copy + 'static) {
+pub(crate) fn simulate(test: impl AsyncFn(&mut Node) + Copy + 'static) {
     let mut simulation = Simulation::new(1);
     let faults = simulation.faults();
     let process = simulation.boot(1, move |_| {
@@ -158,6 +158,11 @@ impl Node {
         self.metadata
             .apply(&MetadataRecord::SetPartitionStates { id: TOPIC, states })
             .unwrap();
+        self.publish().await;
+    }
+
+    /// Hands the current metadata to the broker.
+    pub(crate) async fn publish(&self) {
         let image = Arc::new(self.metadata.image().clone());
         self.broker.publish_metadata(image, None).await;
     }
@@ -179,7 +184,7 @@ impl Node {
 }
 
 /// The leader's end of a connection.
-pub(super) struct Leader(Stream);
+pub(crate) struct Leader(pub(crate) Stream);
 
 /// A fetch that awaits its response.
 pub(super) struct Fetch {
@@ -199,7 +204,7 @@ impl Fetch {
 
 impl Leader {
     /// Returns `None` if the follower has closed the connection.
-    async fn read(&self, count: usize) -> Option<Vec<u8>> {
+    pub(crate) async fn read(&self, count: usize) -> Option<Vec<u8>> {
         let mut bytes = vec![0; count];
         let mut filled = 0;
         while filled < count {
@@ -253,7 +258,7 @@ impl Leader {
         self.request(ApiKey::ApiVersions).await.0
     }
 
-    pub(super) async fn acknowledge(&self, interruption: RequestHeader) {
+    pub(crate) async fn acknowledge(&self, interruption: RequestHeader) {
         self.send(
             interruption,
             Response::ApiVersions(api_versions::response()),

@@ -1,6 +1,6 @@
 //! Tests of the fetchers against a scripted leader.
 
-mod harness;
+pub(crate) mod harness;
 
 use std::time::Duration;
 
