@@ -1,4 +1,10 @@
-//! Decides which ACLs concern a link, and narrows the source's grants to what the link mirrors. Performs no I/O.
+//! Decides which ACLs concern a link, and narrows the source's grants to what the link mirrors.
+//! Performs no I/O.
+//!
+//! A *broad* grant allows access by a wildcard or a prefix. Copied as it is, it would also cover
+//! local topics that the source knows nothing of. It is therefore *narrowed* to one literal grant
+//! for each mirrored name: with mirrors `a1` and `a2`, "read `a*`" becomes "read `a1`" and "read
+//! `a2`", and a local `a3` stays closed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,19 +33,22 @@ impl AclScope<'_> {
             ResourceType::Topic => matching(acl, &self.mirrors).next().is_some(),
             ResourceType::Group => self
                 .group_pattern
-                .is_some_and(|it| is_broad(acl) || it.matches(&acl.name)),
+                .is_some_and(|pattern| is_broad(acl) || pattern.matches(&acl.name)),
             resource => resource == ResourceType::TransactionalId,
         }
     }
 
-    /// Returns the literal ACLs that replace a [broad grant](is_broad_grant). Transactional IDs are not mirrored, and get none.
+    /// Returns the literal ACLs that replace a [broad grant](is_broad_grant). A grant on
+    /// transactional IDs gets no replacement, because those are not mirrored.
     pub(crate) fn narrow(&self, grant: &Acl) -> impl Iterator<Item = Acl> {
         let names = match grant.resource {
             ResourceType::Topic => Some(&self.mirrors),
             ResourceType::Group => Some(&self.groups),
             _ => None,
         };
-        let names = names.into_iter().flat_map(move |it| matching(grant, it));
+        let names = names
+            .into_iter()
+            .flat_map(move |names| matching(grant, names));
         names.flat_map(move |name| {
             let literal = move |operation| Acl {
                 pattern: NamePattern::Literal,
@@ -52,7 +61,8 @@ impl AclScope<'_> {
     }
 }
 
-/// Returns the operations that a grant allows on a name that it matches. A wildcard allows no change to a service's topic.
+/// Returns the operations that a grant allows on a name that it matches. On a resource that belongs
+/// to a service, a wildcard grant allows only reading and describing.
 fn operations_on(grant: &Acl, name: &str) -> Vec<Operation> {
     use Operation::{All, Describe, DescribeConfigs, Read};
     match grant.operation {
@@ -85,25 +95,33 @@ pub(crate) fn matching<'n>(acl: &Acl, names: &'n Names) -> impl Iterator<Item = 
     } else {
         Arc::clone(&acl.name)
     };
+
+    // The names are sorted, so the matches are adjacent and begin at the prefix.
     let candidates = names.range(Arc::clone(&prefix)..);
-    candidates.take_while(move |it| **it == prefix || is_broad(acl) && it.starts_with(&*prefix))
+    candidates
+        .take_while(move |name| **name == prefix || (is_broad(acl) && name.starts_with(&*prefix)))
 }
 
-/// Returns the broad grants that [narrow](AclScope::narrow) to `literal`, or would if they existed.
+/// Returns every possible broad grant that would [narrow](AclScope::narrow) to `literal`. Returns
+/// nothing unless `literal` is a literal grant.
 pub(crate) fn broader(literal: &Acl) -> impl Iterator<Item = Acl> {
     let name = &*literal.name;
+    let grant = move |pattern, name: &str, operation| Acl {
+        pattern,
+        name: name.into(),
+        operation,
+        ..literal.clone()
+    };
+
     let prefixes = (1..=name.len()).filter_map(move |end| name.get(..end));
-    let patterns = prefixes.map(move |it| (NamePattern::Prefixed, it, literal.operation));
-    let wildcards =
-        [literal.operation, Operation::All].map(|it| (NamePattern::Literal, WILDCARD, it));
-    let all = patterns
-        .chain(wildcards)
-        .map(move |(pattern, name, operation)| Acl {
-            pattern,
-            name: name.into(),
-            operation,
-            ..literal.clone()
-        });
+    let by_prefix =
+        prefixes.map(move |prefix| grant(NamePattern::Prefixed, prefix, literal.operation));
+    let by_wildcard = [literal.operation, Operation::All]
+        .into_iter()
+        .map(move |operation| grant(NamePattern::Literal, WILDCARD, operation));
+
     let is_narrow_grant = literal.permission == Permission::Allow && !is_broad(literal);
-    all.filter(move |it| is_narrow_grant && operations_on(it, name).contains(&literal.operation))
+    by_prefix.chain(by_wildcard).filter(move |broad| {
+        is_narrow_grant && operations_on(broad, name).contains(&literal.operation)
+    })
 }

@@ -65,6 +65,7 @@ pub(crate) struct SourceOffsets {
     pub(crate) high_watermark: i64,
 }
 
+/// A mirrored partition, and the state of its fetches from the source.
 pub(crate) struct MirrorFetchState {
     pub(crate) replica: MirrorPartition,
     pub(crate) topic: Arc<str>,
@@ -73,7 +74,9 @@ pub(crate) struct MirrorFetchState {
 
 #[derive(Default)]
 struct FetchStateInner {
+    /// The partition's leader in the source cluster, if it is known.
     leader: Option<Leader>,
+    /// Whether a fetcher holds the [`Claim`].
     is_claimed: bool,
     backoff: Option<Backoff>,
     /// The source's latest offsets, and when the fetch that returned them was sent.
@@ -84,7 +87,8 @@ struct FetchStateInner {
     /// Whether the source cluster has returned the same offset gap twice. The gap is then accepted as real: the topic
     /// was once compacted, or the source does not report that it is compacted.
     has_gaps: bool,
-    /// Whether the comparison is repeated once the source's high watermark reaches the log end.
+    /// Whether the comparison of the local log with the source's had to be put off. It is repeated
+    /// once the source's high watermark reaches the local log end.
     is_comparison_deferred: bool,
     /// The leader that was confirmed, on the current connection, to continue the local log.
     verified_leader: Option<Leader>,
@@ -112,10 +116,11 @@ impl PartitionFetch {
 
     /// Takes exclusive access to the partition, or returns `None` if the response is stale.
     pub(crate) fn claim(&self) -> Option<Claim<'_>> {
-        self.is_current().then(|| {
-            self.fetch_state.state.borrow_mut().is_claimed = true;
-            Claim(&self.fetch_state)
-        })
+        if !self.is_current() {
+            return None;
+        }
+        self.fetch_state.state.borrow_mut().is_claimed = true;
+        Some(Claim(&self.fetch_state))
     }
 }
 
@@ -142,7 +147,8 @@ impl MirrorFetchState {
             .map_or(Uuid::nil(), |origin| origin.topic_id)
     }
 
-    /// Ends all fetches if the replica no longer mirrors, so that a later state for it is the only one. Returns whether it did.
+    /// Ends all fetches if the replica is no longer a mirror, and returns whether it did. If the
+    /// replica becomes a mirror again, it gets a new state, and this one must not fetch beside it.
     pub(crate) fn retire_if_obsolete(&self) -> bool {
         let is_obsolete = !self.replica.follows() && !self.state.borrow().is_claimed;
         if is_obsolete {
@@ -154,7 +160,9 @@ impl MirrorFetchState {
     /// Sets the source leader. A leader change cancels any backoff.
     pub(crate) fn route(&self, leader: Option<Leader>) {
         let mut state = self.state.borrow_mut();
-        state.verified_leader.take_if(|_| leader.is_none());
+        if leader.is_none() {
+            state.verified_leader = None;
+        }
         if std::mem::replace(&mut state.leader, leader) != leader
             && let Some(backoff) = &mut state.backoff
         {
@@ -175,9 +183,11 @@ impl MirrorFetchState {
             .followed()
             .is_some_and(|origin| origin.held.is_some());
         let may_append = self.replica.follows() && !is_held && !self.replica.is_below_min_isr();
-        let mut leader = state
-            .leader
-            .filter(|_| !is_backing_off && !state.is_claimed && may_append)?;
+        if is_backing_off || state.is_claimed || !may_append {
+            return None;
+        }
+
+        let mut leader = state.leader?;
         if leader.epoch >= 0 {
             // The source's metadata may be stale, so send the highest known leader epoch. A deposed leader rejects a
             // newer epoch, and therefore cannot cause a truncation.
@@ -190,6 +200,7 @@ impl MirrorFetchState {
         })
     }
 
+    /// Returns whether the source's offsets may have gaps, as they do after compaction.
     pub(crate) fn may_have_gaps(&self) -> bool {
         self.state.borrow().has_gaps || self.replica.topic().config.compact
     }
@@ -214,11 +225,14 @@ impl MirrorFetchState {
     pub(crate) fn resume_comparison(&self) -> bool {
         let mut state = self.state.borrow_mut();
         let was_deferred = std::mem::take(&mut state.is_comparison_deferred);
-        state.verified_leader.take_if(|_| was_deferred);
+        if was_deferred {
+            state.verified_leader = None;
+        }
         was_deferred
     }
 
-    /// Durably records the warning that `set` sets. Call it before the log changes, so that no crash can lose it.
+    /// Durably records the warning mark that the closure `set` sets. Call this before the log
+    /// changes, so that no crash can lose the warning.
     pub(crate) async fn warn(&self, set: impl FnOnce(&mut MirrorMarks)) -> Result<(), LinkError> {
         let mut marks = MirrorMarks::default();
         let stored = self.replica.marks();
@@ -226,6 +240,7 @@ impl MirrorFetchState {
         if marks.or(stored) == stored {
             return Ok(());
         }
+
         self.replica.add_marks(marks).await?;
         tracing::warn!(topic = %self.topic, warning = %self.describe(marks), "link: the mirror may lack changes of the source");
         Ok(())
@@ -235,7 +250,8 @@ impl MirrorFetchState {
         Vec::from_iter(MirrorMarks::warnings(&[(self.index(), marks)].into())).join("; ")
     }
 
-    /// Returns the marks that the metadata lacks, and whether it is time to record them.
+    /// Returns the marks that the metadata lacks, and whether it is time to record them. Only a
+    /// compacted partition has any.
     pub(crate) fn pending_marks(&self) -> Option<(MirrorMarks, bool)> {
         let is_compacted = self.may_have_gaps();
         let state = self.state.borrow();
@@ -252,14 +268,14 @@ impl MirrorFetchState {
             .borrow()
             .backoff
             .as_ref()
-            .is_some_and(|it| it.problem == *problem)
+            .is_some_and(|backoff| backoff.problem == *problem)
     }
 
     /// Records a response to the fetch sent at `requested_at`. `ends` is `None` if the source's offsets are unchanged.
     pub(crate) fn record_response(&self, ends: Option<SourceOffsets>, requested_at: Instant) {
         let mut state = self.state.borrow_mut();
         let ends = ends.or(state.last_response.map(|(ends, _)| ends));
-        state.last_response = ends.zip(Some(requested_at));
+        state.last_response = ends.map(|ends| (ends, requested_at));
         if let Some(ends) = ends {
             let offset = ends.high_watermark;
             let at_ms = wall_clock_ms() - requested_at.elapsed().as_millis() as i64;
@@ -270,7 +286,7 @@ impl MirrorFetchState {
     }
 
     pub(crate) fn tombstone_clock(&self) -> RefMut<'_, TombstoneClock> {
-        RefMut::map(self.state.borrow_mut(), |it| &mut it.tombstone_clock)
+        RefMut::map(self.state.borrow_mut(), |state| &mut state.tombstone_clock)
     }
 
     pub(crate) fn set_newest_timestamp(&self, timestamp: i64) {
@@ -285,8 +301,11 @@ impl MirrorFetchState {
     pub(crate) fn fail(&self, problem: LinkError) {
         let mut state = self.state.borrow_mut();
         let before = state.backoff.take();
+
+        // A gap that the source returns twice is real, so accept gaps from now on.
         let is_repeated = before.as_ref().is_some_and(|had| had.problem == problem);
         state.has_gaps |= is_repeated && matches!(problem, LinkError::Gap { .. });
+
         let backoff = state.backoff.insert(Backoff::after(before, problem, now()));
         if backoff.should_log && self.replica.follows() {
             let problem = &backoff.problem;
@@ -298,30 +317,38 @@ impl MirrorFetchState {
     pub(crate) fn report(&self, status: &mut PartitionStatus, report: &mut LinkReport) {
         let state = self.state.borrow();
         let index = self.index();
-        match (state.leader, &state.backoff) {
-            (None, _) => report.add_problem(&self.topic, index, LinkError::NoLeader),
-            (_, Some(backoff)) => report.add_problem(&self.topic, index, &backoff.problem),
-            _ => {}
+        if state.leader.is_none() {
+            report.add_problem(&self.topic, index, LinkError::NoLeader);
+        } else if let Some(backoff) = &state.backoff {
+            report.add_problem(&self.topic, index, &backoff.problem);
         }
+
         let Some((source, requested_at)) = state.last_response else {
             return;
         };
         let silent = requested_at.elapsed();
         let silent_ms = silent.as_millis() as u64;
-        // A record's timestamp may be in the future.
-        let times = [state.newest_ms, state.tombstone_clock.behind_since_ms()];
-        let newest_ms = times
-            .into_iter()
-            .flatten()
-            .min()
-            .filter(|_| source.high_watermark > status.end);
-        let age_ms = newest_ms.map_or(0, |newest_ms| (wall_clock_ms() - newest_ms).max(0) as u64);
+
+        // While records are missing, the lag is the age of the newest mirrored record. Its timestamp
+        // may be in the future, so the time since the mirror fell behind counts too.
+        let mut age_ms = 0;
+        if source.high_watermark > status.end {
+            let times = [state.newest_ms, state.tombstone_clock.behind_since_ms()];
+            if let Some(since_ms) = times.into_iter().flatten().min() {
+                age_ms = (wall_clock_ms() - since_ms).max(0) as u64;
+            }
+        }
         status.source_end = Some(source.high_watermark.max(status.end));
         status.silent_ms = status.silent_ms.max(silent_ms);
         status.lag_ms = age_ms.max(if silent > SILENCE_MAX { silent_ms } else { 0 });
+
+        // A mirror that looks caught up is only so if the source has confirmed that recently.
         if silent > CAUGHT_UP_AGE_MAX && source.high_watermark <= status.end {
             report.add_problem(&self.topic, index, LinkError::Silent(silent.as_secs()));
         }
+
+        // If all records are mirrored but a transaction is still open only here, its marker is
+        // lost.
         let stable_end = self.replica.last_stable_offset().0;
         if status.end == source.high_watermark
             && stable_end < source.last_stable_offset

@@ -1,16 +1,25 @@
-//! Runs links: mirrors topics from other Kafka clusters, preserving batches, offsets and leader epochs.
+//! Runs links: mirrors topics from other Kafka clusters, preserving batches, offsets and leader
+//! epochs. See docs/decisions/links.md.
 //!
-//! A link connects to its source as an ordinary consumer. On shard 0 of every node, `metadata_sync` finds the source's
-//! leaders, and `offsets` syncs the groups that the node coordinates. One node also syncs topics, ACLs and quotas. On
-//! every shard, `shard` runs one `fetcher` per source broker for the partitions that the shard leads. This crate must not
-//! depend on how records are stored or served. See docs/decisions/links.md.
+//! A link connects to its *source* cluster as an ordinary consumer. The work is divided as follows:
 //!
-//! Invariants:
+//! - On shard 0 of every node, `metadata_sync` finds the source's leaders, and `offsets` syncs the
+//!   groups that the node coordinates.
+//! - On one node of the cluster, `metadata_sync` also syncs topics, and `security_sync` ACLs and
+//!   quotas.
+//! - On every shard, `shard` runs one `fetcher` for each source broker, for the partitions that the
+//!   shard leads.
+//!
+//! This crate must not depend on how records are stored or served.
+//!
+//! # Invariants
+//!
 //! - No request modifies the source.
 //! - A fetch only starts from an offset that is durable locally.
 //! - A batch is appended only after `validate` has accepted it.
-//! - Records and topics that the source has lost are removed only with `on.source.loss=follow`: records in response to a
-//!   leader whose epoch is at least the highest seen so far, and a topic if every source broker confirms its deletion.
+//! - Data that the source has lost is removed only with `on.source.loss=follow`. Even then, records
+//!   are removed only in response to a leader whose epoch is at least the highest seen so far, and
+//!   a topic only if every source broker confirms its deletion.
 
 mod acl_scope;
 mod backoff;
@@ -85,6 +94,8 @@ impl Links {
             .collect()
     }
 
+    /// Returns the state that all shards share for link `name`, and creates it for the first of
+    /// them.
     fn shared_state(&self, name: &str) -> Arc<SharedState> {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         running.retain(|_, state| state.strong_count() > 0);

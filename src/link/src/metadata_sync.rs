@@ -1,5 +1,9 @@
-//! Reads the source's metadata every `refresh.ms`, or sooner if a fetcher reports stale leaders. The node that manages the
-//! links also creates, expands, reconfigures and deletes local topics to match.
+//! Reads the source's metadata in rounds: every `refresh.ms`, or sooner if a fetcher reports stale
+//! leaders.
+//!
+//! Every node publishes the source's partition leaders, the *routes*, to its fetchers. The one node
+//! that manages the links also creates, expands, reconfigures and deletes local topics to match the
+//! source, and warns of topics that both clusters may write to.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -13,7 +17,7 @@ use tailwater_client::{Client, Cluster, ConfigEntry, Error, OffsetQuery, Topic};
 use tailwater_client_shards::OnShard;
 use tailwater_metadata::link::{HISTORY_CONFIG, SOURCE_CONFIG, has_failed_over, is_local_config};
 use tailwater_metadata::request::MirrorRequest;
-use tailwater_metadata::{Handover, Origin, Phase, SourceTopic, error_code};
+use tailwater_metadata::{Handover, MetadataImage, Origin, Phase, SourceTopic, error_code};
 use tailwater_shards::{Instant, now, yield_now};
 
 use crate::error::LinkError;
@@ -57,14 +61,16 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
             let Some(config) = config.clone() else {
                 return Ok(());
             };
-            // The secret is read again after any failure, because it may have been rotated.
-            let loaded = match source
+
+            // Load the source's settings again after any failure, because its secret may have been rotated.
+            let cached = source
                 .take()
-                .filter(|it| it.link == config && !were_routes_stale)
-            {
+                .filter(|loaded| loaded.link == config && !were_routes_stale);
+            let loaded = match cached {
                 Some(loaded) => loaded,
                 None => Source::load(config, link.links.secrets.clone()).await?,
             };
+
             let mut sync = MetadataSync {
                 link: &link,
                 source: &loaded,
@@ -75,8 +81,13 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
             source = Some(loaded);
             Ok::<(), LinkError>(())
         };
-        report.problem = Box::pin(round).await.err().map(|it| it.to_string());
-        let mut refresh = config.as_ref().map_or(PAUSED_INTERVAL, |it| it.refresh);
+        report.problem = Box::pin(round).await.err().map(|error| error.to_string());
+
+        // Choose the time until the next round. Look again soon while a switchover may be under
+        // way.
+        let mut refresh = config
+            .as_ref()
+            .map_or(PAUSED_INTERVAL, |config| config.refresh);
         if unreversed
             .values()
             .any(|since| since.elapsed() < REVERSAL_TIME)
@@ -90,9 +101,11 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
         } else {
             TICK
         };
+
         log_new_errors(&link, &report);
         link.metadata_report.replace(report);
         rounds.finish();
+
         let ended = now();
         let interval = || {
             if has_failed || is_stale.load(Ordering::Relaxed) {
@@ -107,12 +120,11 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
     }
 }
 
+/// Logs the problems in `report` that the previous round did not have.
 fn log_new_errors(link: &ShardLink, report: &LinkReport) {
     let before = link.metadata_report.borrow();
-    if let Some(error) = report
-        .problem
-        .as_ref()
-        .filter(|_| before.problem != report.problem)
+    if let Some(error) = &report.problem
+        && before.problem != report.problem
     {
         tracing::warn!(link = %link.name, %error, "link: metadata sync failed");
     }
@@ -121,6 +133,18 @@ fn log_new_errors(link: &ShardLink, report: &LinkReport) {
             tracing::warn!(link = %link.name, %topic, %error, "link: cannot mirror topic");
         }
     }
+}
+
+/// How a source topic relates to the local topic of the same name.
+enum Relation<'a> {
+    /// There is nothing to warn of.
+    Ordinary,
+    /// Each is a mirror of the other, so neither is writable.
+    Cycle,
+    /// The local topic took over at these positions, and the source topic must not grow beyond them.
+    FailedOver(&'a [Handover]),
+    /// The local topic took over in a switchover, but the source topic does not mirror it yet.
+    Unreversed,
 }
 
 /// One round of metadata sync.
@@ -138,21 +162,28 @@ impl MetadataSync<'_> {
         if !client.supports_api(ApiKey::Metadata as i16, 4).await? {
             return Err(LinkError::SourceTooOld);
         }
+
         let requested_at = now();
         let mut cluster = client.describe(None).await?;
         if id_of(&cluster) == self.link.local_cluster_id {
             return Err(LinkError::OwnCluster);
         }
         self.report.source_cluster_id.clone_from(&cluster.id);
+
         cluster
             .topics
             .retain(|name, topic| self.source.link.selects(name) && !topic.is_internal);
+
         if !self.link.broker.manages_links() {
             self.publish_routes(&cluster, Some(requested_at));
             return Ok(());
         }
+
         // Publish the leaders first, because the following steps may block on an unreachable broker.
-        self.publish_routes(&cluster, self.link.routes().and_then(|it| it.complete_at));
+        self.publish_routes(
+            &cluster,
+            self.link.routes().and_then(|routes| routes.complete_at),
+        );
         Box::pin(self.sync_topics(client, &cluster)).await?;
         self.publish_routes(&cluster, Some(requested_at));
         self.report
@@ -161,6 +192,7 @@ impl MetadataSync<'_> {
         Ok(())
     }
 
+    /// Makes the local topics match the source's selected topics, and reports each topic's problems.
     async fn sync_topics(
         &mut self,
         client: &mut Client<OnShard>,
@@ -168,47 +200,36 @@ impl MetadataSync<'_> {
     ) -> Result<(), LinkError> {
         let link = self.link;
         let config = &self.source.link;
+        // This image is older than the responses below, so a switchover in between does not look like a cycle.
         let image = self.link.broker.image();
-        for topic in image
-            .topics_of_link(&link.name)
-            .filter(|topic| config.selects(&topic.name))
-        {
-            let checked = self.delete_if_removed(client, cluster, topic).await;
-            self.note(&topic.name, checked);
+
+        // Delete the mirrors whose source topic is gone.
+        for topic in image.topics_of_link(&link.name) {
+            if config.selects(&topic.name) {
+                let checked = self.delete_if_removed(client, cluster, topic).await;
+                self.note(&topic.name, checked);
+            }
         }
-        let requested = cluster.topics.keys().map(|name| &**name);
-        let requested = Vec::from_iter(
-            requested.filter(|name| !self.report.topic_problems.contains_key(*name)),
-        );
+
+        // Create or update the mirrors of the other topics.
+        let names: Vec<&str> = cluster
+            .topics
+            .keys()
+            .map(|name| &**name)
+            .filter(|name| !self.report.topic_problems.contains_key(*name))
+            .collect();
         let mut unreversed = Vec::new();
-        for names in requested.chunks(DESCRIBE_CONFIGS_BATCH) {
+        for names in names.chunks(DESCRIBE_CONFIGS_BATCH) {
             let mut promoted = Vec::new();
             for (name, configs) in client.configs_of(names).await? {
                 let Some(topic) = cluster.topics.get(&*name) else {
                     continue;
                 };
-                // The image is older than the response, so a switchover in between does not look like a cycle.
-                let local = image.topic(&topic.name).filter(|it| !it.config.is_frozen);
-                let origin = local.and_then(|it| it.origin.as_ref());
-                let origin = origin.filter(|it| it.link == link.name);
-                let is_recreated = origin.is_some_and(|it| !it.is_topic(topic.id));
-                match (
-                    origin.map(|it| &it.phase),
-                    self.mirrors_this_cluster(&configs),
-                ) {
-                    (Some(Phase::Following), true) if !is_recreated => {
-                        self.note(&topic.name, Err(LinkError::Cycle))
-                    }
-                    (Some(Phase::Promoted { handovers, .. }), false) if configs.is_ok() => {
-                        if is_recreated {
-                            promoted.push((topic, &[][..]));
-                        } else if local.is_some_and(|it| has_failed_over(it)) {
-                            promoted.push((topic, handovers));
-                        } else {
-                            unreversed.push(Arc::clone(&topic.name));
-                        }
-                    }
-                    _ => {}
+                match self.relation(&image, topic, &configs) {
+                    Relation::Ordinary => {}
+                    Relation::Cycle => self.note(&topic.name, Err(LinkError::Cycle)),
+                    Relation::FailedOver(handovers) => promoted.push((topic, handovers)),
+                    Relation::Unreversed => unreversed.push(Arc::clone(&topic.name)),
                 }
                 let followed = self.follow(cluster, topic, configs).await;
                 self.note(&topic.name, followed);
@@ -221,6 +242,8 @@ impl MetadataSync<'_> {
             }
         }
         self.note_unreversed(unreversed);
+
+        // Ask for the topics that are selected by name but not listed, to report the reason.
         let is_missing =
             |name: &&str| !cluster.topics.contains_key(*name) && image.topic(name).is_none();
         let missing: Vec<&str> = config.topics.names().filter(is_missing).collect();
@@ -229,25 +252,63 @@ impl MetadataSync<'_> {
                 self.note(&name, check(&topic));
             }
         }
+
         let has_match = cluster
             .topics
             .keys()
             .any(|name| config.topics.matches(name));
-        if has_match || !self.report.topic_problems.is_empty() {
-            Ok(())
-        } else {
-            Err(LinkError::NoMatch(config.topics.text().to_owned()))
+        if !has_match && self.report.topic_problems.is_empty() {
+            return Err(LinkError::NoMatch(config.topics.text().to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Compares source `topic`, which has `configs`, with the local topic of the same name.
+    fn relation<'i>(
+        &self,
+        image: &'i MetadataImage,
+        topic: &Topic,
+        configs: &Result<Vec<ConfigEntry>, Error>,
+    ) -> Relation<'i> {
+        let Some(local) = image.topic(&topic.name) else {
+            return Relation::Ordinary;
+        };
+        let origin = match &local.origin {
+            Some(origin) if origin.link == self.link.name && !local.config.is_frozen => origin,
+            _ => return Relation::Ordinary,
+        };
+
+        let is_recreated = !origin.is_topic(topic.id);
+        let is_mirrored_back = self.mirrors_this_cluster(configs);
+        match &origin.phase {
+            Phase::Following if is_mirrored_back && !is_recreated => Relation::Cycle,
+            Phase::Promoted { handovers, .. } if !is_mirrored_back && configs.is_ok() => {
+                if is_recreated {
+                    Relation::FailedOver(&[])
+                } else if has_failed_over(local) {
+                    Relation::FailedOver(handovers)
+                } else {
+                    Relation::Unreversed
+                }
+            }
+            _ => Relation::Ordinary,
         }
     }
 
+    /// Returns whether the source topic with these `configs` is itself a mirror of a topic in this
+    /// cluster.
     fn mirrors_this_cluster(&self, configs: &Result<Vec<ConfigEntry>, Error>) -> bool {
-        let origin = configs.iter().flatten().find(|it| it.name == SOURCE_CONFIG);
+        let origin = configs
+            .iter()
+            .flatten()
+            .find(|entry| entry.name == SOURCE_CONFIG);
         origin
-            .and_then(|it| it.value.as_deref()?.rsplit_once('/'))
+            .and_then(|entry| entry.value.as_deref()?.rsplit_once('/'))
             .is_some_and(|(cluster_id, _)| cluster_id == self.link.local_cluster_id)
     }
 
-    /// Warns of the `topics` whose source has not mirrored them for longer than a switchover explains.
+    /// Warns of each of `topics` that the source has failed to mirror for longer than a switchover
+    /// takes.
     fn note_unreversed(&mut self, topics: Vec<Arc<str>>) {
         let earlier = std::mem::take(self.unreversed);
         for name in topics {
@@ -271,33 +332,39 @@ impl MetadataSync<'_> {
         let mut queries = Vec::new();
         let mut mirrored_ends = Vec::new();
         for (topic, handovers) in promoted {
-            for partition in topic.partitions.iter().filter(|it| it.leader.is_some()) {
+            for partition in topic
+                .partitions
+                .iter()
+                .filter(|partition| partition.leader.is_some())
+            {
                 let handover = usize::try_from(partition.index)
                     .ok()
-                    .and_then(|it| handovers.get(it));
+                    .and_then(|index| handovers.get(index));
                 queries.push((
                     Arc::clone(&topic.name),
                     partition.index,
                     OffsetQuery::HighWatermark,
                 ));
-                mirrored_ends.push(handover.map_or(0, |it| it.offset));
+                mirrored_ends.push(handover.map_or(0, |handover| handover.offset));
             }
         }
         if queries.is_empty() {
             return Ok(());
         }
+
         let ends = client.offsets(&queries).await?;
-        for ((query, end), mirrored_end) in queries.iter().zip(ends).zip(mirrored_ends) {
+        for (((name, ..), end), mirrored_end) in queries.iter().zip(ends).zip(mirrored_ends) {
             if end.is_some_and(|end| end != mirrored_end) {
                 let note = "the source has later records or was restored, and is no longer mirrored; stop its producers, and compare it with `tailwater links verify`";
                 self.report
                     .topic_notes
-                    .insert(query.0.to_string(), note.to_owned());
+                    .insert(name.to_string(), note.to_owned());
             }
         }
         Ok(())
     }
 
+    /// Records the problem of `topic`, if `outcome` is one.
     fn note(&mut self, topic: &str, outcome: Result<(), LinkError>) {
         if let Err(problem) = outcome {
             self.report
@@ -306,6 +373,8 @@ impl MetadataSync<'_> {
         }
     }
 
+    /// Publishes the source's leaders to all shards. `complete_at` is when the metadata of the last
+    /// fully synced round was requested.
     fn publish_routes(&self, cluster: &Cluster, complete_at: Option<Instant>) {
         let routes = Routes {
             source: Arc::clone(self.source),
@@ -327,6 +396,7 @@ impl MetadataSync<'_> {
             return Ok(());
         };
         check_cluster(origin, cluster)?;
+
         if cluster
             .topics
             .get(&topic.name)
@@ -334,6 +404,7 @@ impl MetadataSync<'_> {
         {
             return Ok(());
         }
+
         if cluster.brokers.is_empty() {
             return Err(LinkError::MaybeDeleted);
         }
@@ -350,6 +421,7 @@ impl MetadataSync<'_> {
                 Err(problem) => return Err(problem),
             }
         }
+
         if !self.source.link.follows_loss || origin.held.is_some() {
             return Err(LinkError::Deleted);
         }
@@ -361,6 +433,7 @@ impl MetadataSync<'_> {
             .await?)
     }
 
+    /// Creates or updates the local mirror of source `topic`, which has `configs`.
     async fn follow(
         &mut self,
         cluster: &Cluster,
@@ -368,18 +441,23 @@ impl MetadataSync<'_> {
         configs: Result<Vec<ConfigEntry>, Error>,
     ) -> Result<(), LinkError> {
         let local = self.link.broker.image().topic(&topic.name).cloned();
-        let has_stopped = local.as_ref().is_some_and(|it| {
-            it.link() == Some(&self.link.name)
-                && it.followed().is_none_or(|origin| origin.held.is_some())
+        let has_stopped = local.as_ref().is_some_and(|local| {
+            local.link() == Some(&self.link.name)
+                && local.followed().is_none_or(|origin| origin.held.is_some())
         });
+
         // Two clusters that link to each other must not bring back a topic that one of them has deleted.
         if has_stopped || self.mirrors_this_cluster(&configs) {
             return Ok(());
         }
+
         check(topic)?;
         if topic.partitions.is_empty() {
             return Err(LinkError::NoLeader);
         }
+
+        // Decide the mirror's configuration. Without permission to read the source's, keep the
+        // current one, or retain everything.
         let history = inherited_history(
             local.as_deref(),
             topic,
@@ -391,19 +469,19 @@ impl MetadataSync<'_> {
                 let retain_all =
                     RETAIN_ALL_CONFIGS.map(|(name, value)| (name.to_owned(), value.to_owned()));
                 let note = "configurations are not copied: the user lacks DESCRIBE_CONFIGS permission on the source topic";
-                (
-                    local
-                        .as_ref()
-                        .map_or(retain_all.into(), |local| local.overrides.clone()),
-                    Some(note.to_owned()),
-                )
+                let overrides = match &local {
+                    Some(local) => local.overrides.clone(),
+                    None => retain_all.into(),
+                };
+                (overrides, Some(note.to_owned()))
             }
             Err(error) => return Err(error.into()),
         };
         self.report
             .topic_notes
             .extend(note.map(|note| (topic.name.to_string(), note)));
-        overrides.extend(history.map(|it| (HISTORY_CONFIG.to_owned(), it)));
+        overrides.extend(history.map(|history| (HISTORY_CONFIG.to_owned(), history)));
+
         let origin = Origin {
             link: Arc::clone(&self.link.name),
             source: self.source.link.bootstrap.as_str().into(),
@@ -422,6 +500,7 @@ impl MetadataSync<'_> {
             origin,
             overrides,
         };
+
         if local.is_some_and(|local| is_up_to_date(&local, &source)) {
             return Ok(());
         }
@@ -434,64 +513,78 @@ impl MetadataSync<'_> {
 
     /// Returns the source configurations to apply locally, and a warning that lists the unsupported ones.
     fn overrides(&self, configs: Vec<ConfigEntry>) -> (BTreeMap<String, String>, Option<String>) {
-        let is_compacted = configs.iter().any(|it| {
-            it.name == "cleanup.policy" && it.value.iter().any(|it| it.contains("compact"))
+        let is_compacted = configs.iter().any(|entry| {
+            entry.name == "cleanup.policy"
+                && entry
+                    .value
+                    .as_ref()
+                    .is_some_and(|policy| policy.contains("compact"))
         });
-        let counts = |entry: &ConfigEntry| {
-            // The source's default for this key belongs with its replication factor, which a mirror does not get either.
-            (entry.is_set && (entry.is_override || entry.name != "min.insync.replicas"))
-                // Even as the source's default, it decides whether a tombstone may have been missed.
-                || (is_compacted && entry.name == "delete.retention.ms")
-                || RETAIN_ALL_CONFIGS
-                    .iter()
-                    .any(|(name, _)| *name == entry.name)
+        let is_copied = |entry: &ConfigEntry| match entry.name.as_str() {
+            // The source's default belongs with its replication factor, which a mirror does not get either.
+            "min.insync.replicas" => entry.is_set && entry.is_override,
+            // Copy even the default, because it decides whether a tombstone may have been missed.
+            "delete.retention.ms" if is_compacted => true,
+            name => {
+                entry.is_set
+                    || RETAIN_ALL_CONFIGS
+                        .iter()
+                        .any(|(retained, _)| *retained == name)
+            }
         };
         let pairs: Vec<_> = configs
             .into_iter()
-            .filter(counts)
+            .filter(is_copied)
             .filter_map(|entry| Some((entry.name, entry.value?)))
             .collect();
+
         let (overrides, left_out) = self.link.broker.usable_overrides(&pairs);
-        (
-            overrides,
-            (!left_out.is_empty()).then(|| {
-                format!(
-                    "unsupported configurations were not copied: {}",
-                    left_out.join(", ")
-                )
-            }),
-        )
+        if left_out.is_empty() {
+            return (overrides, None);
+        }
+        let note = format!(
+            "unsupported configurations were not copied: {}",
+            left_out.join(", ")
+        );
+        (overrides, Some(note))
     }
 }
 
-/// Returns a mirror's history. One from before links keeps its own ID, under which sinks have stored its offsets.
+/// Returns the history ID of a mirror, which identifies a sequence of records across clusters.
+///
+/// The ID that the source reports comes first. An existing mirror otherwise keeps its own, because
+/// sinks have stored their offsets under it. A new mirror takes the source topic's ID.
 fn inherited_history(
     local: Option<&tailwater_metadata::Topic>,
     source: &Topic,
     configs: &[ConfigEntry],
 ) -> Option<String> {
-    match (configs.iter().find(|it| it.name == HISTORY_CONFIG), local) {
+    match (
+        configs.iter().find(|entry| entry.name == HISTORY_CONFIG),
+        local,
+    ) {
         (Some(reported), _) => reported.value.clone(),
         (None, Some(local)) => local.overrides.get(HISTORY_CONFIG).cloned(),
         (None, None) => (!source.id.is_nil()).then(|| source.id.to_string()),
     }
 }
 
+/// Returns whether syncing `source` would leave the local topic unchanged.
 fn is_up_to_date(local: &tailwater_metadata::Topic, source: &SourceTopic) -> bool {
-    let identity = |it: &Origin| {
-        (
-            it.link.clone(),
-            it.source.clone(),
-            it.cluster_id.clone(),
-            it.topic_id,
-            it.epochs.len(),
-        )
+    let Some(ours) = local.followed() else {
+        return false;
     };
-    let [ours, theirs] = [&local.overrides, &source.overrides]
-        .map(|all| all.iter().filter(|(name, _)| !is_local_config(name)));
-    local.followed().map(identity) == Some(identity(&source.origin))
-        && ours.eq(theirs)
-        && !local.config.is_frozen
+    let theirs = &source.origin;
+    let has_same_origin = ours.link == theirs.link
+        && ours.source == theirs.source
+        && ours.cluster_id == theirs.cluster_id
+        && ours.topic_id == theirs.topic_id
+        && ours.epochs.len() == theirs.epochs.len();
+
+    let is_copied = |(name, _): &(&String, &String)| !is_local_config(name);
+    let our_configs = local.overrides.iter().filter(is_copied);
+    let their_configs = source.overrides.iter().filter(is_copied);
+    has_same_origin && our_configs.eq(their_configs) && !local.config.is_frozen
 }
 
 fn id_of(cluster: &Cluster) -> &str {

@@ -1,9 +1,15 @@
-//! Syncs the committed offsets of the source's groups that this node coordinates, in one task on shard 0.
+//! Syncs the committed offsets of the source's groups that this node coordinates, in one task on
+//! shard 0.
 //!
-//! A synced offset never exceeds the mirrored data. A local group's offset moves backwards only if the source group's
-//! offset did. A group with local members is not modified, and is reported if it is behind. After a topic is promoted,
-//! its offsets keep moving forward, up to the promotion offset, until this process exits, because a group may be the
-//! last client to leave the source. A share group's start offsets are treated as its committed offsets.
+//! Each round finds how far every partition is mirrored, reads each selected group's offsets on the
+//! source, and commits them to the local group. The rules are:
+//!
+//! - A synced offset never exceeds the mirrored data.
+//! - A local group's offset moves backwards only if the source group's offset did.
+//! - A group with local members is not modified. It is reported if it is behind.
+//! - After a topic is promoted, its offsets keep moving forward, up to the promotion offset, until
+//!   this process exits. A group may be the last client to leave the source.
+//! - A share group's start offsets are treated as its committed offsets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -62,10 +68,13 @@ impl SourceOffset {
         had_members: bool,
     ) -> bool {
         let is_ahead = local.is_none_or(|local| self.clamped > local);
+
+        // After a promotion local consumers own the offset, so follow only the source's progress.
         if copied.is_promoted {
             return is_ahead
                 && before.map_or(local.is_none(), |before| self.clamped > before.clamped);
         }
+
         // On the first sync, a local committed offset above the source group's means that the source group was rewound,
         // unless local members committed that offset.
         let was_rewound = before.map_or(!had_members, |before| self.at_source < before.at_source);
@@ -88,6 +97,7 @@ impl<'a> Group<'a> {
     }
 }
 
+/// The state of the offset sync.
 struct Offsets {
     link: Rc<ShardLink>,
     broker: Broker,
@@ -115,23 +125,27 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
         rounds.pause(TICK).await;
         let config = link.config();
         let is_requested = rounds.is_requested();
-        if !is_requested
-            && config
-                .as_ref()
-                .is_some_and(|it| ended.elapsed() < it.refresh)
-        {
+        let is_early = config
+            .as_ref()
+            .is_some_and(|config| ended.elapsed() < config.refresh);
+        if is_early && !is_requested {
             continue;
         }
+
         rounds.start();
         let mut report = LinkReport::default();
-        if let Some(groups) = config.as_ref().and_then(|it| it.groups.as_ref()) {
+        if let Some(groups) = config.as_ref().and_then(|config| config.groups.as_ref()) {
             let result = Box::pin(offsets.sync_groups(&mut client, groups, is_requested)).await;
-            report.notes.extend(offsets.group_ahead.take().map(|group| {
-                format!("some groups, such as {group}, have offsets here that are ahead of the source's or that it lacks; they keep them unless you delete the groups here")
-            }));
+            if let Some(group) = offsets.group_ahead.take() {
+                report.notes.push(format!(
+            "some groups, such as {group}, have offsets here that are ahead of the source's \
+                                 or that it lacks; they keep them unless you delete the groups here"
+            ));
+            }
             report.groups = offsets.seen.len();
-            report.groups_problem = result.err().map(|it| it.to_string());
+            report.groups_problem = result.err().map(|error| error.to_string());
         }
+
         if let Some(error) = &report.groups_problem
             && link.offset_report.borrow().groups_problem != report.groups_problem
         {
@@ -158,24 +172,32 @@ impl Offsets {
         if copied.is_empty() {
             return outcome;
         }
+
+        // List the selected groups, and keep those that this node coordinates.
         let client = cached.get(&routes.source).await?;
         let mut listed = client.list_groups().await?;
-        listed.retain(|it| groups.matches(&it.group));
+        listed.retain(|listing| groups.matches(&listing.group));
         if !listed.is_empty() {
             self.broker.ensure_group_coordinators().await?;
         }
         let mut own = BTreeMap::new();
-        for group @ Group { name, .. } in listed.iter().map(|it| Group::new(&it.group, &it.kind)) {
+        for listing in &listed {
+            let group = Group::new(&listing.group, &listing.kind);
+            let name = group.name;
             match self.broker.group_coordinator_node(name) {
-                Some(node) => own.extend(self.broker.has_broker_id(node).then_some((name, group))),
+                Some(node) if self.broker.has_broker_id(node) => {
+                    own.insert(name, group);
+                }
+                Some(_) => {}
                 None => {
                     outcome = Err(LinkError::NoLocalLeader(format!(
                         "the coordinator of group {name}"
-                    )))
+                    )));
                 }
             }
         }
         self.seen.retain(|name, _| own.contains_key(name.as_str()));
+
         let stable = is_final.then(|| Vec::from_iter(copied.keys().cloned()));
         for &group in own.values() {
             let taken = match fetch_source_offsets(client, group, stable.as_deref()).await {
@@ -184,13 +206,12 @@ impl Offsets {
             };
             outcome = outcome.and(taken);
         }
-        // These are only reported. A coordinator that is loading lists its groups in a later sync.
+
+        // Look for local groups that the source lacks, only to report them. A coordinator that is still
+        // loading lists its groups in a later sync.
         let local = self.broker.list_groups(ListGroups::default()).await;
-        for group in local
-            .iter()
-            .flatten()
-            .map(|it| Group::new(&it.group, it.kind))
-        {
+        for listing in local.iter().flatten() {
+            let group = Group::new(&listing.group, listing.kind);
             if self.group_ahead.is_none()
                 && groups.matches(group.name)
                 && !own.contains_key(group.name)
@@ -202,7 +223,8 @@ impl Offsets {
         outcome
     }
 
-    /// Adds the partitions whose offsets are synced to `ends`. Fails if it has to leave one out.
+    /// Adds the end of the mirrored data to `ends`, for every partition whose offsets are synced.
+    /// Returns an error if it had to leave out a partition.
     async fn find_ends(
         &mut self,
         routes: &Routes,
@@ -212,10 +234,11 @@ impl Offsets {
         let image = self.broker.image();
         let mut outcome = Ok(());
         self.topics.retain(|id| image.topic_by_id(*id).is_some());
+
         for status in status.topics {
             let Some(topic) = image
                 .topic_by_id(status.topic_id)
-                .filter(|it| routes.source_of(it).is_some())
+                .filter(|topic| routes.source_of(topic).is_some())
             else {
                 continue;
             };
@@ -223,42 +246,43 @@ impl Offsets {
                 TopicState::Following => status
                     .partitions
                     .iter()
-                    .map(|it| it.map(|it| it.end))
+                    .map(|partition| partition.map(|partition| partition.end))
                     .collect(),
-                TopicState::Promoted if self.topics.contains(&topic.id) => {
-                    status.handovers.iter().map(|it| Some(it.offset)).collect()
-                }
+                TopicState::Promoted if self.topics.contains(&topic.id) => status
+                    .handovers
+                    .iter()
+                    .map(|handover| Some(handover.offset))
+                    .collect(),
                 _ => continue,
             };
+
             self.topics.insert(topic.id);
             let is_promoted = status.state == TopicState::Promoted;
             for (index, end) in (0..).zip(offsets) {
-                match end {
-                    Some(end) => {
-                        _ = ends.insert(
-                            (topic.name.clone(), index),
-                            MirroredEnd {
-                                topic: topic.id,
-                                end,
-                                is_promoted,
-                            },
-                        )
-                    }
-                    None => {
-                        outcome = Err(LinkError::NoLocalLeader(format!("{}-{index}", topic.name)))
-                    }
-                }
+                let Some(end) = end else {
+                    outcome = Err(LinkError::NoLocalLeader(format!("{}-{index}", topic.name)));
+                    continue;
+                };
+                let mirrored = MirroredEnd {
+                    topic: topic.id,
+                    end,
+                    is_promoted,
+                };
+                ends.insert((topic.name.clone(), index), mirrored);
             }
         }
         outcome
     }
 
+    /// Commits those of the source group's `commits` to the local group that are due. `copied` has
+    /// the end of the mirrored data in each partition.
     async fn copy_commits(
         &mut self,
-        group @ Group { name, is_share }: Group<'_>,
+        group: Group<'_>,
         mut commits: BTreeMap<Partition, Commit>,
         copied: &BTreeMap<Partition, MirroredEnd>,
     ) -> Result<(), LinkError> {
+        let name = group.name;
         commits.retain(|partition, _| copied.contains_key(partition));
         let failed = |error| match error {
             GroupError::UnknownMemberId | GroupError::NonEmptyGroup => {
@@ -269,22 +293,26 @@ impl Offsets {
                 error,
             },
         };
+
+        // Report a local group that has offsets which the source group lacks.
         let local = self.fetch_local_offsets(group).await.map_err(failed)?;
-        let is_mirrored = |it: &Partition| copied.get(it).is_some_and(|it| !it.is_promoted);
-        if local
-            .keys()
-            .any(|it| is_mirrored(it) && !commits.contains_key(it))
-        {
+        let is_local_only = |partition: &Partition| {
+            let is_mirrored = copied.get(partition).is_some_and(|end| !end.is_promoted);
+            is_mirrored && !commits.contains_key(partition)
+        };
+        if local.keys().any(is_local_only) {
             self.group_ahead = Some(name.to_owned());
         }
         if commits.is_empty() {
             return Ok(());
         }
+
         let mut all = BTreeMap::new();
         let mut due = Vec::new();
-        let had_members = is_share || self.had_members(name).await.map_err(failed)?;
+        let had_members = group.is_share || self.had_members(name).await.map_err(failed)?;
         for (partition, commit) in commits {
-            let copied @ MirroredEnd { end, .. } = copied[&partition];
+            let copied = copied[&partition];
+            let end = copied.end;
             let seen = SourceOffset {
                 at_source: commit.offset,
                 clamped: mutant::mutate(
@@ -312,9 +340,11 @@ impl Offsets {
             }
             all.insert(partition, seen);
         }
+
         self.commit_local_offsets(group, due)
             .await
             .map_err(failed)?;
+
         // Keep earlier entries: a partition can be missing from one sync, for example during a truncation.
         let seen = self.seen.entry(name.to_owned()).or_default();
         let image = self.broker.image();
@@ -359,14 +389,16 @@ impl Offsets {
 
     async fn fetch_local_offsets(
         &self,
-        Group {
+        group: Group<'_>,
+    ) -> Result<BTreeMap<Partition, i64>, GroupError> {
+        let Group {
             name: group,
             is_share,
-        }: Group<'_>,
-    ) -> Result<BTreeMap<Partition, i64>, GroupError> {
+        } = group;
         if is_share {
             return self.fetch_start_offsets(group).await;
         }
+
         let all = FetchOffsets {
             group: group.into(),
             member: None,
@@ -378,6 +410,7 @@ impl Offsets {
         else {
             unreachable!("reply type does not match the request")
         };
+
         let mut local = BTreeMap::new();
         for (topic, offsets) in fetched?.topics {
             let TopicRef::Name(name) = topic else {
@@ -386,7 +419,7 @@ impl Offsets {
             local.extend(
                 offsets
                     .iter()
-                    .map(|of| ((Arc::clone(&name), of.partition), of.offset)),
+                    .map(|fetched| ((Arc::clone(&name), fetched.partition), fetched.offset)),
             );
         }
         Ok(local)
@@ -394,18 +427,20 @@ impl Offsets {
 
     async fn commit_local_offsets(
         &self,
-        Group {
-            name: group,
-            is_share,
-        }: Group<'_>,
+        group: Group<'_>,
         offsets: Vec<OffsetToCommit>,
     ) -> Result<(), GroupError> {
+        let Group {
+            name: group,
+            is_share,
+        } = group;
         if offsets.is_empty() {
             return Ok(());
         }
         if is_share {
             return self.reset_start_offsets(group, &offsets).await;
         }
+
         let commit = CommitOffsets {
             group: group.into(),
             generation_or_epoch: -1,
@@ -422,10 +457,16 @@ impl Offsets {
         else {
             unreachable!("reply type does not match the request")
         };
+
+        // A topic that was deleted meanwhile needs no offset.
         let deleted = Err(GroupError::UnknownTopicId);
-        outcomes.into_iter().filter(|it| *it != deleted).collect()
+        outcomes
+            .into_iter()
+            .filter(|outcome| *outcome != deleted)
+            .collect()
     }
 
+    /// Returns the start offsets of a local share group.
     async fn fetch_start_offsets(
         &self,
         group: &str,
@@ -436,20 +477,19 @@ impl Offsets {
         };
         // A group that does not exist has no offsets.
         let offsets = offsets.unwrap_or_default();
+
         let image = self.broker.image();
-        let named = offsets
-            .iter()
-            .filter(|it| it.start_offset >= 0)
-            .filter_map(|it| {
-                let (id, index) = it.partition;
-                Some((
-                    (Arc::clone(&image.topic_by_id(id)?.name), index),
-                    it.start_offset,
-                ))
-            });
-        Ok(named.collect())
+        let mut named = BTreeMap::new();
+        for offset in offsets.iter().filter(|offset| offset.start_offset >= 0) {
+            let (id, index) = offset.partition;
+            if let Some(topic) = image.topic_by_id(id) {
+                named.insert((Arc::clone(&topic.name), index), offset.start_offset);
+            }
+        }
+        Ok(named)
     }
 
+    /// Sets the start offsets of a local share group, and makes its share partitions load them.
     async fn reset_start_offsets(
         &self,
         group: &str,
@@ -458,8 +498,9 @@ impl Offsets {
         if !self.broker.image().has_feature(SHARE_FEATURE, 1) {
             return Err(GroupError::FeatureDisabled(SHARE_FEATURE));
         }
-        let offsets = BTreeMap::from_iter(offsets.iter().filter_map(|it| match it.topic {
-            TopicRef::Id(id) => Some(((id, it.partition), it.offset)),
+
+        let offsets = BTreeMap::from_iter(offsets.iter().filter_map(|offset| match offset.topic {
+            TopicRef::Id(id) => Some(((id, offset.partition), offset.offset)),
             TopicRef::Name(_) => None,
         }));
         let partitions = offsets.keys().copied().collect();
@@ -468,6 +509,7 @@ impl Offsets {
             unreachable!("reply type does not match the request")
         };
         result?;
+
         Box::pin(
             self.broker
                 .refresh_share_partitions(&group.into(), partitions),
@@ -477,7 +519,8 @@ impl Offsets {
     }
 }
 
-/// Returns a group's offsets on the source, after waiting for the transactions that commit those of `stable`.
+/// Returns a group's offsets on the source. First waits for any open transaction that commits an
+/// offset of a partition in `stable`.
 async fn fetch_source_offsets(
     client: &mut Client<OnShard>,
     group: Group<'_>,
@@ -486,15 +529,16 @@ async fn fetch_source_offsets(
     if !group.is_share {
         return Ok(client.fetch_commits(group.name, stable).await?);
     }
+
     let offsets = client.share_offsets(group.name).await?.into_iter();
     let commit = |offset| Commit {
         offset,
         leader_epoch: -1,
         metadata: None,
     };
-    let started = offsets.filter(|(_, it)| it.start_offset >= 0);
+    let started = offsets.filter(|(_, share)| share.start_offset >= 0);
     Ok(started
-        .map(|(partition, it)| (partition, commit(it.start_offset)))
+        .map(|(partition, share)| (partition, commit(share.start_offset)))
         .collect())
 }
 

@@ -21,6 +21,7 @@ pub(crate) fn fetch_bytes_max(bytes_per_s: Option<NonZeroU64>) -> u64 {
 pub(crate) struct RateLimiter {
     /// The rate on which `next_free_ns` is based.
     bytes_per_s: AtomicU64,
+    /// The time until which the bytes charged so far use up the rate.
     next_free_ns: AtomicU64,
 }
 
@@ -30,9 +31,13 @@ impl RateLimiter {
         let Some(rate) = bytes_per_s.filter(|_| bytes > 0) else {
             return now();
         };
+
+        // A new rate starts without debt.
         if self.bytes_per_s.swap(rate.get(), Ordering::Relaxed) != rate.get() {
             self.next_free_ns.store(0, Ordering::Relaxed);
         }
+
+        // Discard unused allowance beyond the burst window, and then add this charge.
         let cost_ns = bytes as u64 * 1_000_000_000 / rate;
         self.next_free_ns.fetch_max(
             now().as_nanos().saturating_sub(BURST.as_nanos() as u64),

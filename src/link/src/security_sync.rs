@@ -1,7 +1,11 @@
 //! Copies ACLs and client quotas from the source, while the link has mirrors.
 //!
-//! An entry is removed only if the source once had it. The metadata records that before the entry is copied, so any node
-//! can remove it later. A grant on a wildcard or a prefix is narrowed to what is mirrored, and a denial is copied unchanged.
+//! A copied entry is an *import*. Only imports are ever removed, so the operator's own entries are
+//! safe. The metadata records an import's fingerprint before the entry is created, so that any node
+//! can remove it later.
+//!
+//! A grant on a wildcard or a prefix is narrowed to what is mirrored (see `acl_scope`). A denial is
+//! copied unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,33 +37,38 @@ pub(crate) async fn run(
     link: &ShardLink,
     client: &mut Client<OnShard>,
 ) -> Result<Vec<String>, LinkError> {
-    let (Some(routes), image) = (link.routes(), link.broker.image()) else {
+    let Some(routes) = link.routes() else {
         return Ok(Vec::new());
     };
+    let image = link.broker.image();
     let config = &routes.source.link;
-    let cluster_id = routes.cluster.id.as_deref();
+    let cluster_id = routes.cluster.id.as_deref().unwrap_or_default();
+
+    // A mirror that is held counts as current, so that revocations still apply to it.
     let mut mirrors = Names::new();
     let mut former_mirrors = Names::new();
     for topic in image.topics_of_link(&link.name) {
-        // A revocation also applies to a mirror that is held.
-        if topic
+        let is_current = topic
             .followed()
-            .is_some_and(|it| *it.cluster_id == *cluster_id.unwrap_or_default())
-        {
-            mirrors.insert(Arc::clone(&topic.name))
+            .is_some_and(|origin| *origin.cluster_id == *cluster_id);
+        if is_current {
+            mirrors.insert(Arc::clone(&topic.name));
         } else {
-            former_mirrors.insert(Arc::clone(&topic.name))
-        };
+            former_mirrors.insert(Arc::clone(&topic.name));
+        }
     }
     if mirrors.is_empty() {
         return Ok(Vec::new());
     }
+
     if config.syncs_quotas {
         sync_quotas(link, client).await?;
     }
     if !config.syncs_acls {
         return Ok(Vec::new());
     }
+
+    // Apply the ACLs even if the groups cannot be listed, and report that failure afterwards.
     let scope = AclScope {
         mirrors,
         group_pattern: config.groups.as_ref(),
@@ -75,8 +84,9 @@ pub(crate) async fn run(
 struct AclSync<'a> {
     scope: AclScope<'a>,
     source: BTreeSet<Acl>,
-    /// The local ACLs that the link has imported, and the others.
+    /// The local ACLs that the link has imported.
     imported: BTreeSet<Acl>,
+    /// The local ACLs that an operator has created.
     own: BTreeSet<Acl>,
 }
 
@@ -84,8 +94,10 @@ impl<'a> AclSync<'a> {
     async fn new(link: &ShardLink, scope: AclScope<'a>, source: Vec<Acl>) -> Self {
         let source = source
             .into_iter()
-            .filter_yielding(|it| scope.includes(it))
+            .filter_yielding(|acl| scope.includes(acl))
             .await;
+
+        // Divide the local ACLs into imports and the operator's own.
         let image = link.broker.image();
         let mut work = YieldBudget::default();
         let imports = image.link_imports(&link.name, ImportKind::Acls);
@@ -94,9 +106,9 @@ impl<'a> AclSync<'a> {
         for acl in image.security().acls.iter() {
             work.spend(1).await;
             let is_included = scope.includes(&acl);
-            // The grant of a deleted mirror would apply to a local topic with its name.
-            let is_dangling = (acl.resource, acl.permission)
-                == (ResourceType::Topic, Permission::Allow)
+            // Also track the grant of a deleted mirror, which would apply to a new local topic with its name.
+            let is_dangling = acl.resource == ResourceType::Topic
+                && acl.permission == Permission::Allow
                 && image.topic(&acl.name).is_none();
             if (is_included || is_dangling) && imports.contains(&fingerprint(&acl)) {
                 imported.insert(acl);
@@ -116,33 +128,44 @@ impl<'a> AclSync<'a> {
     fn grants_to_narrow(&self) -> impl Iterator<Item = &Acl> {
         self.source
             .difference(&self.own)
-            .filter(|it| is_broad_grant(it))
+            .filter(|acl| is_broad_grant(acl))
     }
 
-    /// Sets the groups of the scope. After a failure, they include all that have narrowed grants.
+    /// Finds the groups to which broad grants are narrowed. If that fails, the scope keeps every
+    /// group that already has narrowed grants, so that none is revoked by mistake.
     async fn find_groups(&mut self, client: &mut Client<OnShard>) -> Result<(), LinkError> {
         let is_of_group = |acl: &&Acl| acl.resource == ResourceType::Group;
-        let needs_groups = self.grants_to_narrow().any(|it| is_of_group(&it));
+        let needs_groups = self.grants_to_narrow().any(|acl| is_of_group(&acl));
         let Some(pattern) = self.scope.group_pattern.filter(|_| needs_groups) else {
             return Ok(());
         };
-        // Any user of the source can choose a group's name.
+
+        // Any user of the source can choose a group's name, so exclude names that an ACL cannot
+        // have or that would act as a wildcard.
         let is_selected = |name: &Arc<str>| {
             (1..=NAME_BYTES_MAX).contains(&name.len())
                 && &**name != WILDCARD
                 && pattern.matches(name)
         };
+
         let narrowed = self.imported.difference(&self.source).filter(is_of_group);
-        let known = Names::from_iter(narrowed.map(|it| Arc::clone(&it.name)).filter(is_selected));
+        let known = Names::from_iter(
+            narrowed
+                .map(|acl| Arc::clone(&acl.name))
+                .filter(is_selected),
+        );
         self.scope.groups.clone_from(&known);
+
         let listed = client
             .list_groups()
             .await?
             .into_iter()
-            .map(|it| Arc::<str>::from(it.group));
+            .map(|listing| Arc::<str>::from(listing.group));
         let listed = Names::from_iter(listed.filter_yielding(is_selected).await);
         self.scope.groups.extend(listed.iter().cloned());
-        // A group is also missing from the list while it has no coordinator.
+
+        // A known group is also missing from the list while it has no coordinator. Drop it only if
+        // it has no offsets either.
         for group in known.difference(&listed) {
             if client.fetch_commits(group, None).await?.is_empty() {
                 self.scope.groups.remove(group);
@@ -153,8 +176,15 @@ impl<'a> AclSync<'a> {
 
     /// Returns the ACLs to import, or `None` if there are too many.
     async fn wanted(&self) -> Option<BTreeSet<Acl>> {
-        let narrowed = self.grants_to_narrow().flat_map(|it| self.scope.narrow(it));
-        let unchanged = self.source.iter().filter(|it| !is_broad_grant(it)).cloned();
+        let narrowed = self
+            .grants_to_narrow()
+            .flat_map(|grant| self.scope.narrow(grant));
+        let unchanged = self
+            .source
+            .iter()
+            .filter(|acl| !is_broad_grant(acl))
+            .cloned();
+
         let mut wanted = BTreeSet::new();
         let mut work = YieldBudget::default();
         for (index, acl) in narrowed.chain(unchanged).enumerate() {
@@ -170,6 +200,8 @@ impl<'a> AclSync<'a> {
         Some(wanted)
     }
 
+    /// Makes the imported ACLs match the source's. Returns warnings about the remaining
+    /// differences.
     async fn apply(
         &self,
         link: &ShardLink,
@@ -179,15 +211,22 @@ impl<'a> AclSync<'a> {
             self.revoke(link).await?;
             return Err(LinkError::TooManyAcls);
         };
+
+        // Find the imports that are no longer wanted.
         let (mut denials, grants): (Vec<&Acl>, Vec<&Acl>) = self
             .imported
             .difference(&wanted)
             .partition(|acl| acl.permission == Permission::Deny);
-        // A promoted topic keeps its grants, and therefore their exceptions.
-        denials.retain(|it| {
-            it.resource != ResourceType::Topic || matching(it, former_mirrors).next().is_none()
+        // Keep the denials of a promoted topic. It keeps its grants, to which they are the
+        // exceptions.
+        denials.retain(|denial| {
+            denial.resource != ResourceType::Topic
+                || matching(denial, former_mirrors).next().is_none()
         });
-        // In this order, no permission exists without its exceptions, and a failure to add does not delay a revocation.
+
+        // The order matters: revoke grants, add denials, add grants, and remove denials last. That
+        // way no grant ever exists without its exceptions, and a failure to add does not delay a
+        // revocation.
         delete_acls(link, &grants).await?;
         record_imports(
             link,
@@ -197,17 +236,18 @@ impl<'a> AclSync<'a> {
         .await?;
         let added = wanted
             .difference(&self.imported)
-            .filter(|it| !self.own.contains(it));
+            .filter(|acl| !self.own.contains(acl));
         let mut added = Vec::from_iter(added.cloned());
         added.sort_by_key(|acl| acl.permission != Permission::Deny);
         for acls in added.chunks(ACLS_PER_REQUEST) {
             link.broker.create_acls(acls.to_vec()).await?;
         }
         delete_acls(link, &denials).await?;
+
         let extra = self
             .own
             .difference(&self.source)
-            .filter(|it| !wanted.contains(it));
+            .filter(|acl| !wanted.contains(acl));
         let notes = [
             note("local ACLs that the source does not have", extra),
             note(
@@ -244,6 +284,7 @@ async fn is_covered(literal: &Acl, acls: &BTreeSet<Acl>, work: &mut YieldBudget)
     false
 }
 
+/// Describes `acls` by their number and one example, or returns `None` if there are none.
 fn note<'a>(what: &str, mut acls: impl Iterator<Item = &'a Acl>) -> Option<String> {
     let Acl {
         principal, name, ..
@@ -263,54 +304,55 @@ async fn delete_acls(link: &ShardLink, acls: &[&Acl]) -> Result<(), LinkError> {
     Ok(())
 }
 
+/// Makes the imported quotas match the source's.
 async fn sync_quotas(link: &ShardLink, client: &mut Client<OnShard>) -> Result<(), LinkError> {
-    let broker = &link.broker;
+    // Read the source's quotas, without the entity types and keys that this broker does not know.
     let mut wanted = BTreeMap::new();
     for (parts, quotas) in client.quotas().await? {
-        let known = quotas.iter().filter_map(|(name, value)| {
-            Some(((entity(&parts)?, QuotaKey::from_name(name)?), *value))
-        });
-        wanted.extend(known);
+        let Some(entity) = entity(&parts) else {
+            continue;
+        };
+        for (name, value) in &quotas {
+            if let Some(key) = QuotaKey::from_name(name) {
+                wanted.insert((entity.clone(), key), *value);
+            }
+        }
     }
-    let image = broker.image();
-    let mut changes = BTreeMap::<Entity, Vec<_>>::new();
+
+    // Find the imports that the source no longer has.
+    let image = link.broker.image();
+    let local = &image.security().quotas;
     let imports = image.link_imports(&link.name, ImportKind::Quotas);
-    let local = image.security().quotas.iter();
     let removed = local
+        .iter()
         .flat_map(|(entity, values)| values.keys().map(move |key| (entity.clone(), *key)))
-        .filter_yielding(|it| {
-            !wanted.contains_key(it) && imports.contains(&fingerprint(&(&it.0, it.1.name())))
+        .filter_yielding(|quota| {
+            let (entity, key) = quota;
+            !wanted.contains_key(quota) && imports.contains(&fingerprint(&(entity, key.name())))
         })
         .await;
+
+    // The removed quotas stay recorded as imports until a later round sees that they are gone.
     let all = wanted.keys().chain(&removed);
-    record_imports(
-        link,
-        ImportKind::Quotas,
-        all.clone().map(|it| (&it.0, it.1.name())),
-    )
-    .await?;
-    for quota @ (entity, key) in all {
+    let entries = all.clone().map(|(entity, key)| (entity, key.name()));
+    record_imports(link, ImportKind::Quotas, entries).await?;
+
+    let mut changes = BTreeMap::<Entity, Vec<_>>::new();
+    for quota in all {
+        let (entity, key) = quota;
         let value = wanted.get(quota);
-        if image
-            .security()
-            .quotas
-            .of(entity)
-            .and_then(|it| it.get(key))
-            != value
-        {
-            changes
-                .entry(entity.clone())
-                .or_default()
-                .push((key.name().to_owned(), value.copied()));
+        if local.of(entity).and_then(|values| values.get(key)) != value {
+            let change = (key.name().to_owned(), value.copied());
+            changes.entry(entity.clone()).or_default().push(change);
         }
     }
-    if !changes.is_empty() {
-        for result in broker
-            .alter_quotas(changes.into_iter().collect(), false)
-            .await?
-        {
-            result.map_err(BrokerError::from)?;
-        }
+    if changes.is_empty() {
+        return Ok(());
+    }
+
+    let changes = changes.into_iter().collect();
+    for result in link.broker.alter_quotas(changes, false).await? {
+        result.map_err(BrokerError::from)?;
     }
     Ok(())
 }
@@ -323,11 +365,12 @@ async fn record_imports(
 ) -> Result<(), LinkError> {
     let mut all = BTreeSet::new();
     let mut work = YieldBudget::default();
-    // The controller rejects more than the limit.
+    // One entry beyond the limit is enough for the controller to reject the request.
     for entry in entries.take(IMPORTS_MAX + 1) {
         work.spend(1).await;
         all.insert(fingerprint(&entry));
     }
+
     if all != link.broker.image().link_imports(&link.name, kind) {
         let request = MirrorRequest::SetImports(link.name.to_string(), kind, all);
         link.broker.change_mirrors(request).await?;
@@ -342,6 +385,7 @@ fn fingerprint(entry: &impl Serialize) -> u64 {
     u64::from_be_bytes(*hash.as_ref().first_chunk().expect("a hash has 32 bytes"))
 }
 
+/// Returns a filter that matches only `acl`.
 fn exactly(acl: &Acl) -> AclFilter {
     AclFilter {
         resource: Filter::One(acl.resource),

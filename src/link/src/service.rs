@@ -13,11 +13,13 @@ use tailwater_shards::{Task, spawn};
 use crate::Links;
 use crate::shard::{self, ShardLink};
 
+/// A link that runs on this shard, and its main task.
 struct RunningLink {
     link: Rc<ShardLink>,
     task: Task<()>,
 }
 
+/// The links of one shard.
 struct Service {
     links: Arc<Links>,
     broker: Broker,
@@ -25,7 +27,8 @@ struct Service {
     running: RefCell<BTreeMap<String, RunningLink>>,
 }
 
-/// Runs until it is dropped. Without links, only a metadata change wakes it.
+/// Keeps the shard's links in line with the metadata, until the future is dropped. Only a metadata
+/// change wakes it, so a broker without links pays nothing.
 pub(crate) async fn run(links: Arc<Links>, broker: Broker, cluster_id: String) {
     let service = Rc::new(Service {
         links,
@@ -36,6 +39,7 @@ pub(crate) async fn run(links: Arc<Links>, broker: Broker, cluster_id: String) {
     service
         .broker
         .set_link_service(Rc::<Service>::downgrade(&service));
+
     loop {
         service.reconcile();
         service.broker.next_metadata().await;
@@ -43,14 +47,16 @@ pub(crate) async fn run(links: Arc<Links>, broker: Broker, cluster_id: String) {
 }
 
 impl Service {
+    /// Starts the links that are new in the metadata, and stops the deleted ones.
     fn reconcile(&self) {
         let image = self.broker.image();
         let mut running = self.running.borrow_mut();
         for (_, deleted) in running.extract_if(.., |name, _| image.link(name).is_err()) {
-            // A fetcher may be in the middle of a truncation, so the task ends by itself.
+            // Let the task end by itself, because a fetcher may be in the middle of a truncation.
             deleted.link.is_deleted.set(true);
             deleted.task.detach();
         }
+
         for name in image.links() {
             running.entry(name.to_owned()).or_insert_with(|| {
                 let link = Rc::new(ShardLink::new(
@@ -72,7 +78,7 @@ impl Service {
         self.running
             .borrow()
             .get(name)
-            .map(|it| Rc::clone(&it.link))
+            .map(|running| Rc::clone(&running.link))
     }
 }
 
@@ -97,7 +103,7 @@ impl LinkService for Service {
         let running = self.running.borrow();
         running
             .values()
-            .filter_map(|it| it.link.routes())
+            .filter_map(|running| running.link.routes())
             .any(|routes| routes.cluster.topics.contains_key(topic))
     }
 }

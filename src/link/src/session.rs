@@ -15,10 +15,13 @@ use crate::fetch_state::{PartitionFetch, Position};
 /// The `max_wait_ms` of fetch requests to the source.
 pub(crate) const FETCH_MAX_WAIT: Duration = Duration::from_millis(500);
 
-/// The first Fetch versions with, in order: sessions, leader epoch checks, diverging epochs (KIP-595), and topic IDs.
+/// The first Fetch version with sessions.
 const SESSIONS_FROM: i16 = 7;
+/// The first Fetch version that checks the leader epoch.
 const EPOCHS_FROM: i16 = 9;
+/// The first Fetch version that reports diverging epochs (KIP-595).
 pub(crate) const DIVERGENCE_FROM: i16 = 12;
+/// The first Fetch version with topic IDs.
 pub(crate) const IDS_FROM: i16 = 13;
 
 #[derive(Default)]
@@ -45,6 +48,10 @@ impl Session {
             .iter()
             .map(|fetch| (fetch.fetch_state.replica.tp(), fetch.position));
         let before = std::mem::replace(&mut self.sent_positions, requested.collect());
+
+        // The session continues if it has the same partitions with the same leaders. The request
+        // then lists only the positions that changed. Otherwise it lists all, starting at the next
+        // partition.
         let member = |(tp, position): &(TopicPartition, Position)| (*tp, position.leader);
         let continues = self.id != 0
             && before
@@ -56,7 +63,7 @@ impl Session {
             fetches
                 .iter()
                 .zip(before)
-                .filter(|(fetch, (_, sent_positions))| fetch.position != *sent_positions)
+                .filter(|(fetch, (_, sent))| fetch.position != *sent)
                 .map(|(fetch, _)| fetch)
                 .collect()
         } else {
@@ -69,6 +76,7 @@ impl Session {
                 .take(fetches.len())
                 .collect()
         };
+
         let topics = named.chunk_by(|a, b| a.fetch_state.topic == b.fetch_state.topic);
         let request = FetchRequest::default()
             .with_max_wait_ms(FETCH_MAX_WAIT.as_millis() as i32)
@@ -114,9 +122,12 @@ pub(crate) fn last_batch_request(
     const PARTITION_BYTES_MAX: i32 = 1 << 20;
     let fetches = Vec::from_iter(fetches);
     let topics = fetches.chunk_by(|a, b| a.fetch_state.topic == b.fetch_state.topic);
-    let mut topics =
-        Vec::from_iter(topics.map(|it| topic(it, version, bytes_max.min(PARTITION_BYTES_MAX))));
-    for partition in topics.iter_mut().flat_map(|it| &mut it.partitions) {
+    let mut topics = Vec::from_iter(
+        topics.map(|fetches| topic(fetches, version, bytes_max.min(PARTITION_BYTES_MAX))),
+    );
+
+    // Ask for the last offset that the mirror has, without a check for divergence.
+    for partition in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
         partition.fetch_offset -= 1;
         partition.last_fetched_epoch = -1;
     }
@@ -125,29 +136,32 @@ pub(crate) fn last_batch_request(
         .with_topics(topics)
 }
 
+/// Builds the request entry for `fetches`, which all belong to one topic.
 fn topic(fetches: &[&PartitionFetch], version: i16, bytes_max: i32) -> FetchTopic {
     let reports_divergence = version >= DIVERGENCE_FROM;
     let reports_divergence =
         mutant::mutate(Mutant::DivergenceIgnored, reports_divergence, |_| false);
-    let partition = |PartitionFetch {
-                         fetch_state,
-                         position,
-                     }: &PartitionFetch| {
+
+    let partition = |fetch: &PartitionFetch| {
+        let position = fetch.position;
+        let leader_epoch = if version >= EPOCHS_FROM {
+            position.leader.epoch
+        } else {
+            -1
+        };
+        let last_epoch = if reports_divergence {
+            position.last_epoch
+        } else {
+            -1
+        };
         FetchPartition::default()
-            .with_partition(fetch_state.index())
+            .with_partition(fetch.fetch_state.index())
             .with_fetch_offset(position.offset)
             .with_partition_max_bytes(bytes_max)
-            .with_current_leader_epoch(if version >= EPOCHS_FROM {
-                position.leader.epoch
-            } else {
-                -1
-            })
-            .with_last_fetched_epoch(if reports_divergence {
-                position.last_epoch
-            } else {
-                -1
-            })
+            .with_current_leader_epoch(leader_epoch)
+            .with_last_fetched_epoch(last_epoch)
     };
+
     let topic =
         FetchTopic::default().with_partitions(fetches.iter().copied().map(partition).collect());
     if version >= IDS_FROM {

@@ -57,13 +57,15 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
         ]
     });
     let marks = spawn("link-marks", record_marks(Rc::clone(&link)));
-    // Fetchers are never cancelled, because one may be in the middle of a truncation. Each exits when its broker leads
-    // no partition.
+
+    // A fetcher is never cancelled, because it may be in the middle of a truncation. It exits by
+    // itself when its source broker leads none of this shard's partitions.
     let mut fetchers: BTreeMap<i32, Task<()>> = BTreeMap::new();
     let mut routes = Arc::default();
     let mut version = 0;
     let mut due = now();
     while !link.is_deleted.get() {
+        // Assign the partitions to source brokers again if either cluster's metadata has changed.
         let latest = link.shared.routes.load();
         let image = link.broker.image();
         if !Arc::ptr_eq(&routes, &latest)
@@ -77,7 +79,8 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
             link.shared
                 .publish(image, link.broker.shard_link_report(&link.name).await);
         }
-        // Remove the fetchers that have exited.
+
+        // Forget the fetchers that have exited, and start any that are missing.
         fetchers.retain(|_, task| task.now_or_never().is_none());
         for node in link.led_by.borrow().keys() {
             fetchers
@@ -86,11 +89,16 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
         }
         sleep(TICK).await;
     }
-    drop((syncs, marks, link.led_by.take()));
+
+    // Stop the other tasks. Without partitions, the fetchers exit too.
+    drop(syncs);
+    drop(marks);
+    link.led_by.take();
     join_all(fetchers.into_values()).await;
 }
 
-/// Records the marks of a topic's partitions together, when those of one are due.
+/// Periodically records each partition's progress in the metadata, as *marks*. When any partition
+/// of a topic is due, the marks of all its partitions go into one request.
 async fn record_marks(link: Rc<ShardLink>) {
     loop {
         sleep(SLOW_TICK).await;
@@ -99,23 +107,24 @@ async fn record_marks(link: Rc<ShardLink>) {
         for states in states.chunk_by(|a, b| a.replica.tp().topic == b.replica.tp().topic) {
             let mut all = Vec::new();
             let mut is_any_due = false;
-            for state in states.iter().filter(|it| it.replica.follows()) {
+            for state in states.iter().filter(|state| state.replica.follows()) {
                 if let Some((marks, is_due)) = state.pending_marks() {
                     all.push((state.index(), marks));
                     is_any_due |= is_due;
                 }
                 work.spend(1).await;
             }
+
             if is_any_due {
                 let request = MirrorRequest::Mark(states[0].replica.tp().topic, all);
-                // After a failure, they are still due.
+                // Ignore a failure. The marks are then still due in the next round.
                 _ = Box::pin(link.broker.change_mirrors(request)).await;
             }
         }
     }
 }
 
-/// Completes the promotions whose requests have ended early.
+/// Completes the promotions whose admin request ended before they did.
 async fn end_promotions(link: Rc<ShardLink>) {
     loop {
         if link.broker.manages_links()
@@ -191,10 +200,13 @@ impl ShardLink {
         }
     }
 
+    /// Updates the source leader of every partition that this shard mirrors, and groups the
+    /// partitions by leader for the fetchers.
     async fn route(&self) {
         self.fetch_states
             .borrow_mut()
             .retain(|_, state| !state.retire_if_obsolete());
+
         let image = self.broker.image();
         let routes = self.routes();
         let mut led_by = BTreeMap::<_, Vec<_>>::new();
@@ -204,16 +216,14 @@ impl ShardLink {
             .filter(|topic| topic.followed().is_some())
         {
             let at_source = routes.as_ref().and_then(|routes| routes.source_of(topic));
-            let leaders = at_source.iter().flat_map(|it| &it.partitions);
-            let leaders = BTreeMap::from_iter(leaders.filter_map(|it| {
-                Some((
-                    it.index,
-                    Leader {
-                        node: it.leader?,
-                        epoch: it.leader_epoch,
-                    },
-                ))
-            }));
+            let mut leaders = BTreeMap::new();
+            for partition in at_source.iter().flat_map(|topic| &topic.partitions) {
+                if let Some(node) = partition.leader {
+                    let epoch = partition.leader_epoch;
+                    leaders.insert(partition.index, Leader { node, epoch });
+                }
+            }
+
             for index in 0..topic.partitions {
                 work.spend(1).await;
                 let tp = TopicPartition::new(topic.id, index);
@@ -221,8 +231,10 @@ impl ShardLink {
                 let Some(replica) = self.broker.mirror_partition(tp) else {
                     continue;
                 };
+
                 let mut states = self.fetch_states.borrow_mut();
                 let state = states.entry(tp).or_insert_with(|| {
+                    // A new partition without a leader may be newer than the routes.
                     if leader.is_none() && routes.is_some() {
                         self.shared.mark_routes_stale();
                     }
@@ -240,16 +252,18 @@ impl ShardLink {
         self.led_by.replace(led_by);
     }
 
+    /// Adds this shard's problems and each partition's lag to `report`.
     pub(crate) fn complete_report(&self, report: &mut LinkReport) {
         report.merge(self.metadata_report.borrow().clone());
         report.merge(self.offset_report.borrow().clone());
+
         let complete_at =
             Option::as_ref(&self.shared.routes.load()).and_then(|routes| routes.complete_at);
         let states = self.fetch_states.borrow();
         let mut partitions = std::mem::take(&mut report.partitions);
         for partition in &mut partitions {
             let state = states.get(&TopicPartition::new(partition.topic_id, partition.index));
-            if let Some(state) = state.filter(|it| it.replica.is_mirroring()) {
+            if let Some(state) = state.filter(|state| state.replica.is_mirroring()) {
                 partition.status.silent_ms =
                     complete_at.map_or(u64::MAX, |at| at.elapsed().as_millis() as u64);
                 state.report(&mut partition.status, report);

@@ -27,6 +27,7 @@ impl<T> Latest<T> {
     }
 
     pub(crate) fn store(&self, value: T) {
+        // Swap, so that the old value is dropped after the lock is released.
         let mut value = Arc::new(value);
         std::mem::swap(
             &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner),
@@ -63,6 +64,8 @@ impl SharedState {
         self.image.store(Some(image));
     }
 
+    /// Merges the shards' last reports into the link's status, without the partitions that other
+    /// nodes lead.
     pub(crate) fn local_status(&self, link: &str) -> Option<LinkStatus> {
         let image = Option::clone(&self.image.load())?;
         let mut all = LinkReport::default();
@@ -89,11 +92,14 @@ pub(crate) struct Routes {
 impl Routes {
     /// Returns the source of a mirror or promoted topic, unless it has been replaced or the mirror is held.
     pub(crate) fn source_of(&self, local: &Topic) -> Option<&Arc<tailwater_client::Topic>> {
-        let origin = local.origin.as_ref().filter(|it| it.held.is_none())?;
+        let origin = local
+            .origin
+            .as_ref()
+            .filter(|origin| origin.held.is_none())?;
         let is_same_cluster = *origin.cluster_id == *self.cluster.id.as_deref().unwrap_or_default();
         self.cluster
             .topics
             .get(&local.name)
-            .filter(|it| is_same_cluster && origin.is_topic(it.id))
+            .filter(|topic| is_same_cluster && origin.is_topic(topic.id))
     }
 }

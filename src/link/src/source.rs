@@ -31,6 +31,7 @@ pub(crate) struct Source {
 }
 
 impl Source {
+    /// Resolves the link's secret, if it names one, into a client configuration.
     pub(crate) async fn load(
         link: Arc<LinkConfig>,
         secrets: Option<Arc<dyn LinkSecrets>>,
@@ -39,7 +40,7 @@ impl Source {
         let client = match (link.secret.clone(), secrets) {
             (None, _) => bootstrap
                 .split_terminator(',')
-                .map(|it| it.trim().parse())
+                .map(|address| address.trim().parse())
                 .collect::<Result<_, String>>()
                 .map(Config::new),
             (Some(name), Some(secrets)) => {
@@ -66,7 +67,7 @@ impl CachedClient {
         source: &Arc<Source>,
     ) -> Result<&mut Client<OnShard>, Error> {
         let client = match self.0.take() {
-            Some((of, client)) if Arc::ptr_eq(&of, source) => client,
+            Some((connected_to, client)) if Arc::ptr_eq(&connected_to, source) => client,
             _ => {
                 let config = Config {
                     timeout: RETRY_TIMEOUT,
@@ -75,6 +76,7 @@ impl CachedClient {
                 Box::new(Client::connect(OnShard, config).await?)
             }
         };
-        Ok(&mut self.0.insert((Arc::clone(source), client)).1)
+        let (_, client) = self.0.insert((Arc::clone(source), client));
+        Ok(client)
     }
 }

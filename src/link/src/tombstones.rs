@@ -1,8 +1,14 @@
-//! Decides whether the source may have removed a tombstone or a transaction marker that the mirror still needs.
+//! Decides whether the source may have removed a tombstone or a transaction marker that the mirror
+//! still needs.
 //!
-//! The source keeps one for `delete.retention.ms` from the compaction that removes the records it applies to. If the
-//! mirror has those records, that compaction ran after the copy began, and after the source's log passed the mirror's end.
-//! Record timestamps say nothing about these times, because producers choose them.
+//! Suppose the mirror has copied `k=1`, and the source then appends a tombstone for `k`. The
+//! source's compaction removes `k=1`, and `delete.retention.ms` later the tombstone too. A mirror
+//! that has not fetched the tombstone by then keeps `k=1` forever.
+//!
+//! The [`TombstoneClock`] therefore tracks a *safe time*: the latest time at which the source had
+//! no record that the mirror lacks now. Every tombstone that the mirror needs was written after
+//! that time, so none can be gone until `delete.retention.ms` has passed since. Record timestamps
+//! cannot serve for this, because producers choose them.
 
 use tailwater_broker::link::MirrorPartition;
 use tailwater_metadata::link::SourceEnd;
@@ -24,18 +30,19 @@ pub(crate) fn new_topic_id() -> Uuid {
 
 /// Returns the time in a [`new_topic_id`], in Unix ms.
 fn created_ms(id: Uuid) -> Option<i64> {
+    // The first 48 bits of a version 7 UUID are its time.
     (id.get_version_num() == 7).then(|| (id.as_u64_pair().0 >> 16).cast_signed())
 }
 
 /// Returns the safe time that the metadata proves for this replica, in Unix ms.
 fn stored_safe_ms(replica: &MirrorPartition) -> i64 {
-    // After an unclean election, the log may end before the mark.
+    // Ignore a mark beyond the log's end, as after an unclean election.
     let reached = replica
         .marks()
         .reached
-        .filter(|it| it.offset <= replica.log_end());
+        .filter(|reached| reached.offset <= replica.log_end());
     reached
-        .map(|it| it.at_ms)
+        .map(|reached| reached.at_ms)
         .or_else(|| created_ms(replica.tp().topic))
         .unwrap_or(0)
 }
@@ -52,9 +59,10 @@ pub(crate) enum Tombstones {
 /// What one leader has observed of its mirror's progress. Times are in Unix ms.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct TombstoneClock {
-    /// The last end that the mirror has reached. Its time is safe: the retention of no needed tombstone began earlier.
+    /// The latest end of the source's log that the mirror has reached. The time at which the source
+    /// had that end is the safe time.
     reached: Option<SourceEnd>,
-    /// An end that the mirror has yet to reach.
+    /// An end of the source's log that the mirror has yet to reach.
     target: Option<SourceEnd>,
     /// The time of the last response, and the `delete.retention.ms` at that time.
     last_response: Option<(i64, i64)>,
@@ -77,7 +85,8 @@ impl TombstoneClock {
         }
     }
 
-    /// Records the source's end. A mirror that is always slightly behind also makes progress.
+    /// Records the source's latest end. The earlier target is checked first, so that the safe time
+    /// advances even for a mirror that is always slightly behind.
     pub(crate) fn observe(&mut self, replica: &MirrorPartition, latest: SourceEnd) {
         self.track_retention(replica);
         for end in self.target.take().into_iter().chain([latest]) {
@@ -90,25 +99,32 @@ impl TombstoneClock {
         }
     }
 
+    /// Notes when the source's retention may have been lower than it is now: after an outage, or
+    /// after the setting was raised.
     fn track_retention(&mut self, replica: &MirrorPartition) {
-        let (now_ms, retention_ms) = (wall_clock_ms(), replica.topic().config.delete_retention_ms);
-        let last = self.last_response.replace((now_ms, retention_ms));
-        if last.is_none_or(|(at_ms, before_ms)| {
-            now_ms - at_ms > OUTAGE_MIN_MS || before_ms < retention_ms
-        }) {
+        let now_ms = wall_clock_ms();
+        let retention_ms = replica.topic().config.delete_retention_ms;
+        let may_have_been_lower = match self.last_response.replace((now_ms, retention_ms)) {
+            Some((last_ms, last_retention_ms)) => {
+                now_ms - last_ms > OUTAGE_MIN_MS || last_retention_ms < retention_ms
+            }
+            None => true,
+        };
+        if may_have_been_lower {
             self.uncertain_until_ms = Some(now_ms);
         }
     }
 
-    /// Judges a response whose records the source has compacted. The log must not be empty.
+    /// Returns whether tombstones may be missing from a response that shows signs of compaction.
+    /// The log must not be empty.
     pub(crate) fn check(&mut self, replica: &MirrorPartition) -> Tombstones {
         self.track_retention(replica);
         let safe_ms = self
             .reached
-            .map_or_else(|| stored_safe_ms(replica), |it| it.at_ms);
+            .map_or_else(|| stored_safe_ms(replica), |reached| reached.at_ms);
         if wall_clock_ms().saturating_sub(safe_ms) > replica.topic().config.delete_retention_ms {
             Tombstones::Expired
-        } else if self.uncertain_until_ms > self.reached.map(|it| it.at_ms) {
+        } else if self.uncertain_until_ms > self.reached.map(|reached| reached.at_ms) {
             Tombstones::Uncertain
         } else {
             Tombstones::Retained
@@ -117,7 +133,8 @@ impl TombstoneClock {
 
     /// Returns since when the mirror has been behind the source, if it is.
     pub(crate) fn behind_since_ms(&self) -> Option<i64> {
-        self.target.map(|it| self.reached.unwrap_or(it).at_ms)
+        self.target
+            .map(|target| self.reached.unwrap_or(target).at_ms)
     }
 
     /// Ends [`Tombstones::Uncertain`], until there is a new cause.
@@ -125,11 +142,12 @@ impl TombstoneClock {
         self.uncertain_until_ms = None;
     }
 
-    /// Returns the progress that every later leader has too, and whether it is time to record it.
+    /// Returns the reached end if it is replicated, so that any later leader has it too, and
+    /// whether it is time to record that end in the metadata.
     pub(crate) fn progress(&self, replica: &MirrorPartition) -> Option<(SourceEnd, bool)> {
         let reached = self
             .reached
-            .filter(|it| it.offset <= replica.high_watermark().0)?;
+            .filter(|reached| reached.offset <= replica.high_watermark().0)?;
         let interval_ms = replica.topic().config.delete_retention_ms / MARKS_PER_RETENTION;
         let gain_ms = reached.at_ms.saturating_sub(stored_safe_ms(replica));
         Some((reached, gain_ms >= interval_ms.max(MARK_INTERVAL_MIN_MS)))

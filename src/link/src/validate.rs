@@ -44,18 +44,17 @@ pub(crate) fn valid_prefix(
                 return (passed, Some(LinkError::Corrupt { offset, what }));
             }
         };
+
         let header = batch.header;
         if let Err(problem) = expected.check(&header) {
-            passed.truncate(
-                passed.len()
-                    - usize::from(
-                        follows_gap && matches!(problem, LinkError::OutOfSequence { .. }),
-                    ),
-            );
+            if follows_gap && matches!(problem, LinkError::OutOfSequence { .. }) {
+                passed.pop();
+            }
             return (passed, Some(problem));
         }
-        follows_gap = (header.base_offset, header.partition_leader_epoch)
-            != (offset, expected.position.last_epoch);
+
+        follows_gap = header.base_offset != offset
+            || header.partition_leader_epoch != expected.position.last_epoch;
         expected.position.offset = header.next_offset();
         expected.position.last_epoch = header.partition_leader_epoch;
         expected.is_empty = false;
@@ -91,6 +90,7 @@ pub(crate) async fn verify_crc(header: &BatchHeader, batch: &[u8]) -> Result<(),
 }
 
 impl ValidationState {
+    /// Checks that a batch's offsets and leader epoch can follow the current position.
     fn check(&self, header: &BatchHeader) -> Result<(), LinkError> {
         let Position {
             leader,
@@ -99,10 +99,13 @@ impl ValidationState {
         } = self.position;
         let offset = header.base_offset;
         let epoch = header.partition_leader_epoch;
+
+        // DeleteRecords can put the source's log start offset inside its first batch.
         let holds_start = self.is_empty
             && self.source.log_start == end
             && offset >= 0
             && header.next_offset() > end;
+
         let what = if (offset < end && !holds_start) || header.last_offset_delta < 0 {
             format!("the previous batch ends at offset {end}")
         } else if offset > end && header.next_offset() > self.source.high_watermark {

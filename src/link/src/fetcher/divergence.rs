@@ -56,7 +56,9 @@ pub(super) async fn truncation_for(
         error_code::NONE if diverging.end_offset >= 0 => Ok(Ok(
             fetch_state.truncation_for(diverging.epoch, diverging.end_offset)
         )),
+        // The source's log starts before the empty local log.
         error_code::NONE => Ok(Ok(Truncation::RestartAt(partition_data.log_start_offset))),
+        // Find out on which side of the source's log the fetch offset is.
         error_code::OFFSET_OUT_OF_RANGE => {
             let start = list_offset(connection, fetch, EARLIEST).await?;
             let end = list_offset(connection, fetch, LATEST).await?;
@@ -90,6 +92,7 @@ pub(super) async fn compare(
     if position.last_epoch < 0 || !is_supported {
         return Ok(Ok(None));
     }
+
     let partition = OffsetForLeaderPartition::default()
         .with_partition(fetch_state.index())
         .with_current_leader_epoch(position.leader.epoch)
@@ -101,6 +104,7 @@ pub(super) async fn compare(
         .with_replica_id(BrokerId(-1))
         .with_topics(vec![topic]);
     let response = connection.call(EPOCH_ENDS_FROM, &request).await?;
+
     let mut ends = response.topics.iter().flat_map(|topic| &topic.partitions);
     let Some(end) = ends.next() else {
         return Ok(Err(LinkError::Diverged(position.offset)));
@@ -113,16 +117,17 @@ pub(super) async fn compare(
     )
 }
 
-/// Fails if a truncation would give up offsets that must be kept. Those of a tiered mirror always must, because its bucket
-/// would conflict with the log.
+/// Fails if a truncation would remove offsets that must be kept. A mirror may lose records only
+/// with `on.source.loss=follow`, and never if it is tiered, because its bucket would conflict with
+/// the log.
 pub(super) fn check_loss(
     fetch: &PartitionFetch,
-    back: Truncation,
+    truncation: Truncation,
     follows_loss: bool,
 ) -> Result<(), LinkError> {
     let (Truncation::TruncateTo(offset)
     | Truncation::StepTo(offset)
-    | Truncation::RestartAt(offset)) = back;
+    | Truncation::RestartAt(offset)) = truncation;
     let replica = &fetch.fetch_state.replica;
     let is_allowed = (follows_loss || replica.is_empty()) && !replica.uses_tiering();
     if offset >= replica.log_end() || is_allowed || mutant::is(Mutant::SourceLossFollowed) {
@@ -133,28 +138,37 @@ pub(super) fn check_loss(
 }
 
 /// Truncates the local log, and logs a warning if it had any records.
-pub(super) async fn truncate(fetch: &PartitionFetch, back: Truncation) -> Result<(), LinkError> {
+pub(super) async fn truncate(
+    fetch: &PartitionFetch,
+    truncation: Truncation,
+) -> Result<(), LinkError> {
     let PartitionFetch {
         fetch_state,
         position,
     } = fetch;
     let replica = &fetch_state.replica;
     let had_records = !replica.is_empty();
-    if let Truncation::RestartAt(start) = back
+
+    // Record a warning before skipping records that the source has deleted.
+    if let Truncation::RestartAt(start) = truncation
         && (1..start).contains(&position.offset)
     {
         fetch_state
-            .warn(|it| it.skipped = Some((position.offset, start)))
+            .warn(|marks| marks.skipped = Some((position.offset, start)))
             .await?;
     }
+
     replica
-        .truncate(position.end(), back, position.leader.epoch)
+        .truncate(position.end(), truncation, position.leader.epoch)
         .await?;
+
+    // A truncation that changes nothing would be repeated forever.
     let before = position.offset;
     let after = replica.log_end();
-    if (after, replica.end().epoch) == (before, position.last_epoch) {
+    if after == before && replica.end().epoch == position.last_epoch {
         return Err(LinkError::Diverged(before));
     }
+
     if had_records {
         let reason = if after > before {
             "source deleted records before they were mirrored"
@@ -166,6 +180,7 @@ pub(super) async fn truncate(fetch: &PartitionFetch, back: Truncation) -> Result
     Ok(())
 }
 
+/// Asks the source for the partition's [`EARLIEST`] or [`LATEST`] offset.
 async fn list_offset(
     connection: &mut Connection<ShardStream>,
     fetch: &PartitionFetch,
@@ -187,6 +202,7 @@ async fn list_offset(
     let request = ListOffsetsRequest::default()
         .with_replica_id(BrokerId(-1))
         .with_topics(vec![topic]);
+
     let response = connection.call(version, &request).await?;
     let mut all = response.topics.iter().flat_map(|topic| &topic.partitions);
     Ok(match all.next() {

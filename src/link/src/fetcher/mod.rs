@@ -1,5 +1,8 @@
-//! The fetch loop between one shard and one source broker. Each round fetches, appends, and waits until the appends are
-//! durable.
+//! The fetch loop between one shard and one source broker.
+//!
+//! Each round first makes sure that the source still has the mirror's records (`verify`). It then
+//! fetches, appends the batches that continue the local log, and waits until they are durable. A
+//! partition whose response does not continue the log goes to `divergence`.
 
 mod divergence;
 mod verify;
@@ -40,6 +43,7 @@ const THROTTLE_MAX: Duration = Duration::from_secs(60);
 /// follower from stopping the other partitions.
 const REPLICATION_WAIT_MAX: Duration = Duration::from_secs(1);
 
+/// The state of the task that fetches from one source broker.
 struct Fetcher {
     shard: Rc<ShardLink>,
     node: i32,
@@ -72,9 +76,15 @@ pub(crate) async fn run(shard: Rc<ShardLink>, node: i32) {
         && fetcher.shard.routes().is_some()
         && fetcher.shard.config() == config
     {
+        // A new connection may reach a source that was restored meanwhile, so verify everything
+        // again.
         if connection.is_none() {
-            fetch_states.iter().for_each(|it| it.set_verified(None));
+            for fetch_state in &fetch_states {
+                fetch_state.set_verified(None);
+            }
         }
+
+        // Leave out the partitions that are backing off or otherwise must not be fetched.
         let fetch = |fetch_state: Rc<MirrorFetchState>| {
             Some(PartitionFetch {
                 position: fetch_state.position()?,
@@ -87,6 +97,8 @@ pub(crate) async fn run(shard: Rc<ShardLink>, node: i32) {
             sleep(TICK).await;
             continue;
         }
+
+        // A failed round fails all its partitions. Log each distinct error once.
         let failure = fetcher.round(&mut connection, &fetches).await.err();
         if let Some(problem) = &failure {
             if last_logged != failure {
@@ -114,14 +126,19 @@ impl Fetcher {
             None => cached.insert(Box::pin(self.connect()).await?),
         };
         connection.reauthenticate_if_due(OnShard.now()).await?;
+
+        // Fetch by topic ID only if every topic has one.
         let has_ids = fetches
             .iter()
             .all(|fetch| !fetch.fetch_state.source_id().is_nil());
         let version =
             connection.version::<FetchRequest>(if has_ids { IDS_FROM } else { IDS_FROM - 1 })?;
+
+        // A verification may change the positions, so it takes a round of its own.
         if !Box::pin(self.verify(connection, fetches, version)).await? {
             return Ok(());
         }
+
         let request = self
             .session
             .request(fetches, version, self.shard.fetch_bytes_max());
@@ -131,6 +148,7 @@ impl Fetcher {
         self.session.set_session_id(response.session_id);
         let throttle =
             Duration::from_millis(response.throttle_time_ms.max(0) as u64).min(THROTTLE_MAX);
+
         if response.error_code != error_code::NONE {
             self.session.reset();
             // The source may evict a fetch session at any time.
@@ -140,11 +158,13 @@ impl Fetcher {
                 Err(LinkError::of_code(response.error_code))
             };
         }
+
         let partition_responses = match_responses(fetches, &response, version);
         let bytes = record_bytes(&partition_responses);
         if version < IDS_FROM {
             Box::pin(self.verify_again(connection, fetches, &partition_responses, version)).await?;
         }
+
         // A throttled response may also omit partitions that have new data.
         let is_complete = self.session.is_incremental() && throttle.is_zero();
         self.handle_responses(
@@ -155,6 +175,9 @@ impl Fetcher {
             requested_at,
         )
         .await?;
+
+        // Release the response's memory, and then obey the link's rate limit and the source's
+        // quota.
         drop(response);
         self.shard.throttle(bytes).await;
         if !throttle.is_zero() {
@@ -187,49 +210,53 @@ impl Fetcher {
         requested_at: Instant,
     ) -> Result<(), LinkError> {
         let mut fetched_batches = Vec::new();
-        let mut others = Vec::new();
+        let mut diverged = Vec::new();
         for (fetch, partition_data) in fetches.iter().zip(partition_responses) {
-            match (
-                fetch.claim().filter(|_| fetch.is_verified()),
-                partition_data,
-            ) {
-                (None, _) => self.session.reset(),
-                (Some(_), None) if is_complete => {
-                    fetch.fetch_state.record_response(None, requested_at)
+            // Discard stale or unverified data. The source sends it again only in a new session.
+            let Some(claim) = fetch.claim().filter(|_| fetch.is_verified()) else {
+                self.session.reset();
+                continue;
+            };
+            let Some(data) = partition_data else {
+                if is_complete {
+                    fetch.fetch_state.record_response(None, requested_at);
                 }
-                (Some(_), None) => {}
-                (Some(_), Some(data))
-                    if data.high_watermark >= fetch.position.offset
-                        && fetch.fetch_state.resume_comparison() =>
-                {
-                    self.session.reset()
-                }
-                (Some(claim), Some(partition_data))
-                    if divergence::continues(fetch, partition_data) =>
-                {
-                    fetched_batches.push(FetchedBatches::new(fetch, claim, partition_data))
-                }
-                (Some(_), Some(partition_data)) => others.push((fetch, partition_data)),
+                continue;
+            };
+
+            let has_reached_position = data.high_watermark >= fetch.position.offset;
+            if has_reached_position && fetch.fetch_state.resume_comparison() {
+                // The comparison that was put off must come before any append.
+                self.session.reset();
+            } else if divergence::continues(fetch, data) {
+                fetched_batches.push(FetchedBatches::new(fetch, claim, data));
+            } else {
+                diverged.push((fetch, data));
             }
         }
+
         self.append_fetched(fetched_batches, requested_at).await?;
-        for (fetch, partition_data) in others {
-            let back = Box::pin(divergence::truncation_for(
+        for (fetch, partition_data) in diverged {
+            let truncation = Box::pin(divergence::truncation_for(
                 connection,
                 fetch,
                 partition_data,
             ))
             .await?;
-            self.truncate(fetch, back).await;
+            self.truncate(fetch, truncation).await;
         }
         Ok(())
     }
 
+    /// Appends the fetched batches of all partitions, and waits until they are durable and
+    /// replicated.
     async fn append_fetched(
         &mut self,
         mut fetched_batches: Vec<FetchedBatches<'_>>,
         requested_at: Instant,
     ) -> Result<(), LinkError> {
+        // Record newer source leader epochs in the metadata before any batch of such an epoch is
+        // appended.
         let epochs = fetched_batches
             .iter()
             .filter_map(FetchedBatches::later_epoch);
@@ -240,12 +267,15 @@ impl Fetcher {
                 .change_mirrors(MirrorRequest::RaiseEpochs(epochs))
                 .await?;
         }
+
+        // Append to all partitions before waiting for any, so that they share one fsync.
         let mut spent = 0;
         for fetched in &mut fetched_batches {
             if let Err(problem) = fetched.append(&mut spent).await {
                 fetched.problem = Some(problem);
             }
         }
+
         let deadline = now() + REPLICATION_WAIT_MAX;
         for fetched in fetched_batches {
             let fetch_state = &fetched.fetch.fetch_state;
@@ -264,15 +294,24 @@ impl Fetcher {
         Ok(())
     }
 
-    async fn truncate(&mut self, fetch: &PartitionFetch, back: Result<Truncation, LinkError>) {
+    /// Applies a truncation if it is allowed, or else fails the partition.
+    async fn truncate(
+        &mut self,
+        fetch: &PartitionFetch,
+        truncation: Result<Truncation, LinkError>,
+    ) {
         self.session.reset();
-        let (Some(_claim), Some(config)) = (fetch.claim(), self.shard.config()) else {
+        let Some(_claim) = fetch.claim() else {
             return;
         };
+        let Some(config) = self.shard.config() else {
+            return;
+        };
+
         let truncating = async {
-            let back = back?;
-            divergence::check_loss(fetch, back, config.follows_loss)?;
-            Box::pin(divergence::truncate(fetch, back)).await
+            let truncation = truncation?;
+            divergence::check_loss(fetch, truncation, config.follows_loss)?;
+            Box::pin(divergence::truncate(fetch, truncation)).await
         };
         // Only a successful fetch resets a partition's backoff.
         if let Err(problem) = truncating.await {
@@ -280,25 +319,28 @@ impl Fetcher {
         }
     }
 
-    /// Backs off from a partition. Holds its topic if the source's later records could hide the problem.
+    /// Makes a partition truncation off after `problem`. If the source's later records could hide the
+    /// problem, also *holds* the topic, which stops its mirroring until an operator decides.
     async fn fail(&mut self, fetch: &PartitionFetch, problem: LinkError) {
         let fetch_state = &fetch.fetch_state;
         let must_hold = match problem {
             LinkError::SourceLoss(_) | LinkError::TombstonesMissed => true,
-            // No checksum covers the offset and the epoch, so the source must confirm them.
+            // No checksum covers a batch's offset and epoch, so hold only when the fork is seen
+            // twice.
             LinkError::Forked { .. } => fetch_state.has_failed_with(&problem),
             _ => false,
         };
         if must_hold {
             fetch_state.set_verified(None);
             let reason = format!("partition {}: {problem}", fetch_state.index());
-            // After a failure, the next attempt finds the problem again.
+            // Ignore a failure. The next attempt then finds the problem again.
             _ = self
                 .shard
                 .broker
                 .change_mirrors(MirrorRequest::Hold(fetch_state.replica.tp().topic, reason))
                 .await;
         }
+
         if problem.indicates_stale_metadata() {
             self.shard.shared.mark_routes_stale();
         }
@@ -311,7 +353,7 @@ fn record_bytes(responses: &[Option<&PartitionData>]) -> usize {
     responses
         .iter()
         .flatten()
-        .filter_map(|it| it.records.as_ref())
+        .filter_map(|data| data.records.as_ref())
         .map(Bytes::len)
         .sum()
 }
@@ -330,6 +372,8 @@ fn match_responses<'a>(
             found.insert((id, name, partition_data.partition_index), partition_data);
         }
     }
+
+    // Depending on the version, the response has either topic IDs or topic names.
     let partition_data = |PartitionFetch { fetch_state, .. }: &PartitionFetch| {
         let (id, name) = if version >= IDS_FROM {
             (fetch_state.source_id(), "")
@@ -387,7 +431,9 @@ impl<'a> FetchedBatches<'a> {
         let end = self.fetch.position.offset;
         let tombstones = fetch_state.tombstone_clock().check(&fetch_state.replica);
         if matches!(tombstones, Tombstones::Uncertain) {
-            fetch_state.warn(|it| it.compacted = Some(end)).await?;
+            fetch_state
+                .warn(|marks| marks.compacted = Some(end))
+                .await?;
             fetch_state.tombstone_clock().mark_reported();
         }
         Ok(matches!(tombstones, Tombstones::Expired))
@@ -399,14 +445,19 @@ impl<'a> FetchedBatches<'a> {
         let replica = &self.fetch.fetch_state.replica;
         let mut end = self.fetch.position.end();
         replica.check_at(end)?;
+
         // Advance the log start offset first, so that a full disk regains the space freed by the source's retention.
         replica.follow_log_start(self.source.log_start)?;
+
+        // If the source has compacted the records, check that no tombstone can be missing.
         if replica.is_empty() {
             *fetch_state.tombstone_clock() = TombstoneClock::start(replica);
         } else if validate::are_compacted(&self.batches, replica.log_end())
             && Box::pin(self.have_tombstones_expired()).await?
         {
-            // Another initial copy would take as long. Followers and the bucket could not tell it from the old one.
+            // Copying again is the remedy, but not always possible. A second initial copy would
+            // take as long as the first, and followers and the bucket could not tell the new copy
+            // from the old.
             let is_initial_copy = fetch_state.tombstone_clock().is_initial_copy;
             if is_initial_copy || replica.state().is_some() || replica.uses_tiering() {
                 return Err(LinkError::TombstonesMissed);
@@ -416,15 +467,20 @@ impl<'a> FetchedBatches<'a> {
             let epoch = self.fetch.position.leader.epoch;
             return Ok(replica.truncate(end, restart, epoch).await?);
         }
+
         for BatchRange { header, range } in &self.batches {
             let batch = self.records.slice(range.clone());
             validate::verify_crc(header, &batch).await?;
+
+            // If the source's log starts inside this batch, restart the empty log at the batch's
+            // start, and move the log start offset truncation afterwards.
             let holds_start = header.base_offset < end.offset;
             if holds_start {
                 let restart = Truncation::RestartAt(header.base_offset);
                 Box::pin(divergence::truncate(self.fetch, restart)).await?;
                 end.offset = header.base_offset;
             }
+
             let remaining_bytes = self.records.len() - range.start;
             replica.append(end, batch, header, remaining_bytes).await?;
             end = replica.end();
@@ -432,6 +488,7 @@ impl<'a> FetchedBatches<'a> {
                 replica.follow_log_start(self.source.log_start)?;
             }
             fetch_state.set_newest_timestamp(header.max_timestamp);
+
             *spent += range.len() + BATCH_COST_BYTES;
             if *spent >= STEP_BYTES {
                 *spent = 0;

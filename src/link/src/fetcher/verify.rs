@@ -36,7 +36,8 @@ enum Comparison {
 }
 
 impl Fetcher {
-    /// Checks the partitions that are not verified, or some of them. Returns `true` if there was none.
+    /// Checks the partitions that are not verified yet, or as many as fit in one response. Returns
+    /// `true` if all were verified already.
     pub(super) async fn verify(
         &mut self,
         connection: &mut Connection<ShardStream>,
@@ -45,12 +46,14 @@ impl Fetcher {
     ) -> Result<bool, LinkError> {
         let mut were_verified = true;
         let mut pending = Vec::new();
-        for fetch in fetches.iter().filter(|it| !it.is_verified()) {
+        for fetch in fetches.iter().filter(|fetch| !fetch.is_verified()) {
             were_verified = false;
+
+            // An old source does not report a divergence in fetch responses, so it has to be asked.
             if version < DIVERGENCE_FROM
-                && let Some(back) = divergence::compare(connection, fetch).await?.transpose()
+                && let Some(truncation) = divergence::compare(connection, fetch).await?.transpose()
             {
-                self.truncate(fetch, back).await;
+                self.truncate(fetch, truncation).await;
             } else if fetch.fetch_state.replica.is_empty() || mutant::is(Mutant::SourceForkIgnored)
             {
                 fetch.fetch_state.set_verified(Some(fetch.position.leader));
@@ -58,6 +61,7 @@ impl Fetcher {
                 pending.push(fetch.clone());
             }
         }
+
         if !pending.is_empty() {
             self.compare_last_batches(connection, &pending, version)
                 .await?;
@@ -83,12 +87,16 @@ impl Fetcher {
                 pending.push(fetch.clone());
             }
         }
-        let mut count_before = usize::MAX;
-        while (1..count_before).contains(&pending.len()) {
-            count_before = pending.len();
+
+        // One response may not hold all last batches, so repeat while there is progress.
+        while !pending.is_empty() {
+            let count_before = pending.len();
             self.compare_last_batches(connection, &pending, version)
                 .await?;
-            pending.retain(|it| it.is_current() && !it.is_verified());
+            pending.retain(|fetch| fetch.is_current() && !fetch.is_verified());
+            if pending.len() == count_before {
+                break;
+            }
         }
         Ok(())
     }
@@ -103,12 +111,16 @@ impl Fetcher {
         let request = last_batch_request(pending, version, self.shard.fetch_bytes_max());
         let response = connection.call::<FetchRequest>(version, &request).await?;
         let responses = match_responses(pending, &response, version);
-        // The source returns at least one whole batch if it has any. Without one, it was not limited by the size.
+
+        // The source returns at least one whole batch if it has any. So only a response with a
+        // batch can have been cut off by the size limit.
         let mut records = responses
             .iter()
             .flatten()
-            .filter_map(|it| it.records.as_ref());
-        let may_be_cut = records.any(|it| batches(it).next().is_some_and(|batch| batch.is_ok()));
+            .filter_map(|data| data.records.as_ref());
+        let may_be_cut =
+            records.any(|bytes| batches(bytes).next().is_some_and(|batch| batch.is_ok()));
+
         let deadline = now() + BUCKET_WAIT_MAX;
         for (fetch, data) in pending.iter().zip(&responses) {
             let Some(_claim) = fetch.claim() else {
@@ -121,7 +133,7 @@ impl Fetcher {
                 Ok(Comparison::Passed) => Ok(()),
                 Ok(Comparison::NoBatch) if may_be_cut => continue,
                 Ok(Comparison::NoBatch | Comparison::Removed) => {
-                    fetch_state.warn(|it| it.uncompared = Some(end)).await
+                    fetch_state.warn(|marks| marks.uncompared = Some(end)).await
                 }
                 Err(problem) => Err(problem),
             };
@@ -130,6 +142,7 @@ impl Fetcher {
                 Err(problem) => self.fail(fetch, problem).await,
             }
         }
+
         self.shard.throttle(record_bytes(&responses)).await;
         Ok(())
     }
@@ -152,8 +165,10 @@ async fn compare_last_batch(
         error_code::OFFSET_OUT_OF_RANGE => return Ok(Comparison::Passed),
         code => return Err(LinkError::of_code(code)),
     }
+
     let records = data.records.clone().unwrap_or_default();
     let Some(Ok(batch)) = batches(&records).next() else {
+        // A new source leader's high watermark may lag. Compare once it has caught up.
         if data.high_watermark < fetch.position.offset {
             fetch.fetch_state.defer_comparison();
             return Ok(Comparison::Passed);
@@ -163,13 +178,18 @@ async fn compare_last_batch(
     let header = batch.header;
     let offset = fetch.position.offset - 1;
     verify_crc(&header, &records[batch.range]).await?;
+
+    // A batch that starts later means that compaction on the source has removed the last offset.
+    if header.base_offset > offset {
+        return Ok(Comparison::Removed);
+    }
+    // If the epochs differ, the next fetch finds where they diverge.
     let is_other_epoch = header.partition_leader_epoch != fetch.position.last_epoch;
-    let own = match header.base_offset <= offset {
-        // The next fetch finds where the epochs diverge.
-        true if is_other_epoch && version >= DIVERGENCE_FROM => return Ok(Comparison::Passed),
-        true => last_header(broker, fetch, deadline).await?,
-        false => None,
-    };
+    if is_other_epoch && version >= DIVERGENCE_FROM {
+        return Ok(Comparison::Passed);
+    }
+
+    let own = last_header(broker, fetch, deadline).await?;
     match own {
         Some(own) if batches_differ(&own, &header) => Err(LinkError::Forked {
             offset: header.base_offset,
@@ -189,12 +209,13 @@ async fn last_header(
     let replica = &fetch.fetch_state.replica;
     let offset = fetch.position.offset - 1;
     let local = replica.local_header_at(offset).await?;
-    let Some(bucket) = broker
-        .bucket()
-        .filter(|_| local.is_none() && replica.uses_tiering())
-    else {
+    if local.is_some() || !replica.uses_tiering() {
         return Ok(local);
+    }
+    let Some(bucket) = broker.bucket() else {
+        return Ok(None);
     };
+
     let remaining = deadline - now().min(deadline);
     match timeout(
         remaining,
