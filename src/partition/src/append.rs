@@ -15,7 +15,8 @@ use crate::{
     ActiveProducer, Partition, PartitionError, ProducerError, TxnVerification, VerificationGuard,
 };
 
-/// The bytes beyond `max.partition.bytes` up to which all markers are appended.
+/// How far markers may extend a log beyond `max.partition.bytes` before the unneeded ones are
+/// skipped.
 const MARKER_HEADROOM_BYTES: u64 = 4 << 20;
 
 /// The context of a client's append.
@@ -55,20 +56,26 @@ impl Partition {
         params: AppendParams,
     ) -> Result<AppendedBatch, PartitionError> {
         self.check_leader()?;
+
         let AppendParams {
             now_ms,
             producer_expiration_ms,
             transaction,
         } = params;
-        // A mirror has the state of the source's producers, so a local batch must not be compared with it.
+        // Reject writes to a mirror topic before checking sequences. Its producer state describes
+        // the source cluster's producers, so a local batch must not be compared with that state.
         if self.topic().mirror().is_some() {
             self.expect_retry(header);
             return Err(PartitionError::WrongRole);
         }
+
+        // Check the batch against its producer's state: first the sequence, then the transaction.
         if header.has_producer_id() {
             let mut producers = self.producers();
             let sequence = match producers.check(header, now_ms, producer_expiration_ms) {
-                // librdkafka would raise its epoch, and so duplicate the batches of any partition that a failover left in doubt.
+                // The gap follows a batch that was rejected with a transient error, so return a
+                // retriable error too. On an out-of-order error librdkafka would raise its epoch,
+                // and then duplicate the batches of any partition that a failover left in doubt.
                 Err(ProducerError::OutOfOrderSequence { .. })
                     if (self.log().is_replicated() || self.is_diskless())
                         && producers.follows_rejection(header.producer_id) =>
@@ -77,6 +84,7 @@ impl Partition {
                 }
                 checked => checked?,
             };
+
             if let SequenceCheck::Duplicate {
                 base_offset,
                 last_offset,
@@ -88,16 +96,18 @@ impl Partition {
                     is_duplicate: true,
                 });
             }
+
             if let Some(verification) = transaction {
-                self.check_copied_markers(verification.guard)
-                    .and_then(|()| producers.check_transaction(header, verification))
-                    .inspect_err(|error| {
-                        if *error == ProducerError::VerificationExpired {
-                            producers.rejected(header);
-                        }
-                    })?;
+                let checked = self
+                    .check_copied_markers(verification.guard)
+                    .and_then(|()| producers.check_transaction(header, verification));
+                if checked == Err(ProducerError::VerificationExpired) {
+                    producers.rejected(header);
+                }
+                checked?;
             }
         }
+
         if self.topic().config.is_frozen {
             self.check_frozen_append(header)?;
         }
@@ -106,6 +116,7 @@ impl Partition {
         {
             return Err(PartitionError::Full(limit));
         }
+
         let durability = if self.write_caching() {
             Durability::Cached
         } else {
@@ -121,6 +132,7 @@ impl Partition {
                     self.expect_retry(header);
                 }
             })?;
+
         if header.has_producer_id() {
             self.producers()
                 .append(header, appended.base_offset, now_ms, producer_expiration_ms);
@@ -128,8 +140,8 @@ impl Partition {
         Ok(appended)
     }
 
-    /// Records that a batch was rejected with a transient error. If it was its producer's first, no later batch is
-    /// accepted before the retry.
+    /// Records that a batch was rejected with a transient error. If the batch was its producer's
+    /// first, the producer's later batches are rejected until the first has been retried.
     pub fn expect_retry(&self, header: &BatchHeader) {
         self.producers().rejected(header);
     }
@@ -166,6 +178,7 @@ impl Partition {
         now_ms: i64,
     ) -> Result<AppendedBatch, PartitionError> {
         self.check_leader_with_isr()?;
+
         if self.skips_marker(marker) {
             let end_offset = self.log_end();
             return Ok(AppendedBatch {
@@ -174,6 +187,7 @@ impl Partition {
                 is_duplicate: true,
             });
         }
+
         let is_in_cluster = self.topic().state(self.tp().partition).is_some();
         if let Some(offset) = self.producers().check_marker(marker, is_in_cluster)? {
             return Ok(AppendedBatch {
@@ -185,10 +199,11 @@ impl Partition {
         self.write_marker(marker, now_ms)
     }
 
-    /// Returns whether markers of transactions without records here are left out. They could otherwise fill the disk.
+    /// Returns whether the log is so far over its size limit that markers are skipped if their
+    /// transaction has no records here. Such markers could otherwise fill the disk.
     pub(crate) fn is_out_of_marker_room(&self) -> bool {
         let limit = self.topic().config.partition_bytes_max;
-        limit.is_some_and(|it| self.size_bytes() >= it + MARKER_HEADROOM_BYTES)
+        limit.is_some_and(|limit| self.size_bytes() >= limit + MARKER_HEADROOM_BYTES)
     }
 
     /// Appends a marker without checking it or the ISR.
@@ -200,9 +215,11 @@ impl Partition {
         if self.is_mirroring() {
             return Err(PartitionError::WrongRole);
         }
+
         let batch = marker.to_batch(now_ms);
         let header = BatchHeader::parse(&batch).expect("newly built batch is valid");
         let appended = self.append_to_log(batch, &header, Durability::Durable, now_ms)?;
+
         let aborted = self.producers().end(marker, appended.base_offset, now_ms);
         self.producers()
             .invalidate_guards(marker, || now().as_nanos());
@@ -250,9 +267,10 @@ impl Partition {
     #[inline]
     fn check_leader(&self) -> Result<(), PartitionError> {
         self.check_available()?;
-        self.is_leader()
-            .then_some(())
-            .ok_or(PartitionError::WrongRole)
+        if !self.is_leader() {
+            return Err(PartitionError::WrongRole);
+        }
+        Ok(())
     }
 
     fn check_leader_with_isr(&self) -> Result<(), PartitionError> {
@@ -265,6 +283,7 @@ impl Partition {
         }
     }
 
+    /// Appends a checked batch to the local log and, on a diskless partition, to the journal.
     #[inline]
     fn append_to_log(
         &self,
@@ -283,6 +302,7 @@ impl Partition {
                 self.leader_epoch(),
             );
         }
+
         self.record_append(appended.end_offset(), bytes);
         if bytes >= LARGE_BATCH_BYTES
             && let Some(replica) = self.replica()
@@ -292,6 +312,7 @@ impl Partition {
         if header.attributes.is_transactional() {
             self.transactional_end.set(appended.end_offset());
         }
+
         Ok(AppendedBatch {
             base_offset: appended.base_offset,
             end_offset: appended.end_offset(),

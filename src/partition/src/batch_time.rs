@@ -39,6 +39,7 @@ impl Partition {
             if read.bytes == 0 {
                 break;
             }
+
             let bytes = read.slices.iter().flat_map(|slice| slice.iter().copied());
             let header = BatchHeader::parse(&bytes.take(HEADER_BYTES).collect::<Vec<_>>())
                 .map_err(|error| PartitionError::Storage(error.to_string()))?;
@@ -48,6 +49,7 @@ impl Partition {
                     timestamp_ms: header.max_timestamp,
                 }));
             }
+
             from = read.next;
             yield_now().await;
         }

@@ -1,4 +1,9 @@
 //! Waiting until a partition has committed an offset: the only way to obtain an acknowledgement.
+//!
+//! [`Partition::wait_committed`] returns a [`CommitWait`]. That future first waits for the local
+//! log to write or fsync the records. If the acknowledgement level requires it, the future then
+//! waits for the high watermark, which covers the in-sync followers or the journal of a diskless
+//! partition.
 
 use std::pin::Pin;
 use std::rc::Rc;
@@ -13,7 +18,8 @@ use crate::acks::{Acks, DurabilityLevel};
 use crate::commit_waiters::WaiterId;
 use crate::{Partition, PartitionError};
 
-/// A follower's fetch, or its removal from the ISR, that advanced the high watermark. That follower was the slowest replica.
+/// The event that advanced the high watermark: a fetch by the slowest follower, or that follower's
+/// removal from the ISR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FollowerAck {
     /// The follower's broker ID.
@@ -46,6 +52,7 @@ impl Partition {
             }
             other => other,
         };
+
         CommitWait {
             partition: Rc::clone(self),
             end_offset,
@@ -85,9 +92,9 @@ impl CommitWait {
         self
     }
 
-    /// Tells the log now what this wait needs, for a caller whose first poll may come late. Otherwise the log does not
-    /// know until then that it should stage a write, or fsync write-cached data. Returns whether the log has anything
-    /// left to do.
+    /// Registers the wait with the log now, for a caller whose first poll may come late. Until a
+    /// wait is registered, the log does not know that it should stage a write or fsync write-cached
+    /// data. Returns whether the log has anything left to do.
     #[inline]
     pub fn start(&mut self) -> bool {
         // The next poll finds the result again.
@@ -117,7 +124,11 @@ impl CommitWait {
     #[inline]
     pub fn slowest_follower(&self) -> Option<FollowerAck> {
         let ack = self.partition.replica()?.last_ack;
-        ack.filter(|_| self.acks.needs_followers())
+        if self.acks.needs_followers() {
+            ack
+        } else {
+            None
+        }
     }
 
     /// Returns whether this is a wait for the journal of a diskless partition.
@@ -131,6 +142,7 @@ impl CommitWait {
         if self.leadership.is_none() || self.leadership != self.partition.leadership() {
             return Poll::Ready(Err(PartitionError::WrongRole));
         }
+
         let log = self.partition.log();
         let level = self.acks.local_level(self.partition.write_caching());
         let Some(level) = level.filter(|level| level.end_offset(log) < self.end_offset) else {
@@ -140,6 +152,8 @@ impl CommitWait {
             }
             return Poll::Ready(Ok(()));
         };
+
+        // Continue the previous wait, unless it was for another level.
         let wait = match &mut self.log_wait {
             Some((awaited, wait)) if *awaited == level => wait,
             other => &mut other.insert((level, level.wait(log, self.end_offset))).1,
@@ -147,11 +161,15 @@ impl CommitWait {
         Pin::new(wait).poll(cx).map_err(PartitionError::from)
     }
 
+    /// Polls the high watermark, and registers the task with the partition if the records are still
+    /// above it.
     fn poll_high_watermark(&mut self, cx: &Context<'_>) -> Poll<Result<(), PartitionError>> {
         let partition = &*self.partition;
         if !self.acks.needs_followers() || self.end_offset <= partition.high_watermark().0 {
             return Poll::Ready(Ok(()));
         }
+
+        // A diskless partition waits for its journal instead of followers.
         if let Some(diskless) = &partition.diskless {
             partition.check_available()?;
             diskless.check_marks_progress()?;
@@ -162,15 +180,18 @@ impl CommitWait {
             self.waiter = Some(waiters.register(self.end_offset, self.waiter, cx.waker()));
             return Poll::Pending;
         }
+
         let is_below_min_isr = partition.is_below_min_isr();
         let Some(mut replica) = partition.replica() else {
             return Poll::Ready(Ok(()));
         };
         partition.check_available()?;
-        // Coordinators keep waiting, because their state depends on the records.
+        // Only acks=all fails early. Coordinators (`Acks::Durable`) keep waiting, because their
+        // state depends on the records.
         if is_below_min_isr && self.acks == Acks::All {
             return Poll::Ready(Err(PartitionError::NotEnoughReplicasAfterAppend));
         }
+
         self.waiter = Some(
             replica
                 .waiters
@@ -191,6 +212,7 @@ impl CommitWait {
         let Some(deadline) = self.deadline.filter(is_near) else {
             return Poll::Pending;
         };
+
         let timer = self
             .timer
             .get_or_insert_with(|| Box::new(sleep_until(deadline)));
@@ -210,6 +232,7 @@ impl Future for CommitWait {
                 .poll_deadline(cx, Some(2 * WalWait::WAKE_INTERVAL))
                 .map(Err);
         }
+
         if self.poll_high_watermark(cx)?.is_pending() {
             return self.poll_deadline(cx, None).map(Err);
         }

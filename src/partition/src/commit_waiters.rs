@@ -34,6 +34,7 @@ impl CommitWaiters {
         self.wakers.remove(&(end_offset, id));
     }
 
+    /// Wakes and removes the tasks that wait for an offset up to `end_offset`.
     pub(crate) fn wake_upto(&mut self, end_offset: i64) {
         while let Some(waiter) = self.wakers.first_entry()
             && waiter.key().0 <= end_offset

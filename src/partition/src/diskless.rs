@@ -1,7 +1,12 @@
 //! A diskless partition's use of its shard's journal. See docs/decisions/diskless.md.
 //!
-//! The partition is *recovering* from its opening, and from the end of each leadership, until a
-//! [takeover](crate::take_over) has replaced its log by the bucket's records. It serves no request in that time.
+//! The leader appends each batch to its local log and to the journal, which uploads it to the
+//! bucket. Once the journal has committed a batch, the leader asks the controller to record a
+//! *mark* that covers the batch, and only then advances the high watermark.
+//!
+//! The partition is *recovering* after it is opened and after each leadership ends, until a
+//! [takeover](crate::take_over) has replaced its log with the bucket's records. It serves no
+//! requests while it is recovering.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
@@ -23,6 +28,7 @@ pub(crate) struct Diskless {
     pub(crate) stream: RefCell<Option<Rc<JournalStream>>>,
     /// The takeover's writer, until the tiering task takes it.
     pub(crate) writer: RefCell<Option<ManifestWriter>>,
+    /// The tasks that wait for the high watermark.
     pub(crate) waiters: RefCell<CommitWaiters>,
     /// The highest high watermark before a takeover, which the bucket's records must reach.
     pub(crate) known_committed_end: Cell<i64>,
@@ -30,11 +36,15 @@ pub(crate) struct Diskless {
     pub(crate) is_damaged: Cell<bool>,
     /// The end offset of this leader's last accepted [mark](tailwater_metadata::JournalMark).
     pub(crate) marked_end: Cell<i64>,
+    /// The shard's queue of partitions that need a mark.
     marks: OnceCell<Rc<MarkQueue>>,
+    /// The shard's queue of partitions that may need a takeover.
     takeovers: OnceCell<Rc<PartitionQueue>>,
+    /// The log start offset that was last committed to the manifest.
     manifest_log_start: Cell<i64>,
     /// Notified when `manifest_log_start` or the role changes.
     changed: Notify,
+    /// Notified to wake the tiering task early.
     tiering_due: Notify,
 }
 
@@ -51,18 +61,20 @@ impl Diskless {
     }
 
     pub(crate) fn is_stalled(&self) -> bool {
-        self.stream().is_some_and(|it| it.journal().is_stalled())
+        self.stream()
+            .is_some_and(|stream| stream.journal().is_stalled())
     }
 
     /// Fails while no controller responds to the shard's marks.
     pub(crate) fn check_marks_progress(&self) -> Result<(), PartitionError> {
-        if self.marks.get().is_some_and(|it| it.is_stalled.get()) {
+        if self.marks.get().is_some_and(|marks| marks.is_stalled.get()) {
             Err(PartitionError::WrongRole)
         } else {
             Ok(())
         }
     }
 
+    /// Queues the partition for a mark if the journal has committed more than the last mark covers.
     fn request_mark(&self, tp: TopicPartition) {
         if let (Some(marks), Some(stream)) = (self.marks.get(), self.stream())
             && stream.committed_end() > self.marked_end.get()
@@ -71,15 +83,20 @@ impl Diskless {
         }
     }
 
-    /// Limits the local log's committed end offset to the mark's, and wakes the tasks that wait for the result.
+    /// Returns the committed end offset, which is the lower of `local_end` and the last mark's end,
+    /// and wakes the tasks that wait for it.
     pub(crate) fn advance(&self, local_end: i64) -> i64 {
         let end = self.stream().map_or(0, |stream| {
-            let end = local_end.min(if mutant::is(Mutant::JournalMarkNotAwaited) {
+            let journal_end = if mutant::is(Mutant::JournalMarkNotAwaited) {
                 stream.committed_end()
             } else {
                 self.marked_end.get()
-            });
-            mutant::mutate(Mutant::JournalNotAwaited, end, |_| local_end)
+            };
+            mutant::mutate(
+                Mutant::JournalNotAwaited,
+                local_end.min(journal_end),
+                |_| local_end,
+            )
         });
         self.waiters.borrow_mut().wake_upto(end);
         end
@@ -88,7 +105,8 @@ impl Diskless {
     pub(crate) fn wake_all(&self) {
         self.waiters.borrow_mut().wake_upto(i64::MAX);
         self.changed.notify_all();
-        // The task of a closed partition must end before that of its successor can start.
+        // Wake the tiering task too. A closed partition's task must end before its successor's task
+        // can start.
         self.tiering_due.notify_one();
     }
 
@@ -108,18 +126,23 @@ impl Partition {
     /// Returns whether this is a diskless partition whose log has yet to be loaded from the bucket.
     #[inline]
     pub fn is_recovering(&self) -> bool {
-        (self.diskless.as_ref()).is_some_and(|it| it.stream.borrow().is_none())
+        self.diskless
+            .as_ref()
+            .is_some_and(|diskless| diskless.stream.borrow().is_none())
     }
 
     /// Returns whether the partition is recovering, and this broker is to lead it.
     pub fn needs_takeover(&self) -> bool {
         self.is_recovering()
             && self.check_available().is_ok()
-            && self.replica().is_none_or(|it| it.is_waiting_to_lead())
+            && self
+                .replica()
+                .is_none_or(|replica| replica.is_waiting_to_lead())
     }
 
-    /// Sets the queue that a diskless partition joins whenever it may [need a takeover](Self::needs_takeover), or its log
-    /// goes offline, and the one that it joins when it needs a mark.
+    /// Connects a diskless partition to its shard's queues. The partition joins `takeovers`
+    /// whenever it may [need a takeover](Self::needs_takeover) or its log goes offline, and `marks`
+    /// when it needs a mark.
     pub fn set_diskless_queues(&self, takeovers: &Rc<PartitionQueue>, marks: &Rc<MarkQueue>) {
         if let Some(diskless) = &self.diskless {
             diskless.takeovers.get_or_init(|| Rc::clone(takeovers));
@@ -137,7 +160,11 @@ impl Partition {
     }
 
     pub(crate) fn request_takeover(&self) {
-        if let Some(queue) = self.diskless.as_ref().and_then(|it| it.takeovers.get()) {
+        if let Some(queue) = self
+            .diskless
+            .as_ref()
+            .and_then(|diskless| diskless.takeovers.get())
+        {
             queue.push(self.tp());
         }
     }
@@ -150,19 +177,26 @@ impl Partition {
     /// Checks that the journal, if there is one, accepts a batch. Producers leave room for transaction markers.
     #[inline]
     pub(crate) fn check_journal_room(&self, is_marker: bool) -> Result<(), PartitionError> {
-        let (Some(diskless), Some(stream)) = (&self.diskless, self.journal_stream()) else {
+        let Some(diskless) = &self.diskless else {
+            return Ok(());
+        };
+        let Some(stream) = diskless.stream() else {
             return Ok(());
         };
         diskless.check_marks_progress()?;
+
         let journal = stream.journal();
-        let factor = if is_marker { 2 } else { 1 };
-        if journal.is_stalled() || journal.pending_bytes() / factor >= journal.pending_bytes_max() {
+        let limit_multiple = if is_marker { 2 } else { 1 };
+        if journal.is_stalled()
+            || journal.pending_bytes() / limit_multiple >= journal.pending_bytes_max()
+        {
             count(Counter::DisklessRejections);
             return Err(PartitionError::NotEnoughReplicas);
         }
         Ok(())
     }
 
+    /// Reacts to the journal having committed records, stalled, or been fenced by another leader.
     pub(crate) fn handle_journal_change(&self) {
         match self.journal_stream() {
             Some(stream) if stream.is_fenced() => self.step_down(),
@@ -175,7 +209,7 @@ impl Partition {
         self.advance();
     }
 
-    /// Makes a diskless partition recovering.
+    /// Detaches a diskless partition from the journal, which makes the partition recovering.
     pub(crate) fn leave_journal(&self) {
         if let Some(diskless) = &self.diskless {
             diskless.stream.take();
@@ -183,14 +217,16 @@ impl Partition {
         }
     }
 
-    /// Ends a leadership that another leader has taken over in the bucket. Normally the metadata soon says so too.
-    /// Otherwise the next takeover finds and reports the conflict.
+    /// Stops leading because another leader has taken the partition over in the bucket. Normally
+    /// the metadata soon names that leader too. Otherwise the next takeover finds and reports the
+    /// conflict.
     pub(crate) fn step_down(&self) {
         tracing::info!(partition = %self.name(), "another leader has taken over the diskless partition");
         self.leave_journal();
         if let Some(mut replica) = self.replica() {
             replica.isr = None;
         }
+
         self.fail_commit_waits();
         self.wake_all();
         self.request_takeover();

@@ -61,10 +61,15 @@ impl Partition {
         if got > current {
             return Err(PartitionError::UnknownLeaderEpoch { got, current });
         }
+
+        // A marker may end a transaction that is being verified, so expire the existing
+        // verification guards.
         if header.attributes.is_control() {
             let now_ns = tailwater_shards::now().as_nanos();
             self.guards_valid_from_ns.set(now_ns + 1);
         }
+
+        // Append the batch. Transactional batches are fsynced even with `write.caching`.
         let summary = BatchSummary::of(header, &batch);
         let is_transactional =
             header.attributes.is_transactional() && !mutant::is(Mutant::FollowerCachesTransactions);
@@ -77,6 +82,8 @@ impl Partition {
         if is_transactional {
             self.transactional_end.set(header.next_offset());
         }
+
+        // Track the producer's state as the leader did, so that this replica can take over.
         let aborted = summary.and_then(|batch| {
             self.producers()
                 .copy(&batch, wall_clock_ms(), producer_expiration_ms)
@@ -84,6 +91,7 @@ impl Partition {
         if let Some(aborted) = aborted {
             self.log().record_aborted(aborted);
         }
+
         self.record_append(header.next_offset(), header.total_bytes());
         Ok(())
     }
@@ -105,13 +113,15 @@ impl Partition {
         let log_end = self.log_end();
         let (local_epoch, local_end) = log.epoch_end(epoch, log_end).unwrap_or((epoch, log_end));
         let offset = local_end.min(end);
-        // The records being truncated may have superseded older records, which compaction (here or on the leader) may
-        // then have removed. The whole log must therefore be fetched again.
-        // So must a log that diverges among its remote records: the leader drops the whole remote segment, which can
-        // start below the local log start offset.
+
+        // Fetch the whole log again in two cases:
+        //
+        // - The logs diverge among the remote records. The leader drops the whole remote segment, which can start below the local log start offset.
+        // - The truncated records may have superseded older records, which compaction (here or on the leader) may then have removed.
         let remote_end = log.remote().map_or(0, |summary| summary.end_offset);
-        let is_remote = log.has_remote_only_records() && offset < remote_end;
-        if is_remote || offset < log.cleaned_end() || (offset < log_end && leader_compacts) {
+        let diverges_in_remote = log.has_remote_only_records() && offset < remote_end;
+        let may_be_compacted = offset < log.cleaned_end() || (offset < log_end && leader_compacts);
+        if diverges_in_remote || may_be_compacted {
             Truncation::RestartAt(offset.min(self.log_start()))
         } else if local_epoch < epoch {
             Truncation::StepTo(offset)
@@ -141,7 +151,8 @@ impl Partition {
         result
     }
 
-    /// Makes a new leader forget the producers of an adopted bucket.
+    /// Makes a new leader forget the producers whose batches it adopted from another cluster's
+    /// bucket.
     pub(crate) fn forget_adopted_producers(&self) {
         let reset = self
             .replica()
@@ -156,6 +167,8 @@ impl Partition {
         }
     }
 
+    /// Checks that this replica has a leader to copy from, in this cluster or in a mirror's source
+    /// cluster.
     pub(crate) fn check_follower(&self) -> Result<(), PartitionError> {
         self.check_available()?;
         if (self.is_leader() && !self.is_mirroring())
@@ -167,14 +180,18 @@ impl Partition {
         }
     }
 
+    /// Truncates the log, and resets the producer state and the high watermark in the same step.
     pub(crate) async fn truncate_log(&self, truncation: Truncation) -> Result<(), PartitionError> {
         match truncation {
             Truncation::TruncateTo(offset) | Truncation::StepTo(offset) => {
+                // Prefer undoing the producer state's latest changes. If the undo log does not
+                // reach back to `offset`, rebuild the state from the log.
                 let rollback = self.producers().rollback_to(offset);
                 let replayed = match rollback {
                     Some(_) => ProducerStates::default(),
                     None => self.producers_below(offset).await?,
                 };
+
                 let on_truncated = |end| match rollback {
                     Some(rollback) => {
                         let mut producers = std::mem::take(&mut *self.producers());
@@ -202,10 +219,11 @@ impl Partition {
         if mutant::is(Mutant::ProducerStateNotTruncated) {
             return Ok(producers);
         }
-        let mut at = self.log().replay_from(offset);
-        while at < offset {
-            let step = self.log().scan_step(at, offset).await?;
-            if step.next == at {
+
+        let mut position = self.log().replay_from(offset);
+        while position < offset {
+            let step = self.log().scan_step(position, offset).await?;
+            if step.next == position {
                 break;
             }
             for batch in batches(&step.bytes).flatten() {
@@ -213,12 +231,14 @@ impl Partition {
                     producers.copy(&batch, wall_clock_ms(), i64::MAX);
                 }
             }
-            at = step.next;
+            position = step.next;
             yield_now().await;
         }
         Ok(producers)
     }
 
+    /// Installs the rebuilt `producers` after a truncation to `end`, keeping the idle producers
+    /// that the rebuild did not reach.
     fn on_truncated(&self, mut producers: ProducerStates, end: i64) {
         let before = std::mem::take(&mut *self.producers());
         if end > self.log_start() {

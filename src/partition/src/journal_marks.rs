@@ -47,7 +47,8 @@ impl Partition {
             partition: self.tp().partition,
             leader_epoch: self.leader_epoch(),
             mark: JournalMark {
-                // The session's first manifest only fences, and its second names the journal.
+                // A manifest session commits two manifests at its start. The first only fences the
+                // previous leader, and the second names the journal.
                 manifest: stream.entry().session + 1,
                 end_offset: stream.committed_end(),
             },
@@ -57,7 +58,7 @@ impl Partition {
 
     /// Lets the high watermark reach an accepted mark, unless another takeover has begun since.
     pub fn confirm_mark(&self, accepted: &JournalMarkUpdate) {
-        let takeover = |it: &JournalMarkUpdate| (it.leader_epoch, it.mark.manifest);
+        let takeover = |update: &JournalMarkUpdate| (update.leader_epoch, update.mark.manifest);
         if let (Some(diskless), Some(next)) = (&self.diskless, self.next_mark())
             && takeover(&next) == takeover(accepted)
         {

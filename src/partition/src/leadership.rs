@@ -1,4 +1,9 @@
 //! The role changes of a replica in a cluster, and its ISR changes as the leader.
+//!
+//! The controller decides who leads and who is in sync, and [`Partition::apply_state`] adopts each
+//! of its decisions. A leader only proposes ISR changes: the broker sends
+//! [`Partition::isr_proposal`] to the controller, and passes the response to
+//! [`Partition::apply_committed_isr`]. The rules for proposals are in the `isr` module.
 
 use tailwater_metadata::PartitionState;
 use tailwater_metadata::cluster_request::IsrChange;
@@ -38,9 +43,12 @@ impl Partition {
         if state.partition_epoch <= replica.state.partition_epoch {
             return;
         }
+
         let before = std::mem::replace(&mut replica.state, state.clone());
         replica.has_been_in_sync = (replica.has_been_in_sync && before.reset == state.reset)
             || (state.isr.len() > 1 && state.isr.contains(&replica.context.broker_id()));
+
+        // Within a leader epoch the role stays the same, so only update the ISR.
         if (before.leader_epoch, before.leader) == (state.leader_epoch, state.leader) {
             let now = replica.context.clock();
             if let Some(isr) = &mut replica.isr {
@@ -50,8 +58,10 @@ impl Partition {
                 count_many(Counter::IsrFastShrinks, changes.removed_fast);
             }
             drop(replica);
+
             let high_watermark = self.high_watermark();
             self.update_min_isr();
+
             // If a removal advanced the high watermark, the pending requests were waiting for the removed follower.
             if self.high_watermark() > high_watermark
                 && let Some(removed) = before.isr.iter().find(|id| !state.isr.contains(id))
@@ -61,6 +71,8 @@ impl Partition {
             }
             return;
         }
+
+        // A new leader epoch has begun. End the previous role.
         replica.isr = None;
         self.leave_journal();
         self.is_behind_bucket.set(false);
@@ -70,6 +82,8 @@ impl Partition {
         if !mutant::is(Mutant::WaitOutlivesLeaderEpoch) {
             self.fail_commit_waits();
         }
+
+        // Take the new role. `begin_leading` does nothing on a follower.
         self.log().observe_epoch(state.leader_epoch);
         self.begin_leading();
         self.wake_all();
@@ -85,6 +99,9 @@ impl Partition {
         if !replica.is_waiting_to_lead() || self.check_available().is_err() {
             return false;
         }
+
+        // Some leaders must read the bucket first. This function is called again when they have
+        // done so.
         if self.is_recovering() {
             self.request_takeover();
             return false;
@@ -94,6 +111,7 @@ impl Partition {
             replica.context.unchecked_leaders.push(self.tp());
             return false;
         }
+
         // The start of the epoch need not be durable before serving, because no process leads twice in one epoch.
         if self.topic().followed().is_none()
             && let Err(error) = self.log().begin_epoch(state.leader_epoch)
@@ -101,11 +119,14 @@ impl Partition {
             tracing::error!(partition = %self.name(), %error, "failed to begin leader epoch");
             return false;
         }
+
         let min_isr = self.min_isr(state);
         let now = replica.context.clock();
         replica.isr = Some(Isr::new(state, min_isr, self.log_end(), now));
         replica.has_been_in_sync = true;
         drop(replica);
+
+        // End the transactions and producers that this cluster's coordinators do not know.
         self.forget_adopted_producers();
         self.try_take_over_from_source();
         // The tiering task retries after a failure.
@@ -147,7 +168,8 @@ impl Partition {
     pub fn check_isr(&self) {
         if let Some(mut replica) = self.replica() {
             replica.schedule_check(self, None);
-            let (now, timeouts) = (replica.context.clock(), replica.context.timeouts());
+            let now = replica.context.clock();
+            let timeouts = replica.context.timeouts();
             if let Some(isr) = &mut replica.isr {
                 isr.remove_laggards(now, timeouts);
             }
@@ -168,9 +190,14 @@ impl Partition {
         })
     }
 
-    /// Adopts the state that the controller returned for a proposal, which saves waiting for the image. A new leader
-    /// epoch is left to the image, so that roles and coordinators change together. So is a state with eligible leader
-    /// replicas, which may be due to a higher `min.insync.replicas` than this broker knows.
+    /// Adopts the state that the controller returned for a proposal, without waiting for the
+    /// metadata image.
+    ///
+    /// Two kinds of state are ignored until the image brings them:
+    ///
+    /// - A state with a new leader epoch, so that roles and coordinators change together.
+    /// - A state with eligible leader replicas, which may be due to a higher `min.insync.replicas`
+    ///   than this broker knows.
     pub fn apply_committed_isr(&self, state: &PartitionState) {
         let is_same_epoch = self.replica().is_some_and(|replica| {
             (replica.state.leader, replica.state.leader_epoch) == (state.leader, state.leader_epoch)
@@ -220,12 +247,14 @@ impl Partition {
     #[inline]
     pub fn check_accepts_produce(&self, needs_isr: bool) -> Result<(), PartitionError> {
         self.check_journal_room(false)?;
+
         let Some(replica) = self.replica() else {
             return Ok(());
         };
         let Some(isr) = &replica.isr else {
             return Ok(());
         };
+
         let context = &replica.context;
         let members = &replica.state.isr;
         if context.is_isolated_from(members) || (context.is_handing_over() && members.len() > 1) {
@@ -247,15 +276,19 @@ impl Partition {
     /// Returns the role, ISR and follower lag, or `None` on a standalone broker.
     pub fn replication_stats(&self) -> Option<ReplicationStats> {
         let replica = self.replica()?;
+
+        // A follower that has not fetched in this epoch has a negative end offset.
         let followers = replica.isr.iter().flat_map(Isr::followers);
         let ends = followers.map(|follower| follower.end_offset);
         let slowest = ends.filter(|end| *end >= 0).min();
+
         // After a recovery, the lost replicas are added again, and the partition is under-replicated until then.
         let added = replica
             .state
             .adding_replicas
             .iter()
             .filter(|id| !replica.state.lost_replicas.contains(id));
+
         Some(ReplicationStats {
             is_leader: replica.isr.is_some(),
             leader: replica.state.leader,

@@ -4,8 +4,9 @@ use tailwater_metadata::Topic;
 use tailwater_metadata::config::TopicConfig;
 use tailwater_storage::{Compaction, LogConfig};
 
-/// The least number of segments into which `max.partition.bytes` is divided, and their least size.
+/// The smallest number of segments into which `max.partition.bytes` is divided.
 const SEGMENTS_PER_LIMIT: u64 = 8;
+/// The smallest segment size that the division may produce.
 const LIMITED_SEGMENT_BYTES_MIN: u64 = 16 << 10;
 
 /// Converts a topic's configuration to the storage configuration of its logs.
@@ -24,8 +25,9 @@ pub fn log_config(topic: &Topic) -> LogConfig {
     }
 }
 
-/// Keeps the active segment from filling a limited partition. Only an append rolls it, so neither compaction nor the
-/// deletion of older records could make room again.
+/// Returns `segment.bytes`, capped so that the active segment cannot fill a size-limited partition.
+/// Only an append rolls the active segment, so neither compaction nor retention could make room
+/// again.
 fn segment_bytes(config: &TopicConfig) -> u64 {
     let configured = u64::try_from(config.segment_bytes).expect("config minimum is positive");
     let part = config.partition_bytes_max.unwrap_or(u64::MAX) / SEGMENTS_PER_LIMIT;

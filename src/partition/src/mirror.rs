@@ -1,7 +1,10 @@
-//! The leader of a partition in a link: mirroring, the takeover after a promotion, and the freeze before a switchover.
+//! The leader of a partition in a cluster link: mirroring, the takeover after a promotion, and the
+//! freeze before a switchover.
 //!
-//! A mirroring leader is a follower of the source and a leader to everyone else. It begins no epoch in its log and
-//! writes no batch of its own.
+//! A mirroring leader is a follower of the source cluster and a leader to everyone else. It begins
+//! no epoch in its log and writes no batch of its own. When the topic is promoted,
+//! [`Partition::take_over_if_promoted`] begins a local epoch, aborts the source's open transactions
+//! and forgets the source's producers.
 
 use tailwater_metadata::Handover;
 use tailwater_record::{BatchHeader, TxnMarker};
@@ -21,7 +24,9 @@ impl Partition {
     pub(crate) fn may_restart_lower(&self) -> bool {
         self.is_mirroring()
             && self.log_start() == self.log_end()
-            && self.remote_summary().is_none_or(|it| it.segments == 0)
+            && self
+                .remote_summary()
+                .is_none_or(|summary| summary.segments == 0)
     }
 
     /// Returns whether this replica leads, no transaction is open, and every replica that can be elected has exactly
@@ -35,23 +40,30 @@ impl Partition {
             && self
                 .followers()
                 .iter()
-                .all(|it| !it.is_in_sync || it.end_offset == end)
+                .all(|follower| !follower.is_in_sync || follower.end_offset == end)
     }
 
-    /// Makes the leader of a promoted topic abort the source's open transactions and forget its producers. Every leader
-    /// does, because a replica learns of them again by replication, by a replay or from remote storage. Returns where
-    /// mirroring ended, or `None` if this is not such a leader.
+    /// Makes the leader of a promoted topic abort the source's open transactions and forget the
+    /// source's producers. Returns where mirroring ended, or `None` if this replica does not lead a
+    /// promoted topic.
+    ///
+    /// Every new leader repeats this, because a replica learns of those producers again through
+    /// replication, a replay or remote storage.
     ///
     /// # Errors
     /// Fails if the partition is unavailable, or if storage rejects the epoch or a marker. Another call continues.
     pub fn take_over_if_promoted(&self) -> Result<Option<Handover>, PartitionError> {
-        let origin = self.topic().origin.clone();
+        let Some(origin) = self.topic().origin.clone() else {
+            return Ok(None);
+        };
         let index = self.tp().partition;
-        let origin =
-            origin.filter(|it| it.epoch(index) >= 0 && self.is_leader() && !self.is_mirroring());
-        origin
-            .map(|it| self.take_over(it.epoch(index), self.leader_epoch(), it.handover(index)))
-            .transpose()
+        let source_epoch = origin.epoch(index);
+        if source_epoch < 0 || !self.is_leader() || self.is_mirroring() {
+            return Ok(None);
+        }
+
+        let handover = self.take_over(source_epoch, self.leader_epoch(), origin.handover(index))?;
+        Ok(Some(handover))
     }
 
     /// Takes over a restored partition in leader epoch `epoch`. `source_epoch` is the last epoch that was copied. The
@@ -67,6 +79,8 @@ impl Partition {
         self.take_over(source_epoch, epoch, None)
     }
 
+    /// Ends the source's history and continues the log in `epoch`. `recorded` is the handover in
+    /// the metadata, if an earlier leader has recorded one.
     fn take_over(
         &self,
         source_epoch: i32,
@@ -77,26 +91,29 @@ impl Partition {
         let log = self.log();
         let end = self.log_end();
         if self.last_epoch() < Some(epoch) {
-            // After a crash, a later epoch begins instead.
+            // Do not wait for the epoch to be durable. After a crash, a later epoch begins instead.
             drop(log.begin_epoch(epoch)?);
             self.invalidate_tail_snapshot();
         }
+
+        // Find the offset at which the source's records end.
         let offset = log
             .epoch_end(source_epoch, end)
             .map_or(end, |(_, offset)| offset);
         // Retention raises the start of the first local epoch, and an unclean election can lower it.
-        let offset = recorded.map_or(offset, |it| it.offset.min(offset));
-        // Their coordinator is in the source cluster, and will never write markers here.
+        let offset = recorded.map_or(offset, |handover| handover.offset.min(offset));
+
+        // Abort the open transactions. Their coordinator is in the source cluster, and will never write markers here.
         let aborts = self.producers().aborts_below(offset);
-        for abort in aborts
-            .iter()
-            .filter(|_| !mutant::is(Mutant::SourceTransactionsKept))
-        {
-            self.write_marker(abort, wall_clock_ms())?;
+        if !mutant::is(Mutant::SourceTransactionsKept) {
+            for abort in &aborts {
+                self.write_marker(abort, wall_clock_ms())?;
+            }
         }
+
         // Until the handover is recorded, only abort markers follow `offset`.
         let markers = i32::try_from(self.log_end() - offset).unwrap_or(i32::MAX);
-        let aborted = recorded.map_or(markers, |it| it.aborted);
+        let aborted = recorded.map_or(markers, |handover| handover.aborted);
         if !mutant::is(Mutant::SourceProducersKept) {
             self.producers().forget_mirrored(offset, aborted);
         }
@@ -125,15 +142,18 @@ impl Partition {
         }
     }
 
-    /// Returns whether a marker is left out, because it ends no local transaction and would extend a read-only or full log.
+    /// Returns whether a marker is skipped because it ends no local transaction and would extend a
+    /// read-only or full log. Skipping a marker expires the verification guards, as appending it
+    /// would.
     pub(crate) fn skips_marker(&self, marker: &TxnMarker) -> bool {
+        let is_open_here = || {
+            let open_transactions = self.producers().aborts();
+            open_transactions
+                .iter()
+                .any(|open| open.producer_id == marker.producer_id)
+        };
         let skips = self.topic().mirror().is_some()
-            || (self.topic().config.is_frozen || self.is_out_of_marker_room())
-                && self
-                    .producers()
-                    .aborts()
-                    .iter()
-                    .all(|open| open.producer_id != marker.producer_id);
+            || ((self.topic().config.is_frozen || self.is_out_of_marker_room()) && !is_open_here());
         if skips {
             self.guards_valid_from_ns.set(now().as_nanos() + 1);
         }

@@ -39,13 +39,17 @@ pub struct OffsetFound {
 
 impl From<Option<TimestampHit>> for OffsetFound {
     fn from(hit: Option<TimestampHit>) -> Self {
-        let (timestamp, offset, leader_epoch) = hit.map_or((-1, -1, -1), |hit| {
-            (hit.timestamp, hit.offset, hit.leader_epoch)
-        });
-        Self {
-            timestamp,
-            offset,
-            leader_epoch,
+        match hit {
+            Some(hit) => Self {
+                timestamp: hit.timestamp,
+                offset: hit.offset,
+                leader_epoch: hit.leader_epoch,
+            },
+            None => Self {
+                timestamp: -1,
+                offset: -1,
+                leader_epoch: -1,
+            },
         }
     }
 }
@@ -78,11 +82,16 @@ impl Partition {
         if !is_survivor {
             self.check_serves_as_leader()?;
         }
+
+        // The high watermark may be below one that clients have seen, on a new leader or on a
+        // replica that serves reads without a quorum.
         let may_be_stale = is_survivor
             || self.replica().is_some()
                 && !self.has_committed_epoch_start()
                 && !mutant::is(Mutant::StaleHighWatermarkListed);
         let found = self.find_offset(spec, self.visible_end(isolation)).await?;
+
+        // Fail only the lookups whose result a higher high watermark could change.
         let depends_on_end = match spec {
             OffsetSpec::Latest => true,
             OffsetSpec::MaxTimestamp if is_survivor => true,
@@ -110,6 +119,7 @@ impl Partition {
     ) -> Result<OffsetFound, PartitionError> {
         self.check_readable()?;
         self.check_epoch(current_leader_epoch)?;
+
         if let Some(damage) = self.log().damage() {
             return Err(PartitionError::Storage(damage.to_string()));
         }
@@ -118,6 +128,7 @@ impl Partition {
                 "the bucket has lost remote records".to_owned(),
             ));
         }
+
         let end = match spec {
             OffsetSpec::Latest => self.log_end(),
             _ => self.high_watermark().0,
@@ -154,7 +165,7 @@ impl Partition {
             OffsetSpec::EarliestPendingUpload => {
                 let offset = log
                     .remote()
-                    .map_or(0, |it| it.end_offset)
+                    .map_or(0, |summary| summary.end_offset)
                     .max(self.log_start());
                 OffsetFound {
                     timestamp: -1,
@@ -198,19 +209,24 @@ impl Partition {
     ) -> Result<EpochEnd, PartitionError> {
         self.check_readable()?;
         self.check_epoch(current_leader_epoch)?;
+
         if self.is_survivor() && leader_epoch <= self.leader_epoch() {
             return Ok(self.epoch_end_on_survivor(leader_epoch));
         }
         self.check_serves_as_leader()?;
-        // The consumer has seen a later leader. Kafka returns offset -1, which some clients take for a truncation.
+        // Reject an epoch of a later leader. Kafka returns offset -1 here, which some clients
+        // mistake for a truncation.
         if self.replica().is_some() && leader_epoch > self.leader_epoch() {
             self.check_epoch(leader_epoch)?;
         }
-        // A new leader's high watermark may be below a consumer's position, which would look like a truncation.
+
+        // In a cluster, search up to the log end offset. A new leader's high watermark may be below
+        // a consumer's position, which would look like a truncation.
         let upto = match self.replica() {
             Some(_) => self.log_end(),
             None => self.high_watermark().0,
         };
+
         let end = self.log().epoch_end(leader_epoch, upto);
         let (leader_epoch, end_offset) = end.unwrap_or((-1, -1));
         Ok(EpochEnd {
@@ -240,13 +256,16 @@ impl Partition {
                 end: high_watermark,
             });
         }
+
         self.log().advance_log_start(target)?;
         self.request_manifest();
+
         // Retention or another request may just have advanced the log start further; that must become durable too.
         let new_log_start = target.max(log_start);
         let durable = self.log().wait_log_start_durable(new_log_start);
         let partition = Rc::clone(self);
         let leadership = self.leadership();
+
         Ok(async move {
             if !mutant::is(Mutant::LogStartAckedEarly) {
                 durable.await?;
@@ -273,11 +292,13 @@ impl Partition {
                 .broker_epoch_if(id, |broker| !broker.is_fenced)
                 .is_some()
         };
+
         loop {
             self.check_available()?;
             if self.leadership() != leadership {
                 return Err(PartitionError::WrongRole);
             }
+
             let followers = self.followers().into_iter();
             let live = followers.filter(|follower| is_live(follower.broker_id));
             let low_watermark = live

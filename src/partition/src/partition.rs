@@ -1,4 +1,10 @@
 //! A partition's state and lifecycle, and the rule that advances its high watermark.
+//!
+//! Every event that may commit records ends in [`Partition::advance`]: an fsync, a follower's
+//! fetch, an ISR change or a journal commit. That function starts from the offset that the local
+//! log has stored, lowers it to what the journal and the in-sync followers have, and wakes the
+//! fetches and commit waits that the new high watermark satisfies. The other modules of this crate
+//! add the operations on [`Partition`].
 
 use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::collections::{BTreeMap, VecDeque};
@@ -65,6 +71,12 @@ enum Lifecycle {
     Stopping,
 }
 
+/// A batch above the high watermark, whose bytes delayed fetches do not count yet.
+struct UncommittedBatch {
+    end_offset: i64,
+    bytes: usize,
+}
+
 /// A partition replica on the shard that owns it. See the [crate documentation](crate) for its operations.
 pub struct Partition {
     tp: TopicPartition,
@@ -74,7 +86,8 @@ pub struct Partition {
     write_caching: Cell<bool>,
     lifecycle: Cell<Lifecycle>,
     role: RefCell<RoleState>,
-    /// `None` also for a copy of a diskless partition, as in a restore or on a read-only broker.
+    /// `None` unless the partition is diskless. A mere copy of a diskless partition, as in a
+    /// restore or on a read-only broker, has `None` too.
     pub(crate) diskless: Option<Box<Diskless>>,
     /// The number of leader epochs that have ended while the partition was open.
     ended_epochs: Cell<u32>,
@@ -82,13 +95,13 @@ pub struct Partition {
     last_stable_offset: Cell<LastStableOffset>,
     /// The log start offset that was last signalled to watchers.
     notified_log_start: Cell<i64>,
-    /// The end offset and size of each batch above the high watermark.
-    uncommitted: RefCell<VecDeque<(i64, usize)>>,
+    /// The batches above the high watermark, in offset order.
+    uncommitted: RefCell<VecDeque<UncommittedBatch>>,
     producers: RefCell<ProducerStates>,
     /// The monotonic time from which verification guards are valid: just after the last marker that was copied.
     pub(crate) guards_valid_from_ns: Cell<u64>,
-    /// The end offset of the last transactional batch or marker. A follower acknowledges those only once they are
-    /// durable, even with `write.caching`.
+    /// The end offset of the last transactional batch or marker. A follower acknowledges
+    /// transactional batches and markers only once they are durable, even with `write.caching`.
     pub(crate) transactional_end: Cell<i64>,
     /// See [`RemoteStats::is_conflicted`].
     pub(crate) is_remote_conflicted: Cell<bool>,
@@ -117,6 +130,7 @@ impl Partition {
         role: Role,
         now_ms: i64,
     ) -> Result<Rc<Self>, PartitionError> {
+        // Rebuild the producer state from its snapshot and the batches that follow the snapshot.
         let mut recovered = log.recovered_producers();
         if mutant::is(Mutant::ProducersForgotten) {
             recovered = RecoveredProducers::default();
@@ -131,10 +145,13 @@ impl Partition {
             log.is_replicated(),
         )?;
         if !mutant::is(Mutant::AbortedForgotten) {
-            aborted
-                .into_iter()
-                .for_each(|transaction| log.record_aborted(transaction));
+            for transaction in aborted {
+                log.record_aborted(transaction);
+            }
         }
+
+        // A replica resumes from its checkpointed high watermark. In the other roles, `advance`
+        // derives the high watermark from the local log.
         let high_watermark = match role {
             Role::Replica(_) => log.recovered_high_watermark(),
             Role::SoleLeader | Role::Mirror => log.log_start(),
@@ -166,6 +183,7 @@ impl Partition {
             read_bytes: Cell::new(0),
             log,
         });
+
         partition.observe_source_epoch();
         partition.advance();
         let observer = Observer(Rc::downgrade(&partition));
@@ -237,14 +255,17 @@ impl Partition {
         self.tail.invalidate();
     }
 
-    /// Replaces the state that described the records at and above `end`, which were truncated.
+    /// Resets the high watermark, last stable offset and producer state after the log was truncated
+    /// to `end`.
     pub(crate) fn reset_to(&self, end: i64, mut producers: ProducerStates) {
         let mut high_watermark = end;
         if let Some(mut replica) = self.replica() {
             let before = self.high_watermark().0;
             let is_adopting = replica.is_waiting_to_lead()
                 && replica.state.reset.is_some_and(|reset| reset.adopts_bucket);
-            // An empty log restarts lower when its leader sends the batch that contains the log start offset.
+            // Report the loss of committed records. None were lost if the log had no committed
+            // records: an empty log restarts lower when its leader sends the batch that contains
+            // the log start offset.
             if end < before
                 && self.notified_log_start.get() < before
                 && !is_adopting
@@ -258,15 +279,18 @@ impl Partition {
                     "truncated below the high watermark; committed records were lost"
                 );
             }
+
             high_watermark = before.min(end).max(self.local_log_start());
             replica.leader_high_watermark = 0;
         }
+
         let stable_end = producers.stable_end(high_watermark).max(self.log_start());
         self.high_watermark.set(HighWatermark(high_watermark));
         self.last_stable_offset.set(LastStableOffset(stable_end));
         self.producers.replace(producers);
+
         let mut uncommitted = self.uncommitted.borrow_mut();
-        uncommitted.retain(|(batch_end, _)| (high_watermark + 1..=end).contains(batch_end));
+        uncommitted.retain(|batch| (high_watermark + 1..=end).contains(&batch.end_offset));
     }
 
     /// Resumes serving, unless the partition was closed during the truncation.
@@ -332,11 +356,16 @@ impl Partition {
             && self.lifecycle.get() != Lifecycle::Removed
     }
 
-    /// Returns whether a record that is appended to `later` after one was appended here can be committed only if the
-    /// earlier one is. That holds only on a standalone broker: a partition cannot leave its thread, so both are on this
-    /// shard and share a WAL, which becomes durable in order. In a cluster, followers replicate each partition separately.
-    /// It also does not hold while this partition has large appends that have not reached the WAL, so call this after the
-    /// earlier append. A journal does not wait for the WAL at all.
+    /// Returns whether a record that is appended to `later`, after a record was appended here, can
+    /// be committed only if the earlier record is. Call this after the earlier append.
+    ///
+    /// The order holds on a standalone broker: a partition cannot leave its thread, so both
+    /// partitions are on this shard and share a WAL, which becomes durable in order. The order does
+    /// not hold:
+    ///
+    /// - in a cluster, where followers replicate each partition separately;
+    /// - while this partition has large appends that have not reached the WAL;
+    /// - for a diskless partition, whose journal does not wait for the WAL.
     pub fn commits_before(&self, later: &Self) -> bool {
         let is_sole_leader =
             |partition: &Self| matches!(*partition.role.borrow(), RoleState::SoleLeader);
@@ -474,6 +503,7 @@ impl Partition {
             "{}: log start, last stable offset, high watermark and log end are out of order: {offsets:?}",
             self.tp
         );
+
         let durable = self.log.durable_offset().0;
         let written = self.log.written_offset().0;
         assert!(
@@ -481,14 +511,16 @@ impl Partition {
             "{}: durable <= written <= log end",
             self.tp
         );
+
         assert!(
             self.uncommitted
                 .borrow()
                 .iter()
-                .is_sorted_by(|a, b| a.0 < b.0),
+                .is_sorted_by(|a, b| a.end_offset < b.end_offset),
             "{}: uncommitted batches are in order",
             self.tp
         );
+
         self.producers.borrow().check_invariants(log_end);
     }
 }
@@ -527,12 +559,17 @@ impl Partition {
     #[inline]
     pub(crate) fn record_append(&self, end_offset: i64, bytes: usize) {
         self.appended_bytes.update(|total| total + bytes as u64);
+
+        // At the limit, merge the batch into the last entry.
         let mut uncommitted = self.uncommitted.borrow_mut();
-        let merged = match uncommitted.len() {
-            UNCOMMITTED_BATCHES_MAX => uncommitted.pop_back().map_or(0, |(_, size)| size),
+        let merged_bytes = match uncommitted.len() {
+            UNCOMMITTED_BATCHES_MAX => uncommitted.pop_back().map_or(0, |last| last.bytes),
             _ => 0,
         };
-        uncommitted.push_back((end_offset, merged + bytes));
+        uncommitted.push_back(UncommittedBatch {
+            end_offset,
+            bytes: merged_bytes + bytes,
+        });
     }
 
     /// Returns a number that changes whenever a leader epoch ends, or `None` for a follower, which commits nothing.
@@ -557,6 +594,8 @@ impl Partition {
         if level == DurabilityLevel::Durable && mutant::is(Mutant::HighWatermarkTooFar) {
             end = self.log_end().min(end + 1);
         }
+
+        // The journal and the other replicas can only lower the local log's offset.
         if let Some(diskless) = &self.diskless {
             end = diskless.advance(end);
         }
@@ -571,6 +610,8 @@ impl Partition {
         if self.lifecycle.get() != Lifecycle::Open {
             return;
         }
+
+        // Corruption has taken the log offline. Ask the broker to replace it, and fail all waits.
         if self.log.health().is_err() {
             if self.is_diskless() {
                 self.request_takeover();
@@ -579,6 +620,7 @@ impl Partition {
             }
             return self.wake_all();
         }
+
         let log_start = self.log_start();
         let before = self.high_watermark().0;
         let high_watermark = self.committed_end().max(log_start).max(before);
@@ -586,11 +628,17 @@ impl Partition {
         let stable_end = self.producers().stable_end(high_watermark);
         self.last_stable_offset
             .set(LastStableOffset(stable_end.max(log_start)));
-        // The sizes of recovered batches are unknown, but they must wake delayed fetches too.
+
+        // Count the newly visible bytes. The sizes of recovered batches are unknown, so any advance
+        // counts as at least one byte, which wakes delayed fetches.
         let bytes = self.take_committed_bytes(high_watermark);
         let bytes = bytes.max(u64::from(high_watermark > before));
         let log_start_moved = log_start != self.notified_log_start.replace(log_start);
+
+        // Signal the followers' fetches, then the consumers' fetches. The tail snapshot must be
+        // published before consumers wake.
         (self.watchers.borrow_mut()).notify_followers(|| self.replicated_offsets());
+
         if mutant::is(Mutant::FetchNotWoken) && bytes > 0 {
             return;
         }
@@ -604,8 +652,9 @@ impl Partition {
     fn take_committed_bytes(&self, high_watermark: i64) -> u64 {
         let mut uncommitted = self.uncommitted.borrow_mut();
         let mut bytes = 0;
-        while let Some((_, size)) = uncommitted.pop_front_if(|(end, _)| *end <= high_watermark) {
-            bytes += size as u64;
+        while let Some(batch) = uncommitted.pop_front_if(|batch| batch.end_offset <= high_watermark)
+        {
+            bytes += batch.bytes as u64;
         }
         bytes
     }

@@ -1,7 +1,9 @@
-//! Reads on a replica that has lost both its partition's other replicas and the metadata quorum.
+//! Reads on a *survivor*: a replica that has lost both its partition's other replicas and the
+//! metadata quorum.
 //!
-//! No leader can be elected, so the replica serves the records below its last high watermark, which are committed. It
-//! may only be cut off from the rest of the cluster, so it never tells a consumer where the log ends.
+//! No leader can be elected, so the survivor serves the records below its last high watermark,
+//! which are committed. The rest of the cluster may still be running behind a network partition, so
+//! a survivor never tells a consumer where the log ends.
 
 use crate::{EpochEnd, FetchPosition, FetchStart, Isolation, Partition, PartitionError};
 
@@ -23,10 +25,10 @@ impl Partition {
         position: FetchPosition,
         isolation: Isolation,
     ) -> Result<FetchStart, PartitionError> {
-        let start = self.validate_fetch(position, isolation).ok();
-        start
-            .filter(|start| matches!(start, FetchStart::Records(_)))
-            .ok_or(PartitionError::WrongRole)
+        match self.validate_fetch(position, isolation) {
+            Ok(start @ FetchStart::Records(_)) => Ok(start),
+            _ => Err(PartitionError::WrongRole),
+        }
     }
 
     /// Returns the end of `leader_epoch` if that is committed. Otherwise the epoch counts as open, so that no consumer

@@ -1,4 +1,9 @@
-//! Reads: consumers' fetches, and the snapshot and log replay with which a coordinator loads its state.
+//! Reads: consumers' fetches, and the snapshot and log replay with which a coordinator loads its
+//! state.
+//!
+//! A fetch has two steps. [`Partition::validate_fetch`] checks the consumer's position and returns
+//! the [`ReadRange`] that the consumer may see. [`Partition::try_read`] then reads that range from
+//! memory, or [`Partition::read`] from disk.
 
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::{
@@ -103,6 +108,7 @@ impl Partition {
         if self.is_isolated() && !self.is_survivor() {
             return Err(PartitionError::WrongRole);
         }
+
         let offset = position.offset;
         let log_start = self.log_start();
         let end = self.log_end();
@@ -111,6 +117,9 @@ impl Partition {
             log_start,
             end,
         };
+
+        // The consumer's log diverges if this log lacks its last epoch, or if that epoch ends below
+        // the fetch offset here (KIP-595).
         if position.last_fetched_epoch >= 0 {
             let epoch_end = self.log().epoch_end(position.last_fetched_epoch, end);
             let (leader_epoch, end_offset) = epoch_end.ok_or_else(out_of_range)?;
@@ -121,6 +130,7 @@ impl Partition {
                 }));
             }
         }
+
         if !(log_start..=end).contains(&offset) {
             return Err(out_of_range());
         }
@@ -156,6 +166,7 @@ impl Partition {
             None if bytes_max == 0 && first_batch_bytes_max == 0 => Ok(Read::default()),
             None => return None,
         };
+
         let aborted = match &read {
             Ok(read) if range.isolation == Isolation::ReadCommitted => {
                 log.try_aborted(range.from, read.next)?
@@ -207,6 +218,8 @@ impl Partition {
         self.log().wait_prefetched(prefetch).await;
     }
 
+    /// Turns the result of a log read into [`Records`], unless the log was truncated since `range`
+    /// was validated.
     #[inline]
     pub(crate) fn finish_read(
         &self,

@@ -25,6 +25,7 @@ impl RecentMax {
         if self.largest.expires_at <= now {
             self.largest = std::mem::take(&mut self.later);
         }
+
         let expires_at = now + HISTORY;
         if value >= self.max_at(now) {
             self.largest = Sample { value, expires_at };
@@ -38,10 +39,13 @@ impl RecentMax {
 
     /// Returns the largest sample that has not expired, or zero.
     pub(crate) fn max_at(&self, now: Duration) -> Duration {
-        let current = [self.largest, self.later]
-            .into_iter()
-            .find(|sample| now < sample.expires_at);
-        current.unwrap_or_default().value
+        if now < self.largest.expires_at {
+            self.largest.value
+        } else if now < self.later.expires_at {
+            self.later.value
+        } else {
+            Duration::ZERO
+        }
     }
 }
 

@@ -1,4 +1,9 @@
-//! Reads of the records between the log start offset and the local log start offset, which only the bucket has.
+//! Reads of the records that only the bucket has: those between the log start offset and the local
+//! log start offset.
+//!
+//! The shard's [`RemoteReader`] downloads and caches the data. A fetch never waits inside
+//! [`Partition::try_read_remote`]; the download wakes the fetch, which then tries again. Timestamp
+//! lookups search both the bucket and the local log in [`Partition::list_remote_offset`].
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -29,16 +34,25 @@ impl Partition {
     #[inline]
     pub(crate) fn check_readable(&self) -> Result<(), PartitionError> {
         self.check_available()?;
-        match self.is_readable.get() {
-            true if self.diskless.as_ref().is_some_and(|it| it.is_damaged.get()) => Err(
-                PartitionError::Storage("the bucket has lost records".to_owned()),
-            ),
-            true if self.is_recovering() => Err(PartitionError::WrongRole),
-            true => Ok(()),
-            false => Err(PartitionError::Storage(
+
+        if !self.is_readable.get() {
+            return Err(PartitionError::Storage(
                 "the partition has not been loaded from the bucket".to_owned(),
-            )),
+            ));
         }
+        if self
+            .diskless
+            .as_ref()
+            .is_some_and(|diskless| diskless.is_damaged.get())
+        {
+            return Err(PartitionError::Storage(
+                "the bucket has lost records".to_owned(),
+            ));
+        }
+        if self.is_recovering() {
+            return Err(PartitionError::WrongRole);
+        }
+        Ok(())
     }
 
     /// Returns whether the record at `offset` is only in the bucket.
@@ -62,15 +76,14 @@ impl Partition {
             wants_aborted: range.isolation == Isolation::ReadCommitted,
         };
         let offsets = range.from..range.upto.min(self.log().local_log_start());
-        Some(
-            match reader.try_read(&self.remote_log(reader), offsets, limits)? {
-                Ok(found) => self.finish_read(range, Ok((found.read, found.aborted))),
-                Err(error) => Err(read_error(error)),
-            },
-        )
+
+        match reader.try_read(&self.remote_log(reader), offsets, limits)? {
+            Ok(found) => Some(self.finish_read(range, Ok((found.read, found.aborted)))),
+            Err(error) => Some(Err(read_error(error))),
+        }
     }
 
-    /// Returns the first offset from `offset` on that the bucket is not known to have no record for.
+    /// Moves `offset` past any range in which the bucket is known to have no records.
     #[inline]
     pub(crate) fn skip_remote_gaps(&self, offset: i64) -> i64 {
         match &*self.remote_log.borrow() {
@@ -108,9 +121,13 @@ impl Partition {
                 OffsetFound::from(None::<TimestampHit>)
             }
         };
+
+        // Repeat the lookup until no segment deletion has interfered with it.
         loop {
             let timeline = self.log().timeline();
             let remote = self.remote_offsets();
+
+            // Search the local log first.
             let mut local = local().await;
             if spec == OffsetSpec::MaxTimestamp && matches!(&local, Ok(found) if found.offset < 0) {
                 // An open transaction may hide the local record with the largest timestamp, which still competes.
@@ -121,9 +138,12 @@ impl Partition {
                 // Segments were deleted during the search, which may have missed their records.
                 continue;
             }
+
+            // Search the bucket for a record that takes precedence over the local result.
             let local_timestamp = match &local {
                 Ok(found) => found.timestamp,
-                // A new leader cannot tell yet whether it has a matching local record, but a remote one precedes it.
+                // A new leader cannot tell yet whether it has a matching local record, but any
+                // remote match would come first.
                 Err(PartitionError::OffsetNotAvailable) if spec != OffsetSpec::MaxTimestamp => -1,
                 Err(_) => return local,
             };
@@ -131,13 +151,14 @@ impl Partition {
                 .search_remote(reader, spec, remote.clone(), local_timestamp)
                 .await;
             self.log().check_timeline(timeline)?;
+
             match hit {
                 Ok(None) => return local.map(if_visible),
                 Ok(Some(hit)) if hit.offset >= self.log_start() => {
                     return Ok(if_visible(Some(hit).into()));
                 }
                 Err(error) if remote.start == self.log_start() => return Err(read_error(error)),
-                // Retention has overtaken the search.
+                // Retention deleted the searched records meanwhile, so search again.
                 Ok(Some(_)) | Err(_) => {}
             }
         }
@@ -157,6 +178,8 @@ impl Partition {
             OffsetSpec::Timestamp(timestamp) => {
                 reader.offset_for_timestamp(&log, offsets, timestamp).await
             }
+            // The remaining arms look for the largest timestamp. On a tie, the remote record wins
+            // because its offset is lower.
             _ if bound < local_timestamp => Ok(None),
             _ if bound == local_timestamp => {
                 reader.offset_for_timestamp(&log, offsets, bound).await
@@ -202,17 +225,18 @@ impl Partition {
             .map_or(-1, |remote| remote.max_timestamp)
     }
 
+    /// Returns the partition's [`RemoteLog`], and opens a new one on first use or after a
+    /// truncation.
     fn remote_log(self: &Rc<Self>, reader: &RemoteReader) -> Rc<RemoteLog> {
         let mut slot = self.remote_log.borrow_mut();
         let timeline = self.log().timeline();
         slot.take_if(|(opened_in, _)| *opened_in != timeline);
-        let open = || {
-            (
-                timeline,
-                reader.open(self.tp(), Box::new(Owner(Rc::downgrade(self)))),
-            )
-        };
-        Rc::clone(&slot.get_or_insert_with(open).1)
+
+        let (_, log) = slot.get_or_insert_with(|| {
+            let owner = Box::new(Owner(Rc::downgrade(self)));
+            (timeline, reader.open(self.tp(), owner))
+        });
+        Rc::clone(log)
     }
 }
 

@@ -1,8 +1,12 @@
 //! The copy of a compacted partition in the bucket, which exists for disaster recovery only.
 //!
-//! Invariant: replaying a snapshot gives every key the value that it had at the snapshot's end offset. New records are
-//! therefore appended only if compaction has removed none of them: it may have removed the tombstone of a key in the
-//! snapshot. Otherwise one commit replaces the snapshot by a full copy.
+//! The leader calls [`RemoteSnapshot::update`] periodically. An update is either *incremental*,
+//! appending the new records to the snapshot, or *full*, replacing the snapshot with a copy of the
+//! log in one manifest commit.
+//!
+//! Invariant: replaying a snapshot gives every key the value that it had at the snapshot's end
+//! offset. An update is therefore incremental only if compaction has removed none of the new
+//! records, because a removed record may be the tombstone of a key in the snapshot.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,7 +20,8 @@ use crate::{Partition, PartitionError, TieringError};
 
 /// A snapshot is replaced once it is this many times as large as the local log.
 const GROWTH_MAX: u64 = 2;
-/// The number of small segments from which a snapshot is replaced, because a restore needs a request for each.
+/// A snapshot with this many small segments is replaced, because a restore needs a request for each
+/// segment.
 const SMALL_SEGMENTS_MAX: u64 = 256;
 /// A snapshot may have one further segment for each of this many bytes.
 const BYTES_PER_SEGMENT: u64 = 1 << 20;
@@ -31,7 +36,8 @@ pub struct RemoteSnapshot {
     next_sweep: Instant,
     /// The time until which the snapshot is not replaced, because it is the only copy of a lost log.
     kept_until: Option<Instant>,
-    /// Whether the snapshot has records that the log lacks, which its epochs do not show after a fork.
+    /// Whether the snapshot has records that the log has discarded. After a fork, the snapshot's
+    /// leader epochs alone do not show this.
     is_discarded: bool,
 }
 
@@ -45,12 +51,16 @@ impl RemoteSnapshot {
         let epoch = partition.leader_epoch();
         let inherited_end = partition.log_end();
         let latest = Box::pin(partition.load_for_comparison(bucket)).await?;
+
+        // Check again that this broker should write a snapshot, because the request took time.
         partition.check_serves_as_leader()?;
         // The fence empties a tiered manifest, and the topic may have become tiered during the request.
         if !partition.topic().config.compact || partition.remote_summary().is_some() {
             return Err(PartitionError::WrongRole.into());
         }
         partition.check_epoch(epoch)?;
+
+        // Compare the existing snapshot's history with the log's.
         let mut is_discarded = false;
         if let Some((latest, upto)) = &latest {
             is_discarded = partition.check_history(latest, *upto, epoch)?
@@ -60,9 +70,11 @@ impl RemoteSnapshot {
             count(Counter::RemoteTruncations);
             tracing::error!(partition = %partition.name(), "replacing a snapshot whose last records an unclean election or a recovery has discarded");
         }
+
         let latest = latest.map(|(manifest, _)| manifest);
         let writer =
             ManifestWriter::fence(bucket, tp, latest, epoch, ManifestKind::Snapshot).await?;
+
         let is_only_copy =
             partition.log().is_replicated() && is_of_lost_log(writer.manifest(), partition.log());
         let kept_until =
@@ -103,14 +115,17 @@ impl RemoteSnapshot {
             tracing::error!(partition = %self.partition.name(), replaced_in = ?(until - now()), "the log was lost and only its snapshot has the records; copy them from a read-only broker");
             return Ok(());
         }
+
         if now() >= self.next_sweep {
             self.writer.sweep().await?;
             self.next_sweep =
                 now() + Duration::from_millis(self.writer.bucket().config().sweep_interval_ms);
         }
+
         let Some(edit) = Box::pin(self.upload()).await? else {
             return Ok(());
         };
+
         self.check_leader()?;
         let counter = match edit.cut_from {
             Some(_) => Counter::RemoteFullSnapshots,
@@ -136,13 +151,15 @@ impl RemoteSnapshot {
         Ok(self.writer.commit(edit).await?)
     }
 
-    /// Uploads what the snapshot lacks, and returns the edit that adds it.
+    /// Uploads the records that the snapshot lacks, and returns the manifest edit that adds them,
+    /// or `None` if there is nothing to commit.
     async fn upload(&self) -> Result<Option<ManifestEdit>, TieringError> {
         let log = self.partition.log();
         let manifest = self.writer.manifest();
-        // A later pass could remove a record in favour of one beyond the snapshot's end, or a tombstone whose key has
-        // already been copied. A pass that is running does neither: it stays below the last stable offset at its start, and
-        // removes only tombstones whose older records an earlier pass has removed.
+        // Start no compaction pass during the upload. A new pass could remove a record in favour of
+        // one beyond the snapshot's end, or remove a tombstone whose key has already been copied. A
+        // pass that is already running does neither: it stays below the last stable offset at its
+        // start, and removes only tombstones whose older records an earlier pass has removed.
         let _pause = log.pause_compaction();
         let log_start = log.log_start();
         let old_end = manifest.end_offset();
@@ -154,6 +171,8 @@ impl RemoteSnapshot {
         if end < log_start {
             return Ok(None);
         }
+
+        // Choose between no update, an incremental update and a full copy.
         let is_reusable = !self.is_discarded
             && is_prefix(manifest, log, end)
             && manifest.bytes() <= GROWTH_MAX * log.bytes();
@@ -164,8 +183,11 @@ impl RemoteSnapshot {
             && manifest.segment_count() < SMALL_SEGMENTS_MAX + manifest.bytes() / BYTES_PER_SEGMENT
             && log.cleaned_end() <= old_end
             && has_all_records(log, old_end, end.min(self.inherited_end)).await?;
+
         let mut epochs = log.epochs();
         epochs.retain(|(_, start)| *start < end);
+
+        // Upload one remote segment for each local segment.
         let mut from = if is_incremental { old_end } else { log_start };
         let mut append = Vec::new();
         while from < end {
@@ -173,13 +195,14 @@ impl RemoteSnapshot {
             let upto = log
                 .upload_backlog(from)
                 .map_or(end, |closed| closed.first_end_offset.min(end));
-            append.push(
-                self.partition
-                    .upload_range(&self.writer, from, upto)
-                    .await?,
-            );
+            let segment = self
+                .partition
+                .upload_range(&self.writer, from, upto)
+                .await?;
+            append.push(segment);
             from = upto;
         }
+
         let cut_from = (!is_incremental).then_some(0);
         Ok(Some(ManifestEdit {
             log_start,
@@ -190,7 +213,8 @@ impl RemoteSnapshot {
     }
 }
 
-/// Returns whether the snapshot ends within the log below `end`, and agrees with it. It may not after an unclean election.
+/// Returns whether the snapshot ends within the log, at or below `end`, and agrees with the log's
+/// leader epochs. After an unclean election it may not.
 fn is_prefix(manifest: &Manifest, log: &Log, end: i64) -> bool {
     let log_start = log.log_start();
     let old_end = manifest.end_offset();
@@ -203,9 +227,10 @@ fn is_prefix(manifest: &Manifest, log: &Log, end: i64) -> bool {
 /// Returns whether the log began again after the snapshot was taken: its first leader epoch is later than all of the
 /// snapshot's, but reuses their offsets.
 fn is_of_lost_log(manifest: &Manifest, log: &Log) -> bool {
-    let (Some(&(first_epoch, start)), Some(&(last_epoch, _))) =
-        (log.epochs().first(), manifest.epochs.last())
-    else {
+    let Some(&(first_epoch, start)) = log.epochs().first() else {
+        return false;
+    };
+    let Some(&(last_epoch, _)) = manifest.epochs.last() else {
         return false;
     };
     manifest.bytes() > 0 && first_epoch > last_epoch && start < manifest.end_offset()

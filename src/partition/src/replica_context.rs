@@ -1,4 +1,10 @@
 //! The state that all replicas on one shard of a cluster node share.
+//!
+//! The broker writes what it knows about the cluster into the [`ReplicaContext`]: the metadata
+//! image, and which nodes are reachable. Replicas hand work back to the broker's tasks through the
+//! context's [`PartitionQueue`]s. The context also runs the shard's single timer for ISR checks, on
+//! a clock that stops while the shard is paused, so that a leader does not blame its followers for
+//! its own pause.
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeSet;
@@ -14,18 +20,21 @@ use tailwater_storage::TopicPartition;
 use crate::isr::IsrTimeouts;
 use crate::recent_max::RecentMax;
 
-/// The limits on one sleep of the ISR timer. The lower one lets a wake-up serve many partitions.
+/// The shortest sleep of the ISR timer, which lets one wake-up serve many partitions.
 const TIMER_SLEEP_MIN: Duration = Duration::from_millis(10);
+/// The longest sleep of the ISR timer.
 const TIMER_SLEEP_MAX: Duration = Duration::from_secs(1);
-/// The lateness of the ISR timer from which the shard counts as having been paused.
+/// If the ISR timer wakes at least this late, the shard counts as having been paused.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 
 /// The batch size from which followers get more time than `replica.stall.time.max.ms`.
 pub(crate) const LARGE_BATCH_BYTES: usize = 2 << 20;
-/// That extra time per MiB of the batch. It lets a follower receive and store 50 MiB per second.
+/// The extra time per MiB of a large batch. It allows for a follower that receives and stores 50
+/// MiB per second.
 const TRANSFER_TIME_PER_MIB: Duration = Duration::from_millis(20);
 
-/// The round trips that followers get in addition. One that joins the ISR must connect and authenticate again.
+/// The number of round trips that are added to the stall limit. A follower that joins the ISR must
+/// connect and authenticate again.
 const STALL_ROUND_TRIPS: u32 = 8;
 
 /// Partitions that wait for one task. Each is listed once, so the number of partitions bounds the queue.
@@ -64,13 +73,15 @@ impl PartitionQueue {
 pub struct PeerStatus {
     /// The longest round trip to a node. It is zero in a local network.
     pub round_trip: Duration,
-    /// The nodes that closed their connection and have not responded since, each with the time of that.
+    /// The nodes that closed their connection and have not responded since, each with the time of
+    /// the disconnection.
     pub disconnected: Vec<(i32, Instant)>,
     /// The nodes that refuse connections, or have long been silent.
     pub unreachable: BrokerIds,
     /// Whether the remaining voters are no majority.
     pub is_quorum_lost: bool,
-    /// Whether that is so because their processes have exited, rather than perhaps because this node is cut off.
+    /// Whether the quorum is lost because the voters' processes have exited. Otherwise this node
+    /// may just be cut off.
     pub is_quorum_down: bool,
 }
 
@@ -94,6 +105,7 @@ pub struct ReplicaContext {
     is_handing_over: Cell<bool>,
     /// The next ISR check of each leader that needs one, by [`Self::clock`]. Idle partitions have none.
     isr_checks: RefCell<BTreeSet<(Duration, TopicPartition)>>,
+    /// Wakes the ISR timer when a check is scheduled before all others.
     earlier_check: Notify,
     /// When the ISR timer should run next, unless it is idle.
     timer_due: Cell<Option<Instant>>,
@@ -158,6 +170,7 @@ impl ReplicaContext {
         if !peers.is_quorum_lost || self.has_controller() {
             return false;
         }
+
         let lacks_leader = match state.leader {
             NO_LEADER => true,
             leader if leader == id => self.is_isolated_from(&state.isr),
@@ -186,6 +199,8 @@ impl ReplicaContext {
                 Some(sleep) => drop(timeout(sleep, earlier).await),
                 None => earlier.await,
             }
+
+            // If the timer fired late, the shard was paused. Take that time off the clock.
             let late = self
                 .timer_due
                 .take()
@@ -193,7 +208,9 @@ impl ReplicaContext {
             if late >= PAUSE_MIN {
                 self.paused.update(|paused| paused + late);
             }
-            let (clock, mut checks) = (self.clock(), self.isr_checks.borrow_mut());
+
+            let clock = self.clock();
+            let mut checks = self.isr_checks.borrow_mut();
             let mut due = Vec::new();
             while checks.first().is_some_and(|(at, _)| *at <= clock) {
                 due.extend(checks.pop_first().map(|(_, tp)| tp));
@@ -215,9 +232,13 @@ impl ReplicaContext {
         if let Some(from) = from {
             checks.remove(&(from, tp));
         }
+
         let Some(to) = to else {
             return;
         };
+
+        // If this check comes first, wake the timer. The timer is due now, so any delay in waking
+        // counts as a pause.
         if checks.first().is_none_or(|(first, _)| to < *first) {
             let now = poll_began();
             self.timer_due
@@ -259,15 +280,22 @@ impl ReplicaContext {
             .update(|times| times.with(time, self.clock()));
     }
 
+    /// Returns the current limits on followers' lag. The stall limit grows with the network's round
+    /// trip and with recent large batches.
     pub(crate) fn timeouts(&self) -> IsrTimeouts {
         let image = self.image.borrow();
         let settings = image.settings();
+
+        let stall_max = if settings.replica_stall_max.is_zero() {
+            None
+        } else {
+            let network_time = STALL_ROUND_TRIPS * self.peer_status().round_trip;
+            let transfer_time = self.transfer_times.get().max_at(self.clock());
+            Some(settings.replica_stall_max + network_time + transfer_time)
+        };
         IsrTimeouts {
             lag_max: settings.replica_lag_max,
-            stall_max: Some(settings.replica_stall_max)
-                .filter(|max| !max.is_zero())
-                .map(|max| max + STALL_ROUND_TRIPS * self.peer_status().round_trip)
-                .map(|max| max + self.transfer_times.get().max_at(self.clock())),
+            stall_max,
         }
     }
 

@@ -34,6 +34,8 @@ impl Partition {
         if !self.is_leader() {
             return Err(PartitionError::WrongRole);
         }
+
+        // Compare the follower's log with this one.
         let is_trusted = position.last_fetched_epoch < 0
             && self.trusts_empty_log(follower_id, position.offset, acknowledgement);
         let divergence = self.follower_divergence(position, is_trusted)?;
@@ -41,21 +43,30 @@ impl Partition {
             let log_start = self.log_start();
             return Err(PartitionError::OffsetMovedToTieredStorage { log_start });
         }
+
+        // The fetch offset acknowledges the records below it, but only if they are the same records
+        // as here.
         let is_prefix = divergence.is_none() || mutant::is(Mutant::DivergingFetchAcknowledged);
-        if let Some(acknowledgement) = acknowledgement.filter(|_| is_prefix) {
+        if is_prefix && let Some(acknowledgement) = acknowledgement {
             self.record_follower_fetch(acknowledgement)?;
         }
-        if let Some(end) = divergence.filter(|_| !mutant::is(Mutant::FollowerDoesNotTruncate)) {
+        if let Some(end) = divergence
+            && !mutant::is(Mutant::FollowerDoesNotTruncate)
+        {
             return Ok(FetchStart::Diverging(end));
         }
+
         let upto = self.log().readable_offset();
         let from = position.offset.max(sent_end.unwrap_or(0));
         Ok(self.fetch_start(from, upto, Isolation::ReadUncommitted))
     }
 
-    /// Returns whether a follower's log is empty at `offset`, and the records below it are known to have been deleted
-    /// from this partition's history. An ISR or ELR member got its log start offset from a former leader, with no
-    /// unclean election since. It must not restart at a lower one, because it could then be elected and reuse offsets.
+    /// Returns whether a follower's log is empty at `offset`, and the records below `offset` are
+    /// known to have been deleted from this partition's history.
+    ///
+    /// This holds for a member of the ISR or of the eligible leader replicas (ELR), which got its
+    /// log start offset from a former leader with no unclean election since. Such a follower must
+    /// not restart at a lower offset, because it could then be elected and reuse offsets.
     fn trusts_empty_log(
         &self,
         follower_id: i32,
@@ -65,11 +76,14 @@ impl Partition {
         let is_eligible = self.replica().is_some_and(|replica| {
             replica.state.isr.contains(&follower_id) || replica.state.elr.contains(&follower_id)
         });
-        // A follower that has left the ISR can be proposed again because of this offset, so it must keep it.
+        // The same holds if this leader has already accepted the empty log. The follower may be
+        // proposed for the ISR because of that offset, so it must keep the offset.
         let was_accepted = self.followers().iter().any(|follower| {
-            (follower.broker_id, follower.log_start, follower.end_offset)
-                == (follower_id, offset, offset)
+            follower.broker_id == follower_id
+                && follower.log_start == offset
+                && follower.end_offset == offset
         });
+
         match acknowledgement {
             Some(fetch) => fetch.log_start == offset && (is_eligible || was_accepted),
             None => was_accepted,
@@ -93,12 +107,15 @@ impl Partition {
             log_start,
             end,
         };
+
         if offset < log_start {
             return Err(out_of_range);
         }
+
         if last_epoch < 0 {
-            // Without an epoch, nothing shows that the follower has the records below its offset, so there must be
-            // none that it needs. The exception is records that were mirrored from a cluster without leader epochs.
+            // Without an epoch, nothing shows that the follower has the records below its offset.
+            // Accept the fetch only if the follower needs none of those records, or if they were
+            // mirrored from a cluster without leader epochs.
             let needs_no_epoch = is_trusted || log.epoch_at(offset - 1) == Some(-1);
             return if offset == log_start || (offset <= end && needs_no_epoch) {
                 Ok(None)
@@ -106,6 +123,7 @@ impl Partition {
                 Err(out_of_range)
             };
         }
+
         let (leader_epoch, end_offset) = log.epoch_end(last_epoch, end).ok_or(out_of_range)?;
         let diverges = leader_epoch < last_epoch || end_offset < offset;
         Ok(diverges.then_some(EpochEnd {
@@ -147,6 +165,7 @@ impl Partition {
         }
     }
 
+    /// Returns the level that records must reach before this follower acknowledges them.
     fn stored_level(&self) -> DurabilityLevel {
         let must_sync =
             self.log().durable_offset().0 < self.transactional_end.get().min(self.log_end());
@@ -164,6 +183,7 @@ impl Partition {
         let level = self.stored_level();
         let records = (self.stored_end() < end).then(|| level.wait(log, end));
         let log_start = log.wait_log_start_durable(self.log_start());
+
         async move {
             if let Some(records) = records {
                 records.await?;
@@ -200,7 +220,9 @@ impl Partition {
         position: FetchPosition,
         isolation: Isolation,
     ) -> Result<FetchStart, PartitionError> {
-        let is_in_sync = self.followed_leader().is_some_and(|of| of.is_in_sync);
+        let is_in_sync = self
+            .followed_leader()
+            .is_some_and(|leader| leader.is_in_sync);
         match self.validate_fetch(position, isolation) {
             Ok(FetchStart::Diverging(_)) | Err(PartitionError::OffsetOutOfRange { .. }) => {
                 Err(PartitionError::WrongRole)

@@ -1,4 +1,8 @@
 //! The interface between a replica and the fetch path.
+//!
+//! On a leader, [`Partition::record_follower_fetch`] records each follower's progress. On a
+//! follower, [`Partition::followed_leader`] tells the fetcher where to fetch from, and
+//! [`Partition::follow_high_watermark`] applies the high watermark in the response.
 
 use tailwater_metadata::{NO_LEADER, PartitionState};
 
@@ -51,11 +55,17 @@ impl Partition {
     pub fn record_follower_fetch(&self, fetch: FollowerFetch) -> Result<(), PartitionError> {
         self.check_available()?;
         let mut replica = self.replica().ok_or(PartitionError::WrongRole)?;
+
+        // Ignore a fetch from an earlier process of the follower, whose log may since have been
+        // lost (KIP-903).
         let registered = replica.context.broker_epoch_if(fetch.broker_id, |_| true);
         let is_stale = registered.is_some_and(|epoch| fetch.broker_epoch < epoch);
+        if is_stale {
+            return Err(PartitionError::WrongRole);
+        }
+
         let current = replica.state.leader_epoch;
-        let isr = replica.isr.as_mut().filter(|_| !is_stale);
-        let isr = isr.ok_or(PartitionError::WrongRole)?;
+        let isr = replica.isr.as_mut().ok_or(PartitionError::WrongRole)?;
         if !(0..=self.log_end()).contains(&fetch.offset) {
             return Err(PartitionError::OffsetOutOfRange {
                 offset: fetch.offset,
@@ -63,7 +73,9 @@ impl Partition {
                 end: self.log_end(),
             });
         }
-        // The sender may know of a reassignment before this broker does. As in Kafka, this error makes it retry.
+
+        // An unknown follower may have learned of a reassignment before this broker. As in Kafka,
+        // this error makes the follower retry.
         let log_start_before =
             isr.record_fetch(fetch)
                 .ok_or(PartitionError::UnknownLeaderEpoch {
@@ -74,6 +86,7 @@ impl Partition {
             replica.context.low_watermark_changed.notify_all();
         }
         drop(replica);
+
         let before = self.high_watermark();
         self.advance();
         if self.high_watermark() > before
@@ -119,6 +132,7 @@ impl Partition {
         };
         let state = &replica.state;
         let id = replica.context.broker_id();
+
         let is_incomplete = (next.lost_replicas.contains(&id)
             || next.adding_replicas.contains(&id))
             && !next.isr.contains(&id)
@@ -127,6 +141,7 @@ impl Partition {
         let has_new_source = next.leader_epoch > state.leader_epoch
             && ![NO_LEADER, id].contains(&next.leader)
             && (next.leader != state.leader || next.reset != state.reset);
+
         is_incomplete
             && has_new_source
             && self.topic().config.compact

@@ -100,17 +100,22 @@ impl Replica {
         }
     }
 
-    /// Returns the new high watermark, given that the local log satisfies acks=all below `local_end`. Wakes the tasks
-    /// that wait for it, and passes on the ISR's proposal and deadline.
+    /// Returns the new high watermark, given that the local log satisfies acks=all below
+    /// `local_end`, and wakes the tasks that wait for it. A leader also queues any new ISR proposal
+    /// and schedules its next ISR check.
     pub(crate) fn advance(&mut self, partition: &Partition, local_end: i64) -> i64 {
         let before = partition.high_watermark().0;
+
+        // A follower adopts its leader's high watermark, as far as it has stored the records.
         let Some(isr) = &mut self.isr else {
             let high_watermark = local_end.min(self.leader_high_watermark);
             self.waiters.wake_upto(high_watermark);
             return high_watermark;
         };
+
         let context = &*self.context;
-        let (now, timeouts) = (context.clock(), context.timeouts());
+        let now = context.clock();
+        let timeouts = context.timeouts();
         let high_watermark = isr.update(IsrInputs {
             now,
             timeouts,
@@ -120,14 +125,18 @@ impl Replica {
             has_controller: context.has_controller(),
             active_epoch: &|id| context.broker_epoch_if(id, BrokerRegistration::is_active),
         });
+
         if isr.take_new_proposal() {
             context.isr_proposals.push(partition.tp());
         }
-        // A check that comes too early is harmless, and cheaper than moving it with every fetch.
+
+        // Only ever move the check earlier. A check that comes too early is harmless, and cheaper
+        // than moving the check with every fetch.
         let deadline = isr.next_deadline(now, timeouts);
         if deadline.is_some_and(|deadline| self.check_at.is_none_or(|at| deadline < at)) {
             self.schedule_check(partition, deadline);
         }
+
         if high_watermark > before {
             self.last_ack = None;
             self.waiters.wake_upto(high_watermark);
@@ -135,6 +144,8 @@ impl Replica {
         high_watermark
     }
 
+    /// Returns whether the controller has elected this replica, but the replica has not begun to
+    /// lead.
     pub(crate) fn is_waiting_to_lead(&self) -> bool {
         self.isr.is_none() && self.state.leader == self.context.broker_id()
     }

@@ -1,11 +1,16 @@
-//! A lock-free snapshot of a partition's offsets and newest batches, for caught-up consumers on other shards.
+//! A lock-free snapshot of a partition's offsets and newest batches, for caught-up consumers on
+//! other shards.
 //!
-//! Without it, each record costs such a consumer two cross-shard requests, each of which wakes both shards: one to read
-//! the record and one to learn that there are no more.
+//! Without the snapshot, each record costs such a consumer two cross-shard requests, each of which
+//! wakes both shards: one to read the record and one to learn that there are no more.
 //!
-//! Invariants: the owning shard publishes before it signals a watch or acknowledges a record, and invalidates the
-//! snapshot while the partition is offline and when its role changes. The snapshot serves a read only if the owner would return the same result;
-//! all other reads go to the owner.
+//! # Invariants
+//!
+//! - The owning shard publishes a snapshot before it signals a watch or acknowledges a record.
+//! - The owning shard invalidates the snapshot while the partition is offline and when its role
+//!   changes.
+//! - A snapshot serves a read only if the owner would return the same result. All other reads go to
+//!   the owner.
 
 use crate::{FetchPosition, Isolation, Partition, PartitionOffsets};
 use arc_swap::ArcSwapOption;
@@ -57,11 +62,14 @@ impl TailSnapshotCell {
     ) -> Option<TailRead> {
         let snapshot = self.snapshot.load();
         let snapshot = snapshot.as_deref()?;
+
+        // Leave divergence checks and epoch errors to the owner.
         if position.last_fetched_epoch >= 0
             || ![-1, snapshot.leader_epoch].contains(&position.current_leader_epoch)
         {
             return None;
         }
+
         let offsets = snapshot.offsets;
         if position.offset == offsets.high_watermark {
             return Some(TailRead {
@@ -69,11 +77,14 @@ impl TailSnapshotCell {
                 records: None,
             });
         }
-        let (_, records) = snapshot.records.as_ref().filter(|(from, records)| {
-            *from == position.offset
-                && records.len() <= bytes_max
-                && (snapshot.are_committed || isolation == Isolation::ReadUncommitted)
-        })?;
+
+        // The snapshot's batches are served whole or not at all.
+        let (from, records) = snapshot.records.as_ref()?;
+        let is_visible = snapshot.are_committed || isolation == Isolation::ReadUncommitted;
+        if *from != position.offset || records.len() > bytes_max || !is_visible {
+            return None;
+        }
+
         self.read_bytes
             .fetch_add(records.len() as u64, Ordering::Relaxed);
         Some(TailRead {
@@ -116,9 +127,12 @@ impl TailPublisher {
         if partition.is_follower() {
             return self.invalidate();
         }
+
         let log = partition.log();
         let offsets = partition.offsets();
         let end = offsets.high_watermark;
+
+        // Include the new batches only if all of them are in memory and fit the limit.
         let read = if (offsets.log_start..end).contains(&from) && bytes <= RECORD_BYTES_MAX as u64 {
             log.try_read(from, end, RECORD_BYTES_MAX, 0)
         } else {
@@ -126,16 +140,20 @@ impl TailPublisher {
         };
         let read = read.and_then(Result::ok);
         let read = read.filter(|read| read.next == end && read.bytes > 0);
+
         // Check health after the read, which may have detected corruption.
         if log.health().is_err() {
             return self.invalidate();
         }
+
         cell.snapshot.store(Some(Arc::new(TailSnapshot {
             leader_epoch: log.leader_epoch(),
             offsets,
             are_committed: read.is_some()
                 && offsets.last_stable_offset == end
-                && log.try_aborted(from, end).is_some_and(|all| all.is_empty()),
+                && log
+                    .try_aborted(from, end)
+                    .is_some_and(|aborted| aborted.is_empty()),
             records: read.map(|read| (from, read.slices.concat().into())),
         })));
     }

@@ -1,4 +1,8 @@
 //! The delayed fetches that wait for a partition to change.
+//!
+//! Each waiting fetch registers a [`ReadyMarker`]. The partition reports newly visible bytes to the
+//! marker, which wakes the fetch once it has enough. Followers are kept apart from consumers,
+//! because they read beyond the high watermark.
 
 use tailwater_shards::ReadyMarker;
 
@@ -91,6 +95,7 @@ impl Watchers {
         };
         let offsets = offsets();
         let before = std::mem::replace(&mut followers.notified, offsets);
+
         let high_watermark_moved = offsets.high_watermark != before.high_watermark;
         let wakes = offsets.readable != before.readable
             || offsets.log_start != before.log_start
@@ -119,7 +124,10 @@ impl Watchers {
 
     /// Wakes the watchers regardless of how many bytes they wait for.
     pub(crate) fn wake_all(&self) {
-        let followers = self.followers.iter().flat_map(|of| &of.watchers);
+        let followers = self
+            .followers
+            .iter()
+            .flat_map(|followers| &followers.watchers);
         for watcher in self.watchers.iter().chain(followers) {
             watcher.marker.mark_urgent();
         }

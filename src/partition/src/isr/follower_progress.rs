@@ -1,4 +1,9 @@
 //! A leader's view of one follower: its offsets, its lag and its membership in the ISR.
+//!
+//! A *stall* is a period of at least `replica.stall.time.max.ms` in which the follower is behind
+//! all other members. Short, occasional stalls are *jitter*, and raise the follower's limit for a
+//! fast removal. Long or repeated stalls mean that the follower is *slow*, and delay its
+//! readmission after a fast removal.
 
 use std::time::Duration;
 
@@ -29,15 +34,16 @@ const REJECTION_DOUBLINGS_MAX: u32 = 7;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Membership {
     OutOfSync,
-    /// Close behind the high watermark, which waits for it until the given time. Under constant load, a follower that
-    /// is slightly slower than the others would otherwise never reach the high watermark.
+    /// The follower is close behind the high watermark, which waits for it until the given time.
+    /// Under constant load, a follower that is slightly slower than the others would otherwise
+    /// never reach the high watermark.
     Joining(Duration),
     /// Its addition was proposed, and the controller may have committed it (KIP-497).
     Proposed,
     InSync,
 }
 
-/// An offset that a follower has yet to reach, and the time since which that is so.
+/// An offset that a follower has yet to reach, and the time at which the follower fell behind it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lag {
     target: i64,
@@ -53,7 +59,8 @@ pub(super) struct FollowerProgress {
     pub(super) broker_epoch: i64,
     pub(super) end_offset: i64,
     pub(super) log_start: i64,
-    /// Its lag behind the leader's log. It starts with an append, so an idle follower need not report.
+    /// The lag behind the leader's log. A lag begins only with an append, so the follower of an
+    /// idle partition need not fetch to stay in sync.
     pub(super) behind_leader: Option<Lag>,
     /// Its lag behind the slowest of the leader and the other members of the maximal ISR.
     pub(super) behind_others: Option<Lag>,
@@ -61,8 +68,9 @@ pub(super) struct FollowerProgress {
     pub(super) member_since: Duration,
     /// After a fast removal, the earliest time at which it may join again.
     pub(super) readmit_at: Option<Duration>,
-    /// Whether it has been slow since its last fast removal, and after how many recent ones it was.
+    /// Whether the follower has been slow since its last fast removal.
     is_slow: bool,
+    /// The number of recent fast removals after which the follower was slow.
     slow_removals: u32,
     /// Its recent stalls that were jitter.
     jitter: RecentMax,
@@ -103,7 +111,8 @@ impl FollowerProgress {
 
     /// Records the offset of a fetch.
     pub(super) fn set_end_offset(&mut self, offset: i64) {
-        // The fastest replica never lags between its stalls.
+        // Progress without any lag ends a series of stalls. `measure_lag` cannot see this for the
+        // fastest follower, which never lags between its stalls.
         if offset > self.end_offset && self.behind_others.is_none() {
             self.consecutive_stalls = 0;
         }
@@ -120,6 +129,7 @@ impl FollowerProgress {
             inputs.written_end,
             now,
         );
+
         // A member has all committed records, even if it has not fetched in this epoch yet.
         let end_offset = if self.is_in_sync() {
             self.end_offset.max(inputs.high_watermark)
@@ -129,6 +139,7 @@ impl FollowerProgress {
         let Some(took) = track(&mut self.behind_others, end_offset, others_end, now) else {
             return false;
         };
+
         if inputs.timeouts.stall_max.is_some_and(|max| took >= max) {
             self.record_stall(took, now)
         } else {
@@ -144,9 +155,12 @@ impl FollowerProgress {
             self.jitter = self.jitter.with(took, now);
             return;
         }
+
+        // The follower is slow. If a fast removal has taken it out of the ISR, restart its readmission delay.
         self.jitter = RecentMax::default();
         if self.readmit_at.is_some() {
-            if !std::mem::replace(&mut self.is_slow, true) {
+            if !self.is_slow {
+                self.is_slow = true;
                 self.slow_removals = self.slow_removals.saturating_add(1);
             }
             self.readmit_at = Some(now + self.readmission_delay());

@@ -1,11 +1,46 @@
-//! A leader's in-sync replicas (ISR): the high watermark that they allow, and the changes to propose to the controller.
+//! A leader's in-sync replicas (ISR): the high watermark that they allow, and the changes to
+//! propose to the controller.
 //!
-//! This is a state machine without I/O or a clock, and lasts for one leader epoch.
+//! [`Isr`] is a state machine without I/O or a clock, and lasts for one leader epoch. The partition
+//! calls [`Isr::update`] after every event, [`Isr::remove_laggards`] from a timer, and
+//! [`Isr::commit`] with each new state from the controller. A follower moves through these states:
 //!
-//! Invariant: the high watermark waits for every follower that the controller may have in the ISR. A proposal therefore
-//! adds its new members at once, and removes nobody until it is committed (KIP-497). Only a higher partition epoch ends a
-//! proposal: a request that timed out may still be committed, whatever the response to its retry. The controller raises
-//! the partition epoch even when it rejects a member.
+//! ```text
+//!             nearly caught up             caught up              controller commits
+//!   OutOfSync ---------------> Joining --------------> Proposed -------------------> InSync
+//!       ^                         | wait expires          | controller rejects         |
+//!       +-------------------------+-----------------------+----------------------------+
+//!                                                            controller commits a removal
+//! ```
+//!
+//! A follower that has already caught up skips `Joining`. The high watermark waits for followers in
+//! every state but `OutOfSync`. The `Proposed` and `InSync` followers form the *maximal ISR*.
+//!
+//! The leader proposes to remove a follower for one of two reasons:
+//!
+//! - It *lags*: it has been behind the leader's log for `replica.lag.time.max.ms`, as in Kafka.
+//! - It *stalls*: it alone has held back the high watermark for `replica.stall.time.max.ms`. This
+//!   *fast removal* must leave `min.insync.replicas` and a majority of the replicas in the ISR.
+//!
+//! # Invariant
+//!
+//! The high watermark waits for every follower that the controller may have in the ISR, because the
+//! controller may elect any of them. A proposed addition therefore counts at once, and a proposed
+//! removal only when it is committed (KIP-497). For example, with leader A and followers B and C:
+//!
+//! ```text
+//!   event                        log ends of A, B, C   committed ISR   high watermark
+//!   C stalls                     20  20  10            A B C           10
+//!   A proposes to remove C       20  20  10            A B C           10  (C may be elected)
+//!   the controller commits       20  20  10            A B             20
+//!   C catches up and is proposed 20  20  20            A B             20
+//!   A and B store more           30  30  20            A B             20  (C may be elected)
+//!   C fetches again              30  30  30            A B             30
+//! ```
+//!
+//! Only a higher partition epoch ends a proposal, because a request that timed out may still be
+//! committed, whatever the response to its retry. The controller raises the partition epoch even
+//! when it rejects a member.
 
 mod follower_progress;
 #[cfg(test)]
@@ -46,14 +81,15 @@ pub(crate) struct IsrInputs<'a> {
     pub(crate) active_epoch: &'a dyn Fn(i32) -> Option<i64>,
 }
 
-/// The members of a proposed ISR: each broker's ID, and its epoch if it is new to the ISR or else -1.
+/// The members of a proposed ISR, as pairs of broker ID and broker epoch. The epoch is -1 for a
+/// broker that is already in the ISR.
 pub(crate) type ProposedIsr = SmallVec<[(i32, i64); 4]>;
 
 /// An ISR change that the controller may still commit.
 #[derive(Debug)]
 struct Proposal {
     members: ProposedIsr,
-    /// The follower that it removes for holding back the high watermark.
+    /// The follower that the proposal removes for holding back the high watermark.
     stalled: Option<i32>,
 }
 
@@ -104,32 +140,37 @@ impl Isr {
     /// that are based on an older one.
     pub(crate) fn commit(&mut self, state: &PartitionState, now: Duration) -> IsrChanges {
         let stalled = self.proposal.take().and_then(|proposal| proposal.stalled);
+
+        // Start tracking the replicas that are new.
         for &id in state.replicas.iter().filter(|id| **id != self.leader) {
             if !self.followers.iter().any(|follower| follower.id == id) {
                 self.followers.push(FollowerProgress::new(id, now));
             }
         }
+
         let mut changes = IsrChanges::default();
         for follower in &mut self.followers {
-            match (follower.is_in_sync(), state.isr.contains(&follower.id)) {
-                (true, true) => continue,
-                (false, true) => {
+            if state.isr.contains(&follower.id) {
+                if !follower.is_in_sync() {
                     follower.record_joined(now);
                     changes.added += 1;
-                    continue;
                 }
-                (true, false) if stalled == Some(follower.id) => {
+                continue;
+            }
+
+            // The follower is outside the committed ISR. Record why.
+            match follower.membership {
+                Membership::InSync if stalled == Some(follower.id) => {
                     follower.record_fast_removal(now);
                     changes.removed_fast += 1;
                 }
-                (true, false) => changes.removed += 1,
-                (false, false) if follower.membership == Membership::Proposed => {
-                    follower.record_rejection(now)
-                }
-                (false, false) => {}
+                Membership::InSync => changes.removed += 1,
+                Membership::Proposed => follower.record_rejection(now),
+                Membership::OutOfSync | Membership::Joining(_) => {}
             }
             follower.membership = Membership::OutOfSync;
         }
+
         self.followers
             .retain(|follower| state.replicas.contains(&follower.id));
         changes
@@ -161,6 +202,8 @@ impl Isr {
     pub(crate) fn record_fetch(&mut self, fetch: FollowerFetch) -> Option<i64> {
         let mut followers = self.followers.iter_mut();
         let follower = followers.find(|follower| follower.id == fetch.broker_id)?;
+
+        // A restarted follower is not delayed for what its previous process did.
         if follower.broker_epoch != fetch.broker_epoch {
             follower.broker_epoch = fetch.broker_epoch;
             follower.clear_delays();
@@ -173,7 +216,10 @@ impl Isr {
     /// called after every change to this state or to the inputs.
     pub(crate) fn update(&mut self, mut inputs: IsrInputs<'_>) -> i64 {
         inputs.high_watermark = self.high_watermark(&inputs);
+
         for index in 0..self.followers.len() {
+            // Compare the follower with the slowest of the leader and the other members. Every
+            // member has at least the committed records.
             let id = self.followers[index].id;
             let others = self.followers.iter();
             let others_end = others
@@ -185,27 +231,34 @@ impl Isr {
                 self.update_outsider(index, is_close, &inputs);
             }
         }
+
         let is_proposed = |follower: &FollowerProgress| follower.membership == Membership::Proposed;
         if self.proposal.is_none() && self.followers.iter().any(is_proposed) {
             self.propose(FollowerProgress::is_in_maximal_isr, None);
         }
-        // A follower may have ceased to be joining.
+
+        // Compute the high watermark again, because it may no longer wait for a joining follower.
         self.high_watermark(&inputs)
     }
 
-    /// Proposes to remove the followers that have lagged for too long. Only the timer calls this, because it alone
-    /// knows whether the leader was paused.
+    /// Proposes to remove the followers that have lagged or stalled for too long. Only the timer
+    /// calls this function, because only the timer knows whether the leader was paused.
     pub(crate) fn remove_laggards(&mut self, now: Duration, timeouts: IsrTimeouts) {
         if self.proposal.is_some() {
             return;
         }
+
         let is_due = |follower: &FollowerProgress, deadline: Option<Duration>| {
             follower.is_in_sync() && deadline.is_some_and(|at| at <= now)
         };
+
+        // Remove all followers that exceed `replica.lag.time.max.ms`.
         let lags = |follower: &FollowerProgress| is_due(follower, follower.lag_deadline(timeouts));
         if self.followers.iter().any(lags) {
             return self.propose(|follower| follower.is_in_sync() && !lags(follower), None);
         }
+
+        // Otherwise remove one stalled follower, if the ISR can spare it.
         let mut followers = self.followers.iter();
         let stalled =
             followers.find(|follower| is_due(follower, follower.stall_deadline(timeouts)));
@@ -226,15 +279,18 @@ impl Isr {
             Membership::Joining(until) => Some(until),
             _ if self.proposal.is_some() => None,
             Membership::InSync => {
-                let stall = follower
+                let lag = follower.lag_deadline(timeouts);
+                if !allows_fast_removal {
+                    return lag;
+                }
+                follower
                     .stall_deadline(timeouts)
-                    .filter(|_| allows_fast_removal);
-                stall
                     .into_iter()
-                    .chain(follower.lag_deadline(timeouts))
+                    .chain(lag)
                     .min()
             }
             Membership::OutOfSync | Membership::Proposed => {
+                // The follower may be proposed when a delay ends.
                 let delays = follower.readmit_at.into_iter().chain([follower.retry_at]);
                 delays.filter(|at| *at > now).min()
             }
@@ -252,6 +308,7 @@ impl Isr {
         std::mem::take(&mut self.has_new_proposal)
     }
 
+    /// Returns the size of the committed ISR, including the leader.
     fn size(&self) -> usize {
         let followers = self.followers.iter();
         1 + followers.filter(|follower| follower.is_in_sync()).count()
@@ -263,11 +320,15 @@ impl Isr {
         self.size() > self.min_isr.max(replicas / 2 + 1)
     }
 
+    /// Returns the lowest end offset among the leader and the awaited followers, but never less
+    /// than the current high watermark.
     fn high_watermark(&self, inputs: &IsrInputs<'_>) -> i64 {
-        // The eligible leader replicas have only the records that were committed when the ISR became too small.
+        // Hold the high watermark while the ISR is too small. The eligible leader replicas have
+        // only the records that were committed when it became too small.
         if self.is_below_min() && !mutant::is(Mutant::HighWatermarkAdvancesBelowMinIsr) {
             return inputs.high_watermark;
         }
+
         let is_awaited = |follower: &&FollowerProgress| match follower.membership {
             Membership::OutOfSync => false,
             Membership::Joining(_) => true,
@@ -277,35 +338,43 @@ impl Isr {
                 .is_none_or(|members| members.iter().any(|(id, _)| *id == follower.id)),
             Membership::InSync => true,
         };
+
         let awaited = self.followers.iter().filter(is_awaited);
         let ends = awaited.map(|follower| follower.end_offset);
         ends.fold(inputs.local_end, i64::min)
             .max(inputs.high_watermark)
     }
 
-    /// Decides whether a follower outside the maximal ISR is proposed, or is awaited by the high watermark.
+    /// Decides whether a follower outside the maximal ISR stays out of sync, is joining, or is
+    /// proposed. `is_close` says that the follower has just closed a gap to the others quickly.
     fn update_outsider(&mut self, index: usize, is_close: bool, inputs: &IsrInputs<'_>) {
         let now = inputs.now;
         let is_below_min = self.is_below_min();
-        // The high watermark of a new leader may be stale. All committed records are below the start of its epoch.
+        // A new member must have all committed records. A new leader's high watermark may be stale,
+        // but all records that earlier leaders committed are below the start of its epoch.
         let required_end = if mutant::is(Mutant::IsrJoinedBeforeEpochStart) {
             inputs.high_watermark
         } else {
             inputs.high_watermark.max(self.epoch_start)
         };
+
         let follower = &mut self.followers[index];
         let active_epoch = (inputs.active_epoch)(follower.id);
         if active_epoch.is_none() {
             follower.clear_delays();
         }
-        let is_eligible = self.proposal.is_none()
-            && inputs.has_controller
-            && active_epoch == Some(follower.broker_epoch)
-            && follower.retry_at <= now
-            && (is_below_min || follower.readmit_at.is_none_or(|at| at <= now))
-            && follower
-                .lag_deadline(inputs.timeouts)
-                .is_none_or(|at| at > now);
+
+        // Decide whether the follower may join at all. An ISR that is too small takes a follower
+        // back without the readmission delay.
+        let can_propose = self.proposal.is_none() && inputs.has_controller;
+        let is_active = active_epoch == Some(follower.broker_epoch);
+        let is_readmitted = is_below_min || follower.readmit_at.is_none_or(|at| at <= now);
+        let is_lagging = follower
+            .lag_deadline(inputs.timeouts)
+            .is_some_and(|at| at <= now);
+        let is_eligible =
+            can_propose && is_active && follower.retry_at <= now && is_readmitted && !is_lagging;
+
         follower.membership = match follower.membership {
             _ if !is_eligible => Membership::OutOfSync,
             _ if follower.end_offset >= required_end => Membership::Proposed,
@@ -315,6 +384,7 @@ impl Isr {
         };
     }
 
+    /// Proposes an ISR of the leader and the followers that satisfy `is_member`.
     fn propose(&mut self, is_member: impl Fn(&FollowerProgress) -> bool, stalled: Option<i32>) {
         self.proposal = Some(Proposal {
             members: self.members(is_member),

@@ -62,6 +62,7 @@ struct Appended {
     last_offset: i64,
 }
 
+/// The state of one producer in one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Producer {
     epoch: i16,
@@ -81,6 +82,14 @@ struct RejectedFirstBatch {
     id: i64,
     epoch: i16,
     base_sequence: i32,
+}
+
+/// A producer that got a transient error for a batch.
+#[derive(Clone, Copy, Debug)]
+struct InterruptedProducer {
+    id: i64,
+    /// The number of its later batches that may still be in flight.
+    batches_in_flight: usize,
 }
 
 /// The result of checking an idempotent batch's sequence.
@@ -103,9 +112,8 @@ pub(crate) struct ProducerStates {
     producers: HashMap<i64, Producer, FxBuildHasher>,
     /// Rejected first batches, oldest first.
     rejected: VecDeque<RejectedFirstBatch>,
-    /// The IDs of the producers that got a transient error, oldest first, each with the number of its later batches that
-    /// may still be in flight.
-    interrupted: VecDeque<(i64, usize)>,
+    /// The producers that got a transient error, oldest first.
+    interrupted: VecDeque<InterruptedProducer>,
     transactions: PartitionTransactions,
     /// The producer count at which expired producers are swept next.
     sweep_at: usize,
@@ -122,16 +130,18 @@ impl ProducerStates {
         expiration_ms: i64,
     ) -> Result<SequenceCheck, ProducerError> {
         let id = header.producer_id;
-        let expired = |producer: &Producer| {
-            producer.open_from.is_none()
-                && now_ms.saturating_sub(producer.last_used_ms) >= expiration_ms
-        };
-        if self.producers.get(&id).is_some_and(expired) {
+        if self
+            .producers
+            .get(&id)
+            .is_some_and(|producer| producer.is_expired(now_ms, expiration_ms))
+        {
             self.forget(id);
         }
         let Some(producer) = self.producers.get(&id) else {
             return self.check_unknown(header);
         };
+
+        // A retry matches one of the producer's last batches exactly.
         let first = header.base_sequence;
         let last = header.last_sequence();
         if header.producer_epoch == producer.epoch
@@ -142,6 +152,7 @@ impl ProducerStates {
                 last_offset: batch.last_offset,
             });
         }
+
         if header.producer_epoch < producer.epoch {
             return Err(ProducerError::InvalidEpoch {
                 producer_id: id,
@@ -152,6 +163,8 @@ impl ProducerStates {
         if producer.open_from.is_some() && !header.attributes.is_transactional() {
             return Err(ProducerError::NotTransactional { producer_id: id });
         }
+
+        // A new batch must continue the sequence, which restarts at 0 in a new epoch.
         let last_sequence = if header.producer_epoch == producer.epoch {
             producer.last_sequence()
         } else {
@@ -160,6 +173,7 @@ impl ProducerStates {
         let last_sequence = mutant::mutate(Mutant::SequenceGapAccepted, last_sequence, |last| {
             last.max(first - 1)
         });
+
         if follows(last_sequence, first) {
             return Ok(SequenceCheck::New);
         }
@@ -170,6 +184,8 @@ impl ProducerStates {
         })
     }
 
+    /// Checks an unknown producer's batch, which may have any sequence unless it would overtake a
+    /// rejected first batch.
     fn check_unknown(&self, header: &BatchHeader) -> Result<SequenceCheck, ProducerError> {
         let rejected = self.rejected.iter().find(|rejected| rejected.is_of(header));
         match rejected {
@@ -186,17 +202,25 @@ impl ProducerStates {
 
     /// Records a batch that was rejected with a transient error and will be retried.
     pub(crate) fn rejected(&mut self, header: &BatchHeader) {
-        let id = header.producer_id;
-        if header.has_producer_id() {
-            self.interrupted.retain(|(other, _)| *other != id);
-            if self.interrupted.len() == INTERRUPTED_MAX {
-                self.interrupted.pop_front();
-            }
-            self.interrupted.push_back((id, BATCHES_MAX - 1));
+        if !header.has_producer_id() {
+            return;
         }
+        let id = header.producer_id;
+
+        // The batches behind the rejected one will arrive out of order.
+        self.interrupted.retain(|other| other.id != id);
+        if self.interrupted.len() == INTERRUPTED_MAX {
+            self.interrupted.pop_front();
+        }
+        self.interrupted.push_back(InterruptedProducer {
+            id,
+            batches_in_flight: BATCHES_MAX - 1,
+        });
+
+        // An unknown producer has no sequence to continue, so remember the batch that it must start with.
         let is_known = self.producers.contains_key(&id);
-        let noted = self.rejected.iter().any(|rejected| rejected.is_of(header));
-        if !header.has_producer_id() || is_known || noted {
+        let is_recorded = self.rejected.iter().any(|rejected| rejected.is_of(header));
+        if is_known || is_recorded {
             return;
         }
         if self.rejected.len() == REJECTED_MAX {
@@ -211,11 +235,13 @@ impl ProducerStates {
 
     /// Counts a batch that is out of order. Returns whether it can have been in flight behind a [rejected](Self::rejected) one.
     pub(crate) fn follows_rejection(&mut self, producer_id: i64) -> bool {
-        let entry = self
-            .interrupted
-            .iter_mut()
-            .find(|(id, left)| *id == producer_id && *left > 0);
-        entry.map(|(_, left)| *left -= 1).is_some()
+        for producer in &mut self.interrupted {
+            if producer.id == producer_id && producer.batches_in_flight > 0 {
+                producer.batches_in_flight -= 1;
+                return true;
+            }
+        }
+        false
     }
 
     /// Records a newly appended batch.
@@ -229,6 +255,7 @@ impl ProducerStates {
         self.make_room(header.producer_id, now_ms, expiration_ms);
         self.rejected
             .retain(|rejected| rejected.id != header.producer_id);
+
         let appended = Appended {
             base_sequence: header.base_sequence,
             last_sequence: header.last_sequence(),
@@ -260,9 +287,11 @@ impl ProducerStates {
         self.producers.len()
     }
 
+    /// Adds a batch to its producer's last batches, and drops the oldest at the limit.
     fn remember(&mut self, id: i64, epoch: i16, appended: Appended, now_ms: i64) {
         self.save_for_undo(id, appended.last_offset);
         let producer = self.known(id, epoch, now_ms);
+
         // A sequence gap within an epoch means that the producer expired in between; replay sees both sides of the gap.
         let continues = producer.batches.is_empty()
             || follows(producer.last_sequence(), appended.base_sequence);
@@ -270,6 +299,7 @@ impl ProducerStates {
             producer.epoch = epoch;
             producer.batches.clear();
         }
+
         let batches_max = mutant::mutate(Mutant::DedupWindowOffByOne, BATCHES_MAX, |max| max - 1);
         if producer.batches.len() == batches_max {
             producer.batches.remove(0);
@@ -300,13 +330,14 @@ impl ProducerStates {
         if self.producers.len() < self.sweep_at.max(SWEEP_MIN) || self.producers.contains_key(&id) {
             return;
         }
-        let is_expired = |_: &i64, producer: &mut Producer| {
-            producer.open_from.is_none()
-                && now_ms.saturating_sub(producer.last_used_ms) >= expiration_ms
-        };
+
+        let is_expired =
+            |_: &i64, producer: &mut Producer| producer.is_expired(now_ms, expiration_ms);
         for (_, producer) in self.producers.extract_if(is_expired) {
             self.transactions.forget(&producer);
         }
+
+        // If that was not enough, evict the longest idle producers that have no open transaction.
         if self.producers.len() >= PRODUCERS_MAX {
             let mut oldest: Vec<(i64, i64)> = self
                 .producers
@@ -319,6 +350,8 @@ impl ProducerStates {
                 self.forget(id);
             }
         }
+
+        // Sweep again when the count has doubled, which keeps the cost per append constant.
         self.sweep_at = (self.producers.len() * 2).clamp(SWEEP_MIN, PRODUCERS_MAX);
     }
 
@@ -327,6 +360,7 @@ impl ProducerStates {
         if self.producers.is_empty() {
             return Bytes::new();
         }
+
         let mut ids: Vec<i64> = self.producers.keys().copied().collect();
         ids.sort_unstable();
         let mut out = Writer::default();
@@ -351,6 +385,7 @@ impl ProducerStates {
         out.into_vec().into()
     }
 
+    /// Decodes the output of [`Self::snapshot`].
     fn decode(bytes: &[u8]) -> Result<Self, PartitionError> {
         let mut from = Reader::new(bytes);
         let version = from.u8()?;
@@ -359,6 +394,7 @@ impl ProducerStates {
                 "unknown producer snapshot version {version}"
             )));
         }
+
         let mut states = Self::default();
         for _ in 0..from.count(ENTRY_BYTES_MIN)? {
             let id = from.i64()?;
@@ -369,6 +405,7 @@ impl ProducerStates {
             last_marker.offset = from.i64()?;
             last_marker.coordinator_epoch = from.i32()?;
             states.known(id, epoch, last_used_ms).last_marker = last_marker;
+
             for _ in 0..from.u8()? {
                 let appended = Appended {
                     base_sequence: from.i32()?,
@@ -382,6 +419,7 @@ impl ProducerStates {
                 states.open(id, first);
             }
         }
+
         from.finish()?;
         Ok(states)
     }
@@ -392,11 +430,13 @@ impl ProducerStates {
             self.rejected.len() <= REJECTED_MAX,
             "too many rejected first batches are tracked"
         );
+
         let open = self.transactions.open.len();
         assert!(
             self.producers.len() <= PRODUCERS_MAX + open,
             "the number of producers is bounded"
         );
+
         for (id, producer) in &self.producers {
             assert!(
                 !producer.batches.is_empty() || producer.last_marker.offset >= 0,
@@ -406,7 +446,7 @@ impl ProducerStates {
                 .open_from
                 .map(|first| self.transactions.open.get(&first));
             assert!(
-                open.is_none_or(|of| of == Some(id)),
+                open.is_none_or(|owner| owner == Some(id)),
                 "producer {id}: open transaction is indexed by its first offset"
             );
             assert!(
@@ -441,6 +481,12 @@ impl RejectedFirstBatch {
 }
 
 impl Producer {
+    /// Returns whether the producer has been idle for `expiration_ms`. An open transaction keeps it from expiring.
+    fn is_expired(&self, now_ms: i64, expiration_ms: i64) -> bool {
+        self.open_from.is_none() && now_ms.saturating_sub(self.last_used_ms) >= expiration_ms
+    }
+
+    /// Returns the tracked batch that has exactly these first and last sequences.
     fn batch_of(&self, first: i32, last: i32) -> Option<&Appended> {
         self.batches
             .iter()

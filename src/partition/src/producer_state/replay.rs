@@ -26,11 +26,13 @@ impl ProducerStates {
         if is_replica {
             states.enable_undo();
         }
+
         // The append times are unknown; using the current time errs towards keeping producers longer.
         let aborted = batches
             .iter()
             .filter_map(|batch| states.replay(batch, now_ms))
             .collect();
+
         states.truncate_to(end);
         Ok((states, aborted))
     }
@@ -48,6 +50,7 @@ impl ProducerStates {
         self.replay(batch, now_ms)
     }
 
+    /// Applies one batch or marker to the state. Returns the transaction that it aborts, if any.
     fn replay(&mut self, batch: &BatchSummary, now_ms: i64) -> Option<AbortedTransaction> {
         if let Some(record) = batch.marker {
             let marker = TxnMarker::new(batch.producer_id, batch.producer_epoch, record);
@@ -78,8 +81,9 @@ impl ProducerStates {
         self.transactions.truncate_to(end);
     }
 
-    /// Completes a producer state that was replayed from the middle of the log up to the truncation offset `end`.
-    /// Copies from `before` (the state before truncation) the producers and batches that precede the replayed range.
+    /// Completes a producer state that was replayed from the middle of the log up to the truncation
+    /// offset `end`. The producers and batches that precede the replayed range are copied from
+    /// `before`, the state before the truncation.
     pub(crate) fn take_idle(&mut self, before: Self, end: i64, now_ms: i64) {
         for (id, mut producer) in before.producers {
             if let Some(replayed) = self.producers.get_mut(&id) {
@@ -88,6 +92,9 @@ impl ProducerStates {
                 }
                 continue;
             }
+
+            // The replay did not see this producer. Keep it if the truncation leaves its sequence
+            // known.
             let is_untouched = producer.last_offset() < end;
             producer.batches.retain(|batch| batch.last_offset < end);
             producer.open_from = producer.open_from.filter(|first| *first < end);
@@ -95,9 +102,9 @@ impl ProducerStates {
                 is_untouched || (producer.last_offset() < end && !producer.batches.is_empty());
             if has_survived {
                 self.make_room(id, now_ms, i64::MAX);
-                self.transactions
-                    .open
-                    .extend(producer.open_from.zip(Some(id)));
+                if let Some(first) = producer.open_from {
+                    self.transactions.open.insert(first, id);
+                }
                 self.producers.insert(id, producer);
             }
         }
@@ -121,9 +128,10 @@ impl ProducerStates {
         self.transactions.open.range(..offset).map(abort).collect()
     }
 
-    /// Drops what was learned below offset `end` about the producers whose ID this cluster can allocate too. Those
-    /// batches are another Tailwater cluster's, and a local producer's batch could be mistaken for their duplicate.
-    /// The `aborted` markers that a promotion wrote at `end` are dropped too.
+    /// Forgets the batches below offset `end` of the producers whose IDs this cluster can allocate
+    /// too. Those batches came from another Tailwater cluster, and a local producer's batch could
+    /// be mistaken for a duplicate of them. The `aborted` markers that a promotion wrote at `end`
+    /// are forgotten too.
     pub(crate) fn forget_mirrored(&mut self, end: i64, aborted: i32) {
         self.producers.retain(|id, producer| {
             if *id < PRODUCER_IDS_PER_GENERATION
@@ -131,6 +139,7 @@ impl ProducerStates {
             {
                 return true;
             }
+
             producer.batches.retain(|batch| batch.last_offset >= end);
             if producer.last_marker.offset < end.saturating_add(aborted.into()) {
                 producer.last_marker = LastMarker::default();
@@ -147,12 +156,14 @@ impl Producer {
         if before.epoch != self.epoch {
             return true;
         }
+
         let replayed_from = self.batches.first().map_or(end, |batch| batch.base_offset);
         let earlier = before.batches.iter();
         let earlier = earlier.filter(|batch| batch.last_offset < replayed_from);
         self.batches.splice(0..0, earlier.copied());
         let excess = self.batches.len().saturating_sub(BATCHES_MAX);
         self.batches.drain(..excess);
+
         let first = before.batches.first();
         !self.batches.is_empty() || first.is_none_or(|batch| batch.base_sequence == 0)
     }

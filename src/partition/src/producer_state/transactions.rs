@@ -74,6 +74,8 @@ impl Default for LastMarker {
 }
 
 impl LastMarker {
+    /// Rejects a guard if a marker in the same producer epoch was appended after the guard was
+    /// taken, or if the last marker came from a later coordinator.
     fn check_guard(&self, guard: VerificationGuard) -> Result<(), ProducerError> {
         let is_invalid = self.same_epoch_ns >= Some(guard.taken_ns)
             || self.coordinator_epoch > guard.coordinator_epoch;
@@ -84,18 +86,23 @@ impl LastMarker {
     }
 }
 
+/// Returns whether the marker's transaction version bumps the producer epoch at the end of every
+/// transaction.
 fn bumps_epoch(marker: &TxnMarker) -> bool {
     marker.transaction_version >= EPOCH_BUMP_VERSION
 }
 
-/// KIP-890's verification guard: it is taken before the coordinator is asked about a transaction, and a later marker of
-/// the producer invalidates it. It is a time rather than an object of the partition, so that any shard can take one
+/// KIP-890's verification guard. A guard is taken before the coordinator is asked about a
+/// transaction, and a later marker of the same producer invalidates it.
+///
+/// The guard is a timestamp rather than an object of the partition, so that any shard can take one
 /// without a message to the partition's shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VerificationGuard {
     /// When the guard was taken, in nanoseconds on the process's monotonic clock.
     pub taken_ns: u64,
-    /// The epoch of the coordinator that is asked. A marker from a later one shows that its response may be stale.
+    /// The epoch of the coordinator that is asked. A marker from a later coordinator shows that the
+    /// response may be stale.
     pub coordinator_epoch: i32,
 }
 
@@ -199,6 +206,9 @@ impl ProducerStates {
         let Some(producer) = self.producers.get(&marker.producer_id) else {
             return Ok(None);
         };
+
+        // Check the producer epoch. A marker that bumps the epoch must have a higher one, unless it
+        // is a retry.
         let is_retry = marker.producer_epoch == producer.epoch
             && (producer.open_from.is_none() || marker.producer_epoch == i16::MAX);
         if marker.producer_epoch < producer.epoch
@@ -210,12 +220,15 @@ impl ProducerStates {
                 current: producer.epoch,
             });
         }
+
         if mutant::is(Mutant::DelayedMarkerAccepted) {
             return Ok(None);
         }
         let last = producer.last_marker;
         let is_from_coordinator = marker.decision_end != 0;
-        // A standalone broker's coordinator cannot have been replaced, whatever epoch an administrator's marker had.
+
+        // Check the coordinator epoch. A standalone broker's coordinator cannot have been replaced,
+        // so its markers are accepted whatever epoch an administrator's marker had.
         if marker.coordinator_epoch < last.coordinator_epoch
             && (is_in_cluster || !is_from_coordinator)
         {
@@ -224,15 +237,19 @@ impl ProducerStates {
                 current: last.coordinator_epoch,
             });
         }
+
         let is_duplicate = is_from_coordinator
             && marker.coordinator_epoch == last.coordinator_epoch
             && marker.decision_end <= last.decision_end;
         Ok(is_duplicate.then_some(last.offset))
     }
 
-    /// Invalidates the verification guards of a marker's producer that were taken up to `now_ns`. Call it after
-    /// [`Self::end`]. A marker that bumps the epoch leaves them valid: it fences its own transaction's batches, and the
-    /// verification of the next transaction's first batch usually waits for it.
+    /// Invalidates the verification guards that a marker's producer took up to `now_ns`. Call this
+    /// after [`Self::end`].
+    ///
+    /// A marker that bumps the epoch leaves the guards valid. The new epoch already fences the
+    /// batches of the ended transaction, and the verification of the next transaction's first batch
+    /// usually waits for this marker.
     pub(crate) fn invalidate_guards(&mut self, marker: &TxnMarker, now_ns: impl FnOnce() -> u64) {
         if !bumps_epoch(marker)
             && let Some(producer) = self.producers.get_mut(&marker.producer_id)
@@ -256,10 +273,12 @@ impl ProducerStates {
             producer.batches.clear();
         }
         producer.last_used_ms = now_ms;
+
         producer.last_marker = LastMarker {
             offset,
             coordinator_epoch: marker.coordinator_epoch,
             decision_end: match marker.decision_end {
+                // A marker without a decision keeps the last decision of the same coordinator.
                 0 if marker.coordinator_epoch == producer.last_marker.coordinator_epoch => {
                     producer.last_marker.decision_end
                 }
@@ -267,6 +286,8 @@ impl ProducerStates {
             },
             same_epoch_ns: producer.last_marker.same_epoch_ns,
         };
+
+        // The transaction holds back the last stable offset until its marker is visible.
         let first_offset = producer.open_from.take()?;
         self.transactions.open.remove(&first_offset);
         self.transactions.ending.insert(first_offset, offset);
@@ -287,6 +308,7 @@ impl ProducerStates {
         if let Some(undo) = &mut self.undo {
             undo.forget_below(high_watermark);
         }
+
         let transactions = &mut self.transactions;
         if !transactions.ending.is_empty() {
             transactions
@@ -296,6 +318,9 @@ impl ProducerStates {
         if mutant::is(Mutant::OpenTransactionRead) {
             return high_watermark;
         }
+
+        // The last stable offset is the start of the first transaction that is open, or whose
+        // marker is not visible yet.
         let open = transactions.open.keys().next();
         let ending = transactions.ending.keys().next();
         let first = open.into_iter().chain(ending).min();

@@ -94,6 +94,8 @@ impl ProducerStates {
     /// Applies a rollback. No batch may have been recorded since it was created.
     pub(crate) fn roll_back(&mut self, rollback: Rollback) {
         let Rollback { offset, entries } = rollback;
+
+        // Restore the newest entry first, so that each producer ends with its oldest saved state.
         for entry in entries.into_iter().rev() {
             let id = entry.producer_id;
             if let Some(first) = self.producers.remove(&id).and_then(|after| after.open_from) {
@@ -101,12 +103,13 @@ impl ProducerStates {
             }
             let before = mutant::mutate(Mutant::ProducerStateNotTruncated, entry.before, |_| None);
             if let Some(before) = before {
-                self.transactions
-                    .open
-                    .extend(before.open_from.zip(Some(id)));
+                if let Some(first) = before.open_from {
+                    self.transactions.open.insert(first, id);
+                }
                 self.producers.insert(id, before);
             }
         }
+
         self.transactions.truncate_to(offset);
         if let Some(undo) = &mut self.undo {
             undo.entries.retain(|entry| entry.offset < offset);

@@ -37,22 +37,26 @@ impl Partition {
         let version = self.version();
         let manifest = bucket.load_manifest(self.tp()).await?;
         self.check_version(version)?;
+
         let manifest = manifest.filter(|manifest| {
             manifest.leader_epoch == version.leader_epoch
                 && self.is_extended_by(manifest)
                 && manifest.end_offset() > leader_log_start
         });
         let manifest = manifest.ok_or(TieringError::NoCurrentManifest(version.leader_epoch))?;
+
         // DeleteRecords may not have reached the manifest yet.
         let log_start = manifest.log_start.max(leader_log_start);
         Box::pin(self.attach_from(bucket, &manifest, log_start)).await?;
+
         count(Counter::RemoteReplicaAttaches);
         tracing::info!(partition = %self.name(), offset = manifest.end_offset(), "replica continues at the end of the remote records");
         Ok(())
     }
 
-    /// Aborts the open transactions that have remote records. Those had ended before the upload, so their markers were
-    /// lost with a former leader's log, and no coordinator will write them again.
+    /// Aborts the open transactions that have remote records. Such a transaction had ended before
+    /// the upload, so its marker was lost with a former leader's log, and no coordinator will write
+    /// the marker again.
     pub(crate) fn abort_lost_transactions(&self) -> Result<(), PartitionError> {
         let summary = self.remote_summary();
         let remote_end = summary
@@ -61,19 +65,21 @@ impl Partition {
         let Some(end) = remote_end.max(self.adopted_journal_end()) else {
             return Ok(());
         };
+
         let aborts = self.producers().aborts_below(end);
-        for marker in aborts
-            .iter()
-            .filter(|_| !mutant::is(Mutant::UploadAboveStableOffset))
-        {
+        if mutant::is(Mutant::UploadAboveStableOffset) {
+            return Ok(());
+        }
+        for marker in &aborts {
             self.write_marker(marker, wall_clock_ms())?;
             tracing::warn!(partition = %self.name(), producer_id = marker.producer_id, "aborted a transaction whose marker was lost");
         }
         Ok(())
     }
 
-    /// Returns the offset below which a diskless partition's records are those of another copy of the cluster, or from
-    /// before a recovery of the quorum. Their coordinators are gone.
+    /// Returns the offset below which a diskless partition's records come from another copy of the
+    /// cluster, or from before a recovery of the quorum. The transaction coordinators of those
+    /// records are gone.
     fn adopted_journal_end(&self) -> Option<i64> {
         let reset = self.replica()?.state.reset;
         let reset = reset.filter(|reset| reset.adopts_bucket && self.is_diskless())?;
@@ -86,6 +92,7 @@ impl Partition {
         manifest.kind == ManifestKind::Tiered && manifest.end_offset() > self.log_end()
     }
 
+    /// Like [`Self::attach_remote`], with `log_start` as the new log start offset.
     pub(super) async fn attach_from(
         &self,
         bucket: &Bucket,
@@ -101,10 +108,13 @@ impl Partition {
         let producers = mutant::mutate(Mutant::AttachWithoutProducerState, producers, |_| {
             ProducerStates::default()
         });
+
+        // The download took time. Give up if the replica's role or log has changed meanwhile.
         self.check_version(version)?;
         if self.log_end() != log_end {
             return Err(PartitionError::WrongRole.into());
         }
+
         self.begin_truncation();
         let on_replaced = |end| self.reset_to(end, producers);
         let result = log

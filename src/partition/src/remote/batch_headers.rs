@@ -4,7 +4,9 @@ use bytes::{Buf, Bytes};
 use tailwater_record::{BatchHeader, HEADER_BYTES};
 use tailwater_storage::Read;
 
-/// The batch headers in a [`Read`], which have been validated. A control batch comes with its bytes.
+/// An iterator over the batch headers in a [`Read`], whose batches have already been validated.
+/// Each header comes with the bytes of the whole batch if it is a control batch, and otherwise with
+/// the header's bytes only.
 pub(super) struct BatchHeaders<'a> {
     current: &'a [u8],
     rest: std::slice::Iter<'a, Bytes>,

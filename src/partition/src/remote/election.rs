@@ -1,7 +1,14 @@
-//! Compares an elected replica's log with the bucket before it leads, if the log may be the older of the two.
+//! Compares an elected replica's log with the bucket before it leads, if the log may be the older
+//! of the two.
 //!
-//! Uploaded records are committed, so a leader lacks them only after a [`LogReset`](tailwater_metadata::LogReset), or
-//! because its cluster runs on a copy of older disks. That copy must neither delete them nor reuse their offsets.
+//! Uploaded records are committed, so a leader lacks them only after a
+//! [`LogReset`](tailwater_metadata::LogReset), or because its cluster runs on a copy of older
+//! disks. Such a leader must neither delete the remote records nor reuse their offsets.
+//!
+//! [`Partition::pending_bucket_check`] decides whether a newly elected replica needs the
+//! comparison. If so, the broker calls [`Partition::check_bucket_and_lead`], which has three
+//! outcomes: the replica leads with its own log, it first replaces its log with the bucket's
+//! records, or it reports a conflict to the controller.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -43,34 +50,38 @@ impl Partition {
         {
             return None;
         }
+
+        // An empty log that is alone in the ISR may have lost its records, and appending to it
+        // would make all remote records diverge. The exception is a single replica that has
+        // recorded a manifest.
         let is_only_writer = state.replicas.len() == 1 && self.remote_summary().is_some();
-        // Appending to an empty log would make all remote records diverge.
-        if topic.config.remote_storage_enable
-            && self.log_start() == self.log_end()
-            && is_alone
-            && !is_only_writer
-        {
+        let is_empty = self.log_start() == self.log_end();
+        if topic.config.remote_storage_enable && is_empty && is_alone && !is_only_writer {
             return Some(BucketCheck::Required);
         }
+
         if !topic.is_uploaded() || !image.settings().has_remote_storage() {
             return None;
         }
+
         let is_adopting = state.reset.is_some_and(|reset| {
             reset.adopts_bucket && self.last_epoch() < Some(reset.leader_epoch)
         });
         if conflict == BucketConflict::Detected || (is_adopting && !replica.has_been_in_sync) {
             return Some(BucketCheck::Required);
         }
+
+        // A replica that has been in sync since it was opened is known to have a current log.
         (!replica.has_been_in_sync).then_some(BucketCheck::Optional)
     }
 
     /// Returns the pending check if this replica is elected and does not lead yet.
     fn awaited_bucket_check(&self) -> Option<BucketCheck> {
-        self.pending_bucket_check(
-            &*self
-                .replica()
-                .filter(|replica| replica.is_waiting_to_lead())?,
-        )
+        let replica = self.replica()?;
+        if !replica.is_waiting_to_lead() {
+            return None;
+        }
+        self.pending_bucket_check(&replica)
     }
 
     /// Lets a replica in [`unchecked_leaders`](crate::ReplicaContext::unchecked_leaders) lead, after taking over the
@@ -90,6 +101,8 @@ impl Partition {
                 .map_err(|_| TieringError::TimedOut)??,
         };
         self.check_version(version)?;
+
+        // If the bucket is ahead, replace the log with its records.
         let mut aborts = Vec::new();
         if let Some((manifest, upto)) = manifest
             && self.must_take_over(&manifest, upto)?
@@ -99,15 +112,19 @@ impl Partition {
                 Box::pin(self.attach_from(bucket, &manifest, log_start)).await?;
             } else {
                 Box::pin(self.download_snapshot(bucket, &manifest)).await?;
-                // Their coordinator was in the other copy of the cluster.
+                // Abort the open transactions once this replica leads. Their coordinator was in the
+                // other copy of the cluster, so no marker would end them.
                 aborts = self.producers().aborts();
             }
             count(Counter::RemoteReplicaAttaches);
             tracing::warn!(partition = %self.name(), offset = manifest.end_offset(), "leader was behind the bucket and recovered its records; later records are lost");
         }
+
         self.lead_after_check(version.leader_epoch);
-        for marker in aborts.iter().filter(|_| self.is_leader()) {
-            self.write_marker(marker, wall_clock_ms())?;
+        for marker in &aborts {
+            if self.is_leader() {
+                self.write_marker(marker, wall_clock_ms())?;
+            }
         }
         Ok(())
     }
@@ -132,8 +149,8 @@ impl Partition {
         true
     }
 
-    /// Returns whether this leader has found records in the bucket that it lacks for no known reason, or has been unable
-    /// to look.
+    /// Returns whether this leader has found records in the bucket that it lacks for no known
+    /// reason, or has been unable to read the bucket.
     #[inline]
     pub fn is_behind_bucket(&self) -> bool {
         self.is_behind_bucket.get() && self.is_leader()
@@ -152,10 +169,10 @@ impl Partition {
         let manifest = self.load_for_comparison(bucket).await?;
         self.check_available()?;
         self.is_behind_bucket.set(false);
-        manifest.map_or(Ok(()), |(manifest, upto)| {
-            self.check_history(&manifest, upto, self.leader_epoch())
-                .map(drop)
-        })
+        if let Some((manifest, upto)) = manifest {
+            self.check_history(&manifest, upto, self.leader_epoch())?;
+        }
+        Ok(())
     }
 
     /// Loads the latest manifest, and returns it with the log's [unforked end](Self::unforked_end).
@@ -170,6 +187,8 @@ impl Partition {
         Ok(Some((manifest, upto)))
     }
 
+    /// Records that the check of `leader_epoch` is done, and begins to lead if this replica is
+    /// still elected.
     fn lead_after_check(&self, leader_epoch: i32) {
         if let Some(mut replica) = self
             .replica()
@@ -181,8 +200,9 @@ impl Partition {
         }
     }
 
-    /// Returns whether the manifest's records must replace the log. Fails if they conflict with it, and the controller can
-    /// record that but has not.
+    /// Returns whether the manifest's records must replace the log. `upto` is the [unforked
+    /// end](Self::unforked_end). Fails if the records conflict with the log and the controller has
+    /// yet to record that conflict.
     fn must_take_over(&self, manifest: &Manifest, upto: i64) -> Result<bool, TieringError> {
         let Some(replica) = self.replica() else {
             return Ok(false);
@@ -190,10 +210,13 @@ impl Partition {
         let image = replica.context.image().clone();
         let reset = replica.state.reset;
         drop(replica);
+
         let is_recordable = image.cluster().is_some();
         let is_tiered = manifest.kind == ManifestKind::Tiered && !self.topic().config.compact;
         let is_empty = self.log_start() == self.log_end();
-        // This replica has not led in the current epoch yet.
+
+        // This replica has not led in the current epoch yet, so only an earlier epoch can have
+        // written the manifest.
         if let Err(conflict) = self.check_history(manifest, upto, self.leader_epoch() - 1) {
             return match image.settings().bucket_conflict {
                 // Without recorded resets, an empty log counts as a lost one.
@@ -204,13 +227,16 @@ impl Partition {
                 BucketConflict::Detected | BucketConflict::Detached => Ok(false),
             };
         }
+
+        // Tiered records may replace a log that is a prefix of them. Anything else needs a reset
+        // that adopts the bucket.
         let is_prefix = is_empty || self.common_end_with(manifest, upto) == self.log_end();
         let is_adopted = reset.is_some_and(|reset| {
             reset.adopts_bucket && self.last_epoch() < Some(reset.leader_epoch)
         });
         let is_snapshot = manifest.kind == ManifestKind::Snapshot && self.topic().config.compact;
-        Ok(self.lacks_records_of(manifest, upto)
-            && (is_tiered && (is_prefix || is_adopted) || is_snapshot && is_adopted))
+        let may_replace = (is_tiered && (is_prefix || is_adopted)) || (is_snapshot && is_adopted);
+        Ok(self.lacks_records_of(manifest, upto) && may_replace)
     }
 
     /// Checks that a leader of this cluster, in epoch `writer_epoch_max` or earlier, can have written the manifest.
@@ -227,6 +253,8 @@ impl Partition {
             manifest.kind == ManifestKind::Snapshot
                 && epoch.saturating_sub(last_epoch) >= LEADER_EPOCH_GAP
         };
+
+        // A standalone broker is the only writer, so the bucket must never be ahead of it.
         let Some(replica) = self.replica() else {
             // The snapshot of a topic that is no longer compacted is out of date.
             let is_behind = (self.topic().config.compact || manifest.kind == ManifestKind::Tiered)
@@ -241,6 +269,8 @@ impl Partition {
                 Ok(false)
             };
         };
+
+        // In a cluster, a reset after the manifest's last epoch explains the missing records.
         let is_reset = replica
             .state
             .reset
@@ -260,6 +290,8 @@ impl Partition {
         })
     }
 
+    /// Returns the offset below which the log, up to `upto`, has the same leader epochs as the
+    /// manifest.
     fn common_end_with(&self, manifest: &Manifest, upto: i64) -> i64 {
         common_end(
             &self.leader_epochs(),
@@ -269,6 +301,8 @@ impl Partition {
         )
     }
 
+    /// Returns whether the manifest has records that the log lacks, because the log ends earlier or
+    /// diverges from it.
     fn lacks_records_of(&self, manifest: &Manifest, upto: i64) -> bool {
         let start = manifest.log_start.max(self.log_start());
         let end = manifest.end_offset();
@@ -293,10 +327,14 @@ impl Partition {
         manifest: &Rc<Manifest>,
     ) -> Result<(), TieringError> {
         let leader_epoch = self.leader_epoch();
+
         self.begin_truncation();
         let emptied = self.truncate_log(Truncation::RestartAt(0)).await;
         self.end_truncation();
         emptied?;
+
+        // Copy the batches as a follower would. The truncation has begun a new timeline, but the
+        // leader epoch and the role must still be those from before it.
         let version = ReplicaVersion {
             leader_epoch,
             is_leader: false,
@@ -315,6 +353,7 @@ impl Partition {
                 self.sync().await?;
             }
         }
+
         self.check_version(version)?;
         Ok(self
             .log()

@@ -33,6 +33,8 @@ impl FollowerTiering {
     ) -> Result<(), TieringError> {
         let log = partition.log();
         let offsets = || (log.local_log_start(), log.has_remote_only_records());
+
+        // Read the manifest only if it could let this replica delete something.
         let is_due = match partition.tiering_mode() {
             TieringMode::Copy => {
                 let stable_end = partition.last_stable_offset().0;
@@ -45,6 +47,7 @@ impl FollowerTiering {
         if !is_due || self.next_check.is_some_and(|at| now() < at) {
             return Ok(());
         }
+
         let before = offsets();
         Box::pin(follow_manifest(partition, bucket)).await?;
         self.wait_intervals = if offsets() == before {
@@ -74,12 +77,14 @@ async fn follow_manifest(partition: &Partition, bucket: &Bucket) -> Result<(), T
         });
         return partition.apply_local_retention().await;
     }
+
     let latest = bucket.load_manifest(partition.tp()).await?;
     partition.check_version(version)?;
     partition.check_manifest_exists(latest.as_deref())?;
     let Some(manifest) = latest else {
         return Ok(());
     };
+
     if matches!(
         partition.tiering_mode(),
         TieringMode::Delete | TieringMode::Compacted
@@ -89,15 +94,21 @@ async fn follow_manifest(partition: &Partition, bucket: &Bucket) -> Result<(), T
         }
         return Ok(());
     }
+
+    // Find how far the manifest's segments match the committed part of this log.
     let upto = partition
         .unforked_end(bucket, &manifest, partition.high_watermark().0)
         .await?;
     let matching_end = partition.matching_end(bucket, &manifest, upto).await?;
     partition.check_version(version)?;
-    // The current leader may drop segments of an earlier one's manifest, if it was elected uncleanly.
+
+    // Rely only on a manifest of the current leader. If that leader was elected uncleanly, it may
+    // drop segments that an earlier leader's manifest lists.
     let covers_log =
         manifest.leader_epoch >= version.leader_epoch && manifest.log_start <= log.log_start();
-    if let Some(end_offset) = matching_end.filter(|end| covers_log && *end >= log.local_log_start())
+    if covers_log
+        && let Some(end_offset) = matching_end
+        && end_offset >= log.local_log_start()
     {
         log.set_remote(RemoteSummary {
             end_offset,

@@ -1,7 +1,9 @@
 //! Detects a fork: a leader epoch in which the log and the bucket have different records.
 //!
-//! Within one cluster, an epoch and an offset identify a batch (KIP-101). But two copies of the same disks restart into
-//! the same epochs. Every startup begins a new one, so an epoch is shared or forked as a whole, and one batch tells which.
+//! Within one cluster, an epoch and an offset identify a batch (KIP-101). But two copies of the
+//! same disks restart into the same epoch numbers, and then write different records. Every startup
+//! begins a new epoch, so an epoch is either shared or forked as a whole, and comparing one of its
+//! batches tells which.
 
 use tailwater_record::BatchHeader;
 use tailwater_storage::CompactionPause;
@@ -31,8 +33,8 @@ impl Partition {
         Ok(self.unforked_end(bucket, &manifest, end).await? < end)
     }
 
-    /// Returns the start of the first forked epoch below offset `upto`, or else `upto`. Sends no request for an epoch of
-    /// which the recorded manifest has records.
+    /// Returns the start of the first forked epoch below offset `upto`, or `upto` if there is no
+    /// fork. Sends no request for an epoch that has records in the recorded manifest.
     pub(crate) async fn unforked_end(
         &self,
         bucket: &Bucket,
@@ -44,13 +46,18 @@ impl Partition {
             .remote_summary()
             .filter(|summary| summary.segments > 0)
             .map_or(0, |summary| summary.end_offset);
+
+        // Walk back through the epochs that both sides have, until one is not forked.
         loop {
             let end = common_end(&epochs, upto, &manifest.epochs, manifest.end_offset());
             let Some((_, start)) = epochs.iter().rfind(|(_, start)| *start < end) else {
                 return Ok(upto);
             };
-            if *start < recorded_end && recorded_end > self.log_start()
-                || end <= manifest.log_start.max(self.local_log_start())
+
+            let is_recorded = *start < recorded_end && recorded_end > self.log_start();
+            let is_comparable = end > manifest.log_start.max(self.local_log_start());
+            if is_recorded
+                || !is_comparable
                 || !Box::pin(self.is_forked_before(bucket, manifest, end)).await?
             {
                 return Ok(upto);
@@ -109,7 +116,7 @@ impl Partition {
         let header = self
             .remote_header_before(bucket, &manifest, offset + 1)
             .await?;
-        Ok(header.filter(|it| it.next_offset() > offset))
+        Ok(header.filter(|header| header.next_offset() > offset))
     }
 
     /// Returns the header of the batch that contains `offset`, if the local log has it.
@@ -125,7 +132,7 @@ impl Partition {
         }
         let read = self.log().read_uncached(offset, self.log_end(), 1).await?;
         let header = BatchHeaders::new(&read).next().map(|(header, _)| header);
-        Ok(header.filter(|it| it.base_offset <= offset))
+        Ok(header.filter(|header| header.base_offset <= offset))
     }
 }
 
@@ -139,6 +146,8 @@ pub fn batches_differ(local: &BatchHeader, remote: &BatchHeader) -> bool {
             header.base_sequence,
         )
     };
+
+    // Compaction changes the CRC, so compare CRCs only if neither batch has been rewritten.
     let is_original = |header: &BatchHeader| {
         header.record_count > header.last_offset_delta && !header.attributes.has_delete_horizon()
     };

@@ -1,4 +1,9 @@
 //! The leader's side of tiering: uploads, local and total retention, and sweeps.
+//!
+//! The broker's tiering task owns one [`LeaderTiering`] for each leader epoch. It calls
+//! [`LeaderTiering::maintain`] periodically, which starts a manifest session if necessary and
+//! applies retention, and [`LeaderTiering::upload`] for each closed segment. A *sweep* lists the
+//! partition's objects and deletes the orphaned ones, such as the remains of a failed upload.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,8 +17,8 @@ use super::reconcile::Reconciliation;
 use super::{ReplicaVersion, TieringError, TieringMode};
 use crate::Partition;
 
-/// The least pause between a sweep and one that a failed upload causes, as a multiple of the former's duration. A sweep
-/// lists the whole partition, and no upload runs meanwhile.
+/// The shortest pause before the sweep that follows a failed upload, as a multiple of the previous
+/// sweep's duration. A sweep lists the whole partition, and no upload runs meanwhile.
 const SWEEP_PAUSE_FACTOR: u32 = 10;
 
 /// The tiering state of a leader in one leader epoch. It is the only writer of the partition's manifest, and its steps
@@ -32,6 +37,7 @@ pub struct LeaderTiering {
     is_purged: bool,
     /// The first remote segment, cached so that retention checks need no request.
     first_segment: Option<RemoteSegment>,
+    /// The time of the next sweep.
     sweep_at: Instant,
     /// The earliest time of a sweep after a failed upload.
     early_sweep_at: Instant,
@@ -69,26 +75,33 @@ impl LeaderTiering {
     pub async fn maintain(&mut self, may_write: bool) -> Result<(), TieringError> {
         let partition = Rc::clone(&self.partition);
         partition.check_version(self.version)?;
+
+        // Run the steps that need no bucket first.
         let mode = partition.tiering_mode();
         if matches!(mode, TieringMode::Delete | TieringMode::Compacted) {
             self.is_reconciled = false;
             partition.drop_remote_only_records().await?;
             partition.check_version(self.version)?;
         } else if !self.is_reconciled {
-            // A new session also lets other replicas tell new segments from those before tiering was disabled.
+            // Start a new session. That also lets other replicas tell new segments from those
+            // uploaded before tiering was disabled.
             self.writer = None;
             self.is_purged = false;
         } else {
             partition.apply_local_retention().await?;
         }
+
+        // A compacted topic's manifest belongs to the snapshot task.
         if mode == TieringMode::Compacted {
             self.writer = None;
             self.is_purged = false;
             partition.log().clear_remote();
             return Ok(partition.log().sync_remote().await?);
         }
-        // The fence must not wait for the high watermark: below `min.insync.replicas`, that waits for followers which may
-        // need this epoch's manifest to catch up.
+
+        // The remaining steps write to the bucket. The fence must not wait for the high watermark:
+        // below `min.insync.replicas`, the high watermark waits for followers that may need this
+        // epoch's manifest to catch up.
         if !may_write || partition.may_restart_lower() || partition.log_end() == 0 {
             return Ok(());
         }
@@ -112,12 +125,18 @@ impl LeaderTiering {
     pub async fn upload(&mut self, producer_expiration_ms: i64) -> Result<(), TieringError> {
         let partition = &self.partition;
         partition.check_version(self.version)?;
-        let (Some((from, upto)), Some(writer)) = (self.next_upload(), &mut self.writer) else {
+        let Some((from, upto)) = self.next_upload() else {
             return Ok(());
         };
-        // Unless this succeeds, it leaves objects that repeated attempts would accumulate.
+        let Some(writer) = &mut self.writer else {
+            return Ok(());
+        };
+
+        // Schedule an early sweep, and cancel it below on success. Failed attempts would otherwise
+        // accumulate objects.
         let sweep_at = self.sweep_at;
         self.sweep_at = sweep_at.min(self.early_sweep_at);
+
         let segment =
             Box::pin(partition.upload_segment(writer, from, upto, producer_expiration_ms)).await?;
         if mutant::is(Mutant::LocalDeletionBeforeManifest) {
@@ -128,6 +147,7 @@ impl LeaderTiering {
             });
             partition.apply_local_retention().await?;
         }
+
         if partition.tiering_mode() != TieringMode::Copy || upto <= partition.log_start() {
             return Ok(());
         }
@@ -165,6 +185,8 @@ impl LeaderTiering {
         if writer.is_some() || self.is_purged {
             return Ok(writer);
         }
+
+        // A diskless partition's takeover has already started the session.
         if let Some(stream) = self.partition.journal_stream() {
             self.partition.check_version(self.version)?;
             let writer = Box::pin(self.partition.diskless_writer(&stream, self.version)).await?;
@@ -172,6 +194,7 @@ impl LeaderTiering {
             self.first_segment = None;
             return Ok(Some(writer));
         }
+
         let latest = self.bucket.load_manifest(self.partition.tp()).await?;
         self.partition.check_version(self.version)?;
         if mode == TieringMode::Delete
@@ -182,6 +205,8 @@ impl LeaderTiering {
             self.is_purged = true;
             return Ok(None);
         }
+
+        // Fence the earlier writers, and make the manifest match the log.
         let reconciliation = Reconciliation {
             partition: &self.partition,
             bucket: &self.bucket,
@@ -223,6 +248,7 @@ impl LeaderTiering {
             // On a full disk this fails until uploads have freed space, so it must not stop them.
             drop(partition.abort_lost_transactions());
         }
+
         if now() >= self.sweep_at {
             // A sweep that keeps failing must not stop uploads.
             self.sweep_at = now() + Duration::from_millis(self.bucket.config().sweep_interval_ms);
@@ -239,29 +265,30 @@ impl LeaderTiering {
     async fn retained_from(&mut self, manifest: &Manifest) -> Result<i64, TieringError> {
         let partition = &self.partition;
         let tp = self.partition.tp();
-        let (deletes, retention_ms, retention_bytes) = {
-            let config = &partition.topic().config;
-            (
-                config.delete && partition.topic().mirror().is_none(),
-                config.retention_ms,
-                config.retention_bytes,
-            )
-        };
+        let deletes = partition.topic().config.delete && partition.topic().mirror().is_none();
+        let retention_ms = partition.topic().config.retention_ms;
+        let retention_bytes = partition.topic().config.retention_bytes;
+
+        // A negative setting disables its limit.
         let total_bytes = manifest.bytes() + partition.log().bytes_from(manifest.end_offset());
         let excess_bytes =
             u64::try_from(retention_bytes).map_or(0, |keep| total_bytes.saturating_sub(keep));
         let expired_before_ms =
             (retention_ms >= 0).then(|| wall_clock_ms().saturating_sub(retention_ms));
-        // A pending DeleteRecords goes first, so that it can remove a corrupt page.
+
+        // Wait until a pending DeleteRecords has reached the manifest, so that it can remove a
+        // corrupt page first.
         let is_trimmed = manifest.log_start == partition.log_start();
         let has_limit = deletes && (excess_bytes > 0 || expired_before_ms.is_some());
         if !has_limit || !is_trimmed || !partition.log().has_remote_only_records() {
             return Ok(0);
         }
+
         let is_expired = |bytes: u64, newest_ms: i64| {
             bytes.max(1) <= excess_bytes || expired_before_ms > Some(newest_ms)
         };
-        // A page that has expired as a whole is not loaded, so a damaged one delays retention only until then.
+        // Search the manifest only if its first page or first segment has expired. A page that has
+        // expired as a whole is not loaded, so a damaged page delays retention only until then.
         let first_page = manifest.pages.first();
         if !first_page.is_some_and(|page| is_expired(page.bytes, page.newest_ms)) {
             let is_deleted = |first: RemoteSegment| first.end_offset <= manifest.log_start;
@@ -276,6 +303,7 @@ impl LeaderTiering {
                 return Ok(0);
             }
         }
+
         Ok(self
             .bucket
             .retention_start(tp, manifest, expired_before_ms, excess_bytes)

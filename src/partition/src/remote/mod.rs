@@ -1,16 +1,27 @@
-//! A replica's part in tiered storage (KIP-405, KIP-950), apart from reads. See docs/decisions/tiered-storage.md.
+//! A replica's part in tiered storage (KIP-405, KIP-950), apart from reads. See
+//! docs/decisions/tiered-storage.md.
 //!
-//! - `leader` uploads segments, applies retention and maintains the manifest; `reconcile` runs first in each session.
+//! Each partition has a numbered series of *manifests* in the bucket, of which the latest lists the
+//! remote segments. A leader starts a *session* by committing a manifest that *fences* all earlier
+//! writers. The *recorded* manifest is the one that the local log's checkpoint names and relies on.
+//!
+//! - `leader` uploads segments, applies retention and maintains the manifest; `reconcile` runs
+//!   first in each session.
 //! - `election` checks, before a replica leads, that the bucket is not ahead of its log.
-//! - `takeover` replaces `reconcile` and `election` for a diskless partition, whose log is only a cache.
+//! - `takeover` replaces `reconcile` and `election` for a diskless partition, whose log is only a
+//!   cache.
 //! - `follower` deletes the local segments that the leader has uploaded.
-//! - `upload` copies a range of the log to the bucket, and `attach` replaces the log by the remote records.
-//! - `producers` loads the producer state that both need.
+//! - `upload` copies a range of the log to the bucket, and `attach` replaces the log with the
+//!   remote records.
+//! - `producers` loads the producer state that `upload` and `attach` need.
+//! - `fork` detects a leader epoch in which the log and the bucket have different records.
 //!
 //! # Invariants
 //!
-//! - Upload: objects, manifest, checkpoint, and only then the deletion of local files.
-//! - Deletion: durable log start offset, manifest, and only then the deletion of objects.
+//! - An upload stores the objects, then the manifest, then the checkpoint, and only then deletes
+//!   local files.
+//! - A deletion makes the log start offset durable, then commits the manifest, and only then
+//!   deletes objects.
 //! - Remote records are durable and below the last stable offset.
 
 mod attach;
@@ -176,6 +187,7 @@ impl Partition {
         if !self.topic().config.remote_storage_enable && !self.log().has_remote_only_records() {
             return None;
         }
+
         let summary = self.remote_summary().unwrap_or_default();
         let end_offset = summary.end_offset.max(self.log_start());
         let uploads = self.is_leader() && self.tiering_mode() == TieringMode::Copy;
@@ -183,6 +195,7 @@ impl Partition {
         let lag_ms = backlog.map_or(0, |backlog| {
             wall_clock_ms().saturating_sub(backlog.since_ms)
         });
+
         Some(RemoteStats {
             bytes: summary.bytes,
             segments: summary.segments,
@@ -235,11 +248,14 @@ impl Partition {
     fn tiering_mode(&self) -> TieringMode {
         let topic = self.topic();
         let config = &topic.config;
-        match config.remote_storage_enable {
-            _ if config.compact => TieringMode::Compacted,
-            true if !config.remote_copy_disable => TieringMode::Copy,
-            false if config.remote_delete_on_disable => TieringMode::Delete,
-            _ => TieringMode::Retain,
+        if config.compact {
+            TieringMode::Compacted
+        } else if config.remote_storage_enable && !config.remote_copy_disable {
+            TieringMode::Copy
+        } else if !config.remote_storage_enable && config.remote_delete_on_disable {
+            TieringMode::Delete
+        } else {
+            TieringMode::Retain
         }
     }
 

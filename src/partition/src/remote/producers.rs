@@ -1,4 +1,7 @@
 //! The producer state of remote segments.
+//!
+//! Each remote segment is stored with the producer state at its end. If that object is missing or
+//! corrupt, the state is rebuilt from the previous segment's state and the segment's batches.
 
 use bytes::Bytes;
 use tailwater_shards::{YieldBudget, wall_clock_ms};
@@ -31,9 +34,12 @@ impl Partition {
             }),
             None => None,
         };
+
         let end = manifest.end_offset();
         let now_ms = wall_clock_ms();
-        Ok(ProducerStates::recover(snapshot.as_deref(), &[], end, now_ms, is_replica)?.0)
+        let (producers, _) =
+            ProducerStates::recover(snapshot.as_deref(), &[], end, now_ms, is_replica)?;
+        Ok(producers)
     }
 
     /// Computes the encoded producer state of `segment` from its batches and its predecessor's state.
@@ -45,6 +51,7 @@ impl Partition {
     ) -> Result<Bytes, TieringError> {
         let tp = self.tp();
         let start = segment.base_offset;
+
         let mut snapshot = None;
         if start > manifest.log_start
             && let Some(previous) = bucket.find_segment(tp, manifest, start - 1).await?
@@ -53,6 +60,7 @@ impl Partition {
         }
         let (mut producers, _) =
             ProducerStates::recover(snapshot.as_deref(), &[], start, wall_clock_ms(), false)?;
+
         let mut reader = SegmentReader::new(bucket, tp, segment);
         while let Some(batches) = reader.next().await? {
             let read = Read {
@@ -69,13 +77,15 @@ impl Partition {
 
 /// Applies the batches of `read` to `producers`.
 pub(super) async fn replay(producers: &mut ProducerStates, read: &Read, expiration_ms: i64) {
-    let (now_ms, mut work) = (wall_clock_ms(), YieldBudget::default());
+    let now_ms = wall_clock_ms();
+    let mut work = YieldBudget::default();
     for (header, control_batch) in BatchHeaders::new(read) {
         if let Some(batch) = BatchSummary::of(&header, &control_batch) {
             producers.copy(&batch, now_ms, expiration_ms);
         }
         work.spend(1).await;
     }
-    // This releases the transactions that have ended.
+
+    // Call this for its side effect: it forgets the transactions that have ended.
     producers.stable_end(read.next);
 }

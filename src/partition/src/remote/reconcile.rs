@@ -1,4 +1,9 @@
 //! Compares a manifest with the log, and makes a new leader the manifest's only writer.
+//!
+//! [`Reconciliation::run`] has three steps. It checks, without writing, that this cluster wrote the
+//! latest manifest and that no remote records are lost. It then fences the earlier writers. Finally
+//! it repairs the differences, so that the remote segments are a prefix of the log. Throughout,
+//! `kept_end` is the end of the remote segments that match the log, or `None` if no segment does.
 
 use std::rc::Rc;
 
@@ -24,20 +29,19 @@ pub(super) fn common_end(
     let end_of = |epochs: &[(i32, i64)], index: usize| {
         epochs.get(index + 1).map_or(i64::MAX, |(_, start)| *start)
     };
-    let common = theirs
-        .iter()
-        .enumerate()
-        .rev()
-        .find_map(|(index, (epoch, _))| {
-            let own = ours.binary_search_by_key(epoch, |(epoch, _)| *epoch).ok()?;
-            Some(end_of(ours, own).min(end_of(theirs, index)))
-        });
-    common.map_or(0, |end| end.min(our_end).min(their_end))
+
+    for (their_index, (epoch, _)) in theirs.iter().enumerate().rev() {
+        if let Ok(our_index) = ours.binary_search_by_key(epoch, |(epoch, _)| *epoch) {
+            let epoch_end = end_of(ours, our_index).min(end_of(theirs, their_index));
+            return epoch_end.min(our_end).min(their_end);
+        }
+    }
+    0
 }
 
 impl Partition {
-    /// Returns the end of the whole remote segments below `upto` that match the log, or `None` if they include no record
-    /// of it.
+    /// Returns the end of the whole remote segments below `upto` that match the log, or `None` if
+    /// those segments hold no record of the log.
     pub(super) async fn matching_end(
         &self,
         bucket: &Bucket,
@@ -51,6 +55,8 @@ impl Partition {
             &manifest.epochs,
             manifest.end_offset(),
         );
+
+        // If the logs diverge inside a segment, none of that segment counts.
         if (start..manifest.end_offset()).contains(&end) {
             let segment = bucket.find_segment(self.tp(), manifest, end).await?;
             end = segment.map_or(start, |segment| segment.base_offset);
@@ -74,7 +80,8 @@ impl Partition {
         }
     }
 
-    /// Commits `append` and the log start offset, once that is durable, and drops the segments that end above `cut_from`.
+    /// Commits a manifest that drops the segments that end above `cut_from`, adds `append`, and has
+    /// the current log start offset. Waits for that offset to be durable first.
     pub(super) async fn commit_manifest(
         &self,
         writer: &mut ManifestWriter,
@@ -88,6 +95,7 @@ impl Partition {
         if !mutant::is(Mutant::ManifestTrimmedBeforeLogStartDurable) {
             log.wait_log_start_durable(log_start).await?;
         }
+
         self.check_version(version)?;
         writer
             .commit(ManifestEdit {
@@ -139,6 +147,8 @@ impl Reconciliation<'_> {
             version,
             ..
         } = self;
+
+        // Check the latest manifest before writing anything.
         partition.check_manifest_exists(latest.as_deref())?;
         let recorded = partition.remote_summary();
         let mut kept_end = None;
@@ -153,6 +163,7 @@ impl Reconciliation<'_> {
             self.check_coverage(latest, kept_end)?;
             self.record_number(latest.number).await?;
         }
+
         let mut writer = ManifestWriter::fence(
             bucket,
             partition.tp(),
@@ -163,6 +174,7 @@ impl Reconciliation<'_> {
         .await?;
         *self.session = writer.manifest().session;
         partition.check_version(version)?;
+
         if mutant::is(Mutant::DivergedManifestNotCut) {
             kept_end = Some(writer.manifest().end_offset());
         }
@@ -210,14 +222,17 @@ impl Reconciliation<'_> {
                 reason,
             })
         };
+
         let epoch = self.version.leader_epoch;
         let is_standalone = self.is_standalone();
         let recorded = self.partition.remote_summary();
-        // A fence that seemed to fail may have taken effect, but then nothing was committed in its session.
+        // A session with only its fence does not count as another writer: it may be this replica's
+        // own, after a fence that seemed to fail but took effect.
         let is_other_session = ![*self.session, latest.number].contains(&latest.session);
         // A standalone mirror keeps its leader epoch over a restart.
         let is_other_session =
             is_other_session && !(is_standalone && self.partition.is_mirroring());
+
         if latest.leader_epoch > epoch {
             foreign("its leader epoch is higher than this broker's")
         } else if latest.kind == ManifestKind::Snapshot {
@@ -264,12 +279,16 @@ impl Reconciliation<'_> {
             count(Counter::RemoteTruncations);
             tracing::error!(partition = %partition.name(), ?kept_end, remote_end = manifest.end_offset(), "deleting remote records that an unclean election or a recovery has discarded");
         }
+
+        // The remote segments end before the local log starts. They are not worth keeping if they
+        // belong to another period of tiering.
         if kept_end.is_some_and(|end| end < local_start)
             && self.was_replaced_since(&manifest, recorded).await?
         {
             kept_end = None;
         }
         partition.check_version(self.version)?;
+
         let mut append = Vec::new();
         // Records may have been deleted during the fence.
         kept_end = kept_end.filter(|end| *end > partition.log_start());
@@ -278,6 +297,9 @@ impl Reconciliation<'_> {
             Some(end) => {
                 // An earlier leader has deleted the records below its log start offset.
                 partition.log().advance_log_start(manifest.log_start)?;
+
+                // Cover the missing offsets with an empty segment, so that the manifest reaches the
+                // local log.
                 if end < local_start {
                     count(Counter::RemoteTruncations);
                     tracing::error!(partition = %partition.name(), from = end, upto = local_start, "an earlier unclean election deleted remote records; consumers will skip these offsets");
@@ -286,6 +308,8 @@ impl Reconciliation<'_> {
                 }
             }
         }
+
+        // Commit a new manifest only if something has to change.
         let is_intact = kept_end.unwrap_or(manifest.log_start) == manifest.end_offset();
         if is_intact && append.is_empty() && manifest.log_start == partition.log_start() {
             return partition.record_manifest(&manifest, self.version).await;

@@ -1,10 +1,36 @@
-//! The steps with which every new leader of a diskless partition begins, also after a restart:
+//! The takeover with which every new leader of a diskless partition begins, also after a restart.
+//! See docs/decisions/diskless.md.
 //!
-//! 1. It commits a manifest in its leader epoch, after which no earlier leader can.
-//! 2. It replaces its log by the manifest's segments.
-//! 3. It fences the open journal, and then replays all journals. The result must reach the partition's [`JournalMark`].
-//! 4. It commits a manifest that closes them at the end of the replay, and names its own.
-//! 5. If the replay did not end at the mark, it records a new one.
+//! The partition's records are in the bucket: the older ones in the segments that its manifest
+//! lists, and the newer ones in the journals of earlier leaders. The previous leader may still be
+//! running and writing. In [`take_over`], the new leader takes these steps:
+//!
+//! 1. It commits a manifest in its leader epoch, after which no earlier leader can commit one.
+//! 2. It replaces its local log with the manifest's segments.
+//! 3. It fences the previous leader's journal, and then replays all journals. The replay must reach
+//!    the partition's [`JournalMark`], the offset up to which records may have been acknowledged.
+//! 4. It commits a second manifest, which closes the old journals where the replay ended, and names
+//!    its own journal.
+//! 5. If the replay did not end exactly at the mark, it has the controller record a new mark. Then
+//!    it serves.
+//!
+//! For example, broker B takes over from broker A:
+//!
+//! ```text
+//!   offset  0                 100                   150          160          170
+//!           |---- segments ----|--- acknowledged ----|-- stored --|-- stored --|
+//!                              |                    mark  before the  after the
+//!                              |                          fence       fence
+//!                              |<---------------- A's journal ---------------->|
+//! ```
+//!
+//! B attaches the segments up to 100 and replays A's journal. A acknowledges a batch only if it
+//! finds no fence after storing it, so the replay finds at least all acknowledged records. Suppose
+//! that it ends at 160. B closes A's journal at 160, which excludes the batches that A stored too
+//! late, raises the mark to 160, and appends from there.
+//!
+//! Had the replay ended at 140, below the mark, the bucket would have lost acknowledged records.
+//! The takeover then fails, unless the topic allows unclean leader elections.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -25,11 +51,12 @@ use tailwater_tiered::{
 use super::{ReplicaVersion, TieringError, summary_of};
 use crate::{MarkStore, Partition, PartitionError, Truncation};
 
-/// The partitions that write their manifests at a time.
+/// The most partitions that write their manifests at the same time.
 const CONCURRENT_PARTITIONS: usize = 64;
 
-/// Makes the partitions that [need a takeover](Partition::needs_takeover) lead, and returns those that failed. They
-/// share their fences and downloads. A partition must be in one call at a time. Not cancellation safe.
+/// Makes the partitions that [need a takeover](Partition::needs_takeover) lead, and returns the
+/// partitions whose takeover failed. The partitions share their fences and downloads. A partition
+/// must be in only one call at a time. Not cancellation safe.
 pub async fn take_over(
     journal: &Rc<Journal>,
     storage: &Storage,
@@ -38,8 +65,15 @@ pub async fn take_over(
 ) -> Vec<(Rc<Partition>, TieringError)> {
     let mut takeovers = BTreeMap::new();
     let mut failed = Vec::new();
+
+    // Steps 1 and 2: fence each partition's manifest and attach its segments.
     let mut begun = stream::iter(partitions)
-        .map(|it| async move { (it, Box::pin(Takeover::begin(it, journal, marks)).await) })
+        .map(|partition| async move {
+            (
+                partition,
+                Box::pin(Takeover::begin(partition, journal, marks)).await,
+            )
+        })
         .buffer_unordered(CONCURRENT_PARTITIONS);
     while let Some((partition, result)) = begun.next().await {
         match result {
@@ -48,7 +82,10 @@ pub async fn take_over(
         }
     }
 
-    let manifests = (takeovers.iter()).map(|(tp, it)| (*tp, Rc::clone(it.writer.manifest())));
+    // Step 3: fence and replay the journals. One reader serves all partitions.
+    let manifests = takeovers
+        .iter()
+        .map(|(tp, takeover)| (*tp, Rc::clone(takeover.writer.manifest())));
     let bucket = journal.bucket().in_lane(Lane::Takeover);
     let mut reader = JournalReader::new(&bucket, JournalAccess::Fence, manifests);
     while !takeovers.is_empty()
@@ -63,10 +100,16 @@ pub async fn take_over(
         }
     }
 
+    // Step 4: close the old journals. The partitions that need no new mark begin to serve.
     let mut finished = stream::iter(takeovers)
-        .map(|(tp, it)| {
+        .map(|(tp, takeover)| {
             let closed = reader.closed_journals(tp);
-            async move { (it.partition, Box::pin(it.finish(journal, closed)).await) }
+            async move {
+                (
+                    takeover.partition,
+                    Box::pin(takeover.finish(journal, closed)).await,
+                )
+            }
         })
         .buffer_unordered(CONCURRENT_PARTITIONS);
     let mut unmarked = Vec::new();
@@ -76,7 +119,11 @@ pub async fn take_over(
             Err(error) => failed.push((Rc::clone(partition), error)),
         }
     }
+
+    // Step 5: record the new marks, and serve the remaining partitions.
     failed.extend(mark_and_serve(marks, unmarked).await);
+
+    // Flag the partitions whose records are lost, so that their reads fail with a storage error.
     for (partition, error) in &failed {
         let is_damaged = matches!(error, TieringError::ManifestLost { .. })
             || matches!(error, TieringError::JournalLost { .. })
@@ -93,8 +140,9 @@ async fn mark_and_serve(
     marks: &dyn MarkStore,
     takeovers: Vec<UnmarkedTakeover<'_>>,
 ) -> Vec<(Rc<Partition>, TieringError)> {
-    let updates = takeovers.iter().map(|it| it.update).collect();
+    let updates = takeovers.iter().map(|unmarked| unmarked.update).collect();
     let accepted = marks.record_marks(updates).await.unwrap_or_default();
+
     let mut failed = Vec::new();
     let mut work = YieldBudget::default();
     for (index, unmarked) in takeovers.into_iter().enumerate() {
@@ -103,7 +151,9 @@ async fn mark_and_serve(
             Some(true) => unmarked.takeover.serve(unmarked.stream),
             _ => Err(PartitionError::WrongRole.into()),
         };
-        failed.extend(result.err().map(|error| (Rc::clone(partition), error)));
+        if let Err(error) = result {
+            failed.push((Rc::clone(partition), error));
+        }
         work.spend(1).await;
     }
     failed
@@ -113,8 +163,10 @@ async fn mark_and_serve(
 struct Takeover<'a> {
     partition: &'a Rc<Partition>,
     writer: ManifestWriter,
+    /// The partition's mark when the takeover began.
     mark: JournalMark,
-    /// The first sign that records are lost, if the topic allows that.
+    /// The first sign that records are lost. It is set only if the topic allows the takeover to
+    /// continue regardless.
     damage: Option<TieringError>,
 }
 
@@ -126,6 +178,7 @@ struct UnmarkedTakeover<'a> {
 }
 
 impl<'a> Takeover<'a> {
+    /// Commits the manifest that fences earlier leaders, and replaces the log with its segments.
     async fn begin(
         partition: &'a Rc<Partition>,
         journal: &Journal,
@@ -135,20 +188,24 @@ impl<'a> Takeover<'a> {
         let tp = partition.tp();
         let epoch = partition.leader_epoch();
         let mark = marks.journal_mark(tp);
+
+        // Load the latest manifest, and check that the bucket has not lost a later one.
         let latest = bucket.load_manifest_unless_empty(tp).await?;
         partition.check_takes_over(epoch)?;
         partition.check_predecessor(latest.as_deref(), journal)?;
         let is_new = latest.is_none() && partition.log_end() == 0;
         let expected = mark.manifest;
-        let damage = if latest.as_ref().map_or(0, |it| it.number) < expected {
+        let damage = if latest.as_ref().map_or(0, |manifest| manifest.number) < expected {
             Some(partition.accept_loss(TieringError::ManifestLost { expected })?)
         } else {
             None
         };
+
         let fence = |latest| ManifestWriter::fence(bucket, tp, latest, epoch, ManifestKind::Tiered);
         let mut writer = fence(latest).await?;
         if writer.manifest().number < expected {
-            // Journals still have sections of the lost sessions, so their numbers must not be used again.
+            // Skip the numbers of the lost manifests. Journals still have sections of the lost
+            // sessions, so those numbers must not be used again.
             let skipped = Manifest {
                 number: expected,
                 ..Manifest::clone(writer.manifest())
@@ -156,12 +213,16 @@ impl<'a> Takeover<'a> {
             writer = fence(Some(Rc::new(skipped))).await?;
         }
         partition.check_takes_over(epoch)?;
+
+        // Remember what was committed before the log is replaced, so that `finish` can report a
+        // loss.
         if let Some(diskless) = &partition.diskless {
             let committed = partition.high_watermark().0;
             diskless
                 .known_committed_end
                 .update(|end| end.max(committed));
         }
+
         if !is_new {
             partition.attach_remote(bucket, writer.manifest()).await?;
         }
@@ -181,6 +242,7 @@ impl<'a> Takeover<'a> {
             .check_takes_over(self.writer.manifest().leader_epoch)
     }
 
+    /// Appends one part of the replayed journals to the log, or handles the failure to read it.
     async fn replay(&mut self, read: Result<Bytes, RemoteError>) -> Result<(), TieringError> {
         self.check_current()?;
         match read {
@@ -191,13 +253,16 @@ impl<'a> Takeover<'a> {
         Ok(())
     }
 
+    /// Records a sign of lost records, or fails with it if the topic does not allow unclean
+    /// elections.
     fn add_damage(&mut self, error: TieringError) -> Result<(), TieringError> {
         self.damage
             .get_or_insert(self.partition.accept_loss(error)?);
         Ok(())
     }
 
-    /// Commits the second manifest, and serves unless that needs a new mark.
+    /// Commits the second manifest. Begins to serve and returns `None`, unless a new mark is needed
+    /// first.
     async fn finish(
         mut self,
         journal: &Rc<Journal>,
@@ -209,9 +274,11 @@ impl<'a> Takeover<'a> {
             .diskless
             .as_ref()
             .ok_or(PartitionError::WrongRole)?;
+
         // The high watermark must reach the log end offset as soon as the partition serves.
         partition.sync().await?;
         self.check_current()?;
+
         let found_end = partition.log_end();
         let committed_end = self.mark.end_offset;
         if found_end < committed_end {
@@ -220,25 +287,32 @@ impl<'a> Takeover<'a> {
                 committed_end,
             })?;
         }
+
+        // Close the old journals and open this leader's stream, in one manifest commit.
         let on_change = Box::new(move || {
-            weak.upgrade()
-                .iter()
-                .for_each(|it| it.handle_journal_change())
+            if let Some(partition) = weak.upgrade() {
+                partition.handle_journal_change();
+            }
         });
         let stream = journal
             .open_stream(&mut self.writer, closed, on_change)
             .await?;
-        // Only this commit shows that no later leader has replaced the missing objects by segments.
+
+        // Report a loss only now. Until the commit succeeded, a later leader could have replaced
+        // the missing objects with segments.
         let committed_end = committed_end.max(diskless.known_committed_end.take());
         if self.damage.is_some() || found_end < committed_end {
             count(Counter::CommittedTruncations);
             tracing::error!(partition = %partition.name(), log_end = found_end, committed_end, damage = ?self.damage, "the bucket has lost committed records of a diskless partition");
         }
         self.check_current()?;
-        // Records beyond the mark become visible now, and a producer's retry of them is acknowledged.
+
+        // Replayed records beyond the mark are about to become visible, and a producer's retry of
+        // them will be acknowledged. A new mark must cover them first.
         if found_end == self.mark.end_offset || mutant::is(Mutant::ReplayNotMarked) {
             return self.serve(stream).map(|()| None);
         }
+
         let update = JournalMarkUpdate {
             lost: self.damage.is_some().then_some(self.mark),
             ..partition.mark_update(&stream)
@@ -250,6 +324,8 @@ impl<'a> Takeover<'a> {
         }))
     }
 
+    /// Begins the leader epoch, and hands the journal stream and the manifest writer to the
+    /// partition.
     fn serve(mut self, stream: Rc<JournalStream>) -> Result<(), TieringError> {
         self.check_current()?;
         let partition = self.partition;
@@ -257,16 +333,19 @@ impl<'a> Takeover<'a> {
             .diskless
             .as_ref()
             .ok_or(PartitionError::WrongRole)?;
+
         let manifest = Rc::clone(self.writer.manifest());
         drop(partition.log().begin_epoch(manifest.leader_epoch)?);
         partition.log().set_remote(summary_of(&manifest));
         partition.guards_valid_from_ns.set(now().as_nanos());
+
         diskless.set_manifest_log_start(manifest.log_start);
         diskless.is_damaged.set(false);
         diskless.marked_end.set(stream.committed_end());
         diskless.stream.replace(Some(stream));
         self.writer.set_lane(Lane::Bulk);
         diskless.writer.replace(Some(self.writer));
+
         partition.resume_serving();
         count(Counter::DisklessTakeovers);
         Ok(())
@@ -286,7 +365,9 @@ impl Partition {
             self.check_available()?;
             let base_offset = batch.header.base_offset;
             let log_start = self.log_start();
-            // DeleteRecords can leave the log start offset inside a batch.
+
+            // DeleteRecords can leave the log start offset inside a batch. Restart the empty log at
+            // the start of that batch, and restore the log start offset after the append.
             let contains_start = base_offset < log_start && log_start == self.log_end();
             if contains_start {
                 self.begin_truncation();
@@ -294,6 +375,7 @@ impl Partition {
                 self.end_truncation();
                 result?;
             }
+
             self.copy_batch(bytes.slice(batch.range), &batch.header, i64::MAX)?;
             if contains_start {
                 self.log().advance_log_start(log_start)?;
@@ -312,6 +394,7 @@ impl Partition {
         }
     }
 
+    /// Checks that the partition still needs a takeover, and is still in `leader_epoch`.
     fn check_takes_over(&self, leader_epoch: i32) -> Result<(), PartitionError> {
         if self.needs_takeover() && self.leader_epoch() == leader_epoch {
             Ok(())
@@ -320,8 +403,8 @@ impl Partition {
         }
     }
 
-    /// Checks that `latest` is no older than the manifests that this replica has seen, and is not another leader's of
-    /// this or a later epoch.
+    /// Checks that `latest` is no older than the manifests that this replica has seen, and was not
+    /// written by another leader in this or a later epoch.
     fn check_predecessor(
         &self,
         latest: Option<&Manifest>,
@@ -330,23 +413,28 @@ impl Partition {
         let recorded = self.remote_summary().map_or(0, |summary| summary.manifest);
         // The summary is durable only after a checkpoint, but any record shows that there was a manifest.
         let expected = recorded.max((self.log_end() > 0).into());
-        if latest.map_or(0, |it| it.number) < expected
+        if latest.map_or(0, |manifest| manifest.number) < expected
             && !self.topic().config.unclean_leader_election
         {
             return Err(TieringError::ManifestLost { expected });
         }
+
         let Some(latest) = latest else {
             return Ok(());
         };
         let leader_epoch = self.leader_epoch();
+
+        // A manifest of this epoch may come from this broker's earlier attempt if it is only a
+        // fence, or if it names this journal.
         let may_be_own = latest.session == latest.number
             || latest
                 .journals
                 .last()
-                .is_some_and(|it| it.id == journal.id());
+                .is_some_and(|entry| entry.id == journal.id());
         if latest.leader_epoch < leader_epoch || latest.leader_epoch == leader_epoch && may_be_own {
             return Ok(());
         }
+
         Err(match self.replica() {
             Some(_) => TieringError::BucketConflict {
                 leader_epoch,
@@ -361,28 +449,36 @@ impl Partition {
         })
     }
 
-    /// Returns the takeover's manifest writer, or after a failed commit a new one. The log needs no reconciliation,
-    /// because it was loaded from the bucket.
+    /// Returns the takeover's manifest writer, or a new writer after a failed commit. The log needs
+    /// no reconciliation, because it was loaded from the bucket.
     pub(super) async fn diskless_writer(
         &self,
         stream: &JournalStream,
         version: ReplicaVersion,
     ) -> Result<ManifestWriter, TieringError> {
-        if let Some(writer) = self.diskless.as_ref().and_then(|it| it.writer.take()) {
+        if let Some(writer) = self
+            .diskless
+            .as_ref()
+            .and_then(|diskless| diskless.writer.take())
+        {
             return Ok(writer);
         }
+
         let bucket = stream.journal().bucket();
         let tp = self.tp();
         let epoch = version.leader_epoch;
         let latest = bucket.load_manifest(tp).await?;
         self.check_version(version)?;
-        let is_own = |it: &Rc<Manifest>| {
-            it.leader_epoch == epoch && it.journals.last() == Some(&stream.entry())
+
+        // Start a new session only if no other leader has taken over meanwhile.
+        let is_own = |manifest: &Rc<Manifest>| {
+            manifest.leader_epoch == epoch && manifest.journals.last() == Some(&stream.entry())
         };
         if !latest.as_ref().is_some_and(is_own) {
             self.step_down();
             return Err(PartitionError::WrongRole.into());
         }
+
         self.check_predecessor(latest.as_deref(), stream.journal())?;
         let writer = ManifestWriter::fence(bucket, tp, latest, epoch, ManifestKind::Tiered).await?;
         self.record_manifest(writer.manifest(), version).await?;

@@ -58,16 +58,23 @@ impl Partition {
         let newest_ms = log
             .segment_newest_ms(upto - 1)
             .unwrap_or_else(wall_clock_ms);
-        // With write caching, the markers that made the records stable may not be durable yet either.
+
+        // Wait until the records are durable. With write caching, the markers that made them stable
+        // may not be durable either, so wait up to the high watermark.
         log.wait_durable(upto.max(self.high_watermark().0).min(self.log_end()))
             .await?;
-        // Read these before the records, because compaction removes both together.
+
+        // Read the aborted transactions before the records, because compaction removes both
+        // together.
         let mut aborted = log.aborted(from, upto).await?;
         aborted.sort_unstable_by_key(|transaction| transaction.last_offset);
+
         let mut producers = match writer.manifest().kind {
             ManifestKind::Tiered => Some(self.producers_at_remote_end(writer).await?),
             ManifestKind::Snapshot => None,
         };
+
+        // Stream the records to the bucket, and track the producer state along the way.
         let mut read = log.read_uncached(from, upto, READ_BYTES).await?;
         let first = BatchHeaders::new(&read).next();
         let mut upload =
@@ -84,6 +91,7 @@ impl Partition {
             yield_now().await;
             read = log.read_uncached(read.next, upto, READ_BYTES).await?;
         }
+
         self.check_version(version)?;
         if read.next < upto {
             let detail = format!(
@@ -92,6 +100,7 @@ impl Partition {
             );
             return Err(PartitionError::Storage(detail).into());
         }
+
         let producers = producers.map_or_else(Bytes::new, |producers| producers.snapshot());
         Ok(upload.finish(upto, newest_ms, aborted, producers).await?)
     }
