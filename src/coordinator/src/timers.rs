@@ -50,7 +50,9 @@ impl<Timer> Timers<Timer> {
         self.due.remove(&id);
     }
 
-    /// Removes and returns the next expired timer, ignoring timers with a sequence number above `newest`.
+    /// Removes and returns the next expired timer, ignoring timers with a sequence number above
+    /// `newest`. A caller passes [`Self::newest`] from before its loop, so that a timer that sets
+    /// itself again cannot keep the loop running.
     pub fn pop_due(&mut self, now: Duration, newest: u64) -> Option<(TimerId, Timer)> {
         let mut due = self.due.keys().take_while(|id| id.at <= now);
         let id = *due.find(|id| id.sequence <= newest)?;
