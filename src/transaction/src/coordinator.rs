@@ -1,11 +1,27 @@
 //! The state machine for the transactional IDs of one `__transaction_state` partition.
 //!
-//! Invariants: every reply follows from records that have already been emitted. While a transaction's markers are being
-//! written, the only possible change to its transactional ID is the completion of that transaction.
+//! A transaction moves through these states, and each transition writes a record:
 //!
-//! Limits: at most [`DEFERRED_REQUESTS_MAX`] requests per transactional ID are deferred, for at most [`DEFER_TIMEOUT`]. Others fail with
-//! `CONCURRENT_TRANSACTIONS`, and their clients retry. The number of IDs is limited by memory, and an ID expires when
-//! it has been unused for `transactional.id.expiration.ms`.
+//! ```text
+//!         add partitions          EndTxn or timeout                 markers written
+//!   Empty -------------> Ongoing -----------------> PrepareCommit ---------------> CompleteCommit
+//!                           ^                       PrepareAbort                   CompleteAbort
+//!                           |                    add partitions                        |
+//!                           +----------------------------------------------------------+
+//! ```
+//!
+//! [`TransactionCoordinatorShard::handle_request`] dispatches requests, `decide` enters a prepare
+//! state and requests the markers, and [`TransactionCoordinatorShard::ended`] completes the
+//! transaction.
+//!
+//! Invariants: every reply follows from records that have already been emitted. While a
+//! transaction's markers are being written, the only possible change to its transactional ID is the
+//! completion of that transaction.
+//!
+//! Limits: at most [`DEFERRED_REQUESTS_MAX`] requests per transactional ID are deferred, for at
+//! most [`DEFER_TIMEOUT`]. Others fail with `CONCURRENT_TRANSACTIONS`, and their clients retry. The
+//! number of IDs is limited by memory, and an ID expires when it has been unused for
+//! `transactional.id.expiration.ms`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -54,9 +70,11 @@ pub(crate) struct TxnEntry {
     pub(crate) metadata: TransactionMetadata,
     /// The log offset after the last record that added partitions to the transaction.
     recorded: i64,
+    /// The timer that aborts the open transaction.
     timeout: Option<TimerId>,
     /// Deferred requests, which resume when the transaction completes.
     deferred: Vec<(ReplyTo, Request)>,
+    /// The timer that rejects the deferred requests.
     defer: Option<TimerId>,
 }
 
@@ -75,9 +93,12 @@ impl TxnEntry {
 /// The progress of an incremental scan over all transactional IDs.
 #[derive(Debug, Default, PartialEq, Eq)]
 enum ScanPosition {
+    /// No scan has begun.
     #[default]
     None,
+    /// The scan continues after this transactional ID.
     After(Arc<str>),
+    /// The last scan is complete.
     All,
 }
 
@@ -99,9 +120,14 @@ pub struct TransactionCoordinatorShard {
 
 /// Returns the estimated memory usage of a transactional ID in bytes.
 pub(crate) fn estimated_bytes(id: &str, metadata: &TransactionMetadata) -> u64 {
-    let partitions = metadata.partitions.iter();
-    let partitions = partitions.map(|(topic, indexes)| topic.len() + 128 + 48 * indexes.len());
-    (640 + 2 * id.len() + partitions.sum::<usize>()) as u64
+    const ID_BYTES: usize = 640;
+    const TOPIC_BYTES: usize = 128;
+    const PARTITION_BYTES: usize = 48;
+
+    let topics = metadata.partitions.iter();
+    let topic_bytes =
+        topics.map(|(topic, indexes)| TOPIC_BYTES + topic.len() + PARTITION_BYTES * indexes.len());
+    (ID_BYTES + 2 * id.len() + topic_bytes.sum::<usize>()) as u64
 }
 
 /// Checks that the producer ID and epoch are the current ones for a transactional ID.
@@ -160,6 +186,7 @@ impl TransactionCoordinatorShard {
         to: ReplyTo,
         request: Request,
     ) {
+        // Requests that only describe or list never wait.
         let id = match &request {
             Request::Init(init) => &init.id,
             Request::Add(add) | Request::Verify(add) => &add.id,
@@ -173,11 +200,13 @@ impl TransactionCoordinatorShard {
                 return outcome.replies.push((to, listed));
             }
         };
+
         let entry = self.ids.get(id);
         if entry.is_some_and(|entry| entry.metadata.state.is_ending()) {
             let id = id.clone();
             return self.defer(outcome, inputs, &id, to, request);
         }
+
         let reply = match &request {
             Request::Init(init) => match self.init(outcome, inputs, init) {
                 Some(result) => Reply::Initialized(result),
@@ -214,6 +243,8 @@ impl TransactionCoordinatorShard {
         self.handle_request(outcome, inputs, to, request);
     }
 
+    /// Queues a request until its transactional ID's markers are written, or rejects it if the
+    /// queue is full.
     fn defer(
         &mut self,
         outcome: &mut CoordinatorResult,
@@ -229,6 +260,7 @@ impl TransactionCoordinatorShard {
             outcome.replies.push((to, concurrent_txn_reply(&request)));
             return;
         }
+
         entry.deferred.push((to, request));
         self.ids_with_deferred.insert(id.clone());
         if entry.defer.is_none() {
@@ -249,6 +281,7 @@ impl TransactionCoordinatorShard {
         std::mem::take(&mut entry.deferred)
     }
 
+    /// Adds partitions to a transaction, which begins if it is not open yet.
     fn add(
         &mut self,
         outcome: &mut CoordinatorResult,
@@ -261,6 +294,7 @@ impl TransactionCoordinatorShard {
         let entry = self.ids.get(&add.id);
         let entry = entry.ok_or(TransactionError::InvalidProducerIdMapping)?;
         check_producer(&entry.metadata, add.producer_id, add.epoch)?;
+
         let is_ongoing = entry.metadata.state == State::Ongoing;
         if !entry.metadata.has(&add.partitions) {
             let mut grown = entry.metadata.clone();
@@ -273,12 +307,16 @@ impl TransactionCoordinatorShard {
             }
             let mut memory_budget = inputs.memory_budget;
             memory_budget.reserve_growth(after.saturating_sub(before))?;
+
+            // Write the record, and remember the offset at which it ends. Writes to the new
+            // partitions wait for that offset.
             self.change(outcome, &add.id, |metadata| *metadata = grown);
             let recorded = inputs.log_end + i64::try_from(outcome.records.len()).unwrap_or(0);
             if let Some(entry) = self.ids.get_mut(&add.id) {
                 entry.recorded = recorded;
             }
         }
+
         if !is_ongoing {
             self.begin(inputs, &add.id);
         }
@@ -302,6 +340,7 @@ impl TransactionCoordinatorShard {
         }
     }
 
+    /// Returns which of the request's partitions are not in the open transaction.
     fn verify(&self, add: &AddPartitions) -> Result<Added, TransactionError> {
         if add.id.is_empty() {
             return Err(TransactionError::InvalidRequest);
@@ -332,6 +371,7 @@ impl TransactionCoordinatorShard {
         if let Some(timer) = entry.timeout.take() {
             self.timers.cancel(timer);
         }
+
         let has_no_partitions = entry.metadata.partitions.is_empty();
         self.change(outcome, id, |metadata| {
             metadata.decide(commits, version, next_id, inputs.wall_ms);
@@ -339,6 +379,8 @@ impl TransactionCoordinatorShard {
                 metadata.complete(inputs.wall_ms);
             }
         });
+
+        // A transaction without partitions needs no markers, and was completed above.
         if !has_no_partitions {
             outcome.work.extend(self.pending_markers(inputs, id));
         }
@@ -403,6 +445,7 @@ impl TransactionCoordinatorShard {
                     || filters.producer_ids.contains(&metadata.producer_id))
                 && filters.longer_than_ms.is_none_or(|ms| age_ms > ms)
         };
+
         let all = self.ids.iter();
         all.filter(|(_, entry)| matches_filters(&entry.metadata))
             .map(|(id, entry)| Listed {
@@ -431,6 +474,7 @@ impl TransactionCoordinatorShard {
         (next, scan_position)
     }
 
+    /// Schedules the next step of the scan for expired transactional IDs.
     fn set_expiry(&mut self, inputs: &StepContext, after_ms: i32) {
         let after = Duration::from_millis(u64::try_from(after_ms).unwrap_or(0));
         self.expiry = Some(self.timers.set(inputs.now + after, Timer::Expiry));
@@ -444,9 +488,10 @@ impl TransactionCoordinatorShard {
                 && !metadata.state.is_ending()
                 && metadata.updated_ms <= until_ms
         };
-        let (scan_position, next) = self.next_scan_slice();
-        self.scan_position = next;
-        for id in scan_position {
+
+        let (ids, next_position) = self.next_scan_slice();
+        self.scan_position = next_position;
+        for id in ids {
             if self
                 .ids
                 .get(&id)
@@ -456,6 +501,8 @@ impl TransactionCoordinatorShard {
                 self.remove(&id);
             }
         }
+
+        // Continue an unfinished scan at once.
         let check_ms = match self.scan_position {
             ScanPosition::All => self.config.expiration_check_ms.max(1),
             _ => 0,

@@ -22,6 +22,8 @@ use crate::request::EndRequest;
 const UNCHANGED_PRODUCER: (i64, i16) = (-1, NONE);
 
 impl TransactionCoordinatorShard {
+    /// Commits or aborts a transaction, and returns the producer ID and epoch that the client uses
+    /// next.
     pub(crate) fn end(
         &mut self,
         outcome: &mut CoordinatorResult,
@@ -35,6 +37,8 @@ impl TransactionCoordinatorShard {
         let metadata = &entry
             .ok_or(TransactionError::InvalidProducerIdMapping)?
             .metadata;
+
+        // A retry changes nothing, and gets the same response as the original request.
         let bumps_epoch = end.version >= EPOCH_BUMP_MIN_VERSION;
         let is_retry = if bumps_epoch {
             is_retry(metadata, end)?
@@ -43,9 +47,15 @@ impl TransactionCoordinatorShard {
             is_retry_without_epoch_bump(metadata.state, end.commits)?
         };
         if is_retry {
-            let now = (metadata.producer_id, metadata.epoch);
-            return Ok(if bumps_epoch { now } else { UNCHANGED_PRODUCER });
+            let current = (metadata.producer_id, metadata.epoch);
+            return Ok(if bumps_epoch {
+                current
+            } else {
+                UNCHANGED_PRODUCER
+            });
         }
+
+        // A producer that has run out of epochs continues with a new producer ID.
         let next_id = if bumps_epoch && TransactionMetadata::is_exhausted(metadata.epoch) {
             end.new_producer_id
         } else {
@@ -54,11 +64,14 @@ impl TransactionCoordinatorShard {
         let epoch = metadata.epoch;
         let producer_id = metadata.producer_id;
         self.decide(outcome, inputs, &end.id, end.commits, end.version, next_id);
-        Ok(match (bumps_epoch, next_id >= 0) {
-            (false, _) => UNCHANGED_PRODUCER,
-            (true, true) => (next_id, 0),
-            (true, false) => (producer_id, epoch + 1),
-        })
+
+        if !bumps_epoch {
+            Ok(UNCHANGED_PRODUCER)
+        } else if next_id >= 0 {
+            Ok((next_id, 0))
+        } else {
+            Ok((producer_id, epoch + 1))
+        }
     }
 }
 
@@ -74,16 +87,20 @@ fn is_retry_without_epoch_bump(state: State, commits: bool) -> Result<bool, Tran
 /// Returns whether an EndTxn with `transaction.version` 2 is a retry, following the table in the module documentation.
 fn is_retry(metadata: &TransactionMetadata, end: &EndRequest) -> Result<bool, TransactionError> {
     let has_ended = matches!(metadata.state, State::CompleteAbort | State::CompleteCommit);
+
+    // If the original request exhausted the epochs, its retry still has the previous producer ID.
     let has_previous_id =
         metadata.previous_id == end.producer_id && end.epoch == i16::MAX - 1 && metadata.epoch == 0;
     let is_retry_epoch =
         has_ended && (has_previous_id || i32::from(metadata.epoch) == i32::from(end.epoch) + 1);
+
     if !has_previous_id && metadata.producer_id != end.producer_id {
         return Err(TransactionError::InvalidProducerIdMapping);
     }
     if !is_retry_epoch && metadata.epoch != end.epoch {
         return Err(TransactionError::ProducerFenced);
     }
+
     match (metadata.state, end.commits) {
         (State::Ongoing, _) => Ok(false),
         (State::CompleteCommit, true) | (State::CompleteAbort, false) if is_retry_epoch => Ok(true),

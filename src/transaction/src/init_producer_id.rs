@@ -6,7 +6,7 @@ use crate::coordinator::{
     CoordinatorResult, TransactionCoordinatorShard, TxnEntry, estimated_bytes,
 };
 use crate::error::TransactionError;
-use crate::metadata::{COORDINATOR_TXN_VERSION, NONE, State, TransactionMetadata};
+use crate::metadata::{COORDINATOR_TXN_VERSION, NONE, NextProducer, State, TransactionMetadata};
 use crate::request::Init;
 
 impl TransactionCoordinatorShard {
@@ -24,6 +24,7 @@ impl TransactionCoordinatorShard {
         if init.timeout_ms <= 0 || init.timeout_ms > self.config.timeout_max_ms {
             return Some(Err(TransactionError::InvalidTransactionTimeout));
         }
+
         let Some(entry) = self.ids.get(&init.id) else {
             return Some(self.create(outcome, inputs, init));
         };
@@ -31,6 +32,9 @@ impl TransactionCoordinatorShard {
         if !is_owner(metadata, init.expected) {
             return Some(Err(TransactionError::ProducerFenced));
         }
+
+        // Abort the open transaction first. The abort bumps the epoch, which fences the previous
+        // producer.
         if metadata.state == State::Ongoing {
             let next_id = if TransactionMetadata::is_exhausted(metadata.epoch) {
                 init.new_producer_id
@@ -47,17 +51,18 @@ impl TransactionCoordinatorShard {
             );
             return None;
         }
-        let next_producer = match next_producer(metadata, init) {
-            Ok(next_producer) => next_producer,
+
+        let next = match next_producer(metadata, init) {
+            Ok(next) => next,
             Err(error) => return Some(Err(error)),
         };
-        let (producer_id, epoch) = next_producer;
         self.change(outcome, &init.id, |metadata| {
-            metadata.begin(producer_id, epoch, init.timeout_ms, inputs.wall_ms);
+            metadata.begin(next, init.timeout_ms, inputs.wall_ms);
         });
-        Some(Ok((producer_id, epoch.1)))
+        Some(Ok((next.producer_id, next.epoch)))
     }
 
+    /// Registers a new transactional ID, if the memory budget allows it.
     fn create(
         &mut self,
         outcome: &mut CoordinatorResult,
@@ -67,14 +72,15 @@ impl TransactionCoordinatorShard {
         let metadata = TransactionMetadata::new(init.new_producer_id, init.timeout_ms);
         let mut memory_budget = inputs.memory_budget;
         memory_budget.reserve_new(estimated_bytes(&init.id, &metadata))?;
+
+        let producer = NextProducer {
+            producer_id: init.new_producer_id,
+            epoch: 0,
+            last_epoch: NONE,
+        };
         self.insert(&init.id, TxnEntry::new(metadata));
         self.change(outcome, &init.id, |metadata| {
-            metadata.begin(
-                init.new_producer_id,
-                (NONE, 0),
-                init.timeout_ms,
-                inputs.wall_ms,
-            );
+            metadata.begin(producer, init.timeout_ms, inputs.wall_ms);
         });
         Ok((init.new_producer_id, 0))
     }
@@ -89,25 +95,45 @@ fn is_owner(metadata: &TransactionMetadata, expected: Option<(i64, i16)>) -> boo
     })
 }
 
-/// Returns the producer ID to use, with the pair of previous and new producer epoch.
+/// Returns the producer ID and epoch that follow an InitProducerId request (KIP-360).
 fn next_producer(
     metadata: &TransactionMetadata,
     init: &Init,
-) -> Result<(i64, (i16, i16)), TransactionError> {
+) -> Result<NextProducer, TransactionError> {
     let producer_id = metadata.producer_id;
     let epoch = metadata.epoch;
     let last_epoch = metadata.last_epoch;
     let is_current_or_last = |expected: i16| expected == epoch || expected == last_epoch;
     let expected = init.expected.map(|(_, epoch)| epoch);
+
+    // A producer that has run out of epochs gets a new producer ID.
     if TransactionMetadata::is_exhausted(epoch) && expected.is_none_or(is_current_or_last) {
-        let before = if expected.is_some() { epoch } else { NONE };
-        return Ok((init.new_producer_id, (before, 0)));
+        return Ok(NextProducer {
+            producer_id: init.new_producer_id,
+            epoch: 0,
+            last_epoch: if expected.is_some() { epoch } else { NONE },
+        });
     }
+
     match expected {
-        None => Ok((producer_id, (NONE, epoch + 1))),
-        Some(expected) if expected == epoch => Ok((producer_id, (epoch, epoch + 1))),
-        // A retry of a request whose response was lost.
-        Some(expected) if expected == last_epoch => Ok((producer_id, (last_epoch, epoch))),
+        // A new producer takes over the transactional ID.
+        None => Ok(NextProducer {
+            producer_id,
+            epoch: epoch + 1,
+            last_epoch: NONE,
+        }),
+        // The current producer bumps its epoch.
+        Some(expected) if expected == epoch => Ok(NextProducer {
+            producer_id,
+            epoch: epoch + 1,
+            last_epoch: epoch,
+        }),
+        // The current producer retries a request whose response was lost.
+        Some(expected) if expected == last_epoch => Ok(NextProducer {
+            producer_id,
+            epoch,
+            last_epoch,
+        }),
         Some(_) => Err(TransactionError::ProducerFenced),
     }
 }

@@ -70,6 +70,15 @@ impl State {
     }
 }
 
+/// The producer that InitProducerId assigns to a transactional ID.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct NextProducer {
+    pub(crate) producer_id: i64,
+    pub(crate) epoch: i16,
+    /// The epoch that a retry of the request would carry, or [`NONE`].
+    pub(crate) last_epoch: i16,
+}
+
 /// The metadata of one transactional ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TransactionMetadata {
@@ -115,17 +124,18 @@ impl TransactionMetadata {
         epoch >= i16::MAX - 1
     }
 
-    /// Resets the metadata for a producer, with no open transaction. `epoch` is the pair of previous and new producer
-    /// epoch.
-    pub(crate) fn begin(&mut self, producer_id: i64, epoch: (i16, i16), timeout_ms: i32, now: i64) {
+    /// Resets the metadata for a producer, with no open transaction.
+    pub(crate) fn begin(&mut self, producer: NextProducer, timeout_ms: i32, now_ms: i64) {
         self.previous_id = self.producer_id;
-        self.producer_id = producer_id;
-        (self.last_epoch, self.epoch) = epoch;
+        self.producer_id = producer.producer_id;
+        self.epoch = producer.epoch;
+        self.last_epoch = producer.last_epoch;
+
         self.timeout_ms = timeout_ms;
         self.state = State::Empty;
         self.partitions.clear();
         self.started_ms = -1;
-        self.updated_ms = now;
+        self.updated_ms = now_ms;
     }
 
     /// Returns whether all of `requested` are part of the open transaction.
@@ -175,6 +185,7 @@ impl TransactionMetadata {
             // A transaction can be aborted before any partition was added.
             self.started_ms = now_ms;
         }
+
         self.previous_id = self.producer_id;
         self.next_id = next_id;
         self.state = if commits {
@@ -202,6 +213,7 @@ impl TransactionMetadata {
         self.producer_id = producer_id;
         self.epoch = epoch;
         self.next_id = NONE.into();
+
         self.state = match self.state {
             State::PrepareCommit => State::CompleteCommit,
             _ => State::CompleteAbort,

@@ -42,6 +42,7 @@ pub(crate) fn record(id: &str, metadata: &TransactionMetadata) -> Record {
     buffer.put_i16(metadata.epoch);
     buffer.put_i32(metadata.timeout_ms);
     buffer.put_i8(metadata.state.code());
+
     if metadata.state == State::Empty {
         buffer.put_null_array(Compact);
     } else {
@@ -52,12 +53,13 @@ pub(crate) fn record(id: &str, metadata: &TransactionMetadata) -> Record {
             buffer.put_no_tags(Compact);
         }
     }
+
     buffer.put_i64(metadata.updated_ms);
     buffer.put_i64(metadata.started_ms);
-    let previous = metadata.previous_id;
-    let next = metadata.next_id;
-    let previous = previous.to_be_bytes();
-    let next = next.to_be_bytes();
+
+    // Tagged fields are written only if they differ from their defaults.
+    let previous = metadata.previous_id.to_be_bytes();
+    let next = metadata.next_id.to_be_bytes();
     let version = metadata.version.to_be_bytes();
     let mut tags: Vec<(u32, &[u8])> = Vec::new();
     if metadata.previous_id != i64::from(NONE) {
@@ -70,6 +72,7 @@ pub(crate) fn record(id: &str, metadata: &TransactionMetadata) -> Record {
         tags.push((CLIENT_VERSION, &version));
     }
     buffer.put_tags(&tags);
+
     Record {
         key: key(id),
         value: Some(buffer.into()),
@@ -85,6 +88,7 @@ pub(crate) fn id_of(key: &[u8]) -> Result<Option<Arc<str>>, RecordError> {
     }
 }
 
+/// Decodes a record's value.
 pub(crate) fn decode(value: &[u8]) -> Result<TransactionMetadata, RecordError> {
     let mut reader = Reader::new(value);
     let version = reader.i16()?;
@@ -92,6 +96,7 @@ pub(crate) fn decode(value: &[u8]) -> Result<TransactionMetadata, RecordError> {
         let key = KEY_VERSION;
         return Err(RecordError::Version { key, version });
     }
+
     let producer_id = reader.i64()?;
     let epoch = reader.i16()?;
     let timeout_ms = reader.i32()?;
@@ -103,7 +108,9 @@ pub(crate) fn decode(value: &[u8]) -> Result<TransactionMetadata, RecordError> {
         partitions: read_partitions(&mut reader, LengthEncoding::of(version >= 1))?,
         ..TransactionMetadata::new(producer_id, timeout_ms)
     };
-    (metadata.updated_ms, metadata.started_ms) = (reader.i64()?, reader.i64()?);
+    metadata.updated_ms = reader.i64()?;
+    metadata.started_ms = reader.i64()?;
+
     if version >= 1 {
         reader.tagged(|reader, tag| {
             match tag {

@@ -1,6 +1,7 @@
 //! The coordinator runtime's interface to the transaction state machine: log replay, requests and timers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,10 +55,11 @@ impl CoordinatorShard for TransactionCoordinatorShard {
     }
 
     fn reply_bytes(reply: &Reply) -> usize {
-        /// The estimated memory in bytes for one topic in a reply, excluding its name. The next constant is the same
-        /// for one partition.
+        /// The estimated memory for one topic in a reply, excluding its name.
         const TOPIC_BYTES: usize = 256;
+        /// The estimated memory for one partition in a reply.
         const PARTITION_BYTES: usize = 16;
+
         let Reply::Described(Ok(described)) = reply else {
             return 0;
         };
@@ -92,6 +94,9 @@ impl CoordinatorShard for TransactionCoordinatorShard {
         if self.scan_position == ScanPosition::All {
             return false;
         }
+
+        // Restart the timeouts of open transactions, and collect the transactions whose markers
+        // must be written again.
         let (ids, scan_position) = self.next_scan_slice();
         self.scan_position = scan_position;
         for id in ids {
@@ -101,10 +106,11 @@ impl CoordinatorShard for TransactionCoordinatorShard {
             if entry.metadata.state == State::Ongoing {
                 let metadata = &entry.metadata;
                 let timeout_ms = i64::from(metadata.timeout_ms);
-                let open_ms = match self.config.restarts_timeouts {
-                    true => 0,
+                let open_ms = if self.config.restarts_timeouts {
+                    0
+                } else {
                     // The wall clock may have moved backwards since the transaction started.
-                    false => inputs.wall_ms.saturating_sub(metadata.started_ms).max(0),
+                    inputs.wall_ms.saturating_sub(metadata.started_ms).max(0)
                 };
                 let left_ms = u64::try_from(timeout_ms - open_ms).unwrap_or(0);
                 let at = inputs.now + Duration::from_millis(left_ms);
@@ -118,6 +124,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
 
     fn loaded(&mut self, inputs: &StepContext, topics: &dyn Topics) -> CoordinatorResult {
         while self.prepare(inputs, topics) {}
+
         let mut outcome = CoordinatorResult::default();
         for id in std::mem::take(&mut self.unwritten_markers) {
             outcome.work.extend(self.pending_markers(inputs, &id));
@@ -171,10 +178,9 @@ impl CoordinatorShard for TransactionCoordinatorShard {
                     let entry = self.ids.get_mut(&id);
                     if let Some(entry) = entry.filter(|entry| entry.defer == Some(timer_id)) {
                         entry.defer = None;
-                        let deferred = std::mem::take(&mut entry.deferred).into_iter();
-                        let rejections =
-                            deferred.map(|(to, request)| (to, concurrent_txn_reply(&request)));
-                        outcome.replies.extend(rejections);
+                        for (to, request) in std::mem::take(&mut entry.deferred) {
+                            outcome.replies.push((to, concurrent_txn_reply(&request)));
+                        }
                     }
                 }
                 Timer::Expiry => self.expire(&mut outcome, inputs),
@@ -197,7 +203,6 @@ impl CoordinatorShard for TransactionCoordinatorShard {
         after: Option<&Arc<str>>,
         bytes: usize,
     ) -> (Vec<Record>, Option<Arc<str>>) {
-        use std::ops::Bound;
         let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(&**after));
         let mut chunk_bytes = 0;
         let mut records = Vec::new();
@@ -218,6 +223,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
         for (id, entry) in &self.ids {
             bytes += estimated_bytes(id, &entry.metadata);
             timers += usize::from(entry.timeout.is_some()) + usize::from(entry.defer.is_some());
+
             let state = entry.metadata.state;
             assert!(
                 entry.deferred.is_empty() || state.is_ending(),
@@ -239,6 +245,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
                 "{id}: empty or completed transaction still has partitions"
             );
         }
+
         assert_eq!(
             bytes, self.bytes,
             "memory accounting of transactional IDs is wrong"
