@@ -18,7 +18,12 @@ pub(crate) struct AssignmentQueue {
 impl AssignmentQueue {
     /// Removes the group whose turn it is, unless a job is in flight.
     pub(crate) fn pop(&mut self) -> Option<Arc<str>> {
-        let first = self.waiting.first().filter(|_| !self.has_job_in_flight)?;
+        if self.has_job_in_flight {
+            return None;
+        }
+
+        // Serve the next group in ID order, and wrap around after the last.
+        let first = self.waiting.first()?;
         let mut later = self
             .waiting
             .range::<str, _>((Bound::Excluded(&*self.last_served), Bound::Unbounded));

@@ -33,6 +33,7 @@ pub struct GroupCoordinatorShard {
     config: Arc<GroupConfig>,
     groups: Groups,
     timers: Timers,
+    /// The requests whose replies are deferred and whose clients are still connected.
     parked: BTreeSet<ReplyTo>,
 }
 
@@ -222,7 +223,10 @@ impl GroupCoordinatorShard {
 
     /// Returns the IDs of the share groups.
     pub fn share_groups(&self) -> Vec<Arc<str>> {
-        let is_share = |group: &Group| matches!(group, Group::Modern(it) if it.base().kind == ShareGroup::NAME);
+        let is_share = |group: &Group| match group {
+            Group::Modern(modern) => modern.base().kind == ShareGroup::NAME,
+            Group::Classic(_) | Group::Consumer(_) => false,
+        };
         self.groups
             .by_id
             .iter()
@@ -231,6 +235,7 @@ impl GroupCoordinatorShard {
             .collect()
     }
 
+    /// Runs `handle` as one step, and returns the records, replies and work that it has produced.
     fn step(
         &mut self,
         inputs: &StepContext,

@@ -192,6 +192,8 @@ impl Group {
         &self,
         after: &SnapshotPosition,
     ) -> impl Iterator<Item = (SnapshotPosition, Record)> {
+        // Each kind has its own iterator type. Chaining three options avoids boxing the one that
+        // applies.
         let (classic, consumer, modern) = match self {
             Group::Classic(group) => (group.snapshot_record(after), None, None),
             Group::Consumer(group) => (None, Some(group.snapshot_records(after)), None),

@@ -1,6 +1,12 @@
 //! The groups and offsets of one coordinator partition, with request dispatch and log replay.
 //!
-//! Invariants: every group ID that has offsets has a group entry, and the memory usage of every group is accounted for.
+//! [`Groups::handle`] dispatches requests, [`Groups::due`] timers and [`Groups::replay`] log
+//! records. Every change to a group goes through [`Groups::change`], which keeps the memory
+//! accounting current. The `migration`, `modern` and `offsets` modules add the handlers for the
+//! newer protocols and for offsets.
+//!
+//! Invariants: every group ID that has offsets has a group entry, and the memory usage of every
+//! group is accounted for.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -13,7 +19,9 @@ use crate::classic::{self, ClassicGroup};
 use crate::error::GroupError;
 use crate::group::Group;
 use crate::memory::group_bytes;
-use crate::offsets::{DeletionScan, Offsets, Pending, ScanPosition, not_found, offset_tombstone};
+use crate::offsets::{
+    DeletionScan, OffsetKey, Offsets, Pending, ScanPosition, not_found, offset_tombstone,
+};
 use crate::records::{GroupValue, Key, OffsetValue};
 use crate::reply::{Description, Listed, Reply};
 use crate::request::{Heartbeat, JoinGroup, LeaveGroup, ListGroups, Request, SyncGroup};
@@ -115,8 +123,7 @@ impl Groups {
 
     /// Removes a group that existed only to hold offsets, once it has none left.
     pub(crate) fn remove_if_unused(&mut self, step: &mut Step<'_>, id: &str) {
-        let nothing = |group: &Group| group.is_disposable();
-        if !self.has_offsets(id) && self.by_id.get(id).is_some_and(nothing) {
+        if !self.has_offsets(id) && self.by_id.get(id).is_some_and(Group::is_disposable) {
             self.remove_group(step, id);
         }
     }
@@ -148,6 +155,7 @@ impl Groups {
         let Some(key) = Key::decode(&record.key)? else {
             return self.replay_modern(record);
         };
+
         match (key, &record.value) {
             (
                 Key::Offset {
@@ -198,15 +206,27 @@ impl Groups {
         {
             let value = OffsetValue::decode(value)?;
             self.ensure(&group);
-            self.pending
-                .put(producer_id, (group, topic, partition), value);
+            self.pending.put(
+                producer_id,
+                OffsetKey {
+                    group,
+                    topic,
+                    partition,
+                },
+                value,
+            );
         }
         Ok(())
     }
 
     /// Completes a transaction, and applies its pending offsets if it commits.
     pub(crate) fn end_transaction(&mut self, producer_id: i64, commits: bool) {
-        for ((group, topic, partition), value) in self.pending.end(producer_id, commits) {
+        for (key, value) in self.pending.end(producer_id, commits) {
+            let OffsetKey {
+                group,
+                topic,
+                partition,
+            } = key;
             if let Some(value) = value {
                 self.offsets.put(&group, &topic, partition, value);
             }
@@ -226,8 +246,7 @@ impl Groups {
 
     /// Like [`Groups::remove_if_unused`], for use during replay when no timers are scheduled.
     fn drop_if_unused(&mut self, id: &str) {
-        let nothing = |group: &Group| group.is_disposable();
-        if !self.has_offsets(id) && self.by_id.get(id).is_some_and(nothing) {
+        if !self.has_offsets(id) && self.by_id.get(id).is_some_and(Group::is_disposable) {
             let old = self.by_id.remove(id);
             self.bytes -= old.map_or(0, |old| old.bytes());
         }
@@ -238,6 +257,7 @@ impl Groups {
         if self.reject_too_large(step, to, request) {
             return;
         }
+
         let reply = match request {
             Request::Join(join) => return self.join(step, to, join),
             Request::Sync(sync) => return self.sync(step, to, sync),
@@ -262,11 +282,11 @@ impl Groups {
             }
             Request::ShareDescribe(id) => Reply::ShareDescribed(
                 self.find_modern(id)
-                    .map(|it: &ShareGroup| it.describe(step.topics)),
+                    .map(|group: &ShareGroup| group.describe(step.topics)),
             ),
             Request::ShareOffsets(id) => Reply::ShareOffsets(
                 self.find_modern(id)
-                    .map(|it: &ShareGroup| it.offsets(step.topics)),
+                    .map(|group: &ShareGroup| group.offsets(step.topics)),
             ),
             Request::ChangeShareOffsets(id, change) => {
                 let may_create = matches!(change, OffsetsChange::Reset(_));
@@ -274,7 +294,7 @@ impl Groups {
                     step,
                     id,
                     may_create,
-                    |it: &mut ShareGroup, step| it.change_offsets(step, change),
+                    |group: &mut ShareGroup, step| group.change_offsets(step, change),
                 ))
             }
             Request::ShareState(request) => {
@@ -283,7 +303,7 @@ impl Groups {
                     step,
                     &request.group,
                     may_create,
-                    |it: &mut ShareGroup, step| it.access_state(step, request),
+                    |group: &mut ShareGroup, step| group.access_state(step, request),
                 ))
             }
             Request::StreamsHeartbeat(identity, request) => Reply::StreamsHeartbeat(
@@ -294,19 +314,20 @@ impl Groups {
                 Reply::StreamsDescribed(self.find_modern(id).map(StreamsGroup::describe))
             }
         };
+
         step.reply(to, reply);
     }
 
+    /// Handles JoinGroup for a group of any kind, and creates a classic group if the ID is unused.
     fn join(&mut self, step: &mut Step<'_>, to: ReplyTo, join: &JoinGroup) {
         if let Err(error) = self.validate_join(step, join) {
             return classic::reject_join(step, to, error, &join.member);
         }
+
+        // A stopped Kafka Streams application can return to the classic protocol: a new member replaces its empty streams group. Share groups and active streams groups reject the join.
         if let Some(Group::Modern(group)) = self.find(&join.group) {
-            // A stopped Kafka Streams application can return to the classic protocol.
-            if self.find_modern::<StreamsGroup>(&join.group).is_err()
-                || !group.is_idle()
-                || !join.member.is_empty()
-            {
+            let is_streams_group = self.find_modern::<StreamsGroup>(&join.group).is_ok();
+            if !is_streams_group || !group.is_idle() || !join.member.is_empty() {
                 return classic::reject_join(
                     step,
                     to,
@@ -314,19 +335,23 @@ impl Groups {
                     &join.member,
                 );
             }
+
             group.base().store.tombstones(&mut step.outcome.records);
             self.remove_group(step, &join.group);
             if self.has_offsets(&join.group) {
                 self.ensure(&join.group);
             }
         }
-        if self.join_consumer(step, to, join).is_some() {
+
+        if self.join_consumer(step, to, join) {
             return;
         }
         if self.by_id.contains_key(&join.group) {
             self.change_classic(&join.group, |group| group.join(step, to, join));
             return;
         }
+
+        // Keep a new group only if the join has left something in it.
         let mut group = ClassicGroup::new(join.group.clone());
         group.join(step, to, join);
         if !group.is_disposable() {
@@ -344,6 +369,8 @@ impl Groups {
         if !timeouts.contains(&join.session_timeout_ms) {
             return Err(GroupError::InvalidSessionTimeout);
         }
+
+        // These strings end up in the group's record, whose format limits their length.
         let identity = [&join.identity.client_id, &join.identity.client_host];
         let names = join.protocols.iter().map(|(name, _)| name);
         let mut texts = names
@@ -359,6 +386,7 @@ impl Groups {
             let reason = format!("A member may list at most {PROTOCOLS_MAX} protocols.");
             return Err(GroupError::InvalidRequest(reason));
         }
+
         if self.by_id.contains_key(&join.group) {
             Ok(())
         } else if join.member.is_empty() {
@@ -416,7 +444,10 @@ impl Groups {
 
     fn list(&self, filters: &ListGroups) -> Vec<Listed> {
         let matches = |filter: &[Arc<str>], name: &str| {
-            filter.is_empty() || filter.iter().any(|f| f.trim().eq_ignore_ascii_case(name))
+            filter.is_empty()
+                || filter
+                    .iter()
+                    .any(|wanted| wanted.trim().eq_ignore_ascii_case(name))
         };
         let groups = self.by_id.values().map(Group::listed);
         groups
@@ -428,11 +459,13 @@ impl Groups {
     fn delete(&mut self, step: &mut Step<'_>, id: &Arc<str>) -> Result<(), GroupError> {
         let group = self.by_id.get(id).ok_or_else(|| not_found(id))?;
         group.validate_delete()?;
-        let waiting = self.pending.partitions(id);
-        let waiting: Vec<_> = waiting
+
+        // Delete the offsets of open transactions, then the committed offsets, and the group last.
+        let pending = self.pending.partitions(id);
+        let pending: Vec<_> = pending
             .map(|(topic, partition)| (topic.clone(), partition))
             .collect();
-        for (topic, partition) in waiting {
+        for (topic, partition) in pending {
             // Partitions that also have a committed offset get their tombstone below.
             if self.offsets.find(id, &topic, partition).is_none() {
                 step.record(offset_tombstone(id, &topic, partition));
@@ -441,6 +474,7 @@ impl Groups {
         }
         self.offsets.remove_all(id, &mut step.outcome.records);
         group.tombstones(&mut step.outcome.records);
+
         state_log::deleted(id, "requested");
         self.remove_group(step, id);
         Ok(())
@@ -456,6 +490,7 @@ impl Groups {
             let Some(id) = groups.next().map(|(id, _)| id.clone()) else {
                 return false;
             };
+
             started += 1;
             self.change(&id, |group| {
                 group.loaded(step);
@@ -506,6 +541,7 @@ impl Groups {
         let mut records = Vec::new();
         let mut chunk_bytes = 0;
         for (id, group) in self.by_id.range::<str, _>((from, Bound::Unbounded)) {
+            // Resume inside the cursor's group. Later groups start at their first record.
             let cursor = after.filter(|after| after.group == *id);
             let position =
                 cursor.map_or_else(SnapshotPosition::start, |cursor| cursor.position.clone());
@@ -531,6 +567,7 @@ impl Groups {
         assert!(self.offsets.all_groups(|id| self.by_id.contains_key(id)));
         let bytes: u64 = self.by_id.values().map(Group::bytes).sum();
         assert_eq!(bytes, self.bytes, "memory accounting of groups is wrong");
+
         let scan_timers = [self.retention_timer, self.deleted_timer];
         let mut timers: Vec<TimerId> = scan_timers.into_iter().flatten().collect();
         let mut waiting = Vec::new();

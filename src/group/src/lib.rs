@@ -1,7 +1,7 @@
 //! The group coordinator: a deterministic state machine for consumer groups of both protocols, share groups, streams
 //! groups and their offsets.
 //!
-//! It receives the current time and an event (a [`Request`], a timer or a topic change), and returns an [`CoordinatorResult`]:
+//! It receives the current time and an event (a [`Request`], a timer or a topic change), and returns a [`CoordinatorResult`]:
 //! records for its partition of `__consumer_offsets`, and replies that may be sent once those records are durable. It
 //! is synchronous, has no clock, I/O or randomness, and does not depend on the wire protocol. Its state can be rebuilt
 //! from its records alone.

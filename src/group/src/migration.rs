@@ -46,9 +46,12 @@ impl Groups {
     ) -> Result<ConsumerHeartbeatReply, GroupError> {
         check_heartbeat(request, step.config)?;
         check_lengths(request)?;
+
         let id = &request.group;
         let joins = request.member_epoch == 0;
         match self.find(id) {
+            // While the disk is full, existing members can keep their sessions alive, but nothing
+            // may be written.
             Some(Group::Consumer(_)) if step.inputs.is_disk_full => {
                 self.with_consumer(step, id, |group, context, _| {
                     let reply = group.heartbeat_read_only(context, request)?;
@@ -81,6 +84,7 @@ impl Groups {
         let Some(Group::Classic(classic)) = self.find(id) else {
             return Err(not_found(id));
         };
+
         let mut records = Vec::new();
         if classic.is_recorded() {
             classic.tombstones(&mut records);
@@ -99,6 +103,7 @@ impl Groups {
                 "Cannot upgrade classic group {id} to consumer group because the group does not use the consumer embedded protocol."
             )));
         };
+
         self.begin(step, request, group, records)
     }
 
@@ -111,6 +116,7 @@ impl Groups {
         mut group: ConsumerGroup,
         mut records: Vec<Record>,
     ) -> Result<ConsumerHeartbeatReply, GroupError> {
+        // Try the heartbeat and reserve the memory before anything is changed.
         let (reply, _) = group.heartbeat(&context(step), request, &mut records)?;
         let id = &request.group;
         match self.find(id) {
@@ -119,6 +125,8 @@ impl Groups {
                 .reserve_growth(group.bytes().saturating_sub(old.bytes()))?,
             None => step.memory_budget.reserve_new(group.bytes())?,
         }
+
+        // Replace the old group.
         self.change_classic(id, |old| old.reject_waiting_requests(step));
         self.remove_group(step, id);
         step.outcome.records.append(&mut records);
@@ -146,6 +154,7 @@ impl Groups {
             }
         });
         let (reply, protocol_change) = acted.flatten().unwrap_or_else(|| Err(not_found(id)))?;
+
         if let ProtocolChange::Downgrade { leaving, rebalance } = protocol_change {
             self.downgrade(step, id, &leaving, rebalance);
         }
@@ -160,6 +169,7 @@ impl Groups {
         {
             self.assignments.waiting.insert(id.clone());
         }
+
         while let Some(id) = self.assignments.pop() {
             if let Some(Group::Consumer(group)) = self.by_id.get_mut(&id)
                 && let Some(job) = group.start_job(&context(step))
@@ -205,22 +215,23 @@ impl Groups {
         self.insert(id, Group::Classic(classic));
     }
 
-    /// Handles JoinGroup for a consumer-protocol group. Returns `None` if the caller must handle it as a classic join:
-    /// either there is no such group, or the group was empty and has been removed.
+    /// Handles JoinGroup for a consumer-protocol group. Returns `false` if the caller must handle the request as a classic join: either there is no such group, or the group was empty and has been removed.
     pub(crate) fn join_consumer(
         &mut self,
         step: &mut Step<'_>,
         to: ReplyTo,
         join: &JoinGroup,
-    ) -> Option<()> {
+    ) -> bool {
         let Some(Group::Consumer(group)) = self.find(&join.group) else {
-            return None;
+            return false;
         };
         if group.is_empty() && join.member.is_empty() {
             group.tombstones(&mut step.outcome.records);
             self.remove_group(step, &join.group);
-            return None;
+            return false;
         }
+
+        // An error response has a member ID, which the group may just have generated.
         let mut rejected = None;
         let joined = self.with_consumer(step, &join.group, |group, context, out| {
             group.join(context, join, out).map_err(|(error, member)| {
@@ -231,7 +242,7 @@ impl Groups {
         let reply =
             joined.map_err(|error| (error, rejected.unwrap_or_else(|| join.member.clone())));
         step.reply(to, Reply::Joined(reply));
-        Some(())
+        true
     }
 
     /// Handles SyncGroup for a consumer-protocol group.
@@ -296,6 +307,8 @@ impl Groups {
         value: Option<&[u8]>,
     ) -> Result<(), RecordError> {
         let id = key.group();
+
+        // A record with a value creates the group. A tombstone for a missing group needs no action.
         if !matches!(self.find(id), Some(Group::Consumer(_))) {
             if value.is_none() {
                 return Ok(());
@@ -303,6 +316,7 @@ impl Groups {
             let group = ConsumerGroup::new(id.clone());
             self.insert(id.clone(), Group::Consumer(group));
         }
+
         let removed = self.change(id, |group| match group {
             Group::Classic(_) | Group::Modern(_) => Ok(false),
             Group::Consumer(group) => group.replay(key, value),
@@ -323,6 +337,7 @@ fn check_lengths(request: &ConsumerHeartbeat) -> Result<(), GroupError> {
             "A string exceeds the maximum length of 32767 bytes.".into(),
         ));
     }
+
     let names = request.topic_names.as_ref().map_or(0, Vec::len);
     if names > NAMES_MAX {
         let reason = format!("A member may subscribe to at most {NAMES_MAX} topic names.");

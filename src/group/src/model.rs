@@ -1,11 +1,13 @@
 //! A randomized model test of classic groups, with membership changes, timeouts and crashes.
 //!
-//! Clients join, sync, heartbeat, commit, disappear and return. Records become durable after a delay, and replies are
-//! delivered only then. At any time the coordinator may be rebuilt from the durable records plus a prefix of the rest.
+//! Clients join, sync, heartbeat, commit, disappear and return. Records become durable after a
+//! delay, and replies are delivered only then. At any time the coordinator may be rebuilt from the
+//! durable records plus a prefix of the rest.
 //!
-//! Invariants: each partition has at most one owner per generation, assigned generations never decrease, no
-//! acknowledged offset is lost, and replay reproduces the state (checked by [`Harness`]). Once faults stop, all clients
-//! must converge on an assignment that covers all partitions.
+//! Invariants: each partition has at most one owner per generation, assigned generations never
+//! decrease, no acknowledged offset is lost, and replay reproduces the state (checked by
+//! [`Harness`]). Once faults stop, all clients must converge on an assignment that covers all
+//! partitions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -44,6 +46,7 @@ enum RequestKind {
 struct Client {
     instance: Option<Arc<str>>,
     id: Arc<str>,
+    /// Whether the client predates KIP-394 and KIP-814.
     old: bool,
     in_flight: Option<(ReplyTo, RequestKind)>,
     /// The joined generation and, for the leader, the members to assign partitions to.
@@ -62,6 +65,7 @@ struct Model {
     pending_replies: VecDeque<(usize, ReplyTo, Reply)>,
     /// The owner of each partition in each generation.
     owners: BTreeMap<(i32, u8), Arc<str>>,
+    /// The latest generation in which a client has received an assignment.
     assigned: i32,
     committed: BTreeMap<u8, i64>,
     next_offset: i64,
@@ -115,6 +119,7 @@ impl Model {
         }
     }
 
+    /// Makes all records durable, and delivers the replies that were waiting for them.
     fn flush(&mut self) {
         self.durable = self.harness.log.len();
         while let Some((_, to, reply)) = self.pending_replies.pop_front() {
@@ -122,6 +127,7 @@ impl Model {
         }
     }
 
+    /// Restarts the coordinator from the durable records and a random number of the later batches.
     fn crash(&mut self) {
         let ends = self
             .batches
@@ -130,6 +136,7 @@ impl Model {
             .copied();
         let ends: Vec<usize> = ends.chain([self.durable]).collect();
         let end = ends[self.rng.below(ends.len() as u64) as usize];
+
         self.pending_replies.clear();
         self.harness.replies.clear();
         self.batches.retain(|batch| *batch <= end);
@@ -141,6 +148,7 @@ impl Model {
         self.collect();
     }
 
+    /// Applies a reply to the client that waits for it, and checks the assignment invariants.
     fn deliver(&mut self, to: ReplyTo, reply: Reply) {
         let in_flight = |client: &&mut Client| {
             client
@@ -153,6 +161,7 @@ impl Model {
         let Some((_, requested)) = client.in_flight.take() else {
             return;
         };
+
         let error = match (requested, reply) {
             (RequestKind::Join, Reply::Joined(Ok(joined))) => {
                 client.id = joined.member.clone();
@@ -202,6 +211,8 @@ impl Model {
             (_, Reply::Committed(results)) => results[0].clone().unwrap_err(),
             (requested, reply) => panic!("unexpected reply to {requested:?}: {reply:?}"),
         };
+
+        // React to an error as a consumer would: rejoin, with a new member ID if necessary.
         match error {
             GroupError::RebalanceInProgress | GroupError::IllegalGeneration => client.joined = None,
             GroupError::UnknownMemberId | GroupError::GroupIdNotFound(_) => {
@@ -230,6 +241,7 @@ impl Model {
                 self.work(at, generation, &owned)
             }
         };
+
         let to = self.harness.send(request);
         self.clients[at].in_flight = Some((to, requested));
         self.collect();
@@ -263,6 +275,7 @@ impl Model {
         })
     }
 
+    /// Returns a stable member's next request: an offset commit or a heartbeat.
     fn work(&mut self, at: usize, generation: i32, owned: &[u8]) -> (Request, RequestKind) {
         let commits = self.rng.below(2) == 0;
         let client = &self.clients[at];
@@ -324,6 +337,7 @@ impl Model {
         self.collect();
     }
 
+    /// Asserts that no acknowledged offset has been lost.
     fn check(&mut self) {
         for (partition, offset) in self.committed.clone() {
             let committed = self.harness.offset("g", "alpha", i32::from(partition));
@@ -376,6 +390,7 @@ impl Model {
             self.advance(1_000);
             self.flush();
         }
+
         let mut shared: Vec<u8> = Vec::new();
         let mut generations = Vec::new();
         for client in &self.clients {

@@ -58,22 +58,32 @@ pub enum Reply {
 /// and the Kafka response built from that reply.
 const ENTRY_BYTES: usize = 160;
 
+/// The estimated memory of a group's description, as a multiple of its encoded size.
+const DECODED_SIZE_FACTOR: usize = 4;
+
+/// Estimates the memory for the description of a streams group.
 fn streams_group_bytes(group: &DescribedStreamsGroup) -> usize {
-    let parts = group
+    // Count each config and tag as an entry. An empty pair of strings takes far more memory than its three encoded bytes.
+    let mut entries = 0;
+    let subtopologies = group
         .topology
         .iter()
-        .flat_map(|it| &it.subtopologies)
+        .flat_map(|topology| &topology.subtopologies)
         .flatten();
-    let topics = parts.flat_map(|it| {
-        it.state_changelog_topics
+    for subtopology in subtopologies {
+        for topic in subtopology
+            .state_changelog_topics
             .iter()
-            .chain(&it.repartition_source_topics)
-    });
-    // An empty pair of strings takes far more memory than its three encoded bytes.
-    let entries = topics
-        .map(|it| 1 + it.topic_configs.len())
-        .chain(group.members.iter().map(|it| 1 + it.client_tags.len()));
-    4 * group.encoded(0).len() + ENTRY_BYTES * entries.sum::<usize>()
+            .chain(&subtopology.repartition_source_topics)
+        {
+            entries += 1 + topic.topic_configs.len();
+        }
+    }
+    for member in &group.members {
+        entries += 1 + member.client_tags.len();
+    }
+
+    DECODED_SIZE_FACTOR * group.encoded(0).len() + ENTRY_BYTES * entries
 }
 
 impl Reply {
@@ -89,16 +99,17 @@ impl Reply {
             Reply::ConsumerDescribed(Ok(group)) => {
                 group.members.iter().map(ConsumerMember::bytes).sum()
             }
-            Reply::ShareDescribed(group) => group.iter().map(|it| 4 * it.encoded(0).len()).sum(),
-            Reply::StreamsDescribed(group) => group.iter().map(streams_group_bytes).sum(),
-            Reply::ShareOffsets(offsets) => 2 * ENTRY_BYTES * offsets.iter().flatten().count(),
-            Reply::ShareState(state) => state
-                .iter()
-                .map(|it| 2 * size_of_val(&it.batches[..]))
-                .sum(),
+            Reply::ShareDescribed(Ok(group)) => DECODED_SIZE_FACTOR * group.encoded(0).len(),
+            Reply::StreamsDescribed(Ok(group)) => streams_group_bytes(group),
+            Reply::ShareOffsets(Ok(offsets)) => 2 * ENTRY_BYTES * offsets.len(),
+            Reply::ShareState(Ok(state)) => 2 * size_of_val(&state.batches[..]),
             Reply::Fetched(Err(_))
             | Reply::Described(Err(_))
-            | Reply::ConsumerDescribed(Err(_)) => 0,
+            | Reply::ConsumerDescribed(Err(_))
+            | Reply::ShareDescribed(Err(_))
+            | Reply::StreamsDescribed(Err(_))
+            | Reply::ShareOffsets(Err(_))
+            | Reply::ShareState(Err(_)) => 0,
             // These replies need no accounting: each either occurs only once per request, or is no larger than its
             // request.
             Reply::Joined(_)

@@ -21,30 +21,33 @@ fn sum(lengths: impl Iterator<Item = usize>) -> u64 {
     lengths.map(|length| length as u64).sum()
 }
 
-fn joining(join: &JoinGroup) -> u64 {
+fn protocol_bytes(join: &JoinGroup) -> u64 {
     let protocols = join.protocols.iter();
     sum(protocols.map(|(name, metadata)| name.len() + metadata.len()))
 }
 
-fn assigned(sync: &SyncGroup) -> u64 {
+fn assignment_bytes(sync: &SyncGroup) -> u64 {
     sum(sync
         .assignments
         .iter()
         .map(|(_, assignment)| assignment.len()))
 }
 
-fn subscribed(heartbeat: &ConsumerHeartbeat) -> u64 {
+fn subscription_bytes(heartbeat: &ConsumerHeartbeat) -> u64 {
     let names = heartbeat.topic_names.iter().flatten();
     let regex = heartbeat.topic_regex.iter();
     sum(names.chain(regex).map(|name| name.len()))
 }
 
-fn matched(heartbeat: &ConsumerHeartbeat) -> u64 {
-    let names = heartbeat.regex_matches.iter().flat_map(|it| &it.topics);
+fn regex_match_bytes(heartbeat: &ConsumerHeartbeat) -> u64 {
+    let names = heartbeat
+        .regex_matches
+        .iter()
+        .flat_map(|matches| &matches.topics);
     sum(names.map(|name| name.len() + 2))
 }
 
-fn committed(commit: &CommitOffsets, step: &Step<'_>) -> u64 {
+fn commit_bytes(commit: &CommitOffsets, step: &Step<'_>) -> u64 {
     let offsets = commit.offsets.iter().map(|offset| {
         let metadata = offset.metadata.as_ref().map_or(0, |text| text.len());
         // An offset with longer metadata is rejected individually and never written.
@@ -75,31 +78,38 @@ impl Groups {
                 group.map_or(0, |group| group.bytes_excluding(member, instance.as_ref()));
             new > 0 && new + other_members_bytes > max
         };
+
         let reply = match request {
             Request::Join(join)
-                if too_large(joining(join), &join.group, &join.member, &join.instance) =>
+                if too_large(
+                    protocol_bytes(join),
+                    &join.group,
+                    &join.member,
+                    &join.instance,
+                ) =>
             {
                 Reply::Joined(Err((GroupError::RecordsTooLarge, join.member.clone())))
             }
-            Request::Sync(sync) if assigned(sync) > max => {
+            Request::Sync(sync) if assignment_bytes(sync) > max => {
                 Reply::Synced(Err(GroupError::RecordsTooLarge))
             }
             Request::ConsumerHeartbeat(heartbeat)
                 if too_large(
-                    subscribed(heartbeat),
+                    subscription_bytes(heartbeat),
                     &heartbeat.group,
                     &heartbeat.member,
                     &heartbeat.instance,
-                ) || matched(heartbeat) > max =>
+                ) || regex_match_bytes(heartbeat) > max =>
             {
                 Reply::ConsumerHeartbeat(Err(GroupError::RecordsTooLarge))
             }
-            Request::Commit(commit) if committed(commit, step) > max => {
+            Request::Commit(commit) if commit_bytes(commit, step) > max => {
                 let rejected = commit.offsets.iter();
                 Reply::Committed(rejected.map(|_| Err(GroupError::RecordsTooLarge)).collect())
             }
             _ => return false,
         };
+
         step.reply(to, reply);
         true
     }

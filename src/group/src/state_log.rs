@@ -15,6 +15,7 @@ pub(crate) fn rebalance_started(group: &str, member: Option<&str>, reason: &'sta
     tracing::info!(target: STATE_TARGET, group, member, reason, "group is rebalancing");
 }
 
+/// Logs the end of a rebalance.
 pub(crate) fn assigned(group: &str, epoch: i32, members: usize) {
     let group = truncated(group);
     tracing::info!(target: STATE_TARGET, group, epoch, members, "group has a new assignment");

@@ -67,6 +67,7 @@ pub(crate) fn inputs_at(now: Duration, new_id: impl Into<u128>) -> StepContext {
     }
 }
 
+/// A coordinator with its simulated environment. Tests send requests and read `replies` and `log`.
 pub(crate) struct Harness {
     pub(crate) coordinator: GroupCoordinatorShard,
     pub(crate) topics: KnownTopics,
@@ -119,6 +120,7 @@ impl Harness {
             steps: 0,
             snapshot: PartialSnapshot::default(),
         };
+
         let inputs = harness.inputs();
         let outcome = harness.coordinator.loaded(&inputs, &harness.topics);
         harness.take(outcome);
@@ -150,6 +152,8 @@ impl Harness {
         }
     }
 
+    /// Stores the result of a step, and checks the invariants and all three ways to rebuild the
+    /// state.
     pub(crate) fn take(&mut self, outcome: CoordinatorResult) {
         self.log.extend(outcome.records);
         self.jobs.extend(outcome.work);
@@ -159,6 +163,7 @@ impl Harness {
                 "duplicate reply to one request"
             );
         }
+
         self.coordinator.check_invariants();
         assert_eq!(
             self.rebuilt(self.log.len()).snapshot(),
@@ -178,6 +183,7 @@ impl Harness {
         if self.snapshot.after.is_some() {
             return;
         }
+
         let snapshot = std::mem::take(&mut self.snapshot);
         self.snapshot.from = self.log.len();
         let mut coordinator = GroupCoordinatorShard::new(self.config.clone());
@@ -237,12 +243,11 @@ impl Harness {
     /// Sends a request and returns its immediate reply. Resolves regular expressions as the server does.
     pub(crate) fn call(&mut self, request: Request) -> Reply {
         let to = self.send(request.clone());
-        match (
-            self.replies
-                .remove(&to)
-                .expect("expected an immediate reply"),
-            request,
-        ) {
+        let reply = self
+            .replies
+            .remove(&to)
+            .expect("expected an immediate reply");
+        match (reply, request) {
             (
                 Reply::ConsumerHeartbeat(Err(GroupError::UnresolvedRegex(regex))),
                 Request::ConsumerHeartbeat(mut heartbeat),
@@ -315,6 +320,8 @@ impl Harness {
         joined.sort_by_key(|joined| joined.leader != joined.member);
         let generation = joined[0].generation;
         let ids: Vec<Arc<str>> = joined.into_iter().map(|joined| joined.member).collect();
+
+        // The followers sync first, and wait for the leader's assignment.
         let mut waiting = Vec::new();
         for id in ids[1..].iter() {
             waiting.push(self.send(Request::Sync(sync(group, generation, id, &[]))));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 /// The event that a timer triggers. When it fires, its group or member may be gone or have a later deadline.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Timer {
-    /// A classic member's session timeout.
+    /// A classic member's session timeout, with the group ID and the member ID.
     Session(Arc<str>, Arc<str>),
     /// The deadline for a pending member to join with the ID that it was issued.
     Pending(Arc<str>, Arc<str>),
@@ -15,7 +15,7 @@ pub(crate) enum Timer {
     Sync(Arc<str>),
     /// The earliest member deadline of a consumer-protocol group.
     Consumer(Arc<str>),
-    /// The same for a share group or a streams group.
+    /// The earliest member deadline of a share group or a streams group.
     Modern(Arc<str>),
     /// The next scan for expired offsets.
     Retention,

@@ -9,14 +9,18 @@ use super::{Partitions, Subscriber};
 /// The progress of splitting one topic into ranges.
 struct RangeSplit {
     partitions: i32,
+    /// The number of partitions that every subscriber gets.
     per_member: i32,
+    /// The number of subscribers that have yet to get one more.
     extra: i32,
+    /// The first partition that is not assigned yet.
     next: i32,
 }
 
 /// Assigns ranges to static members first, ordered by instance ID so that a restart moves no partitions, and then to
 /// dynamic members ordered by member ID.
 pub(super) fn assign(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -> Vec<Partitions> {
+    // Divide each topic by its number of subscribers.
     let mut subscribers: BTreeMap<Uuid, i32> = BTreeMap::new();
     for topic in members.iter().flat_map(|member| member.topics) {
         *subscribers.entry(*topic).or_default() += 1;
@@ -33,20 +37,27 @@ pub(super) fn assign(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -
             splits.insert(topic, split);
         }
     }
+
     let mut order: Vec<usize> = (0..members.len()).collect();
     order.sort_by_key(|&index| {
         let member = members[index];
         (member.instance.is_none(), member.instance, member.id)
     });
+
+    // Hand out the ranges in that order. The first subscribers of a topic share its remainder.
     let mut targets = vec![Partitions::new(); members.len()];
     for index in order {
         for topic in members[index].topics {
             let Some(split) = splits.get_mut(topic) else {
                 continue;
             };
-            let more = i32::from(split.extra > 0);
-            split.extra -= more;
-            let end = (split.next + split.per_member + more).min(split.partitions);
+
+            let mut count = split.per_member;
+            if split.extra > 0 {
+                split.extra -= 1;
+                count += 1;
+            }
+            let end = (split.next + count).min(split.partitions);
             if split.next < end {
                 targets[index].insert(*topic, (split.next..end).collect());
             }

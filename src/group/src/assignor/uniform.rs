@@ -1,7 +1,13 @@
 //! The uniform assignor, which balances partition counts first and minimizes moves second.
 //!
-//! With identical subscriptions, partition counts differ by at most one. Otherwise, no single partition move can narrow
-//! a difference of two or more between two members.
+//! Each member starts with the part of its previous target that is still valid. With identical
+//! subscriptions, every member then gets a quota, and partition counts differ by at most one. For
+//! example, if C joins A (0, 1, 2, 3) and B (4, 5, 6), the quotas are 3, 2 and 2: A gives up
+//! partition 3, B gives up partition 6, and C gets both.
+//!
+//! With differing subscriptions, each free partition goes to its least loaded subscriber.
+//! Partitions then move until no single move can narrow a difference of two or more between two
+//! members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,16 +47,22 @@ impl DraftAssignment {
                 subscribers.entry(*topic).or_default().push(index);
             }
         }
+
         // Track unassigned partitions with one flag each, which is cheaper than a set: this code runs on every join,
         // and nearly every partition keeps its owner.
         let all_free = |topic: &Uuid| (*topic, (0..topics[topic]).map(|_| true).collect());
         let mut is_free: BTreeMap<Uuid, Vec<bool>> = subscribers.keys().map(all_free).collect();
+
+        // Let each member keep the partitions that exist, that it subscribes to, and that no
+        // earlier member has kept.
         let mut targets = vec![Partitions::new(); members.len()];
         let mut loads = vec![0; members.len()];
         for (index, member) in members.iter().enumerate() {
             for (topic, partitions) in member.target {
-                let is_subscribed = member.topics.contains(topic);
-                let Some(is_free) = is_free.get_mut(topic).filter(|_| is_subscribed) else {
+                if !member.topics.contains(topic) {
+                    continue;
+                }
+                let Some(is_free) = is_free.get_mut(topic) else {
                     continue;
                 };
                 let mut kept = partitions.clone();
@@ -66,6 +78,7 @@ impl DraftAssignment {
                 }
             }
         }
+
         let mut free = BTreeSet::new();
         for (topic, flags) in is_free {
             let left = (0..).zip(flags).filter(|(_, is_free)| *is_free);
@@ -84,10 +97,12 @@ impl DraftAssignment {
         self.loads[to] += 1;
     }
 
-    /// Removes one partition of `topic` from a member, preferring one that was not in its previous target.
+    /// Removes one partition of `topic` from member `from`, preferring a partition that is not in
+    /// `before`, the member's previous target.
     fn take(&mut self, from: usize, topic: Uuid, before: &Partitions) -> i32 {
         let topic_partitions = self.targets[from].entry(topic).or_default();
         let previous = before.get(&topic);
+
         let partition = topic_partitions
             .iter()
             .rev()
@@ -95,6 +110,7 @@ impl DraftAssignment {
             .or_else(|| topic_partitions.last())
             .copied();
         let partition = partition.expect("the member must have a partition of this topic");
+
         topic_partitions.remove(&partition);
         if topic_partitions.is_empty() {
             self.targets[from].remove(&topic);
@@ -110,17 +126,19 @@ impl DraftAssignment {
         if members == 0 {
             return;
         }
+
+        // Compute each member's quota.
         let all = self.free.len() + self.loads.iter().sum::<usize>();
         let min_quota = all / members;
-        let mut extra = all % members;
+        let extra = all % members;
         let mut quotas = vec![min_quota; members];
         let above_quota = (0..members).filter(|&index| self.loads[index] > min_quota);
         let others = (0..members).filter(|&index| self.loads[index] <= min_quota);
-        for index in above_quota.chain(others) {
-            let more = usize::from(extra > 0);
-            quotas[index] += more;
-            extra -= more;
+        for index in above_quota.chain(others).take(extra) {
+            quotas[index] += 1;
         }
+
+        // Take partitions from the members above their quota.
         for (index, &quota) in quotas.iter().enumerate() {
             while self.loads[index] > quota {
                 let last = self.targets[index].last_key_value();
@@ -129,6 +147,8 @@ impl DraftAssignment {
                 self.free.insert((topic, partition));
             }
         }
+
+        // Give the free partitions to the members below their quota.
         for (index, &quota) in quotas.iter().enumerate() {
             while self.loads[index] < quota {
                 let Some((topic, partition)) = self.free.pop_first() else {
@@ -147,17 +167,19 @@ impl DraftAssignment {
             .map(|(topic, partition)| (self.subscribers[&topic].len(), topic, partition))
             .collect();
         free.sort_unstable();
-        let mut at = 0;
-        while let Some(&(_, topic, _)) = free.get(at) {
+
+        for topic_partitions in free.chunk_by(|(_, left, _), (_, right, _)| left == right) {
+            let (_, topic, _) = topic_partitions[0];
+
+            // The topic's subscribers as pairs of load and index, least loaded first.
             let mut by_load: BTreeSet<(usize, usize)> = self.subscribers[&topic]
                 .iter()
                 .map(|&index| (self.loads[index], index))
                 .collect();
-            while let Some(&(_, same, partition)) = free.get(at).filter(|next| next.1 == topic) {
+            for &(_, _, partition) in topic_partitions {
                 let (load, index) = by_load.pop_first().expect("a topic has a subscriber");
-                self.assign_to(index, same, partition);
+                self.assign_to(index, topic, partition);
                 by_load.insert((load + 1, index));
-                at += 1;
             }
         }
     }
@@ -177,9 +199,13 @@ impl DraftAssignment {
         }
     }
 
+    /// Moves partitions of `topic` from its most loaded owners to its least loaded subscribers.
+    /// Returns whether any moved.
     fn balance_topic(&mut self, topic: Uuid, members: &[Subscriber<'_>]) -> bool {
         let subscribers = &self.subscribers[&topic];
         let owns = |targets: &[Partitions], index: usize| targets[index].contains_key(&topic);
+
+        // Most topics are already balanced, so check that before building the sets.
         let min_load = subscribers.iter().map(|&index| self.loads[index]).min();
         let max_load = subscribers
             .iter()
@@ -190,6 +216,8 @@ impl DraftAssignment {
             (Some(min_load), Some(max_load)) if max_load > min_load + 1 => {}
             _ => return false,
         }
+
+        // Order all subscribers, and those that own a partition of the topic, by load and index.
         let mut all: BTreeSet<(usize, usize)> = BTreeSet::new();
         let mut owners: BTreeSet<(usize, usize)> = BTreeSet::new();
         for &index in subscribers {
@@ -198,12 +226,15 @@ impl DraftAssignment {
                 owners.insert((self.loads[index], index));
             }
         }
+
         let mut moved = false;
         while let (Some(&(max_load, from)), Some(&(min_load, to))) = (owners.last(), all.first())
             && max_load > min_load + 1
         {
             let partition = self.take(from, topic, members[from].target);
             self.assign_to(to, topic, partition);
+
+            // Both members' loads have changed, so reposition them in the sets.
             for (index, load) in [(from, max_load), (to, min_load)] {
                 all.remove(&(load, index));
                 owners.remove(&(load, index));

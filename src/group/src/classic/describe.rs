@@ -28,10 +28,10 @@ impl ClassicGroup {
     /// Returns the group's DescribeGroups entry. The protocol and member metadata are included only if the group is
     /// stable.
     pub(crate) fn describe(&self) -> Description {
-        let protocol = self
-            .protocol
-            .as_deref()
-            .filter(|_| self.state == State::Stable);
+        let protocol = match self.state {
+            State::Stable => self.protocol.as_deref(),
+            _ => None,
+        };
         let members = self.members.iter();
         Description {
             state: self.state.name(),
@@ -57,6 +57,7 @@ impl ClassicGroup {
         if generation < 0 && self.state == State::Empty {
             return Ok(());
         }
+
         if generation >= 0 || !commit.member.is_empty() || commit.instance.is_some() {
             self.validate_member(&commit.member, commit.instance.as_deref())?;
             if generation != self.generation {
@@ -65,7 +66,9 @@ impl ClassicGroup {
         } else if self.state != State::Empty && commit.transaction.is_none() {
             return Err(GroupError::UnknownMemberId);
         }
-        // Old TxnOffsetCommit versions have no member ID, and transactional commits are accepted in any group state.
+
+        // A member must not commit before it has its assignment. Transactional commits are accepted
+        // in any state, and their old versions have no member ID.
         if self.state == State::CompletingRebalance && commit.transaction.is_none() {
             return Err(GroupError::RebalanceInProgress);
         }
@@ -121,25 +124,39 @@ impl ClassicGroup {
 
     /// Panics if an invariant is violated. Returns the group's scheduled timers.
     pub(crate) fn check_invariants(&self) -> Vec<TimerId> {
-        let joining = self.members.values().filter(|m| m.join.is_some()).count();
+        let joining = self
+            .members
+            .values()
+            .filter(|member| member.join.is_some())
+            .count();
         assert_eq!(
             self.joining, joining,
             "{}: wrong count of joining members",
             self.id
         );
-        let bytes: u64 = self.members.iter().map(|(id, m)| m.bytes(id)).sum();
+        let bytes: u64 = self
+            .members
+            .iter()
+            .map(|(id, member)| member.bytes(id))
+            .sum();
         assert_eq!(self.bytes, bytes, "{}: memory accounting is wrong", self.id);
+
         for (name, count) in &self.supported {
-            let supports = |m: &&super::Member| m.protocols.iter().any(|(n, _)| n == name);
+            let supports =
+                |member: &&super::Member| member.protocols.iter().any(|(n, _)| n == name);
             assert_eq!(
                 *count,
                 self.members.values().filter(supports).count(),
                 "{name}"
             );
         }
+
         for (instance, id) in &self.static_members {
             let member = self.members.get(id);
-            assert_eq!(member.and_then(|m| m.instance.as_ref()), Some(instance));
+            assert_eq!(
+                member.and_then(|member| member.instance.as_ref()),
+                Some(instance)
+            );
         }
         if let Some(leader) = &self.leader {
             assert!(
@@ -150,6 +167,7 @@ impl ClassicGroup {
         }
         assert!(self.unsynced.iter().all(|id| self.members.contains_key(id)));
         assert!(self.pending.keys().all(|id| !self.members.contains_key(id)));
+
         match self.state {
             State::Empty => assert!(self.members.is_empty() && self.join_timer.is_none()),
             State::PreparingRebalance => {
@@ -165,6 +183,7 @@ impl ClassicGroup {
             }
             State::Stable => assert!(!self.members.is_empty() && self.durable.is_some()),
         }
+
         let timers = self.members.values().filter_map(super::Member::timer);
         let timers = timers.chain(self.pending.values().copied());
         timers

@@ -1,4 +1,9 @@
 //! JoinGroup handling for classic groups.
+//!
+//! [`ClassicGroup::join`] first checks the group's size, protocols and memory. A request without a
+//! member ID comes from a new member, which may have to fetch its ID first (KIP-394), or from a
+//! restarted static member (KIP-345). A known member starts a rebalance only if it has changed or
+//! is the leader.
 
 use std::sync::Arc;
 
@@ -36,19 +41,24 @@ impl ClassicGroup {
     /// Handles JoinGroup. The reply may be deferred until the other members have joined.
     pub(crate) fn join(&mut self, step: &mut Step<'_>, to: ReplyTo, join: &JoinGroup) {
         if !self.accepts(step, &join.member) {
+            // The remaining members may have been waiting only for this one.
             self.remove(step, &join.member);
             self.maybe_complete_join(step);
-            reject(step, to, GroupError::GroupMaxSizeReached, &Arc::from(""));
-        } else if !self.supports(join) {
-            reject(
+            return reject(step, to, GroupError::GroupMaxSizeReached, &Arc::from(""));
+        }
+        if !self.supports(join) {
+            return reject(
                 step,
                 to,
                 GroupError::InconsistentGroupProtocol,
                 &join.member,
             );
-        } else if let Err(full) = self.reserve_memory(step, join) {
-            reject(step, to, full, &join.member);
-        } else if join.member.is_empty() {
+        }
+        if let Err(error) = self.reserve_memory(step, join) {
+            return reject(step, to, error, &join.member);
+        }
+
+        if join.member.is_empty() {
             self.join_unknown(step, to, join);
         } else if self.pending.contains_key(&join.member) && join.instance.is_none() {
             self.add_then_rebalance(step, to, join, join.member.clone());
@@ -62,8 +72,10 @@ impl ClassicGroup {
         let static_member_id = join
             .instance
             .as_ref()
-            .and_then(|i| self.static_members.get(i));
+            .and_then(|instance| self.static_members.get(instance));
         let id = static_member_id.unwrap_or(&join.member);
+
+        // The member's data counts twice, because the group also keeps its encoded record.
         let bytes = joining_bytes(join);
         let names = subscription::bytes_max(&join.protocols);
         match self.members.get(id) {
@@ -89,7 +101,10 @@ impl ClassicGroup {
         match self.state {
             State::Empty => true,
             State::PreparingRebalance => {
-                let is_waiting = self.members.get(member).is_some_and(|m| m.join.is_some());
+                let is_waiting = self
+                    .members
+                    .get(member)
+                    .is_some_and(|member| member.join.is_some());
                 is_waiting || self.joining < max
             }
             State::CompletingRebalance | State::Stable => {
@@ -109,16 +124,19 @@ impl ClassicGroup {
             && join.protocols.iter().any(|(name, _)| supported(name))
     }
 
+    /// Handles a JoinGroup request without a member ID.
     fn join_unknown(&mut self, step: &mut Step<'_>, to: ReplyTo, join: &JoinGroup) {
         let id = generate_member_id(step, join);
         let replaced = join
             .instance
             .as_ref()
-            .and_then(|i| self.static_members.get(i))
+            .and_then(|instance| self.static_members.get(instance))
             .cloned();
         if let Some(old) = replaced {
             self.replace_static(step, to, join, &old, id);
         } else if join.instance.is_none() && join.requires_known_member_id {
+            // Issue an ID, with which the member must join again within its session timeout
+            // (KIP-394).
             let at = step.after_ms(join.session_timeout_ms);
             let timer = Timer::Pending(self.id.clone(), id.clone());
             let timer = step.timers.set(at, timer);
@@ -129,6 +147,8 @@ impl ClassicGroup {
         }
     }
 
+    /// Adds a new member whose JoinGroup request waits for the rebalance, and starts that
+    /// rebalance.
     fn add_then_rebalance(
         &mut self,
         step: &mut Step<'_>,
@@ -143,6 +163,7 @@ impl ClassicGroup {
         if self.members.is_empty() {
             self.protocol_type = Some(join.protocol_type.clone());
         }
+
         let mut member = Member::joining(join);
         member.join = Some(to);
         step.park(to);
@@ -150,15 +171,18 @@ impl ClassicGroup {
         // of the session timeout.
         let timeout_ms = step.config.new_member_join_timeout_ms;
         member.touch(step, &self.id, &id, timeout_ms);
+
         self.insert(id.clone(), member);
         self.rebalance_or_complete(step, &id, state_log::MEMBER_JOINED);
     }
 
+    /// Handles a JoinGroup request of an existing member.
     fn join_known(&mut self, step: &mut Step<'_>, to: ReplyTo, join: &JoinGroup) {
         let id = &join.member;
         if let Err(error) = self.validate_member(id, join.instance.as_deref()) {
             return reject(step, to, error, id);
         }
+
         let changed = self
             .members
             .get(id)
@@ -172,6 +196,7 @@ impl ClassicGroup {
             // The leader rejoins when it has seen a change that needs a new assignment, such as a new topic.
             State::Stable => changed || is_leader,
         };
+
         if rebalances {
             self.update(step, id, join);
             self.wait_in_join(step, id, to);
@@ -182,6 +207,8 @@ impl ClassicGroup {
             };
             return self.rebalance_or_complete(step, id, reason);
         }
+
+        // Nothing has changed, so repeat the response of the current generation.
         let members = if is_leader {
             self.joined_members()
         } else {
@@ -198,6 +225,7 @@ impl ClassicGroup {
         };
         self.unsupport(&member);
         self.bytes -= member.bytes(id);
+
         let names = subscription::bytes_max(&member.protocols);
         member.protocols = copy_protocols(&join.protocols);
         self.unparsed_topic_bytes +=
@@ -205,10 +233,12 @@ impl ClassicGroup {
         member.has_denied_topics = join.has_denied_topics;
         member.rebalance_timeout_ms = join.rebalance_timeout_ms;
         member.session_timeout_ms = join.session_timeout_ms;
+
         for (name, _) in &member.protocols {
             *self.supported.entry(name.clone()).or_default() += 1;
         }
         self.bytes += member.bytes(id);
+
         if member.join.is_some() {
             self.joining -= 1;
             member.reject_join(step, GroupError::RebalanceInProgress, id);
@@ -216,6 +246,7 @@ impl ClassicGroup {
         self.members.insert(id.clone(), member);
     }
 
+    /// Defers the reply to a member's JoinGroup request until the join phase completes.
     fn wait_in_join(&mut self, step: &mut Step<'_>, id: &Arc<str>, to: ReplyTo) {
         if let Some(member) = self.members.get_mut(id) {
             debug_assert!(
@@ -243,18 +274,21 @@ impl ClassicGroup {
         let Some(mut member) = self.take(old) else {
             return reject(step, to, GroupError::UnknownMemberId, &id);
         };
+
         member.cancel_timer(step);
         member.reject_join(step, GroupError::FencedInstanceId, old);
         member.reject_sync(step, GroupError::FencedInstanceId);
-        member.new = false;
+        member.is_new = false;
         self.insert(id.clone(), member);
         if was_leader {
             self.leader = Some(id.clone());
         }
+
         self.update(step, &id, join);
         if let Some(member) = self.members.get_mut(&id) {
             member.touch(step, &self.id, &id, member.session_timeout_ms);
         }
+
         match self.state {
             State::Stable if self.select_protocol() == self.protocol => {
                 self.record(step);

@@ -21,6 +21,12 @@ const MEMBER_RECORD_BYTES: u64 = 24;
 /// metadata of the member's other protocol may be this much larger.
 const REJOIN_SLACK_BYTES: usize = 64;
 
+/// The estimated memory overhead of a member's strings.
+const TEXT_OVERHEAD_BYTES: usize = 64;
+
+/// The estimated memory overhead of one of a member's protocols.
+const PROTOCOL_OVERHEAD_BYTES: usize = 32;
+
 /// A classic group member, with the metadata from its last join.
 #[derive(Debug)]
 pub(crate) struct Member {
@@ -39,7 +45,7 @@ pub(crate) struct Member {
     /// The member's SyncGroup request, while it waits for the leader's assignment.
     pub(super) sync: Option<ReplyTo>,
     /// Whether the member's first JoinGroup has not completed yet.
-    pub(super) new: bool,
+    pub(super) is_new: bool,
     /// When the session expires. The timer may fire earlier, and is then rescheduled.
     deadline: Duration,
     timer: Option<TimerId>,
@@ -70,7 +76,7 @@ impl Member {
             has_denied_topics: join.has_denied_topics,
             join: None,
             sync: None,
-            new: true,
+            is_new: true,
             deadline: Duration::ZERO,
             timer: None,
         }
@@ -89,7 +95,7 @@ impl Member {
             has_denied_topics: false,
             join: None,
             sync: None,
-            new: false,
+            is_new: false,
             deadline: Duration::ZERO,
             timer: None,
         }
@@ -115,7 +121,7 @@ impl Member {
             has_denied_topics: false,
             join: None,
             sync: None,
-            new: false,
+            is_new: false,
             deadline: Duration::ZERO,
             timer: None,
         }
@@ -151,13 +157,17 @@ impl Member {
 
     /// Returns whether the member is waiting in JoinGroup or SyncGroup, and so needs no heartbeats.
     fn is_waiting(&self) -> bool {
-        !self.new && (self.join.is_some() || self.sync.is_some())
+        !self.is_new && (self.join.is_some() || self.sync.is_some())
     }
 
     /// Returns the estimated size of the member's data in bytes.
     pub(super) fn bytes(&self, id: &str) -> u64 {
         let instance = self.instance.as_ref().map_or(0, |instance| instance.len());
-        let texts = id.len() + instance + self.client_id.len() + self.client_host.len() + 64;
+        let texts = id.len()
+            + instance
+            + self.client_id.len()
+            + self.client_host.len()
+            + TEXT_OVERHEAD_BYTES;
         let protocols = self.protocols.iter().map(protocol_bytes).sum::<usize>();
         (texts + protocols + self.assignment.len()) as u64
     }
@@ -185,6 +195,9 @@ impl Member {
         timeout_ms: i32,
     ) {
         self.deadline = step.after_ms(timeout_ms);
+
+        // Keep a timer that fires early. Rescheduling it then is cheaper than moving it with every
+        // heartbeat.
         if let Some(timer) = self.timer {
             if timer.at() <= self.deadline {
                 return;
@@ -248,7 +261,7 @@ impl Member {
 
 /// Returns the estimated size of a protocol's name and metadata.
 fn protocol_bytes((name, metadata): &(Arc<str>, Bytes)) -> usize {
-    name.len() + metadata.len() + 32
+    name.len() + metadata.len() + PROTOCOL_OVERHEAD_BYTES
 }
 
 /// Like [`Member::bytes`], for a joining member without an assignment.
@@ -256,7 +269,7 @@ pub(super) fn joining_bytes(join: &JoinGroup) -> u64 {
     let identity = &join.identity;
     let instance = join.instance.as_ref().map_or(0, |instance| instance.len());
     let names = join.member.len() + instance;
-    let texts = names + identity.client_id.len() + identity.client_host.len() + 64;
+    let texts = names + identity.client_id.len() + identity.client_host.len() + TEXT_OVERHEAD_BYTES;
     let protocols = join.protocols.iter().map(protocol_bytes).sum::<usize>();
     (texts + protocols) as u64
 }

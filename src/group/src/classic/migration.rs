@@ -67,10 +67,12 @@ impl ClassicGroup {
         for member in state.members {
             group.insert(member.id.clone(), Member::from_migration_state(member));
         }
+
         group.protocol = group.select_protocol();
         group.update_subscribed_topics();
         group.transition(step, State::Stable);
         group.record(step);
+
         for (id, member) in &mut group.members {
             member.touch(step, &group.id, id, member.session_timeout_ms);
         }

@@ -1,11 +1,23 @@
 //! Groups of the classic protocol, including simple groups that only store offsets.
 //!
-//! A group is Empty, PreparingRebalance (members are joining), CompletingRebalance (members are waiting for the
-//! leader's assignment) or Stable. There is no Dead state, because a deleted group is removed. As in Kafka, only
-//! completed rebalances are persisted, so members must rejoin if the coordinator reloads during one.
+//! ```text
+//!        a member                  all have joined,            the leader
+//!        joins                     or the timeout              sends SyncGroup
+//!   Empty -------> PreparingRebalance -------> CompletingRebalance -------> Stable
+//!     ^                |     ^                          |                     |
+//!     +----------------+     +--------------------------+---------------------+
+//!      no member is left       a member joins, leaves, times out or changes
+//! ```
 //!
-//! Invariants: all members share at least one protocol. A member has at most one waiting JoinGroup and one waiting
-//! SyncGroup. The last record written describes the newest generation whose assignments any member has seen.
+//! In PreparingRebalance the members' JoinGroup requests wait for each other (`join` and
+//! `rebalance`). In CompletingRebalance their SyncGroup requests wait for the leader's assignment
+//! (`sync`). There is no Dead state, because a deleted group is removed. As in Kafka, only
+//! completed rebalances are persisted, so members must rejoin if the coordinator reloads during
+//! one.
+//!
+//! Invariants: all members share at least one protocol. A member has at most one waiting JoinGroup
+//! and one waiting SyncGroup. The last record written describes the newest generation whose
+//! assignments any member has seen.
 
 mod describe;
 mod join;
@@ -78,6 +90,7 @@ pub(crate) struct ClassicGroup {
     generation: i32,
     /// `None` until the first member joins.
     protocol_type: Option<Arc<str>>,
+    /// The selected protocol (assignor) of the current generation.
     protocol: Option<Arc<str>>,
     leader: Option<Arc<str>>,
     members: BTreeMap<Arc<str>, Member>,
@@ -98,6 +111,7 @@ pub(crate) struct ClassicGroup {
     /// An upper bound on the memory that `subscribed` will need for the subscriptions received since it was last
     /// recomputed.
     unparsed_topic_bytes: u64,
+    /// Present during the initial rebalance delay.
     initial: Option<InitialDelay>,
     join_timer: Option<TimerId>,
     sync_timer: Option<TimerId>,
@@ -125,6 +139,7 @@ impl ClassicGroup {
         if self.durable.is_some() {
             return;
         }
+
         self.state_since_ms = Some(step.inputs.wall_ms);
         let value = GroupValue {
             protocol_type: Arc::from(""),
@@ -146,6 +161,7 @@ impl ClassicGroup {
         group.generation = value.generation;
         group.protocol_type = Some(value.protocol_type).filter(|kind| !kind.is_empty());
         group.protocol = value.protocol;
+
         for recorded in value.members {
             let id = recorded.member.clone();
             let member = Member::recorded(recorded, group.protocol.clone());
@@ -157,6 +173,7 @@ impl ClassicGroup {
         }
         group.update_subscribed_topics();
         group.durable = Some(Bytes::copy_from_slice(bytes));
+
         // The record stores only the selected protocol, so reserve memory for one more protocol per member, which
         // members may send when they rejoin.
         let members = group.members.values();
@@ -255,12 +272,14 @@ impl ClassicGroup {
         if self.leader.is_none() {
             self.leader = Some(id.clone());
         }
+
         for (name, _) in &member.protocols {
             *self.supported.entry(name.clone()).or_default() += 1;
         }
         self.joining += usize::from(member.join.is_some());
         self.bytes += member.bytes(&id);
         self.unparsed_topic_bytes += subscription::bytes_max(&member.protocols);
+
         let old = self.members.insert(id, member);
         debug_assert!(old.is_none(), "duplicate member ID");
     }
@@ -278,6 +297,7 @@ impl ClassicGroup {
         Some(member)
     }
 
+    /// Removes a member's protocols from the counts in `supported`.
     fn unsupport(&mut self, member: &Member) {
         for (name, _) in &member.protocols {
             if let Some(count) = self.supported.get_mut(name) {
@@ -373,9 +393,10 @@ impl ClassicGroup {
         &self,
         after: &SnapshotPosition,
     ) -> Option<(SnapshotPosition, Record)> {
-        let value = self.durable.as_ref();
-        let value = value.filter(|_| after.is_before(SnapshotSection::Classic))?;
-        let record = self.key().record(value.clone());
+        if !after.is_before(SnapshotSection::Classic) {
+            return None;
+        }
+        let record = self.key().record(self.durable.clone()?);
         Some((SnapshotPosition::of(SnapshotSection::Classic), record))
     }
 

@@ -1,4 +1,9 @@
 //! The rebalance state machine of a classic group.
+//!
+//! [`ClassicGroup::prepare_rebalance`] starts the join phase, in which all members must send
+//! JoinGroup again. [`ClassicGroup::complete_join`] ends that phase when all have done so or the
+//! rebalance timeout expires. It starts the next generation, selects a protocol and responds to the
+//! members, which then have another rebalance timeout to send SyncGroup.
 
 use std::sync::Arc;
 
@@ -45,9 +50,10 @@ impl ClassicGroup {
         }
         self.unsynced.clear();
         self.cancel_sync_timer(step);
-        let first = self.state == State::Empty;
+
+        let was_empty = self.state == State::Empty;
         self.transition(step, State::PreparingRebalance);
-        if first {
+        if was_empty {
             self.wait_for_more(step);
         } else if self.have_all_joined() {
             self.complete_join(step);
@@ -56,6 +62,8 @@ impl ClassicGroup {
         }
     }
 
+    /// Starts the initial rebalance delay, so that members which start together share one
+    /// rebalance.
     fn wait_for_more(&mut self, step: &mut Step<'_>) {
         let delay_ms = step.config.initial_rebalance_delay_ms;
         let remaining_ms = self.rebalance_timeout_ms().saturating_sub(delay_ms).max(0);
@@ -99,7 +107,9 @@ impl ClassicGroup {
             return;
         }
         self.join_timer = None;
+
         match self.initial {
+            // A member has joined during the initial delay, so wait for more.
             Some(initial) if initial.new_member && initial.remaining_ms > 0 => {
                 let delay_ms = step
                     .config
@@ -122,6 +132,7 @@ impl ClassicGroup {
         if let Some(timer) = self.join_timer.take() {
             step.timers.cancel(timer);
         }
+
         self.remove_absent(step);
         if !self.elect_joined_leader() && !self.members.is_empty() {
             // Only static members remain and none has rejoined. Wait until one does or their sessions expire.
@@ -129,6 +140,7 @@ impl ClassicGroup {
             self.set_join_timer(step, extension_ms);
             return;
         }
+
         self.generation = self.generation.saturating_add(1);
         if self.members.is_empty() {
             self.protocol = None;
@@ -143,6 +155,8 @@ impl ClassicGroup {
         }
     }
 
+    /// Removes the dynamic members that have not rejoined. Static members stay until their sessions
+    /// expire.
     fn remove_absent(&mut self, step: &mut Step<'_>) {
         let members = self.members.iter();
         let absent: Vec<Arc<str>> = members
@@ -158,7 +172,11 @@ impl ClassicGroup {
     /// Keeps the leader if it has rejoined, and otherwise elects a member that has rejoined. Returns `false` if no
     /// member has rejoined.
     fn elect_joined_leader(&mut self) -> bool {
-        let has_joined = |id: &Arc<str>| self.members.get(id).is_some_and(|m| m.join.is_some());
+        let has_joined = |id: &Arc<str>| {
+            self.members
+                .get(id)
+                .is_some_and(|member| member.join.is_some())
+        };
         if self.leader.as_ref().is_some_and(has_joined) {
             return true;
         }
@@ -183,6 +201,7 @@ impl ClassicGroup {
                 *votes.entry(name).or_default() += 1;
             }
         }
+
         let mut best: Option<(&Arc<str>, usize)> = None;
         for (name, count) in votes {
             if best.is_none_or(|(_, best_count)| count > best_count) {
@@ -229,6 +248,7 @@ impl ClassicGroup {
         let Some(mut value) = durable.and_then(|value| GroupValue::decode(value).ok()) else {
             return;
         };
+
         let mut changed = false;
         for member in &mut value.members {
             let instance = member.instance.as_ref();
@@ -243,6 +263,7 @@ impl ClassicGroup {
                 changed = true;
             }
         }
+
         if changed {
             let value = value.encode();
             self.durable = Some(value.clone());
@@ -250,8 +271,10 @@ impl ClassicGroup {
         }
     }
 
+    /// Completes the waiting JoinGroup requests, and starts the timeout for SyncGroup.
     fn send_join_replies(&mut self, step: &mut Step<'_>) {
         self.record_new_ids(step);
+
         let ids: Vec<Arc<str>> = self.members.keys().cloned().collect();
         for id in ids {
             let members = if self.is_leader(&id) {
@@ -267,10 +290,11 @@ impl ClassicGroup {
                 self.joining -= 1;
                 step.complete_parked(to, Reply::Joined(Ok(joined)));
             }
-            member.new = false;
+            member.is_new = false;
             member.touch(step, &self.id, &id, member.session_timeout_ms);
             self.unsynced.insert(id);
         }
+
         let at = step.after_ms(self.rebalance_timeout_ms());
         self.sync_timer = Some(step.timers.set(at, Timer::Sync(self.id.clone())));
     }
@@ -285,6 +309,7 @@ impl ClassicGroup {
         if late.is_empty() {
             return;
         }
+
         for id in &late {
             self.remove(step, id);
         }
@@ -325,6 +350,7 @@ impl ClassicGroup {
         if !member.is_expired(step, &self.id, id, due) {
             return;
         }
+
         self.remove(step, id);
         match self.state {
             State::Stable | State::CompletingRebalance => {

@@ -24,6 +24,7 @@ pub(super) fn topics(metadata: impl Iterator<Item = Bytes>) -> Option<BTreeSet<A
     if lists.iter().map(TopicList::count).sum::<usize>() > NAMES_MAX {
         return None;
     }
+
     let mut topics = BTreeSet::new();
     for name in lists.into_iter().flat_map(TopicList::names) {
         topics.insert(Arc::from(name.ok()?));

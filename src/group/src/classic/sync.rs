@@ -54,11 +54,14 @@ impl ClassicGroup {
         }
     }
 
+    /// Defers a member's SyncGroup request. The leader's request carries the assignment, which
+    /// completes all waiting requests.
     fn sync_during_rebalance(&mut self, step: &mut Step<'_>, to: ReplyTo, sync: &SyncGroup) {
         let is_leader = self.is_leader(&sync.member);
         if is_leader && let Err(full) = self.reserve_growth(step, self.growth_by(sync)) {
             return step.reply(to, Reply::Synced(Err(full)));
         }
+
         self.mark_synced(step, &sync.member);
         let Some(member) = self.members.get_mut(&sync.member) else {
             return;
@@ -81,6 +84,7 @@ impl ClassicGroup {
         let assigned: u64 = assigned.sum();
         let members = self.members.values();
         let before: u64 = members.map(|member| member.assignment.len() as u64).sum();
+
         let protocol = self.protocol.as_deref();
         let texts = [
             self.protocol_type.as_deref(),
@@ -89,16 +93,21 @@ impl ClassicGroup {
         ];
         let texts: usize = texts.into_iter().flatten().map(str::len).sum();
         let members = self.members.iter();
-        let record: u64 = members.map(|(id, it)| it.record_bytes(id, protocol)).sum();
+        let record: u64 = members
+            .map(|(id, member)| member.record_bytes(id, protocol))
+            .sum();
         let record = record + texts as u64 + RECORD_BYTES + assigned;
+
         assigned.saturating_sub(before) + record.saturating_sub(self.durable_bytes())
     }
 
     /// Stores the leader's assignment and completes all waiting SyncGroup requests. A member that the leader omitted
     /// gets an empty assignment.
     fn assign(&mut self, step: &mut Step<'_>, assignments: &[(Arc<str>, Bytes)]) {
-        let by_member: BTreeMap<&Arc<str>, &Bytes> =
-            assignments.iter().map(|(m, a)| (m, a)).collect();
+        let by_member: BTreeMap<&Arc<str>, &Bytes> = assignments
+            .iter()
+            .map(|(member, assignment)| (member, assignment))
+            .collect();
         for (id, member) in &mut self.members {
             let assignment = by_member
                 .get(id)
@@ -107,9 +116,11 @@ impl ClassicGroup {
             member.assignment = assignment.unwrap_or_default();
             self.bytes += member.assignment.len() as u64;
         }
+
         self.record(step);
         self.transition(step, State::Stable);
         state_log::assigned(&self.id, self.generation, self.members.len());
+
         let template = self.synced(Bytes::new());
         for (id, member) in &mut self.members {
             let Some(to) = member.sync.take() else {
@@ -176,6 +187,7 @@ impl ClassicGroup {
                 result: self.leave_one(step, leaving),
             })
             .collect();
+
         if let Some(left) = results.iter().find(|left| left.result.is_ok()) {
             match self.state {
                 State::Stable | State::CompletingRebalance => {

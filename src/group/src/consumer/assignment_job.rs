@@ -44,8 +44,9 @@ pub struct ComputedAssignment {
 }
 
 impl AssignmentJob {
-    /// Runs the assignor and encodes its result. The time grows with the number of partitions, and with members times
-    /// topics. So does that of dropping the job, if it has outlived the targets that its result replaces.
+    /// Runs the assignor and encodes its result. The time grows with the number of partitions, and
+    /// with members times topics. Dropping the job takes as long if it holds the last reference to
+    /// the replaced targets.
     pub fn run(&self) -> ComputedAssignment {
         // Members with identical subscriptions, the common case, share one set of topic IDs.
         let mut subscriptions = BTreeMap::new();
@@ -54,35 +55,41 @@ impl AssignmentJob {
                 .entry((&member.topic_names, &member.regex))
                 .or_insert_with(|| self.subscribed_ids(member));
         }
+
         let none = Partitions::new();
         let subscribers = self.members.iter().map(|member| Subscriber {
             id: &member.id,
             instance: member.instance.as_deref(),
             topics: &subscriptions[&(&member.topic_names, &member.regex)],
-            target: member.target.as_ref().map_or(&none, |it| &it.partitions),
+            target: member
+                .target
+                .as_ref()
+                .map_or(&none, |target| &target.partitions),
         });
         let targets = self
             .assignor
             .assign(&Vec::from_iter(subscribers), &self.partition_counts);
-        let changed = std::iter::zip(&self.members, targets)
-            .filter(|(member, target)| {
-                member
-                    .target
-                    .as_ref()
-                    .is_none_or(|it| it.partitions != *target)
-            })
-            .map(|(member, target)| {
+
+        // Keep only the targets that have changed.
+        let mut changed = Vec::new();
+        for (member, target) in std::iter::zip(&self.members, targets) {
+            let previous = member.target.as_ref();
+            if previous.is_none_or(|previous| previous.partitions != target) {
                 let record = target_record(&self.group, &member.id, &target);
-                (member.id.clone(), Target::new(target), record)
-            });
+                changed.push((member.id.clone(), Target::new(target), record));
+            }
+        }
+
         ComputedAssignment {
             group: self.group.clone(),
             epoch: self.epoch,
-            changed: changed.collect(),
+            changed,
             partition_counts: self.partition_counts.clone(),
         }
     }
 
+    /// Returns the IDs of the existing topics to which a member subscribes, by name or by regular
+    /// expression.
     fn subscribed_ids(&self, member: &MemberSnapshot) -> BTreeSet<Uuid> {
         let matched = member
             .regex

@@ -36,35 +36,38 @@ impl ConsumerGroup {
         request: &JoinGroup,
         out: &mut Vec<Record>,
     ) -> Result<(Joined, ProtocolChange), (GroupError, Arc<str>)> {
-        let id = match &*request.member {
-            "" => Arc::from(context.inputs.new_id.to_string()),
-            _ => request.member.clone(),
-        };
-        self.check_join(context, request, &id)
-            .map_err(|error| (error, request.member.clone()))?;
         let is_new = request.member.is_empty();
+        let id = if is_new {
+            Arc::from(context.inputs.new_id.to_string())
+        } else {
+            request.member.clone()
+        };
+
+        // Validate everything before the group is changed.
+        let rejection = |error| (error, request.member.clone());
+        self.check_join(context, request, &id).map_err(rejection)?;
         if request.requires_known_member_id && is_new && request.instance.is_none() {
             return Err((GroupError::MemberIdRequired, id));
         }
         let (_, metadata) = &request.protocols[0];
         let budget = &mut ElementBudget::for_member();
-        let subscription = Subscription::decode(metadata, budget).map_err(|_| {
-            (
-                GroupError::InconsistentGroupProtocol,
-                request.member.clone(),
-            )
-        })?;
+        let subscription = Subscription::decode(metadata, budget)
+            .map_err(|_| rejection(GroupError::InconsistentGroupProtocol))?;
         let found = self
             .find_classic(request, &id, &subscription)
-            .map_err(|error| (error, request.member.clone()))?;
+            .map_err(rejection)?;
         let downgrades = self.replaces_last_consumer_member(request, context);
         let meta = merged_metadata(request, &subscription, &found.member.meta);
         self.check_memory(context, &found, &meta, &[])
-            .map_err(|error| (error, request.member.clone()))?;
+            .map_err(rejection)?;
 
+        // Update the member and the group epoch.
         self.replace_static_member(&found, out);
         let changed = self.subscribe(context, found.member, meta, None, out);
         self.refresh(context, changed, out);
+
+        // Move the member towards its target. A group that is about to be downgraded needs no new
+        // target.
         let reported_owned = owned(context.topics, &subscription.owned);
         if !downgrades {
             self.update_target_assignment(context, out);
@@ -74,12 +77,15 @@ impl ConsumerGroup {
         } else {
             self.reconcile(context, &id, changed, Some(&reported_owned), out)
         };
+
+        // The member has joined, and must now send SyncGroup within its rebalance timeout.
         self.timers.cancel(&id, DeadlineKind::Join);
         self.timers.cancel(&id, DeadlineKind::Rebalance(0));
         let session = after(context.inputs, request.session_timeout_ms);
         self.timers.set(&id, DeadlineKind::Session, session);
         let sync = after(context.inputs, request.rebalance_timeout_ms);
         self.timers.set(&id, DeadlineKind::Sync, sync);
+
         let protocol_change = if downgrades {
             ProtocolChange::Downgrade {
                 leaving: BTreeSet::new(),
@@ -106,10 +112,11 @@ impl ConsumerGroup {
             return Err(GroupError::TopicDenied);
         }
         self.check_group_size(id, config)?;
+
         let classic = || {
             self.members
                 .values()
-                .filter_map(|it| it.meta.classic.as_ref())
+                .filter_map(|member| member.meta.classic.as_ref())
         };
         let is_common = |name: &Arc<str>| {
             classic().all(|other| other.protocols.iter().any(|(known, _)| known == name))
@@ -121,6 +128,7 @@ impl ConsumerGroup {
         Ok(())
     }
 
+    /// Finds or creates the member that a JoinGroup request is for.
     fn find_classic(
         &self,
         request: &JoinGroup,
@@ -130,7 +138,7 @@ impl ConsumerGroup {
         let static_member_id = request
             .instance
             .as_ref()
-            .and_then(|it| self.static_members.get(it));
+            .and_then(|instance| self.static_members.get(instance));
         if request.instance.is_some() {
             match static_member_id {
                 Some(static_member) if request.member.is_empty() => {
@@ -143,6 +151,7 @@ impl ConsumerGroup {
                 _ => {}
             }
         }
+
         let member = self.members.get(id).cloned();
         // A member that does not know it was fenced may still claim partitions that have since been reassigned. Kafka
         // lets such a member join, but this coordinator requires it to give up those partitions first.
@@ -160,7 +169,7 @@ impl ConsumerGroup {
         let static_member_id = request
             .instance
             .as_ref()
-            .and_then(|it| self.static_members.get(it));
+            .and_then(|instance| self.static_members.get(instance));
         let Some(static_member) = static_member_id else {
             return false;
         };
@@ -193,13 +202,17 @@ impl ConsumerGroup {
         if type_differs || name_differs {
             return Err(GroupError::InconsistentGroupProtocol);
         }
+
         let timeout = member.meta.rebalance_timeout_ms;
         let session = classic.session_timeout_ms;
+
+        // The group has moved on since the join, so the member must rejoin.
         if self.epoch > member.epoch && member.state != MemberState::UnrevokedPartitions {
             let at = after(context.inputs, timeout);
             self.timers.set_if_none(id, DeadlineKind::Join, at);
             return Err(GroupError::RebalanceInProgress);
         }
+
         let assignment = embedded_assignment(member, context.topics);
         self.timers.cancel(id, DeadlineKind::Sync);
         self.timers
@@ -226,6 +239,7 @@ impl ConsumerGroup {
         if !context.inputs.is_disk_full {
             self.refresh(context, false, out);
         }
+
         let member = &self.members[id];
         let must_rejoin = member.epoch < self.epoch
             || match member.state {
@@ -243,16 +257,14 @@ impl ConsumerGroup {
 
     /// Returns whether other members still own partitions in this member's target assignment.
     fn waits_for_others(&self, member: &Member) -> bool {
-        let target = self
-            .targets
-            .get(&member.id)
-            .into_iter()
-            .flat_map(|target| &target.partitions);
-        let mut partitions = target.flat_map(|(topic, list)| list.iter().map(|it| (*topic, *it)));
-        partitions.any(|at| {
-            self.owners
-                .get(&at)
-                .is_some_and(|owner| *owner != member.id)
+        let Some(target) = self.targets.get(&member.id) else {
+            return false;
+        };
+        target.partitions.iter().any(|(topic, partitions)| {
+            partitions.iter().any(|partition| {
+                let owner = self.owners.get(&(*topic, *partition));
+                owner.is_some_and(|owner| *owner != member.id)
+            })
         })
     }
 
@@ -280,6 +292,7 @@ impl ConsumerGroup {
         (results, protocol_change)
     }
 
+    /// Returns the ID of the classic-protocol member that a LeaveGroup entry names.
     fn leaving(&self, id: &Arc<str>, instance: Option<&Arc<str>>) -> Result<Arc<str>, GroupError> {
         let id = match instance {
             None => id,
@@ -327,6 +340,8 @@ fn classic_of(member: &Member) -> &ClassicMetadata {
     classic.expect("member must use the classic protocol")
 }
 
+/// Builds a member's JoinGroup response. It names no leader, because the coordinator computes the
+/// assignment.
 fn joined(member: &Member) -> Joined {
     let protocols = &classic_of(member).protocols;
     Joined {
@@ -343,10 +358,10 @@ fn joined(member: &Member) -> Joined {
 /// Encodes a member's current assignment as a `ConsumerProtocolAssignment`.
 pub(super) fn embedded_assignment(member: &Member, topics: &dyn Topics) -> Bytes {
     let lists = member.assigned.iter();
-    let lists = lists.map(|(topic, partitions)| (topic, partitions.keys().copied().collect()));
+    let lists = lists.map(|(topic, partitions)| (*topic, partitions.keys().copied().collect()));
     let partitions: NamedPartitions = named(topics, lists)
         .into_iter()
-        .map(|(_, name, partitions)| (name, partitions))
+        .map(|topic| (topic.name, topic.partitions))
         .collect();
     Assignment::encode(version_of(member), &partitions)
 }
@@ -366,6 +381,8 @@ fn owned(topics: &dyn Topics, named: &NamedPartitions) -> Vec<(Uuid, Vec<i32>)> 
         .collect()
 }
 
+/// Returns a member's metadata after a JoinGroup request. Fields that the request omits keep their
+/// values from `before`.
 fn merged_metadata(
     request: &JoinGroup,
     subscription: &Subscription,

@@ -62,6 +62,7 @@ impl ConsumerGroup {
             let reason = "the group size exceeds the consumer group maximum size";
             return Err(upgrade_error(&state.group, reason));
         }
+
         let mut group = ConsumerGroup::new(state.group.clone());
         group.epoch = state.generation;
         group.target_epoch = state.generation;
@@ -79,6 +80,7 @@ impl ConsumerGroup {
             group.apply_target(&member.id, Some(Target::new(target)));
             group.apply_current(member);
         }
+
         group.snapshot(out);
         group.loaded(context.inputs, context.config, context.topics);
         Ok(group)
@@ -121,13 +123,15 @@ impl ConsumerGroup {
     }
 }
 
-/// Selects the most preferred protocol among those that all members support.
+/// Selects the protocol with the most votes. Each member votes for its most preferred protocol
+/// among those that all members support.
 fn common_protocol(members: &[ClassicStateMember]) -> Arc<str> {
     let mut known: BTreeMap<&Arc<str>, usize> = BTreeMap::new();
     for (name, _) in members.iter().flat_map(|member| &member.protocols) {
         *known.entry(name).or_default() += 1;
     }
     let is_common = |name: &Arc<str>| known.get(name) == Some(&members.len());
+
     let mut votes: BTreeMap<&Arc<str>, usize> = BTreeMap::new();
     for member in members {
         if let Some((name, _)) = member.protocols.iter().find(|(name, _)| is_common(name)) {
@@ -148,6 +152,7 @@ fn upgrade_member(
     budget: &mut ElementBudget,
 ) -> Result<Member, GroupError> {
     let malformed = |_| upgrade_error(&state.group, "the embedded consumer protocol is malformed");
+
     let mut protocols = classic.protocols.iter();
     let metadata = protocols
         .find(|(name, _)| *name == state.protocol)
@@ -160,6 +165,7 @@ fn upgrade_member(
         let reason = "an unsupported custom assignor is in use. Please refer to the documentation or switch to a default assignor before re-attempting the upgrade";
         return Err(upgrade_error(&state.group, reason));
     }
+
     let mut assigned = Owned::new();
     let topic_names = sorted(&subscription.topics);
     for (name, partitions) in &assignment.partitions {
@@ -171,13 +177,14 @@ fn upgrade_member(
         };
         // The leader may have assigned partitions that do not exist.
         let partitions = partitions.iter().copied();
-        for partition in partitions.filter(|it| (0..topic.partitions).contains(it)) {
+        for partition in partitions.filter(|partition| (0..topic.partitions).contains(partition)) {
             if already_assigned.insert((topic.id, partition)) {
                 let topic_partitions = assigned.entry(topic.id).or_default();
                 topic_partitions.insert(partition, state.generation);
             }
         }
     }
+
     let mut member = Member::new(classic.id.clone());
     member.epoch = state.generation;
     member.previous_epoch = state.generation;

@@ -1,6 +1,5 @@
 //! Read-only queries of a consumer-protocol group: descriptions, and validation of offset commits and fetches.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tailwater_coordinator::Topics;
@@ -10,7 +9,7 @@ use super::group::ConsumerGroup;
 use super::member::{Member, named};
 use crate::config::GroupConfig;
 use crate::error::GroupError;
-use crate::reply::{ConsumerDescription, ConsumerMember, TopicAssignment};
+use crate::reply::{ConsumerDescription, ConsumerMember};
 use crate::request::CommitOffsets;
 
 impl ConsumerGroup {
@@ -39,13 +38,14 @@ impl ConsumerGroup {
     }
 
     fn describe_member(&self, member: &Member, topics: &dyn Topics) -> ConsumerMember {
-        let target: BTreeMap<Uuid, Vec<i32>> = self
+        let partitions = self
             .targets
             .get(&member.id)
             .into_iter()
-            .flat_map(|target| &target.partitions)
-            .map(|(topic, partitions)| (*topic, partitions.iter().copied().collect()))
-            .collect();
+            .flat_map(|target| &target.partitions);
+        let target =
+            partitions.map(|(topic, partitions)| (*topic, partitions.iter().copied().collect()));
+
         let meta = &member.meta;
         ConsumerMember {
             member: member.id.clone(),
@@ -56,8 +56,8 @@ impl ConsumerGroup {
             client_host: meta.client_host.clone(),
             topic_names: meta.topic_names.to_vec(),
             topic_regex: meta.topic_regex.clone(),
-            assignment: described(topics, member.assignment().into_iter().collect()),
-            target: described(topics, target),
+            assignment: named(topics, member.assignment()),
+            target: named(topics, target),
             classic: member.is_classic(),
         }
     }
@@ -71,6 +71,8 @@ impl ConsumerGroup {
         partition: i32,
     ) -> Result<(), GroupError> {
         let epoch = commit.generation_or_epoch;
+
+        // A non-member may commit to an empty group, or in a transaction.
         if epoch < 0 && self.members.is_empty() {
             return Ok(());
         }
@@ -78,6 +80,7 @@ impl ConsumerGroup {
         if in_transaction && epoch < 0 && commit.member.is_empty() && commit.instance.is_none() {
             return Ok(());
         }
+
         let member = self
             .members
             .get(&commit.member)
@@ -85,6 +88,7 @@ impl ConsumerGroup {
         if !member.is_classic() && !commit.supports_member_epochs && !in_transaction {
             return Err(GroupError::UnsupportedVersion);
         }
+
         let assignment_epoch = member.epoch_of(topic, partition);
         let is_assigned_at_epoch =
             assignment_epoch.is_some_and(|assignment_epoch| epoch >= assignment_epoch);
@@ -109,24 +113,11 @@ impl ConsumerGroup {
     }
 }
 
+/// Returns the error for an outdated epoch, in the member's protocol.
 fn stale(member: &Member) -> GroupError {
     if member.is_classic() {
         GroupError::IllegalGeneration
     } else {
         GroupError::StaleMemberEpoch
     }
-}
-
-fn described(topics: &dyn Topics, lists: BTreeMap<Uuid, Vec<i32>>) -> Vec<TopicAssignment> {
-    named(
-        topics,
-        lists.iter().map(|(topic, list)| (topic, list.clone())),
-    )
-    .into_iter()
-    .map(|(topic, name, partitions)| TopicAssignment {
-        topic,
-        name,
-        partitions,
-    })
-    .collect()
 }

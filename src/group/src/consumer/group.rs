@@ -154,7 +154,7 @@ impl ConsumerGroup {
     /// Returns whether any member subscribes to the topic.
     pub(crate) fn is_subscribed_to(&self, topic: &str) -> bool {
         let contains_topic =
-            |name: &[Arc<str>]| name.binary_search_by(|it| (**it).cmp(topic)).is_ok();
+            |names: &[Arc<str>]| names.binary_search_by(|name| (**name).cmp(topic)).is_ok();
         self.subscriber_counts.contains_key(topic)
             || self
                 .regexes
@@ -205,6 +205,8 @@ impl ConsumerGroup {
                 *votes.entry(requested).or_default() += 1;
             }
         }
+
+        // The first configured assignor also wins a tie.
         let first = config.consumer_assignors.first().copied();
         let first = first.unwrap_or(Assignor::Uniform);
         votes
@@ -227,11 +229,13 @@ impl ConsumerGroup {
 
     // The `apply_*` methods apply one record to the in-memory state. Every change to the group goes through them.
 
+    /// Sets a member's metadata, creating the member if necessary, and updates the indexes of subscriptions and instance IDs.
     pub(super) fn apply_member_metadata(&mut self, id: &Arc<str>, meta: ConsumerMemberValue) {
         self.bytes += member_metadata_bytes(id, &meta);
         for name in meta.topic_names.iter() {
             *self.subscriber_counts.entry(name.clone()).or_default() += 1;
         }
+
         let member = self.members.entry(id.clone()).or_insert_with(|| {
             let member = Member::new(id.clone());
             self.bytes += member_metadata_bytes(&member.id, &member.meta);
@@ -239,14 +243,14 @@ impl ConsumerGroup {
         });
         let before = std::mem::replace(&mut member.meta, meta);
         self.bytes -= member_metadata_bytes(id, &before);
-        let now = member.meta.instance.clone();
+        let instance = member.meta.instance.clone();
         self.unsubscribe(&before.topic_names);
-        let before = before.instance;
-        if before != now {
-            self.remove_instance_id(id, before);
+
+        if before.instance != instance {
+            self.remove_instance_id(id, before.instance);
         }
-        if let Some(now) = now {
-            self.static_members.insert(now, id.clone());
+        if let Some(instance) = instance {
+            self.static_members.insert(instance, id.clone());
         }
     }
 
@@ -261,6 +265,7 @@ impl ConsumerGroup {
         }
     }
 
+    /// Removes an instance ID from the index, unless another member has taken it over.
     fn remove_instance_id(&mut self, member: &Arc<str>, instance: Option<Arc<str>>) {
         if let Some(instance) = instance
             && self.static_members.get(&instance) == Some(member)
@@ -278,6 +283,7 @@ impl ConsumerGroup {
         }
     }
 
+    /// Removes a member's partitions from the owner index.
     fn disown(&mut self, member: &Member) {
         for lists in [&member.assigned, &member.to_revoke] {
             for (topic, partitions) in lists {
@@ -299,6 +305,7 @@ impl ConsumerGroup {
             self.bytes -= member_metadata_bytes(&before.id, &before.meta);
             self.disown(&before);
         }
+
         for lists in [&member.assigned, &member.to_revoke] {
             for (topic, partitions) in lists {
                 self.bytes += PARTITION_BYTES * partitions.len() as u64;
@@ -382,28 +389,37 @@ impl ConsumerGroup {
 
     /// Removes a member and its target assignment, and emits their tombstones.
     pub(super) fn remove(&mut self, id: &Arc<str>, out: &mut Vec<Record>) {
-        let group = self.id.clone();
-        let member = id.clone();
-        out.push(
-            Key::CurrentMember {
-                group: group.clone(),
-                member: member.clone(),
-            }
-            .tombstone(),
-        );
+        out.push(self.current_key(id).tombstone());
+
         self.apply_target(id, None);
-        out.push(
-            Key::TargetMember {
-                group: group.clone(),
-                member: member.clone(),
-            }
-            .tombstone(),
-        );
+        out.push(self.target_key(id).tombstone());
+
         self.apply_member_removal(id);
-        out.push(Key::ConsumerMember { group, member }.tombstone());
+        out.push(self.member_key(id).tombstone());
     }
 
     // Builders for the records of the current state.
+
+    fn member_key(&self, member: &Arc<str>) -> Key {
+        Key::ConsumerMember {
+            group: self.id.clone(),
+            member: member.clone(),
+        }
+    }
+
+    fn target_key(&self, member: &Arc<str>) -> Key {
+        Key::TargetMember {
+            group: self.id.clone(),
+            member: member.clone(),
+        }
+    }
+
+    fn current_key(&self, member: &Arc<str>) -> Key {
+        Key::CurrentMember {
+            group: self.id.clone(),
+            member: member.clone(),
+        }
+    }
 
     fn regex_key(&self, regex: &Arc<str>) -> Key {
         Key::Regex {
@@ -422,11 +438,7 @@ impl ConsumerGroup {
     }
 
     fn member_metadata_record(&self, member: &Member) -> Record {
-        let key = Key::ConsumerMember {
-            group: self.id.clone(),
-            member: member.id.clone(),
-        };
-        key.record(member.meta.encode())
+        self.member_key(&member.id).record(member.meta.encode())
     }
 
     fn target_epoch_record(&self) -> Record {
@@ -439,11 +451,8 @@ impl ConsumerGroup {
     }
 
     fn current_record(&self, member: &Member) -> Record {
-        let key = Key::CurrentMember {
-            group: self.id.clone(),
-            member: member.id.clone(),
-        };
-        key.record(member.current().encode())
+        self.current_key(&member.id)
+            .record(member.current().encode())
     }
 
     /// Emits the records that rebuild the group.
@@ -460,6 +469,9 @@ impl ConsumerGroup {
         after: &SnapshotPosition,
     ) -> impl Iterator<Item = (SnapshotPosition, Record)> {
         use SnapshotSection::{Current, Epoch, MemberMetadata, Regex, Target, TargetEpoch};
+
+        // Each section is a lazy iterator, so a snapshot chunk encodes few records that it does not
+        // take.
         let meta = after.rest(MemberMetadata, &self.members);
         let meta = meta.map(|(id, member)| {
             (
@@ -467,25 +479,35 @@ impl ConsumerGroup {
                 self.member_metadata_record(member),
             )
         });
+
         let epoch = after.is_before(Epoch).then(|| self.epoch_record());
         let epoch = epoch.map(|record| (SnapshotPosition::of(Epoch), record));
+
         let regexes = after.rest(Regex, &self.regexes).map(|(regex, value)| {
             let record = self.regex_key(regex).record(value.encode());
             (SnapshotPosition::at(Regex, regex), record)
         });
+
         let targets = after.rest(Target, &self.targets);
-        let targets = targets.map(|(id, it)| {
+        let targets = targets.map(|(id, target)| {
             (
                 SnapshotPosition::at(Target, id),
-                target_record(&self.id, id, &it.partitions),
+                target_record(&self.id, id, &target.partitions),
             )
         });
+
         let target_epoch = after.is_before(TargetEpoch);
         let target_epoch = target_epoch.then(|| self.target_epoch_record());
         let target_epoch = target_epoch.map(|record| (SnapshotPosition::of(TargetEpoch), record));
+
         let current = after.rest(Current, &self.members);
-        let current =
-            current.map(|(id, it)| (SnapshotPosition::at(Current, id), self.current_record(it)));
+        let current = current.map(|(id, member)| {
+            (
+                SnapshotPosition::at(Current, id),
+                self.current_record(member),
+            )
+        });
+
         let members = meta.chain(epoch).chain(regexes);
         members.chain(targets).chain(target_epoch).chain(current)
     }
@@ -494,33 +516,16 @@ impl ConsumerGroup {
     /// last.
     pub(crate) fn tombstones(&self, out: &mut Vec<Record>) {
         let group = || self.id.clone();
-        for member in self.members.keys().cloned() {
-            out.push(
-                Key::CurrentMember {
-                    group: group(),
-                    member,
-                }
-                .tombstone(),
-            );
+        for member in self.members.keys() {
+            out.push(self.current_key(member).tombstone());
         }
-        for member in self.targets.keys().cloned() {
-            out.push(
-                Key::TargetMember {
-                    group: group(),
-                    member,
-                }
-                .tombstone(),
-            );
+        for member in self.targets.keys() {
+            out.push(self.target_key(member).tombstone());
         }
         out.push(Key::TargetEpoch { group: group() }.tombstone());
-        for member in self.members.keys().cloned() {
-            out.push(
-                Key::ConsumerMember {
-                    group: group(),
-                    member,
-                }
-                .tombstone(),
-            );
+
+        for member in self.members.keys() {
+            out.push(self.member_key(member).tombstone());
         }
         for regex in self.regexes.keys() {
             out.push(self.regex_key(regex).tombstone());
@@ -586,15 +591,17 @@ impl ConsumerGroup {
             self.target_epoch <= self.epoch,
             "target epoch exceeds the group epoch"
         );
+
+        // The memory accounting matches the state.
         let members: u64 = self
             .members
             .values()
-            .map(|it| member_metadata_bytes(&it.id, &it.meta))
+            .map(|member| member_metadata_bytes(&member.id, &member.meta))
             .sum();
         let targets: u64 = self
             .targets
             .values()
-            .map(|it| target_bytes(&it.partitions))
+            .map(|target| target_bytes(&target.partitions))
             .sum();
         let regexes: u64 = self
             .regexes
@@ -607,6 +614,8 @@ impl ConsumerGroup {
             members + targets + regexes + owned,
             "memory accounting of the group is wrong"
         );
+
+        // The indexes match the members.
         let mut owned = 0;
         let mut subscriber_counts = BTreeMap::new();
         for member in self.members.values() {
@@ -644,6 +653,8 @@ impl ConsumerGroup {
                 "{member} is indexed but not a member"
             );
         }
+
+        // No partition is in two targets, and no stored regular expression is unused.
         let mut targets = BTreeSet::new();
         for (topic, partitions) in self.targets.values().flat_map(|target| &target.partitions) {
             for partition in partitions {

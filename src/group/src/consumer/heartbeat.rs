@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tailwater_coordinator::{Record, StepContext, Topics};
 use uuid::Uuid;
@@ -71,6 +72,7 @@ pub(crate) fn check_heartbeat(
     if is_empty(&request.rack) {
         return invalid("RackId can't be empty.");
     }
+
     if joins {
         if request.rebalance_timeout_ms == -1 {
             return invalid("RebalanceTimeoutMs must be provided in first request.");
@@ -84,12 +86,14 @@ pub(crate) fn check_heartbeat(
             );
         }
     }
+
     if request.member_epoch == STATIC_LEAVE_EPOCH && request.instance.is_none() {
         return invalid("InstanceId can't be null.");
     }
     if request.member_epoch < STATIC_LEAVE_EPOCH {
         return invalid("MemberEpoch is invalid.");
     }
+
     let Some(assignor) = &request.assignor else {
         return Ok(());
     };
@@ -123,6 +127,8 @@ impl ConsumerGroup {
         if request.member_epoch == LEAVE_EPOCH || request.member_epoch == STATIC_LEAVE_EPOCH {
             return self.leave(context, request, out);
         }
+
+        // Validate the request, without changing the group.
         let id = match &*request.member {
             "" => Arc::from(context.inputs.new_id.to_string()),
             _ => request.member.clone(),
@@ -130,30 +136,32 @@ impl ConsumerGroup {
         self.check_group_size(&id, context.config)?;
         let found = self.find(&id, request)?;
         let meta = merged_metadata(request, &found.member.meta);
-        let at = after(
-            context.inputs,
-            self.session_timeout_ms(context.config, context.topics),
-        );
+        let session_deadline = self.session_deadline(context);
         let matches = self.needed_matches(context, &meta, request);
         if matches.is_err() && self.members.contains_key(&id) {
             // Extend the session, so that it does not expire while the caller matches the member's regular expression
             // against the topics.
-            self.timers.set(&id, DeadlineKind::Session, at);
+            self.timers
+                .set(&id, DeadlineKind::Session, session_deadline);
         }
         let matches = matches?;
         self.check_memory(context, &found, &meta, self.new_matches(&meta, matches))?;
 
+        // Apply the subscription, bump the group epoch if necessary, and move the member towards its target.
         let before = found.member.assigned.clone();
         self.replace_static_member(&found, out);
         let changed = self.subscribe(context, found.member, meta, matches, out);
         self.refresh(context, changed, out);
         self.update_target_assignment(context, out);
         let member = self.reconcile(context, &id, changed, request.owned.as_deref(), out);
-        self.timers.set(&id, DeadlineKind::Session, at);
-        for classic in [DeadlineKind::Join, DeadlineKind::Sync] {
-            self.timers.cancel(&id, classic);
-        }
 
+        // The join and sync deadlines apply only to classic-protocol members.
+        self.timers
+            .set(&id, DeadlineKind::Session, session_deadline);
+        self.timers.cancel(&id, DeadlineKind::Join);
+        self.timers.cancel(&id, DeadlineKind::Sync);
+
+        // A client sends all fields when it joins or has lost a response, so it then needs its assignment again.
         let is_full_request = request.rebalance_timeout_ms != -1
             && (request.topic_names.is_some() || request.topic_regex.is_some())
             && request.owned.is_some();
@@ -162,10 +170,7 @@ impl ConsumerGroup {
         let reply = ConsumerHeartbeatReply {
             member: id,
             member_epoch: member.epoch,
-            heartbeat_interval_ms: context
-                .topics
-                .group_setting(&self.id, "consumer.heartbeat.interval.ms")
-                .unwrap_or(context.config.consumer_heartbeat_interval_ms),
+            heartbeat_interval_ms: self.heartbeat_interval_ms(context),
             assignment: sends_assignment.then(|| member.assignment()),
         };
         Ok((reply, ProtocolChange::Unchanged))
@@ -181,29 +186,40 @@ impl ConsumerGroup {
         if request.member_epoch <= 0 {
             return Err(GroupError::CoordinatorNotAvailable);
         }
+
         let ResolvedMember { member, .. } = self.find(&request.member, request)?;
-        let session = after(
-            context.inputs,
-            self.session_timeout_ms(context.config, context.topics),
-        );
+        let session = self.session_deadline(context);
         self.timers.set(&member.id, DeadlineKind::Session, session);
         if member.state == MemberState::UnrevokedPartitions {
             let at = after(context.inputs, member.meta.rebalance_timeout_ms);
             self.timers
                 .set(&member.id, DeadlineKind::Rebalance(member.epoch), at);
         }
+
         if request.owned.is_some() || merged_metadata(request, &member.meta) != member.meta {
             return Err(GroupError::CoordinatorNotAvailable);
         }
         Ok(ConsumerHeartbeatReply {
             member: member.id,
             member_epoch: member.epoch,
-            heartbeat_interval_ms: context
-                .topics
-                .group_setting(&self.id, "consumer.heartbeat.interval.ms")
-                .unwrap_or(context.config.consumer_heartbeat_interval_ms),
+            heartbeat_interval_ms: self.heartbeat_interval_ms(context),
             assignment: None,
         })
+    }
+
+    /// Returns when a session that is extended now will expire.
+    fn session_deadline(&self, context: &Context<'_>) -> Duration {
+        after(
+            context.inputs,
+            self.session_timeout_ms(context.config, context.topics),
+        )
+    }
+
+    fn heartbeat_interval_ms(&self, context: &Context<'_>) -> i32 {
+        context
+            .topics
+            .group_setting(&self.id, "consumer.heartbeat.interval.ms")
+            .unwrap_or(context.config.consumer_heartbeat_interval_ms)
     }
 
     /// Rejects a new member if the group is at its maximum size.
@@ -218,6 +234,7 @@ impl ConsumerGroup {
         Ok(())
     }
 
+    /// Finds or creates the member that a heartbeat is for, and checks its instance ID and epoch.
     fn find(
         &self,
         id: &Arc<str>,
@@ -227,7 +244,7 @@ impl ConsumerGroup {
         let static_member_id = request
             .instance
             .as_ref()
-            .and_then(|it| self.static_members.get(it));
+            .and_then(|instance| self.static_members.get(instance));
         let known = match (&request.instance, static_member_id) {
             // Reject only a different member that claims this instance ID. Kafka also rejects a join by the ID's
             // current holder, but such a join may be a retry after a lost response.
@@ -247,6 +264,7 @@ impl ConsumerGroup {
             (Some(_), None) if !joins => return Err(GroupError::UnknownMemberId),
             _ => self.members.get(id),
         };
+
         let Some(member) = known else {
             if !joins {
                 return Err(GroupError::UnknownMemberId);
@@ -283,9 +301,10 @@ impl ConsumerGroup {
         let target = self
             .targets
             .get(static_member)
-            .map(|it| it.partitions.clone())
+            .map(|target| target.partitions.clone())
             .unwrap_or_default();
         let id = found.member.id.clone();
+
         self.timers.cancel_all(static_member);
         self.remove(static_member, out);
         self.set_member_metadata(&id, found.member.meta.clone(), out);
@@ -309,6 +328,7 @@ impl ConsumerGroup {
         if is_new || meta != member.meta {
             self.set_member_metadata(&member.id, meta.clone(), out);
         }
+
         let regex_changed = self.update_regex(context, &member.meta, &meta, matches, out);
         let changed = regex_changed || member.meta.topic_names != meta.topic_names;
         if changed {
@@ -336,6 +356,8 @@ impl ConsumerGroup {
         if next == *member {
             return next;
         }
+
+        // A member that must revoke partitions has its rebalance timeout to do so.
         if !next.is_classic() {
             let due = DeadlineKind::Rebalance(next.epoch);
             if next.state == MemberState::UnrevokedPartitions {
@@ -349,6 +371,7 @@ impl ConsumerGroup {
         next
     }
 
+    /// Handles a heartbeat with which a member leaves, for good or temporarily.
     fn leave(
         &mut self,
         context: &Context<'_>,
@@ -361,6 +384,7 @@ impl ConsumerGroup {
             heartbeat_interval_ms: 0,
             assignment: None,
         };
+
         let id = match &request.instance {
             None => &request.member,
             Some(instance) => {
@@ -373,6 +397,8 @@ impl ConsumerGroup {
             }
         };
         let member = self.members.get(id).ok_or(GroupError::UnknownMemberId)?;
+
+        // A static member that leaves temporarily keeps its assignment for its successor.
         if request.member_epoch == STATIC_LEAVE_EPOCH {
             let mut departed = member.clone();
             departed.epoch = STATIC_LEAVE_EPOCH;
@@ -381,11 +407,10 @@ impl ConsumerGroup {
             self.set_current(departed, out);
             return Ok((reply, ProtocolChange::Unchanged));
         }
+
         let leaving = BTreeSet::from([id.clone()]);
-        Ok((
-            reply,
-            self.remove_members(context, leaving, state_log::MEMBER_LEFT, out),
-        ))
+        let protocol_change = self.remove_members(context, leaving, state_log::MEMBER_LEFT, out);
+        Ok((reply, protocol_change))
     }
 
     /// Removes members, or requests a downgrade if only classic-protocol members would remain.
@@ -405,6 +430,7 @@ impl ConsumerGroup {
                 rebalance: true,
             };
         }
+
         for id in &leaving {
             state_log::rebalance_started(&self.id, Some(id), reason);
             self.timers.cancel_all(id);
@@ -414,6 +440,7 @@ impl ConsumerGroup {
                 self.drop_regex(&regex, out);
             }
         }
+
         self.metadata_hash = self.hash_of_topics(context.topics);
         self.set_epoch(self.epoch + 1, out);
         ProtocolChange::Unchanged
@@ -446,9 +473,12 @@ impl ConsumerGroup {
             let Some(member) = self.members.get(&id) else {
                 continue;
             };
+
+            // A revocation deadline is obsolete once the member has left that epoch.
             if matches!(due, DeadlineKind::Rebalance(epoch) if epoch != member.epoch) {
                 continue;
             }
+
             let reason = match due {
                 DeadlineKind::Session => state_log::SESSION_EXPIRED,
                 DeadlineKind::Rebalance(_) => "member did not revoke its partitions in time",
@@ -512,11 +542,16 @@ fn check_epoch(member: &Member, request: &ConsumerHeartbeat) -> Result<(), Group
     if request_epoch > member.epoch {
         return Err(fenced("greater"));
     }
+
     let owned = request.owned.as_deref();
     let owns_subset = owned.is_some_and(|owned| {
         owned.iter().all(|(topic, partitions)| {
             let topic_partitions = member.assigned.get(topic);
-            topic_partitions.is_some_and(|all| partitions.iter().all(|it| all.contains_key(it)))
+            topic_partitions.is_some_and(|assigned| {
+                partitions
+                    .iter()
+                    .all(|partition| assigned.contains_key(partition))
+            })
         })
     });
     if request_epoch != 0
@@ -525,6 +560,7 @@ fn check_epoch(member: &Member, request: &ConsumerHeartbeat) -> Result<(), Group
     {
         return Err(fenced("smaller"));
     }
+
     let owns_nothing = owned.is_some_and(<[_]>::is_empty);
     if member.state == MemberState::Unknown && !owns_nothing {
         return Err(GroupError::FencedMemberEpoch(

@@ -1,5 +1,6 @@
 //! A member of a consumer-protocol group: its subscription, assignment and epoch.
 
+use crate::reply::TopicAssignment;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -113,13 +114,8 @@ impl Member {
 
     /// Returns the epoch at which a partition was assigned to the member, if the member owns it.
     pub(super) fn epoch_of(&self, topic: Uuid, partition: i32) -> Option<i32> {
-        let to_topics = |owned: &Owned| {
-            owned
-                .get(&topic)
-                .and_then(|all| all.get(&partition))
-                .copied()
-        };
-        to_topics(&self.assigned).or_else(|| to_topics(&self.to_revoke))
+        let epoch_in = |owned: &Owned| owned.get(&topic)?.get(&partition).copied();
+        epoch_in(&self.assigned).or_else(|| epoch_in(&self.to_revoke))
     }
 
     /// Returns the value of the member's current-assignment record.
@@ -133,6 +129,7 @@ impl Member {
         }
     }
 
+    /// Applies the value of the member's current-assignment record.
     pub(super) fn set_current(&mut self, value: &CurrentValue) {
         self.epoch = value.epoch;
         self.previous_epoch = value.previous_epoch;
@@ -219,16 +216,20 @@ pub(super) fn target_of_value(value: &TargetMemberValue) -> Partitions {
 }
 
 /// Resolves topic IDs to names, omitting deleted topics, and sorts the result by name.
-pub(super) fn named<'a>(
+pub(super) fn named(
     topics: &dyn Topics,
-    lists: impl Iterator<Item = (&'a Uuid, Vec<i32>)>,
-) -> Vec<(Uuid, Arc<str>, Vec<i32>)> {
-    let mut named: Vec<(Uuid, Arc<str>, Vec<i32>)> = lists
-        .filter_map(|(topic, partitions)| {
-            let name = topics.name_of(*topic)?;
-            Some((*topic, Arc::from(name), partitions))
-        })
-        .collect();
-    named.sort_by(|one, other| one.1.cmp(&other.1));
+    lists: impl IntoIterator<Item = (Uuid, Vec<i32>)>,
+) -> Vec<TopicAssignment> {
+    let mut named = Vec::new();
+    for (topic, partitions) in lists {
+        if let Some(name) = topics.name_of(topic) {
+            named.push(TopicAssignment {
+                topic,
+                name: Arc::from(name),
+                partitions,
+            });
+        }
+    }
+    named.sort_by(|left, right| left.name.cmp(&right.name));
     named
 }

@@ -34,6 +34,8 @@ impl ConsumerGroup {
         if !is_new && meta == before {
             return Ok(());
         }
+
+        // Count the partitions of the topics that this member is the first to subscribe to.
         let mut partitions = 0;
         for name in meta.topic_names.iter() {
             if let Some(topic) = context.topics.by_name(name)
@@ -43,10 +45,11 @@ impl ConsumerGroup {
                 partitions += topic.partitions;
             }
         }
-        let read = u64::try_from(partitions).unwrap_or(0) * READ_PARTITION_BYTES
-            + self.unread_bytes(context.topics, matched.iter().map(|name| &**name));
+        let subscribed = u64::try_from(partitions).unwrap_or(0) * NEW_PARTITION_BYTES
+            + self.new_partition_bytes(context.topics, matched.iter().map(|name| &**name));
         let grown = self.grown_bytes(context.topics);
-        let bytes = member_metadata_bytes(id, meta) + names_bytes(matched) + read + grown;
+        let bytes = member_metadata_bytes(id, meta) + names_bytes(matched) + subscribed + grown;
+
         let mut memory_budget = context.inputs.memory_budget;
         if is_new {
             memory_budget.reserve_new(bytes + MEMBER_BYTES)?;
@@ -77,7 +80,7 @@ impl ConsumerGroup {
             .iter()
             .filter(|name| known.binary_search(name).is_err());
         let bytes = names_bytes(matched).saturating_sub(names_bytes(known))
-            + self.unread_bytes(context.topics, added.map(|name| &**name))
+            + self.new_partition_bytes(context.topics, added.map(|name| &**name))
             + self.grown_bytes(context.topics);
         let mut memory_budget = context.inputs.memory_budget;
         memory_budget.reserve_growth(bytes).is_ok()
@@ -93,21 +96,28 @@ impl ConsumerGroup {
 
     /// Returns the memory needed for the subscribed partitions that are in no target assignment.
     pub(super) fn unassigned_bytes(&self, topics: &dyn Topics) -> u64 {
-        self.unread_bytes(
+        self.new_partition_bytes(
             topics,
             self.subscribed_names().into_iter().map(|name| &**name),
         )
     }
 
-    /// Returns the memory needed for the partitions of these topics that the group does not consume yet.
-    fn unread_bytes<'a>(&self, topics: &dyn Topics, names: impl Iterator<Item = &'a str>) -> u64 {
-        let mut read = None;
-        let unread = names.filter_map(|name| topics.by_name(name)).map(|topic| {
-            let read = read.get_or_insert_with(|| self.assigned_partition_counts());
-            let before = read.get(&topic.id).copied().unwrap_or(0);
-            u64::try_from(topic.partitions - before).unwrap_or(0)
-        });
-        unread.sum::<u64>() * READ_PARTITION_BYTES
+    /// Returns the memory needed for the partitions of these topics that no target assignment
+    /// covers yet.
+    fn new_partition_bytes<'a>(
+        &self,
+        topics: &dyn Topics,
+        names: impl Iterator<Item = &'a str>,
+    ) -> u64 {
+        // The counts are computed only if a topic exists, because that copies a map.
+        let mut assigned_counts = None;
+        let mut new_partitions = 0;
+        for topic in names.filter_map(|name| topics.by_name(name)) {
+            let counts = assigned_counts.get_or_insert_with(|| self.assigned_partition_counts());
+            let assigned = counts.get(&topic.id).copied().unwrap_or(0);
+            new_partitions += u64::try_from(topic.partitions - assigned).unwrap_or(0);
+        }
+        new_partitions * NEW_PARTITION_BYTES
     }
 
     /// Returns the number of partitions of each topic that the target assignment covers.
@@ -115,6 +125,8 @@ impl ConsumerGroup {
         if !self.partition_counts.is_empty() {
             return self.partition_counts.clone();
         }
+
+        // The counts are not persisted, so after a load derive them from the targets.
         let mut partition_counts = BTreeMap::new();
         for (topic, partitions) in self.targets.values().flat_map(|target| &target.partitions) {
             let count = partition_counts.entry(*topic).or_insert(0);
@@ -130,21 +142,32 @@ pub(super) const PARTITION_BYTES: u64 = 96;
 
 /// The estimated memory usage of a newly subscribed partition: its ownership entry and its entry in a target
 /// assignment.
-const READ_PARTITION_BYTES: u64 = PARTITION_BYTES + PARTITION_BYTES / 4;
+const NEW_PARTITION_BYTES: u64 = PARTITION_BYTES + TARGET_PARTITION_BYTES;
+
+/// The estimated memory usage of one partition in a target assignment.
+const TARGET_PARTITION_BYTES: u64 = PARTITION_BYTES / 4;
+
+// The estimated overheads of the group's other entries, excluding their strings.
+const NAME_BYTES: u64 = 32;
+const PROTOCOL_BYTES: usize = 64;
+const METADATA_BYTES: usize = 256;
+const TARGET_BYTES: u64 = 64;
+const TARGET_TOPIC_BYTES: u64 = 128;
+const REGEX_BYTES: u64 = 128;
 
 fn names_bytes(names: &[Arc<str>]) -> u64 {
     names.iter().map(|name| name_bytes(name)).sum()
 }
 
 fn name_bytes(name: &str) -> u64 {
-    name.len() as u64 + 32
+    name.len() as u64 + NAME_BYTES
 }
 
 pub(super) fn member_metadata_bytes(id: &str, meta: &ConsumerMemberValue) -> u64 {
     let classic = meta.classic.as_ref().map_or(0, |classic| {
         let protocols = classic.protocols.iter();
         protocols
-            .map(|(name, bytes)| name.len() + bytes.len() + 64)
+            .map(|(name, bytes)| name.len() + bytes.len() + PROTOCOL_BYTES)
             .sum()
     });
     let texts = [
@@ -156,17 +179,18 @@ pub(super) fn member_metadata_bytes(id: &str, meta: &ConsumerMemberValue) -> u64
     ];
     let texts: usize = texts.into_iter().flatten().map(|text| text.len()).sum();
     let member_bytes =
-        texts + classic + meta.client_id.len() + meta.client_host.len() + id.len() + 256;
+        texts + classic + meta.client_id.len() + meta.client_host.len() + id.len() + METADATA_BYTES;
     member_bytes as u64 + names_bytes(&meta.topic_names)
 }
 
 pub(super) fn target_bytes(target: &Partitions) -> u64 {
     let lists = target.values();
-    64 + lists
-        .map(|list| PARTITION_BYTES / 4 * list.len() as u64 + 128)
-        .sum::<u64>()
+    TARGET_BYTES
+        + lists
+            .map(|list| TARGET_TOPIC_BYTES + TARGET_PARTITION_BYTES * list.len() as u64)
+            .sum::<u64>()
 }
 
 pub(super) fn regex_bytes(regex: &str, value: &RegexValue) -> u64 {
-    128 + regex.len() as u64 + names_bytes(&value.topics)
+    REGEX_BYTES + regex.len() as u64 + names_bytes(&value.topics)
 }

@@ -1,12 +1,24 @@
-//! Groups of the consumer rebalance protocol (KIP-848), and their conversion from and to classic groups.
+//! Groups of the consumer rebalance protocol (KIP-848), and their conversion from and to classic
+//! groups.
 //!
-//! The group epoch is bumped on every change of members, subscriptions or topics. For each epoch an assignor computes a
-//! target assignment, and each heartbeat moves its member one step towards it: the member revokes partitions, advances
-//! to the epoch, and then receives the partitions that others have released.
+//! The group epoch is bumped on every change of members, subscriptions or topics. For each epoch an
+//! assignor computes a target assignment, and each heartbeat moves its member one step towards that
+//! target: the member revokes partitions, advances to the epoch, and then receives the partitions
+//! that others have released. For example, B joins A, which owns partitions 0 and 1 in epoch 1:
 //!
-//! This module holds the state of one group, and does not deal with other groups, offsets or deferred replies.
-//! Invariants: a partition has at most one owner, from its assignment until the member acknowledges the revocation or
-//! is fenced. Epochs never decrease.
+//! ```text
+//!   heartbeat           response               remark
+//!   B joins             epoch 2, nothing       B's target is {1}, but A still owns it
+//!   A owns {0, 1}       epoch 1, {0}           A must revoke 1 before it advances
+//!   A owns {0}          epoch 2, {0}           partition 1 is released
+//!   B owns nothing      epoch 2, {1}
+//! ```
+//!
+//! This module holds the state of one group, and does not deal with other groups, offsets or
+//! deferred replies. The entry point is `ConsumerGroup::heartbeat`.
+//!
+//! Invariants: a partition has at most one owner, from its assignment until the member acknowledges
+//! the revocation or is fenced. Epochs never decrease.
 
 mod assignment_job;
 mod classic;

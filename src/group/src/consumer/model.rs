@@ -61,8 +61,9 @@ struct Client {
     full: bool,
     /// The number of the request in flight.
     in_flight: Option<u64>,
-    /// Whether a classic member must send JoinGroup (`must_join`) or SyncGroup (`must_sync`) next.
+    /// Whether a classic member must send JoinGroup next.
     must_join: bool,
+    /// Whether a classic member must send SyncGroup next.
     must_sync: bool,
 }
 
@@ -101,12 +102,15 @@ struct Model {
     group: ConsumerGroup,
     job: Option<AssignmentJob>,
     durable: Vec<Record>,
+    /// The steps whose records are not durable yet, each with the response that waits for them.
     pending: VecDeque<(Vec<Record>, Requester, ModelReply)>,
     clients: Vec<Client>,
     now: Duration,
+    /// A counter for unique member IDs.
     names: u64,
     requests: u64,
     max_epoch: i32,
+    /// The last epoch that each member was seen at.
     epochs: BTreeMap<Arc<str>, i32>,
 }
 
@@ -195,6 +199,7 @@ impl Model {
         }
     }
 
+    /// Gives a client a random new subscription.
     fn subscribe(&mut self, at: usize) {
         let client = &mut self.clients[at];
         let all = ["a", "b", "c", "d"];
@@ -230,6 +235,7 @@ impl Model {
         self.subscribe(at);
     }
 
+    /// Sends a client's next heartbeat, unless it has a request in flight.
     fn heartbeat(&mut self, at: usize) {
         let client = &mut self.clients[at];
         if client.in_flight.is_some() || !client.running {
@@ -240,6 +246,7 @@ impl Model {
         if client.classic {
             return self.step_classic_client(at);
         }
+
         let is_full_request = client.full || client.epoch == 0;
         let reports_owned =
             is_full_request || client.last_reported.as_ref() != Some(&client.owned_partitions);
@@ -264,6 +271,8 @@ impl Model {
         };
         client.last_reported = Some(client.owned_partitions.clone());
         check_heartbeat(&request, &self.config).unwrap();
+
+        // One request in ten is delivered twice.
         for _ in 0..1 + u64::from(self.rng.one_in(10)) {
             let mut request = request.clone();
             let topics = self.topics.by_name.clone();
@@ -282,6 +291,7 @@ impl Model {
         }
     }
 
+    /// Sends a classic-protocol client's next request: SyncGroup, Heartbeat or JoinGroup.
     fn step_classic_client(&mut self, at: usize) {
         let client = &mut self.clients[at];
         let group: Arc<str> = Arc::from("g");
@@ -305,6 +315,7 @@ impl Model {
                 )
             });
         }
+
         if !client.must_join {
             let request = Heartbeat {
                 group,
@@ -316,6 +327,7 @@ impl Model {
                 ModelReply::Classic(group.classic_heartbeat(context, &request, out))
             });
         }
+
         let owned = lists(&client.owned_partitions).into_iter();
         let owned = owned
             .map(|(topic, list)| (Arc::from(self.topics.name_of(topic).unwrap()), list))
@@ -395,6 +407,7 @@ impl Model {
         };
         self.durable.extend(records);
         let lost = losses && self.rng.one_in(8);
+
         let Some((at, number)) = requester else {
             return;
         };
@@ -411,6 +424,7 @@ impl Model {
             client.must_sync = false;
             return;
         }
+
         match model_reply {
             ModelReply::Left => {}
             ModelReply::Heartbeat(Ok(reply)) => {
@@ -419,7 +433,9 @@ impl Model {
                 if let Some(lists) = reply.assignment {
                     let lists = lists.into_iter();
                     client.assigned = lists
-                        .flat_map(|(topic, list)| list.into_iter().map(move |it| (topic, it)))
+                        .flat_map(|(topic, list)| {
+                            list.into_iter().map(move |partition| (topic, partition))
+                        })
                         .collect();
                 }
             }
@@ -490,6 +506,7 @@ impl Model {
             client.must_join |= client.must_sync;
             client.must_sync = false;
         }
+
         self.group = self.rebuilt(&mut self.durable.iter());
         self.job = None;
         let inputs = crate::testing::inputs_at(self.now, 0_u64);
@@ -512,6 +529,8 @@ impl Model {
         });
     }
 
+    /// Asserts that epochs never decrease and that no two live clients consume a partition.
+    /// Sometimes also checks replay.
     fn check(&mut self) {
         self.group.check_invariants();
         assert!(self.group.epoch >= self.max_epoch, "group epoch decreased");
@@ -529,24 +548,28 @@ impl Model {
         }
         let members = &self.group.members;
         self.epochs.retain(|id, _| members.contains_key(id));
+
         let mut readers: BTreeMap<(Uuid, i32), &str> = BTreeMap::new();
         for client in &self.clients {
-            let live = client.running && members.contains_key(&*client.member);
-            for at in client.owned_partitions.iter().filter(|_| live) {
+            if !client.running || !members.contains_key(&*client.member) {
+                continue;
+            }
+            for at in &client.owned_partitions {
                 let other = readers.insert(*at, &client.member);
                 assert_eq!(other, None, "{at:?} is also consumed by {}", client.member);
             }
         }
+
         if !self.rng.one_in(8) {
             return;
         }
         let records = self.pending.iter().flat_map(|(records, _, _)| records);
         let replayed = self.rebuilt(&mut self.durable.iter().chain(records));
-        let mut one = Vec::new();
-        let mut other = Vec::new();
-        self.group.snapshot(&mut one);
-        replayed.snapshot(&mut other);
-        assert_eq!(one, other, "replay produced a different group");
+        let mut expected = Vec::new();
+        let mut actual = Vec::new();
+        self.group.snapshot(&mut expected);
+        replayed.snapshot(&mut actual);
+        assert_eq!(expected, actual, "replay produced a different group");
     }
 
     fn step(&mut self) {
@@ -596,6 +619,7 @@ impl Model {
             }
             self.advance_clock(1_000);
         }
+
         self.commit(false);
         assert_eq!(self.group.state(), "Stable");
         for client in &self.clients {
@@ -605,7 +629,7 @@ impl Model {
             let target: PartitionSet = target
                 .into_iter()
                 .flat_map(|target| &target.partitions)
-                .flat_map(|(topic, list)| list.iter().map(|it| (*topic, *it)))
+                .flat_map(|(topic, list)| list.iter().map(|partition| (*topic, *partition)))
                 .collect();
             assert_eq!(client.owned_partitions, target, "{}", client.member);
         }

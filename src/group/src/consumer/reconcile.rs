@@ -32,19 +32,20 @@ impl Reconciler<'_> {
         if !self.subscription_changed && member.is_reconciled_to(self.target_epoch) {
             return member.clone();
         }
+
         match member.state {
             MemberState::Stable => {
                 if member.epoch != self.target_epoch {
                     self.advance(member)
                 } else {
-                    self.strip(member)
+                    self.revoke_unsubscribed(member)
                 }
             }
             MemberState::UnrevokedPartitions => {
                 if !self.may_still_own(&member.to_revoke) {
                     self.advance(member)
                 } else if self.subscription_changed {
-                    self.strip(member)
+                    self.revoke_unsubscribed(member)
                 } else {
                     member.clone()
                 }
@@ -71,7 +72,7 @@ impl Reconciler<'_> {
     }
 
     /// Revokes the partitions of topics that the member no longer subscribes to.
-    fn strip(&self, member: &Member) -> Member {
+    fn revoke_unsubscribed(&self, member: &Member) -> Member {
         let mut next = member.clone();
         for (topic, partitions) in &member.assigned {
             if !self.subscribed.contains(topic) {
@@ -80,9 +81,12 @@ impl Reconciler<'_> {
                 revoked.extend(partitions);
             }
         }
+
         if next.assigned.len() == member.assigned.len() {
             return next;
         }
+
+        // No revocation is needed if the member reports that it does not own the partitions anyway.
         if self.may_still_own(&next.to_revoke) {
             next.state = MemberState::UnrevokedPartitions;
         } else {
@@ -91,7 +95,10 @@ impl Reconciler<'_> {
         next
     }
 
+    /// Moves the member towards the target: it either revokes partitions, or enters the target
+    /// epoch and receives the partitions that are free.
     fn advance(&self, member: &Member) -> Member {
+        // Split the member's partitions into those that it keeps and those that it must revoke.
         let mut assigned = Owned::new();
         let mut to_revoke = Owned::new();
         for (topic, partitions) in &member.assigned {
@@ -105,6 +112,8 @@ impl Reconciler<'_> {
                 list.entry(*topic).or_default().insert(partition, epoch);
             }
         }
+
+        // The member stays in its epoch until it has confirmed the revocation.
         let mut next = member.clone();
         if !to_revoke.is_empty() && self.may_still_own(&to_revoke) {
             next.state = MemberState::UnrevokedPartitions;
@@ -112,13 +121,15 @@ impl Reconciler<'_> {
             next.to_revoke = to_revoke;
             return next;
         }
+
+        // Add the target's other partitions, except those that another member still owns.
         let mut has_unreleased = false;
         for (topic, partitions) in self.target {
             for &partition in partitions {
-                let has = assigned
+                let is_assigned = assigned
                     .get(topic)
                     .is_some_and(|all| all.contains_key(&partition));
-                if has || !self.is_in_target(*topic, partition) {
+                if is_assigned || !self.is_in_target(*topic, partition) {
                     continue;
                 }
                 if (self.is_owned_by_other)(*topic, partition) {
@@ -130,6 +141,7 @@ impl Reconciler<'_> {
                 }
             }
         }
+
         next.state = if has_unreleased {
             MemberState::UnreleasedPartitions
         } else {
@@ -142,10 +154,10 @@ impl Reconciler<'_> {
     }
 
     fn is_in_target(&self, topic: Uuid, partition: i32) -> bool {
-        let topic_partitions = self
-            .target
-            .get(&topic)
-            .filter(|_| self.subscribed.contains(&topic));
-        topic_partitions.is_some_and(|all| all.contains(&partition))
+        self.subscribed.contains(&topic)
+            && self
+                .target
+                .get(&topic)
+                .is_some_and(|partitions| partitions.contains(&partition))
     }
 }

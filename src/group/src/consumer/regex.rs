@@ -22,7 +22,8 @@ use crate::request::{ConsumerHeartbeat, RegexMatches};
 /// Builds the key `(?#SCOPE)REGEX`, under which an expression's matching topics are stored for requesters with the
 /// permissions `scope`. The prefix is invalid in RE2, so the key cannot collide with a plain expression.
 pub(super) fn scoped_key(regex: Option<&str>, scope: Option<&str>) -> Option<Arc<str>> {
-    let (regex, scope) = regex.filter(|regex| !regex.is_empty()).zip(scope)?;
+    let regex = regex.filter(|regex| !regex.is_empty())?;
+    let scope = scope?;
     Some(Arc::from(format!("(?#{scope}){regex}")))
 }
 
@@ -33,7 +34,10 @@ pub(super) fn key_of(member: &ConsumerMemberValue) -> Option<&Arc<str>> {
 }
 
 fn regex_of(member: &ConsumerMemberValue) -> Option<&Arc<str>> {
-    member.topic_regex.as_ref().filter(|it| !it.is_empty())
+    member
+        .topic_regex
+        .as_ref()
+        .filter(|regex| !regex.is_empty())
 }
 
 impl ConsumerGroup {
@@ -50,9 +54,13 @@ impl ConsumerGroup {
         member: &ConsumerMemberValue,
         request: &'a ConsumerHeartbeat,
     ) -> Result<Option<&'a RegexMatches>, GroupError> {
-        let Some((regex, key)) = regex_of(member).zip(key_of(member)) else {
+        let Some(regex) = regex_of(member) else {
             return Ok(None);
         };
+        let Some(key) = key_of(member) else {
+            return Ok(None);
+        };
+
         let known = self.regex_versions.get(key).copied();
         match &request.regex_matches {
             Some(matches) if matches.regex == *regex => {
@@ -70,9 +78,13 @@ impl ConsumerGroup {
         member: &ConsumerMemberValue,
         matches: Option<&'a RegexMatches>,
     ) -> &'a [Arc<str>] {
-        match key_of(member).zip(matches) {
-            Some((key, matches)) if !self.regexes.contains_key(key) => &matches.topics,
-            _ => &[],
+        if let Some(key) = key_of(member)
+            && let Some(matches) = matches
+            && !self.regexes.contains_key(key)
+        {
+            &matches.topics
+        } else {
+            &[]
         }
     }
 
@@ -87,9 +99,14 @@ impl ConsumerGroup {
         out: &mut Vec<Record>,
     ) -> bool {
         let mut changed = regex_of(before) != regex_of(after);
-        if let Some((key, matches)) = key_of(after).zip(matches) {
+        if let Some(key) = key_of(after)
+            && let Some(matches) = matches
+        {
             changed |= self.store_matches(context, key, matches, out);
         }
+
+        // The member has left its previous key, because its expression or its permissions have
+        // changed.
         if let Some(old_key) = key_of(before).filter(|key| Some(*key) != key_of(after)) {
             let topics = |key| self.regexes.get(key).map(|value| &value.topics);
             changed |= topics(old_key) != key_of(after).and_then(topics);
@@ -109,17 +126,16 @@ impl ConsumerGroup {
     ) -> bool {
         let known = self.regexes.get(key).map(|value| &value.topics);
         let mut topics = matches.topics.clone();
-        match known {
-            Some(known)
-                if *known != topics && !self.has_memory_for_matches(context, known, &topics) =>
-            {
-                topics.retain(|name| known.binary_search(name).is_ok());
-            }
-            _ => {
-                self.regex_versions
-                    .insert(key.clone(), matches.metadata_version);
-            }
+        if let Some(known) = known
+            && *known != topics
+            && !self.has_memory_for_matches(context, known, &topics)
+        {
+            topics.retain(|name| known.binary_search(name).is_ok());
+        } else {
+            self.regex_versions
+                .insert(key.clone(), matches.metadata_version);
         }
+
         if known == Some(&topics) {
             return false;
         }

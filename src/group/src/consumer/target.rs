@@ -1,4 +1,8 @@
 //! Tracks a group's subscribed topics and computes its target assignment.
+//!
+//! Every heartbeat calls [`ConsumerGroup::refresh`], which bumps the group epoch after a change,
+//! and then [`ConsumerGroup::update_target_assignment`]. A small group computes its new target at
+//! once. A large group leaves the work to an [`AssignmentJob`], which runs on another thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +17,10 @@ use super::reconcile::Reconciler;
 use crate::assignor::Partitions;
 use crate::state_log;
 
+/// The parameters of the 64-bit FNV-1a hash.
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x0100_0000_01b3;
+
 impl ConsumerGroup {
     /// Bumps the group epoch if the subscriptions (`changed`) or the subscribed topics' metadata have changed.
     pub(super) fn refresh(&mut self, context: &Context<'_>, changed: bool, out: &mut Vec<Record>) {
@@ -25,6 +33,8 @@ impl ConsumerGroup {
         if version == self.topics_seen && !changed && self.epoch != 0 {
             return;
         }
+
+        // Most metadata changes concern other topics, and leave the hash unchanged.
         self.topics_seen = version;
         let hash = self.hash_of_topics(context.topics);
         if changed || self.epoch == 0 || hash != self.metadata_hash {
@@ -45,11 +55,11 @@ impl ConsumerGroup {
                 continue;
             };
             if hash == 0 {
-                hash = 0xcbf2_9ce4_8422_2325_u64;
+                hash = FNV_OFFSET_BASIS;
             }
             let bytes = name.as_bytes().iter().chain(topic.id.as_bytes());
             for &byte in bytes.chain(&topic.partitions.to_be_bytes()) {
-                hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+                hash = (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME);
             }
         }
         hash.cast_signed()
@@ -84,17 +94,20 @@ impl ConsumerGroup {
         }
     }
 
+    /// Returns whether the target assignment is too expensive to compute within a heartbeat.
     fn is_large(&self, context: &Context<'_>) -> bool {
-        // Members need an assignment epoch to join at. A sole member's heartbeat visits all partitions anyway.
+        // The first assignment cannot wait, because members need an assignment epoch to join at. A
+        // sole member's heartbeat visits all partitions anyway.
         if self.target_epoch == 0 || self.members.len() == 1 {
             return false;
         }
+
         let topics = self
             .subscribed_names()
             .into_iter()
             .map(|name| context.topics.by_name(name));
         let sizes = topics.map(|topic| {
-            self.members.len() + topic.map_or(0, |it| it.partitions.unsigned_abs() as usize)
+            self.members.len() + topic.map_or(0, |topic| topic.partitions.unsigned_abs() as usize)
         });
         sizes.sum::<usize>() > context.config.inline_assignment_size_max
     }
@@ -118,6 +131,7 @@ impl ConsumerGroup {
         }
     }
 
+    /// Takes a snapshot of everything that the assignor needs.
     fn assignment_job(&self, context: &Context<'_>) -> AssignmentJob {
         let members = self.members.values().map(|member| MemberSnapshot {
             id: member.id.clone(),
@@ -133,6 +147,7 @@ impl ConsumerGroup {
         let names = self.subscribed_names().into_iter();
         let topic_ids =
             names.filter_map(|name| Some((name.clone(), context.topics.by_name(name)?.id)));
+
         AssignmentJob {
             group: self.id.clone(),
             epoch: self.epoch,
@@ -144,6 +159,8 @@ impl ConsumerGroup {
         }
     }
 
+    /// Applies and records a computed assignment, skipping the members that have left since its
+    /// snapshot.
     fn set_targets(&mut self, computed: ComputedAssignment, out: &mut Vec<Record>) {
         for (id, target, record) in computed.changed {
             if self.members.contains_key(&id) {
@@ -151,6 +168,7 @@ impl ConsumerGroup {
                 self.apply_target(&id, Some(target));
             }
         }
+
         self.partition_counts = computed.partition_counts;
         self.awaits_job = false;
         self.reserved_bytes = 0;
@@ -167,10 +185,11 @@ impl ConsumerGroup {
                 sizes.insert(topic.id, topic.partitions);
             }
         }
+
         if self.lacks_memory_for_new_partitions(context) {
-            let read = self.assigned_partition_counts();
+            let assigned = self.assigned_partition_counts();
             for (topic, count) in &mut sizes {
-                *count = (*count).min(read.get(topic).copied().unwrap_or(0));
+                *count = (*count).min(assigned.get(topic).copied().unwrap_or(0));
             }
         }
         sizes
@@ -187,13 +206,14 @@ impl ConsumerGroup {
         if !subscription_changed && member.is_reconciled_to(self.target_epoch) {
             return member.clone();
         }
+
         let none = Partitions::new();
         let reconciler = Reconciler {
             target_epoch: self.target_epoch,
             target: self
                 .targets
                 .get(&member.id)
-                .map_or(&none, |it| &it.partitions),
+                .map_or(&none, |target| &target.partitions),
             subscribed: &self.subscribed_ids(member, context.topics),
             subscription_changed,
             reported_owned,

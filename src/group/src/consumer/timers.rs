@@ -19,6 +19,8 @@ pub(super) enum DeadlineKind {
 }
 
 impl DeadlineKind {
+    /// Returns a key for the variant alone, so that a `Rebalance` deadline replaces or cancels that
+    /// of any epoch.
     const fn kind(self) -> u8 {
         match self {
             DeadlineKind::Session => 0,
@@ -32,7 +34,9 @@ impl DeadlineKind {
 /// The deadlines of a group, with at most one of each kind per member.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
+    /// Each deadline, by member ID and [`DeadlineKind::kind`].
     by_member: BTreeMap<(Arc<str>, u8), (Duration, DeadlineKind)>,
+    /// The same deadlines, earliest first.
     by_time: BTreeSet<(Duration, Arc<str>, DeadlineKind)>,
 }
 

@@ -1,7 +1,14 @@
-//! What share groups and streams groups have in common: sessions, an epoch, and records that are keyed by group and name.
+//! What share groups and streams groups have in common: sessions, an epoch, and records that are
+//! keyed by group and name.
+//!
+//! Both kinds implement [`ModernGroup`], and keep their common state in a [`Membership`]. Handlers
+//! reach a group through [`Groups::find_modern`] or [`Groups::change_modern`], which check its kind
+//! and return its concrete type. A group writes all its records through its [`RecordStore`], which
+//! also provides its snapshot and its memory usage.
 
 mod store;
 
+use self::store::RecordKey;
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -26,6 +33,10 @@ const NAME_BYTES_MAX: usize = 1024;
 /// The most members of a group, whatever its configuration. Some steps visit them all.
 const MEMBERS_MAX: i32 = 1000;
 
+/// The parameters of the 64-bit FNV-1a hash.
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x0100_0000_01b3;
+
 tailwater_codec::flexible_structs! {
     /// A group's epoch, and the hash of what its assignment depends on besides the members.
     pub(crate) struct EpochValue {
@@ -43,12 +54,13 @@ pub(crate) struct Membership {
     pub(crate) epoch: EpochValue,
     /// When each member is removed unless it sends a heartbeat.
     pub(crate) deadlines: BTreeMap<Arc<str>, Duration>,
-    /// Due no later than the earliest deadline.
+    /// The group's timer, which is due no later than the earliest deadline.
     pub(crate) timer: Option<TimerId>,
 }
 
 /// A share group or a streams group.
 pub(crate) trait ModernGroup: Any + Debug + Send {
+    /// Returns the state that all kinds of group have.
     fn base(&self) -> &Membership;
     fn base_mut(&mut self) -> &mut Membership;
 
@@ -98,6 +110,7 @@ pub(crate) trait ModernGroup: Any + Debug + Send {
         }
     }
 
+    /// Removes a member that has left or timed out. `reason` is logged.
     fn end_session(&mut self, step: &mut Step<'_>, member: &Arc<str>, reason: &'static str) {
         self.base_mut().deadlines.remove(member);
         state_log::member_removed(&self.base().store.group, member, reason);
@@ -140,6 +153,7 @@ impl Membership {
         self.arm(step, deadline);
     }
 
+    /// Makes the group's timer due at `at`, unless it is already due earlier.
     fn arm(&mut self, step: &mut Step<'_>, at: Duration) {
         if self.timer.is_none_or(|timer| at < timer.at()) {
             self.cancel_timer(step);
@@ -153,32 +167,35 @@ impl Membership {
         }
     }
 
-    /// Checks a heartbeat's epoch against the member's current and previous one. The previous one is valid if the response that
-    /// raised it was lost.
+    /// Checks a heartbeat's member epoch, or for a new member the group's size. `known` is the
+    /// member's current and previous epoch, or `None` if it is not a member. The previous epoch is
+    /// accepted because the response that raised it may have been lost.
     pub(crate) fn check_epoch(
         &self,
         step: &Step<'_>,
         received: i32,
         known: Option<(i32, i32)>,
     ) -> Result<(), GroupError> {
-        match known {
-            None if received != 0 => Err(GroupError::UnknownMemberId),
-            None if self.deadlines.len()
-                >= self.setting(step, "max.size").min(MEMBERS_MAX) as usize =>
-            {
-                Err(GroupError::GroupMaxSizeReached)
+        let Some((current, previous)) = known else {
+            if received != 0 {
+                return Err(GroupError::UnknownMemberId);
             }
-            Some((current, previous))
-                if received > 0 && received != current && received != previous =>
-            {
-                Err(GroupError::FencedMemberEpoch(format!(
-                    "The member sent epoch {received}, but its epoch is {current}. It must rejoin the group."
-                )))
+            let members_max = self.setting(step, "max.size").min(MEMBERS_MAX);
+            if self.deadlines.len() >= members_max as usize {
+                return Err(GroupError::GroupMaxSizeReached);
             }
-            _ => Ok(()),
+            return Ok(());
+        };
+
+        if received > 0 && received != current && received != previous {
+            return Err(GroupError::FencedMemberEpoch(format!(
+                "The member sent epoch {received}, but its epoch is {current}. It must rejoin the group."
+            )));
         }
+        Ok(())
     }
 
+    /// Bumps the group epoch, and writes it as a record of `record_type`.
     pub(crate) fn raise_epoch(
         &mut self,
         step: &mut Step<'_>,
@@ -199,27 +216,30 @@ pub(crate) fn hash_topics<'a>(
     topics: &dyn Topics,
     names: impl IntoIterator<Item = &'a Arc<str>>,
 ) -> i64 {
-    let found = names.into_iter().filter_map(|name| topics.by_name(name));
-    let bytes = found.flat_map(|it| {
-        it.id
+    let mut hash = FNV_OFFSET_BASIS;
+    for topic in names.into_iter().filter_map(|name| topics.by_name(name)) {
+        for byte in topic
+            .id
             .into_bytes()
             .into_iter()
-            .chain(it.partitions.to_be_bytes())
-    });
-    bytes
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-            (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
-        })
-        .cast_signed()
+            .chain(topic.partitions.to_be_bytes())
+        {
+            hash = (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME);
+        }
+    }
+    hash.cast_signed()
 }
 
 /// Fails with INVALID_REQUEST unless `condition` holds.
 pub(crate) fn require(condition: bool, message: &str) -> Result<(), GroupError> {
-    condition
-        .then_some(())
-        .ok_or_else(|| GroupError::InvalidRequest(message.to_owned()))
+    if condition {
+        Ok(())
+    } else {
+        Err(GroupError::InvalidRequest(message.to_owned()))
+    }
 }
 
+/// Checks that the IDs in a heartbeat are neither blank nor too long.
 pub(crate) fn check_names(group: &str, member: &str, rack: Option<&str>) -> Result<(), GroupError> {
     let is_valid = |name: &str| !name.trim().is_empty() && name.len() <= NAME_BYTES_MAX;
     require(
@@ -233,6 +253,7 @@ pub(crate) fn wrong_kind(id: &str, kind: &str) -> GroupError {
 }
 
 impl Groups {
+    /// Returns the group with this ID, or an error if it does not exist or is not of kind `G`.
     pub(crate) fn find_modern<G: GroupKind>(&self, id: &str) -> Result<&G, GroupError> {
         let found = match self.find(id).ok_or_else(|| not_found(id))? {
             Group::Modern(group) => (&**group as &dyn Any).downcast_ref(),
@@ -241,7 +262,8 @@ impl Groups {
         found.ok_or_else(|| wrong_kind(id, G::NAME))
     }
 
-    /// Modifies a group of kind `G`. If `may_create`, a missing group is created, unless `change` stores nothing in it.
+    /// Modifies a group of kind `G`. If `may_create` is set, a missing group is created, and is
+    /// kept if `change` stores a record in it.
     pub(crate) fn change_modern<G: GroupKind, R>(
         &mut self,
         step: &mut Step<'_>,
@@ -249,7 +271,8 @@ impl Groups {
         may_create: bool,
         change: impl FnOnce(&mut G, &mut Step<'_>) -> Result<R, GroupError>,
     ) -> Result<R, GroupError> {
-        // A stopped application can move from the classic protocol, and keeps its offsets.
+        // A streams group may replace an empty classic group. A stopped application can thus change
+        // protocol and keep its offsets.
         let is_replaceable = |old: &Group| {
             G::NAME == StreamsGroup::NAME && matches!(old, Group::Classic(_)) && old.is_idle()
         };
@@ -258,18 +281,20 @@ impl Groups {
             let mut group = G::new(id);
             let result = change(&mut group, step);
             if !group.base().store.is_empty() {
-                self.find(id)
-                    .inspect(|old| old.tombstones(&mut step.outcome.records));
+                if let Some(old) = self.find(id) {
+                    old.tombstones(&mut step.outcome.records);
+                }
                 self.remove_group(step, id);
                 self.insert(id.clone(), Group::Modern(Box::new(group)));
             }
             return result;
         }
+
         self.find_modern::<G>(id)?;
         let changed = self.change(id, |group| match group {
             Group::Modern(group) => (&mut **group as &mut dyn Any)
                 .downcast_mut()
-                .map(|it| change(it, step)),
+                .map(|group| change(group, step)),
             _ => None,
         });
         changed.flatten().expect("the group was just found")
@@ -280,6 +305,7 @@ impl Groups {
         self.change(id, |group| {
             let Group::Modern(group) = group else { return };
             group.base_mut().timer = None;
+
             let expired = group
                 .base()
                 .deadlines
@@ -288,6 +314,7 @@ impl Groups {
             if let Some(member) = expired.map(|(member, _)| member.clone()) {
                 group.end_session(step, &member, state_log::SESSION_EXPIRED);
             }
+
             if let Some(&next) = group.base().deadlines.values().min() {
                 group.base_mut().arm(step, next);
             }
@@ -296,7 +323,12 @@ impl Groups {
 
     /// Applies a record from the log if it belongs to a share group or a streams group.
     pub(crate) fn replay_modern(&mut self, record: &Record) -> Result<(), RecordError> {
-        let Some((record_type, id, name)) = store::decode_key(&record.key)? else {
+        let Some(RecordKey {
+            record_type,
+            group: id,
+            name,
+        }) = store::decode_key(&record.key)?
+        else {
             return Ok(());
         };
         let empty: Box<dyn ModernGroup> = if record_type.is_of_share_group() {
@@ -304,13 +336,16 @@ impl Groups {
         } else {
             Box::new(StreamsGroup::new(&id))
         };
-        if !matches!(self.find(&id), Some(Group::Modern(group)) if group.base().kind == empty.base().kind)
-        {
+
+        // A record with a value creates the group. A tombstone for a missing group needs no action.
+        let exists = matches!(self.find(&id), Some(Group::Modern(group)) if group.base().kind == empty.base().kind);
+        if !exists {
             if record.value.is_none() {
                 return Ok(());
             }
             self.insert(id.clone(), Group::Modern(empty));
         }
+
         let is_deleted = self.change(&id, |group| {
             let Group::Modern(group) = group else {
                 return Ok::<_, RecordError>(false);

@@ -1,4 +1,8 @@
-//! The current records of one share group or streams group, which are its snapshot and the measure of its memory.
+//! The current records of one share group or streams group.
+//!
+//! A group writes every record through its [`RecordStore`], which keeps the latest encoded value of
+//! each key. The store can thus skip unchanged records, produce the group's snapshot and
+//! tombstones, and estimate its memory, without knowing what the records mean.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,26 +53,37 @@ impl RecordType {
     }
 }
 
-/// A key's type, group and name. The name is usually a member's, and is empty if the group has one record of the type.
-type KeyFields = (RecordType, Arc<str>, Arc<str>);
+/// The fields of a record's key.
+pub(super) struct RecordKey {
+    pub(super) record_type: RecordType,
+    pub(super) group: Arc<str>,
+    /// Usually a member ID. Empty if the group has only one record of this type.
+    pub(super) name: Arc<str>,
+}
 
-pub(super) fn decode_key(key: &[u8]) -> Result<Option<KeyFields>, RecordError> {
+/// Decodes a key. Returns `None` if the record belongs to neither a share group nor a streams group.
+pub(super) fn decode_key(key: &[u8]) -> Result<Option<RecordKey>, RecordError> {
     let mut reader = Reader::new(key);
     let version = reader.i16()?;
     let Some(record_type) = RecordType::SHARE
         .into_iter()
         .chain(RecordType::STREAMS)
-        .find(|it| *it as i16 == version)
+        .find(|record_type| *record_type as i16 == version)
     else {
         return Ok(None);
     };
+
     let group = reader.str(Fixed)?;
     let name = if reader.rest().is_empty() {
         ""
     } else {
         reader.str(Fixed)?
     };
-    Ok(Some((record_type, group.into(), name.into())))
+    Ok(Some(RecordKey {
+        record_type,
+        group: group.into(),
+        name: name.into(),
+    }))
 }
 
 /// Decodes a value of version 0.
@@ -83,13 +98,16 @@ pub(crate) fn decode<T: Field>(record_type: RecordType, value: &[u8]) -> Result<
     }
 }
 
+/// The latest record of each of a group's keys.
 #[derive(Debug, Default)]
 pub(crate) struct RecordStore {
     pub(crate) group: Arc<str>,
+    /// The records, by [`index`].
     records: BTreeMap<Arc<str>, Record>,
     bytes: u64,
 }
 
+/// Returns the key under which a store keeps a record.
 fn index(record_type: RecordType, name: &str) -> Arc<str> {
     format!("{}/{name}", record_type as i16).into()
 }
@@ -97,7 +115,13 @@ fn index(record_type: RecordType, name: &str) -> Arc<str> {
 impl RecordStore {
     /// Returns the estimated memory of a record with a value of this size, together with its decoded form.
     pub(crate) fn cost(&self, name_bytes: usize, value_bytes: usize) -> u64 {
-        (320 + self.group.len() + 3 * name_bytes + 8 * value_bytes) as u64
+        const RECORD_OVERHEAD_BYTES: usize = 320;
+        const NAME_COPIES: usize = 3;
+        const VALUE_SIZE_FACTOR: usize = 8;
+        (RECORD_OVERHEAD_BYTES
+            + self.group.len()
+            + NAME_COPIES * name_bytes
+            + VALUE_SIZE_FACTOR * value_bytes) as u64
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -120,6 +144,7 @@ impl RecordStore {
         self.write(step, record_type, name, Some(value.into()));
     }
 
+    /// Writes a tombstone, unless there is no such record.
     pub(crate) fn remove(&mut self, step: &mut Step<'_>, record_type: RecordType, name: &str) {
         self.write(step, record_type, name, None);
     }
@@ -132,9 +157,15 @@ impl RecordStore {
         value: Option<Bytes>,
     ) {
         let index = index(record_type, name);
-        if self.records.get(&index).and_then(|it| it.value.as_ref()) == value.as_ref() {
+        if self
+            .records
+            .get(&index)
+            .and_then(|record| record.value.as_ref())
+            == value.as_ref()
+        {
             return;
         }
+
         let mut key = record_buffer(record_type as i16);
         key.put_str(Fixed, &self.group);
         if !name.is_empty() {
@@ -144,11 +175,13 @@ impl RecordStore {
             key: key.into(),
             value,
         };
+
         step.record(record.clone());
         self.apply(index, record);
     }
 
-    /// Stores a copy, which does not keep the log's buffer alive.
+    /// Stores a replayed record. The record is copied, so that it does not keep the log's buffer
+    /// alive.
     pub(super) fn replay(&mut self, record_type: RecordType, name: &str, record: &Record) {
         let copy = Record {
             key: Bytes::copy_from_slice(&record.key),
@@ -158,7 +191,7 @@ impl RecordStore {
     }
 
     fn apply(&mut self, index: Arc<str>, record: Record) {
-        if let Some(old) = self.records.remove(&index).and_then(|it| it.value) {
+        if let Some(old) = self.records.remove(&index).and_then(|old| old.value) {
             self.bytes -= self.cost(index.len(), old.len());
         }
         if let Some(value) = &record.value {
@@ -168,8 +201,8 @@ impl RecordStore {
     }
 
     pub(crate) fn tombstones(&self, records: &mut Vec<Record>) {
-        records.extend(self.records.values().map(|it| Record {
-            key: it.key.clone(),
+        records.extend(self.records.values().map(|record| Record {
+            key: record.key.clone(),
             value: None,
         }));
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tailwater_coordinator::Topics;
 use uuid::Uuid;
 
-use super::key;
+use super::{OffsetKey, key};
 use crate::error::GroupError;
 use crate::groups::{Groups, STRING_BYTES_MAX};
 use crate::memory::group_bytes;
@@ -40,12 +40,14 @@ impl Groups {
         let resolved: Vec<_> = offsets
             .map(|offset| resolve(step.topics, &offset.topic, offset.partition))
             .collect();
+
         // As in Kafka, the member is not validated if none of the partitions exists.
         let allowed = if resolved.iter().any(Result::is_ok) {
             self.may_commit(step, commit)
         } else {
             Ok(())
         };
+
         let offsets = commit.offsets.iter().zip(resolved);
         offsets
             .map(|(offset, resolved)| {
@@ -60,6 +62,8 @@ impl Groups {
             .collect()
     }
 
+    /// Checks the parts of a commit that apply to all its offsets, and extends the member's
+    /// session.
     fn may_commit(
         &mut self,
         step: &mut Step<'_>,
@@ -79,6 +83,7 @@ impl Groups {
         }
     }
 
+    /// Writes and applies one offset. `id` is the topic's ID.
     fn commit_one(
         &mut self,
         step: &mut Step<'_>,
@@ -92,6 +97,7 @@ impl Groups {
         if units > step.config.offset_metadata_max || metadata.len() > STRING_BYTES_MAX {
             return Err(GroupError::OffsetMetadataTooLarge);
         }
+
         let expire_ms = commit.retention_ms.filter(|ms| *ms != -1);
         let value = OffsetValue {
             offset: offset.offset,
@@ -101,15 +107,22 @@ impl Groups {
             expire_ms: expire_ms.map(|ms| step.inputs.wall_ms.saturating_add(ms)),
             topic: id,
         };
+
         self.reserve_memory(step, &commit.group, topic, offset.partition, &value)?;
         step.record(key(&commit.group, topic, offset.partition).record(value.encode()));
         self.ensure(&commit.group);
+
+        // A transactional offset takes effect only when its transaction commits.
         let group = &commit.group;
         let partition = offset.partition;
         if let Some(transaction) = commit.transaction {
             let producer_id = transaction.producer_id;
             step.outcome.transaction = Some((producer_id, transaction.epoch));
-            let offset_key = (group.clone(), topic.clone(), partition);
+            let offset_key = OffsetKey {
+                group: group.clone(),
+                topic: topic.clone(),
+                partition,
+            };
             self.pending.put(producer_id, offset_key, value);
         } else {
             self.offsets.put(group, topic, partition, value);
@@ -167,6 +180,8 @@ impl Groups {
             .find(&delete.group)
             .ok_or_else(|| not_found(&delete.group))?;
         group.validate_offset_delete()?;
+
+        // Decide on every partition first, and delete afterwards.
         let mut results = Vec::new();
         let mut deleted = Vec::new();
         for (topic, partitions) in &delete.topics {
@@ -174,21 +189,22 @@ impl Groups {
             for partition in partitions {
                 let has_offset = self.has_offset(step, &delete.group, topic, *partition);
                 let named = TopicRef::Name(topic.clone());
-                results.push(
-                    if resolve(step.topics, &named, *partition).is_err() && !has_offset {
-                        Err(GroupError::UnknownTopicOrPartition)
-                    } else if subscribed {
-                        Err(GroupError::GroupSubscribedToTopic)
-                    } else {
-                        if has_offset {
-                            deleted.push((topic, *partition));
-                        }
-                        Ok(())
-                    },
-                );
+                let exists = resolve(step.topics, &named, *partition).is_ok();
+                if !exists && !has_offset {
+                    results.push(Err(GroupError::UnknownTopicOrPartition));
+                } else if subscribed {
+                    results.push(Err(GroupError::GroupSubscribedToTopic));
+                } else {
+                    if has_offset {
+                        deleted.push((topic, *partition));
+                    }
+                    results.push(Ok(()));
+                }
             }
         }
+
         for (topic, partition) in deleted {
+            // The request may list a partition twice.
             if self.has_offset(step, &delete.group, topic, partition) {
                 step.record(key(&delete.group, topic, partition).tombstone());
                 self.offsets.remove(&delete.group, topic, partition);

@@ -1,4 +1,9 @@
 //! Incremental removal of expired offsets and of the offsets of deleted topics.
+//!
+//! Both are scans over all groups, which run in short steps so that they do not delay requests. A
+//! step ends when its [`ScanBudget`] is used up. It then saves its position and sets a timer that
+//! is due at once. [`Groups::expire`] starts periodically, and [`Groups::topics_deleted`] after
+//! each deletion of a topic.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -80,37 +85,41 @@ impl Offsets {
     fn remove_where(
         &mut self,
         scan: &mut ScanPosition,
-        left: &mut ScanBudget,
+        budget: &mut ScanBudget,
         records: &mut Vec<Record>,
         should_remove: impl Fn(&Arc<str>, i32, &OffsetValue) -> bool,
     ) -> bool {
         let Some(topics) = self.of(&scan.group) else {
             return true;
         };
+
+        // Collect the offsets to remove. A topic that has more than the budget allows is scanned
+        // again in the next step.
         let resume_after = scan.topic.as_deref();
         let from = resume_after.map_or(Bound::Unbounded, Bound::Excluded);
         let mut removed = Vec::new();
         let mut last_scanned = scan.topic.clone();
         let mut is_done = true;
         for (topic, partitions) in topics.range::<str, _>((from, Bound::Unbounded)) {
-            if left.is_exhausted() {
+            if budget.is_exhausted() {
                 is_done = false;
                 break;
             }
-            left.visits = left.visits.saturating_sub(partitions.len());
+            budget.visits = budget.visits.saturating_sub(partitions.len());
             let all = partitions.iter();
             let matching =
                 all.filter(|(partition, value)| should_remove(topic, **partition, value));
             let mut matching = matching.map(|(partition, _)| (topic.clone(), *partition));
             let before = removed.len();
-            removed.extend(matching.by_ref().take(left.removals));
-            left.removals -= removed.len() - before;
+            removed.extend(matching.by_ref().take(budget.removals));
+            budget.removals -= removed.len() - before;
             if matching.next().is_some() {
                 is_done = false;
                 break;
             }
             last_scanned = Some(topic.clone());
         }
+
         scan.topic = last_scanned;
         for (topic, partition) in removed {
             records.push(key(&scan.group, &topic, partition).tombstone());
@@ -139,29 +148,34 @@ impl Groups {
         })
     }
 
-    /// Removes expired offsets, and empty groups that have no offsets left.
+    /// Removes expired offsets, and empty groups that have no remaining offsets.
     pub(crate) fn expire(&mut self, step: &mut Step<'_>) {
         self.retention_timer = None;
         if step.inputs.is_disk_full {
             return self.set_retention_timer(step, DISK_FULL_RETRY_MS.into());
         }
+
         let retention_ms = step.config.offsets_retention_ms;
         let now_ms = step.inputs.wall_ms;
-        let mut left = ScanBudget::all();
+        let mut budget = ScanBudget::all();
         let mut next = self
             .expiring
             .take()
             .or_else(|| self.next_scan_position(None));
         while let Some(mut scan) = next.take() {
-            if left.is_exhausted() {
+            if budget.is_exhausted() {
                 self.expiring = Some(scan);
                 return self.set_retention_timer(step, 0);
             }
-            left.visits -= 1;
+
+            budget.visits -= 1;
             let id = scan.group.clone();
+
+            // A share group's state of deleted topics is removed in this scan too.
             if self.find_modern::<ShareGroup>(&id).is_ok() {
-                // It may have thousands of partitions.
-                left.visits /= 2;
+                // The group may have thousands of partitions, so charge half of the remaining
+                // budget.
+                budget.visits /= 2;
                 _ = self.change_modern(step, &id, false, |group: &mut ShareGroup, step| {
                     group.remove_deleted_topics(step);
                     Ok(())
@@ -171,12 +185,15 @@ impl Groups {
                 next = self.next_scan_position(Some(&id));
                 continue;
             };
+
+            // An offset does not expire while its topic is subscribed or a transaction is about to
+            // replace it.
             let records = &mut step.outcome.records;
             let pending = &self.pending;
             let topics = step.topics;
             let is_done = self.offsets.remove_where(
                 &mut scan,
-                &mut left,
+                &mut budget,
                 records,
                 |topic, partition, value| {
                     is_expired(group, value, now_ms, retention_ms)
@@ -188,6 +205,7 @@ impl Groups {
                 next = Some(scan);
                 continue;
             }
+
             if !self.has_offsets(&id) && group.is_idle() {
                 group.tombstones(&mut step.outcome.records);
                 state_log::deleted(&id, "no members or unexpired offsets");
@@ -214,19 +232,22 @@ impl Groups {
             self.deleted_timer = Some(step.timers.set(at, Timer::DeletedTopics));
             return;
         }
-        let mut left = ScanBudget::all();
+
+        let mut budget = ScanBudget::all();
         let mut next = self.removing.take().or(Some(DeletionScan::Pending(None)));
         while let Some(position) = next.take() {
-            if left.is_exhausted() {
+            if budget.is_exhausted() {
                 self.removing = Some(position);
                 let timer = step.timers.set(step.inputs.now, Timer::DeletedTopics);
                 self.deleted_timer = Some(timer);
                 return;
             }
-            left.visits -= 1;
+            budget.visits -= 1;
             next = match position {
-                DeletionScan::Pending(after) => self.scan_pending(step, after.as_ref(), &mut left),
-                DeletionScan::Committed(scan) => self.scan_committed(step, scan, &mut left),
+                DeletionScan::Pending(after) => {
+                    self.scan_pending(step, after.as_ref(), &mut budget)
+                }
+                DeletionScan::Committed(scan) => self.scan_committed(step, scan, &mut budget),
             };
         }
     }
@@ -239,19 +260,19 @@ impl Groups {
         &mut self,
         step: &mut Step<'_>,
         after: Option<&OffsetKey>,
-        left: &mut ScanBudget,
+        budget: &mut ScanBudget,
     ) -> Option<DeletionScan> {
         let Some(offset_key) = self.pending.next_partition(after).cloned() else {
             return self.next_scan_position(None).map(DeletionScan::Committed);
         };
-        let group = &offset_key.0;
-        let topic = &offset_key.1;
-        let partition = offset_key.2;
+
+        let OffsetKey { group, topic, .. } = &offset_key;
+        let partition = offset_key.partition;
         let committed = self.offsets.find(group, topic, partition);
         if committed.is_none_or(|value| is_of_deleted_topic(step.topics, topic, value))
             && !self.pending.has(step.topics, group, topic, partition)
         {
-            left.removals -= 1;
+            budget.removals -= 1;
             step.record(key(group, topic, partition).tombstone());
             self.offsets.remove(group, topic, partition);
             self.pending.remove(group, topic, partition);
@@ -266,7 +287,7 @@ impl Groups {
         &mut self,
         step: &mut Step<'_>,
         mut scan: ScanPosition,
-        left: &mut ScanBudget,
+        budget: &mut ScanBudget,
     ) -> Option<DeletionScan> {
         let pending = &self.pending;
         let topics = step.topics;
@@ -275,10 +296,11 @@ impl Groups {
             is_of_deleted_topic(topics, topic, value)
                 && !pending.has(topics, &group, topic, partition)
         };
+
         let records = &mut step.outcome.records;
         if !self
             .offsets
-            .remove_where(&mut scan, left, records, should_remove)
+            .remove_where(&mut scan, budget, records, should_remove)
         {
             return Some(DeletionScan::Committed(scan));
         }

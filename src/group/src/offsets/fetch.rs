@@ -25,7 +25,7 @@ fn committed(partition: i32, value: &OffsetValue) -> FetchedOffset {
     }
 }
 
-fn nothing(partition: i32, error: Option<GroupError>) -> FetchedOffset {
+fn no_offset(partition: i32, error: Option<GroupError>) -> FetchedOffset {
     FetchedOffset {
         partition,
         offset: -1,
@@ -35,7 +35,10 @@ fn nothing(partition: i32, error: Option<GroupError>) -> FetchedOffset {
     }
 }
 
-fn all(partitions: &ByPartition, is_visible: impl Fn(&OffsetValue) -> bool) -> Vec<FetchedOffset> {
+fn visible_offsets(
+    partitions: &ByPartition,
+    is_visible: impl Fn(&OffsetValue) -> bool,
+) -> Vec<FetchedOffset> {
     let partitions = partitions.iter().filter(|(_, value)| is_visible(value));
     partitions
         .map(|(partition, value)| committed(*partition, value))
@@ -52,12 +55,13 @@ impl Groups {
         if let Some(group) = self.find(&fetch.group) {
             group.validate_fetch(fetch)?;
         }
+
         let topics = match &fetch.wanted {
             OffsetSelection::All => {
                 let topics = self.offsets.of(&fetch.group).into_iter().flatten();
                 topics
                     .map(|(topic, partitions)| {
-                        let mut visible = all(partitions, |value| {
+                        let mut visible = visible_offsets(partitions, |value| {
                             !is_of_deleted_topic(step.topics, topic, value)
                         });
                         self.hide_unstable(step, fetch, topic, &mut visible);
@@ -96,11 +100,12 @@ impl Groups {
                 .pending
                 .has(step.topics, &fetch.group, topic, offset.partition)
             {
-                *offset = nothing(offset.partition, Some(GroupError::UnstableOffsetCommit));
+                *offset = no_offset(offset.partition, Some(GroupError::UnstableOffsetCommit));
             }
         }
     }
 
+    /// Returns the offsets of the requested partitions of one topic.
     fn fetch_topic(
         &self,
         step: &Step<'_>,
@@ -112,21 +117,21 @@ impl Groups {
             TopicRef::Name(name) => Some(&**name),
             TopicRef::Id(id) => step.topics.name_of(*id),
         };
-        let error = name.is_none().then_some(GroupError::UnknownTopicId);
-        let found = |partition: &i32| {
-            let value = self.offsets.find(&fetch.group, name?, *partition)?;
-            (!is_of_deleted_topic(step.topics, name?, value)).then_some(value)
+        let Some(name) = name else {
+            let unknown = |partition: &i32| no_offset(*partition, Some(GroupError::UnknownTopicId));
+            return partitions.iter().map(unknown).collect();
         };
-        let partitions = partitions.iter();
-        let mut found: Vec<FetchedOffset> = partitions
-            .map(|partition| match found(partition) {
-                Some(value) => committed(*partition, value),
-                None => nothing(*partition, error.clone()),
-            })
-            .collect();
-        if let Some(name) = name {
-            self.hide_unstable(step, fetch, &Arc::from(name), &mut found);
+
+        let mut found = Vec::with_capacity(partitions.len());
+        for &partition in partitions {
+            found.push(match self.offsets.find(&fetch.group, name, partition) {
+                Some(value) if !is_of_deleted_topic(step.topics, name, value) => {
+                    committed(partition, value)
+                }
+                _ => no_offset(partition, None),
+            });
         }
+        self.hide_unstable(step, fetch, &Arc::from(name), &mut found);
         found
     }
 }

@@ -1,4 +1,8 @@
 //! The committed offsets of a coordinator partition's groups.
+//!
+//! [`Offsets`] stores them by group, topic and partition, and accounts for their memory. The
+//! `commit` and `fetch` modules handle requests, `pending` holds the offsets of open transactions,
+//! and `expire` removes offsets that are too old or whose topic was deleted.
 
 mod commit;
 mod expire;
@@ -12,7 +16,7 @@ use std::sync::Arc;
 
 pub(crate) use commit::not_found;
 pub(crate) use expire::{DeletionScan, ScanPosition};
-pub(crate) use pending::Pending;
+pub(crate) use pending::{OffsetKey, Pending};
 
 use tailwater_coordinator::Record;
 
@@ -119,6 +123,7 @@ impl Offsets {
         let Some(partitions) = topics.get_mut(topic) else {
             return;
         };
+
         let old = partitions.remove(&partition);
         self.bytes -= old.as_ref().map_or(0, bytes_of);
         if partitions.is_empty() {
@@ -154,15 +159,15 @@ impl Offsets {
     ) -> impl Iterator<Item = (SnapshotPosition, Record)> {
         let topics = self.of(group);
         // Finish the partially emitted topic, then continue with the following ones.
-        let partial_topic = topics.zip(after.after_offset());
-        let partial_topic = partial_topic.and_then(|(topics, (topic, partition))| {
-            let (topic, partitions) = topics.get_key_value(topic)?;
+        let partial_topic = after.after_offset().and_then(|(topic, partition)| {
+            let (topic, partitions) = topics?.get_key_value(topic)?;
             let rest = (Bound::Excluded(partition), Bound::Unbounded);
             Some((topic, partitions.range(rest)))
         });
         let rest = topics.map(|topics| after.rest(SnapshotSection::Offset, topics));
         let rest = rest.into_iter().flatten();
         let rest = rest.map(|(topic, partitions)| (topic, partitions.range(..)));
+
         let all = partial_topic.into_iter().chain(rest);
         let group = group.clone();
         all.flat_map(move |(topic, partitions)| {

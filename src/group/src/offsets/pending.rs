@@ -14,16 +14,31 @@ use super::expire::is_of_deleted_topic;
 use super::{bytes_of, topic_bytes};
 use crate::records::OffsetValue;
 
-/// A group ID, topic name and partition index.
-pub(crate) type OffsetKey = (Arc<str>, Arc<str>, i32);
+/// The partition that an offset is committed for, with its group. Keys sort in the order of their fields.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct OffsetKey {
+    pub(crate) group: Arc<str>,
+    pub(crate) topic: Arc<str>,
+    pub(crate) partition: i32,
+}
+
+impl OffsetKey {
+    fn new(group: &Arc<str>, topic: &Arc<str>, partition: i32) -> Self {
+        Self {
+            group: group.clone(),
+            topic: topic.clone(),
+            partition,
+        }
+    }
+}
 
 #[derive(Debug, PartialEq)]
 struct PendingOffset {
     /// A sequence number that reflects the record's order in the log.
     order: u64,
     value: OffsetValue,
-    /// Whether the offset has not been superseded by a later record.
-    counts: bool,
+    /// Whether a later record for the partition has taken effect, so that this offset never will.
+    is_superseded: bool,
 }
 
 /// The pending offsets of all open transactions.
@@ -37,8 +52,8 @@ pub(crate) struct Pending {
     bytes: u64,
 }
 
-fn bytes(key: &OffsetKey, waiting: &PendingOffset) -> u64 {
-    key.0.len() as u64 + topic_bytes(&key.1) + bytes_of(&waiting.value)
+fn bytes(key: &OffsetKey, pending: &PendingOffset) -> u64 {
+    key.group.len() as u64 + topic_bytes(&key.topic) + bytes_of(&pending.value)
 }
 
 impl Pending {
@@ -59,10 +74,10 @@ impl Pending {
         if self.by_partition.is_empty() {
             return false;
         }
-        let key = (group.clone(), topic.clone(), partition);
+        let key = OffsetKey::new(group, topic, partition);
         let all = self.by_partition.get(&key).into_iter();
         all.flat_map(BTreeMap::values)
-            .any(|waiting| !is_of_deleted_topic(topics, topic, &waiting.value))
+            .any(|pending| !is_of_deleted_topic(topics, topic, &pending.value))
     }
 
     /// Returns the next partition with pending offsets, in key order.
@@ -81,54 +96,53 @@ impl Pending {
 
     /// Returns the partitions for which a group has pending offsets.
     pub(crate) fn partitions(&self, group: &str) -> impl Iterator<Item = (&Arc<str>, i32)> {
-        let from: OffsetKey = (Arc::from(group), Arc::from(""), i32::MIN);
-        let all = if self.by_partition.is_empty() {
-            None
-        } else {
-            Some(
-                self.by_partition
-                    .range((Bound::Included(from), Bound::Unbounded)),
-            )
+        let first = OffsetKey {
+            group: Arc::from(group),
+            topic: Arc::from(""),
+            partition: i32::MIN,
         };
-        let all = all.into_iter().flatten();
-        let in_group = all.take_while(move |((key_group, ..), _)| **key_group == *group);
-        in_group.map(|((_, topic, partition), _)| (topic, *partition))
+        let keys = self.by_partition.range(first..).map(|(key, _)| key);
+        keys.take_while(move |key| *key.group == *group)
+            .map(|key| (&key.topic, key.partition))
     }
 
     /// Stores a pending offset until its transaction ends.
     pub(crate) fn put(&mut self, producer_id: i64, key: OffsetKey, value: OffsetValue) {
         self.last_order += 1;
-        let waiting = PendingOffset {
+        let pending = PendingOffset {
             order: self.last_order,
             value,
-            counts: true,
+            is_superseded: false,
         };
-        self.bytes += bytes(&key, &waiting);
+        self.bytes += bytes(&key, &pending);
+
         let keys = self.by_producer.entry(producer_id).or_default();
         keys.insert(key.clone());
         let all = self.by_partition.entry(key.clone()).or_default();
-        if let Some(old) = all.insert(producer_id, waiting) {
+        if let Some(old) = all.insert(producer_id, pending) {
             self.bytes -= bytes(&key, &old);
         }
     }
 
     /// Marks a partition's pending offsets as superseded by a non-transactional commit.
     pub(crate) fn supersede(&mut self, group: &Arc<str>, topic: &Arc<str>, partition: i32) {
-        self.supersede_before((group.clone(), topic.clone(), partition), u64::MAX);
+        self.supersede_before(OffsetKey::new(group, topic, partition), u64::MAX);
     }
 
+    /// Marks a partition's pending offsets that were written before `order` as superseded.
     fn supersede_before(&mut self, key: OffsetKey, order: u64) {
         if let Some(all) = self.by_partition.get_mut(&key) {
-            let earlier = all.values_mut().filter(|waiting| waiting.order < order);
-            earlier.for_each(|waiting| waiting.counts = false);
+            for pending in all.values_mut().filter(|pending| pending.order < order) {
+                pending.is_superseded = true;
+            }
         }
     }
 
     /// Discards all pending offsets of a partition whose offset was deleted.
     pub(crate) fn remove(&mut self, group: &Arc<str>, topic: &Arc<str>, partition: i32) {
-        let key = (group.clone(), topic.clone(), partition);
-        for (producer_id, waiting) in self.by_partition.remove(&key).unwrap_or_default() {
-            self.bytes -= bytes(&key, &waiting);
+        let key = OffsetKey::new(group, topic, partition);
+        for (producer_id, pending) in self.by_partition.remove(&key).unwrap_or_default() {
+            self.bytes -= bytes(&key, &pending);
             self.unlink_producer(producer_id, &key);
         }
     }
@@ -155,18 +169,20 @@ impl Pending {
             let Some(all) = self.by_partition.get_mut(&key) else {
                 continue;
             };
-            let Some(waiting) = all.remove(&producer_id) else {
+            let Some(pending) = all.remove(&producer_id) else {
                 continue;
             };
-            self.bytes -= bytes(&key, &waiting);
+            self.bytes -= bytes(&key, &pending);
             if all.is_empty() {
                 self.by_partition.remove(&key);
             }
-            let counts = commits && waiting.counts;
-            if counts {
-                self.supersede_before(key.clone(), waiting.order);
+
+            if commits && !pending.is_superseded {
+                self.supersede_before(key.clone(), pending.order);
+                ended.push((key, Some(pending.value)));
+            } else {
+                ended.push((key, None));
             }
-            ended.push((key, counts.then_some(waiting.value)));
         }
         ended
     }
@@ -176,9 +192,9 @@ impl Pending {
         let mut sum = 0;
         for (key, all) in &self.by_partition {
             assert!(!all.is_empty(), "partition entry has no pending offsets");
-            for (producer_id, waiting) in all {
+            for (producer_id, pending) in all {
                 assert!(self.by_producer[producer_id].contains(key));
-                sum += bytes(key, waiting);
+                sum += bytes(key, pending);
             }
         }
         assert_eq!(

@@ -47,8 +47,11 @@ pub struct Matcher {
     suspended: Option<(LazyStateID, usize)>,
     /// States whose end-of-input transition is cached, valid until the cache is next cleared.
     ended: BTreeSet<LazyStateID>,
+    /// The cache's clear count when `ended` was last valid.
     cache_clears: usize,
+    /// The work done in the current slice.
     slice_work: usize,
+    /// The total work charged for cache misses.
     miss_work: usize,
 }
 
@@ -95,6 +98,7 @@ impl Matcher {
                 (state.map_err(|_| too_expensive())?, 0)
             }
         };
+
         loop {
             if self.charge(1).is_pending() {
                 self.suspended = Some((state, position));
@@ -122,6 +126,7 @@ impl Matcher {
         Poll::Pending
     }
 
+    /// Follows one transition, and charges for it if it is not cached.
     fn next_state(&mut self, state: LazyStateID, byte: u8) -> Result<LazyStateID, GroupError> {
         if !state.is_tagged() {
             let cached = self.dfa.next_state_untagged(&self.cache, state, byte);
@@ -129,16 +134,19 @@ impl Matcher {
                 return Ok(cached);
             }
         }
+
         self.charge_miss()?;
         let next = self.dfa.next_state(&mut self.cache, state, byte);
         next.map_err(|_| too_expensive())
     }
 
+    /// Returns whether the input matches if it ends in `state`.
     fn end_of_input(&mut self, state: LazyStateID) -> Result<bool, GroupError> {
         if self.cache_clears != self.cache.clear_count() {
             self.cache_clears = self.cache.clear_count();
             self.ended.clear();
         }
+
         if self.ended.insert(state) {
             self.charge_miss()?;
         }
@@ -146,6 +154,8 @@ impl Matcher {
         Ok(last.map_err(|_| too_expensive())?.is_match())
     }
 
+    /// Charges for a cache miss, which may visit every NFA state. Fails at the matcher's total
+    /// limit.
     fn charge_miss(&mut self) -> Result<(), GroupError> {
         let work = self.dfa.get_nfa().states().len();
         self.slice_work += work;
@@ -162,6 +172,8 @@ fn too_expensive() -> GroupError {
     GroupError::InvalidRegularExpression(reason.to_owned())
 }
 
+/// Compiles an RE2 expression to a lazy DFA that must match up to the end of its input. An error is
+/// the reason for the client.
 fn build(expression: &str) -> Result<DFA, String> {
     let translated = Translator::translate(expression)?;
     let mut parser = ParserBuilder::new().nest_limit(NEST_MAX).build();
@@ -170,6 +182,7 @@ fn build(expression: &str) -> Result<DFA, String> {
         let last = text.lines().last().unwrap_or_default();
         last.trim_start_matches("error: ").to_owned()
     })?;
+
     let nfa_config = thompson::Config::new()
         .which_captures(WhichCaptures::None)
         .nfa_size_limit(Some(PROGRAM_BYTES_MAX));
@@ -177,6 +190,7 @@ fn build(expression: &str) -> Result<DFA, String> {
         .configure(nfa_config)
         .build_from_hir(&Hir::concat(vec![parsed, Hir::look(Look::End)]))
         .map_err(|_| "expression is too large")?;
+
     // If the expression is too large for `CACHE_BYTES`, the DFA uses the smallest cache that it can work with.
     let dfa_config = DFA::config()
         .match_kind(MatchKind::All)

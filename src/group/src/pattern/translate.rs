@@ -1,6 +1,8 @@
 //! Translation of RE2's syntax to that of `regex-syntax`, and limits on what is costly to parse.
 //!
-//! Constructs that RE2 interprets differently are rewritten, and those it lacks are rejected.
+//! [`Translator::translate`] copies the expression in one pass. It rewrites the constructs that RE2
+//! interprets differently, such as `\d`, which becomes `[0-9]` because it is ASCII-only in RE2. It
+//! rejects the constructs that RE2 lacks. All other syntax errors are left to `regex-syntax`.
 
 use std::fmt::Write as _;
 
@@ -27,6 +29,7 @@ fn is_octal(character: char) -> bool {
 
 /// A translator from RE2 syntax to `regex-syntax` syntax.
 pub(super) struct Translator<'a> {
+    /// The input that is not translated yet.
     rest: &'a str,
     out: String,
     /// Whether the previous token was a repetition operator. RE2 does not allow two in a row.
@@ -49,6 +52,7 @@ impl<'a> Translator<'a> {
             unicode_classes: 0,
             folded_classes: 0,
         };
+
         while let Some(next) = translator.peek() {
             let repeats = match next {
                 '*' | '+' | '?' => translator.repetition(1)?,
@@ -108,6 +112,7 @@ impl<'a> Translator<'a> {
             ));
         }
         self.count_large_class()?;
+
         let name = match self.bump() {
             Some('{') => self.rest.split_once('}').map(|(name, rest)| {
                 self.rest = rest;
@@ -116,6 +121,7 @@ impl<'a> Translator<'a> {
             letter => letter.map(String::from),
         };
         let name = name.ok_or("invalid character class range")?;
+
         // RE2 has only general categories and scripts. Naming the property excludes the others, which `regex-syntax`
         // accepts whenever any crate in the build enables their tables.
         let is_category = name == "Any" || (name.len() <= 2 && name != "Yi");
@@ -128,6 +134,7 @@ impl<'a> Translator<'a> {
         self.rest.chars().next()
     }
 
+    /// Consumes the next character.
     fn bump(&mut self) -> Option<char> {
         let next = self.peek()?;
         self.rest = &self.rest[next.len_utf8()..];
@@ -164,6 +171,7 @@ impl<'a> Translator<'a> {
             self.rest = rest;
             return Ok(());
         }
+
         let after = self.rest[1..].chars().next();
         match after {
             // RE2's word boundaries are ASCII.
@@ -239,14 +247,12 @@ impl<'a> Translator<'a> {
 
     /// Copies the digits after `\x`, so that a brace there is not parsed as a repetition.
     fn hexadecimal(&mut self) {
-        let end = match self.rest.strip_prefix('{') {
-            Some(_) => self.rest.find('}').map_or(self.rest.len(), |at| at + 1),
-            None => self
-                .rest
-                .char_indices()
-                .nth(2)
-                .map_or(self.rest.len(), |at| at.0),
+        let end = if self.rest.starts_with('{') {
+            self.rest.find('}').map(|brace| brace + 1)
+        } else {
+            self.rest.char_indices().nth(2).map(|(index, _)| index)
         };
+        let end = end.unwrap_or(self.rest.len());
         self.out.push_str(&self.rest[..end]);
         self.rest = &self.rest[end..];
     }
@@ -266,10 +272,12 @@ impl<'a> Translator<'a> {
             self.bump();
             self.out.push('^');
         }
+
         let mut first = true;
         loop {
             match self.peek() {
                 None => return Err(UNCLOSED.to_owned()),
+                // A `]` in the first position is a literal.
                 Some(']') if !first => {
                     self.bump();
                     self.out.push(']');
@@ -291,6 +299,8 @@ impl<'a> Translator<'a> {
                     if matches!(self.rest.as_bytes(), [b'\\', b'D' | b'S' | b'W', ..]) {
                         self.count_large_class()?;
                     }
+
+                    // Translate one member, or a range such as `a-z`.
                     let single = self.class_atom()?;
                     let mut lookahead = self.rest.chars();
                     let range = lookahead.next() == Some('-') && lookahead.next() != Some(']');
@@ -311,6 +321,7 @@ impl<'a> Translator<'a> {
         }
     }
 
+    /// Translates one member of a character class. Returns whether it denotes a single character.
     fn class_atom(&mut self) -> Result<bool, String> {
         if self.peek() == Some('\\') {
             return self.escaped_atom();
@@ -328,6 +339,8 @@ impl<'a> Translator<'a> {
             self.out.push('(');
             return Ok(());
         };
+
+        // A named group is copied. Lookbehind starts alike, but RE2 does not support it.
         if flags.starts_with("P<") || flags.starts_with('<') {
             if flags.starts_with("<=") || flags.starts_with("<!") {
                 return Err(format!(
@@ -340,6 +353,8 @@ impl<'a> Translator<'a> {
             self.rest = &self.rest[named + 2..];
             return Ok(());
         }
+
+        // Otherwise only flags may follow, as in `(?i)` or `(?i:`.
         let end = flags
             .find(|flag| !matches!(flag, 'i' | 'm' | 's' | 'U' | '-'))
             .unwrap_or(flags.len());
@@ -366,10 +381,12 @@ fn counted(rest: &str) -> Result<Option<usize>, String> {
         Some((min, max)) => (min, Some(max)),
         None => (inner, None),
     };
+
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     if !is_number(min) || max.is_some_and(|max| !max.is_empty() && !is_number(max)) {
         return Ok(None);
     }
+
     let number = |text: &str| {
         text.parse::<u32>()
             .ok()

@@ -41,6 +41,7 @@ impl OffsetValue {
             1 => Some(reader.i64()?).filter(|at| *at != -1),
             _ => None,
         };
+
         let mut topic = Uuid::nil();
         if version >= 4 {
             reader.tagged(|reader, tag| {
@@ -70,6 +71,7 @@ impl OffsetValue {
         buffer.put_i32(self.leader_epoch);
         buffer.put_str(Compact, &self.metadata);
         buffer.put_i64(self.commit_ms);
+
         let topic = (0, &self.topic.as_bytes()[..]);
         let expire_ms = self.expire_ms.map(i64::to_be_bytes);
         match (&expire_ms, self.topic.is_nil()) {

@@ -101,6 +101,7 @@ impl ConsumerMemberValue {
             classic: None,
             scoped_regex: None,
         };
+
         reader.tagged(|reader, tag| {
             match tag {
                 0 => value.classic = ClassicMetadata::decode(reader)?,
@@ -122,6 +123,7 @@ impl ConsumerMemberValue {
         buffer.put_nullable_str(Compact, self.topic_regex.as_deref());
         buffer.put_i32(self.rebalance_timeout_ms);
         buffer.put_nullable_str(Compact, self.assignor.as_deref());
+
         // Kafka writes an explicit null here instead of omitting the tagged field.
         let classic = self
             .classic

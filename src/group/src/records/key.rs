@@ -41,43 +41,34 @@ impl Key {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Option<Key>, RecordError> {
         let mut reader = Reader::new(bytes);
         let version = reader.i16()?;
-        let pair = |reader: &mut Reader<'_>| -> Result<(Arc<str>, Arc<str>), RecordError> {
-            Ok((reader.str(Fixed)?.into(), reader.str(Fixed)?.into()))
-        };
+        let mut string = || reader.str(Fixed).map(Arc::<str>::from);
+
         Ok(Some(match version {
             0 | 1 => Key::Offset {
-                group: reader.str(Fixed)?.into(),
-                topic: reader.str(Fixed)?.into(),
+                group: string()?,
+                topic: string()?,
                 partition: reader.i32()?,
             },
-            2 => Key::Group {
-                group: reader.str(Fixed)?.into(),
+            2 => Key::Group { group: string()? },
+            3 => Key::ConsumerGroup { group: string()? },
+            4 => Key::ConsumerPartitions { group: string()? },
+            5 => Key::ConsumerMember {
+                group: string()?,
+                member: string()?,
             },
-            3 => Key::ConsumerGroup {
-                group: reader.str(Fixed)?.into(),
+            6 => Key::TargetEpoch { group: string()? },
+            7 => Key::TargetMember {
+                group: string()?,
+                member: string()?,
             },
-            4 => Key::ConsumerPartitions {
-                group: reader.str(Fixed)?.into(),
+            8 => Key::CurrentMember {
+                group: string()?,
+                member: string()?,
             },
-            5 => {
-                let (group, member) = pair(&mut reader)?;
-                Key::ConsumerMember { group, member }
-            }
-            6 => Key::TargetEpoch {
-                group: reader.str(Fixed)?.into(),
+            16 => Key::Regex {
+                group: string()?,
+                regex: string()?,
             },
-            7 => {
-                let (group, member) = pair(&mut reader)?;
-                Key::TargetMember { group, member }
-            }
-            8 => {
-                let (group, member) = pair(&mut reader)?;
-                Key::CurrentMember { group, member }
-            }
-            16 => {
-                let (group, regex) = pair(&mut reader)?;
-                Key::Regex { group, regex }
-            }
             _ => return Ok(None),
         }))
     }

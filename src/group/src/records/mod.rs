@@ -21,7 +21,8 @@ use tailwater_codec::DecodeError;
 use tailwater_codec::kafka::Reader;
 use tailwater_coordinator::RecordError;
 
-/// Reads a value's version and rejects versions above `newest`.
+/// Reads a value's version and rejects versions above `newest`. `key` is the key's version, for the
+/// error.
 fn version(reader: &mut Reader<'_>, key: i16, newest: i16) -> Result<i16, RecordError> {
     let version = reader.i16()?;
     if (0..=newest).contains(&version) {

@@ -1,5 +1,10 @@
-//! Share groups (KIP-932): membership here, the durable state of their partitions in `state`, and the state machine that a
-//! partition's leader runs in `window`. See `docs/decisions/share-groups.md`.
+//! Share groups (KIP-932). See `docs/decisions/share-groups.md`.
+//!
+//! The members of a share group read the same partitions together, and acknowledge records
+//! individually. This module handles membership and assignment, starting at
+//! [`Groups::share_heartbeat`]. The `state` module stores which records of each partition are
+//! finished, and `window` is the state machine with which a partition's leader locks and delivers
+//! records.
 
 mod state;
 mod window;
@@ -29,8 +34,11 @@ use crate::{CommitOffsets, GroupError, Identity, state_log};
 
 /// The most topic names in the subscriptions of all members together. Assigning a member visits them.
 const SUBSCRIPTIONS_MAX: usize = 20_000;
+/// Kafka's limit on the length of a topic name.
+const TOPIC_NAME_BYTES_MAX: usize = 249;
 
 tailwater_codec::flexible_structs! {
+    /// The record value of a member's metadata.
     struct MemberValue {
         rack_id: Option<Text>,
         client_id: Text,
@@ -38,6 +46,7 @@ tailwater_codec::flexible_structs! {
         topic_names: Vec<Text>,
     }
 
+    /// The record value of a member's current assignment.
     struct CurrentValue {
         epoch: i32,
         previous_epoch: i32,
@@ -48,15 +57,26 @@ tailwater_codec::flexible_structs! {
 
 #[derive(Debug, Default)]
 struct Member {
-    /// Its topic names are sorted.
+    /// The member's metadata, whose topic names are sorted and unique.
     metadata: MemberValue,
     current: CurrentValue,
 }
 
+/// A member's position among the subscribers of one topic.
+#[derive(Default)]
+struct SubscriberPosition {
+    /// The number of subscribers with a lower member ID.
+    rank: i32,
+    /// The number of subscribers, including this member.
+    subscribers: usize,
+}
+
+/// A share group: its members, and the delivery state of the partitions that it reads.
 #[derive(Debug, Default)]
 pub(crate) struct ShareGroup {
     base: Membership,
     members: BTreeMap<Arc<str>, Member>,
+    /// The stored state of each partition, by topic ID and partition index.
     partitions: BTreeMap<(Uuid, i32), ShareState>,
     /// The metadata version for which the subscribed topics have been initialized and hashed.
     metadata_version: Option<u64>,
@@ -67,6 +87,7 @@ impl GroupKind for ShareGroup {
 }
 
 impl Groups {
+    /// Handles ShareGroupHeartbeat.
     pub(crate) fn share_heartbeat(
         &mut self,
         step: &mut Step<'_>,
@@ -78,6 +99,7 @@ impl Groups {
             &request.member_id,
             request.rack_id.as_deref(),
         )?;
+
         let joins = request.member_epoch == 0;
         let names = request
             .subscribed_topic_names
@@ -92,9 +114,11 @@ impl Groups {
             "A joining member must subscribe to a topic.",
         )?;
         require(
-            names.len() <= SUBSCRIPTIONS_MAX && names.iter().all(|it| it.len() < 250),
+            names.len() <= SUBSCRIPTIONS_MAX
+                && names.iter().all(|name| name.len() <= TOPIC_NAME_BYTES_MAX),
             "The subscription has too many topics, or an overlong name.",
         )?;
+
         self.change_modern(
             step,
             &request.group_id,
@@ -105,6 +129,7 @@ impl Groups {
 }
 
 impl ShareGroup {
+    /// Handles a validated heartbeat: a join, a leave, or a member's regular heartbeat.
     fn heartbeat(
         &mut self,
         step: &mut Step<'_>,
@@ -113,47 +138,46 @@ impl ShareGroup {
     ) -> Result<ShareGroupHeartbeatResponse, GroupError> {
         let id = &request.member_id;
         let epoch = request.member_epoch;
-        self.base.check_epoch(
-            step,
-            epoch,
-            self.members
-                .get(id)
-                .map(|it| (it.current.epoch, it.current.previous_epoch)),
-        )?;
+        let member = self.members.get(id);
+        let known_epochs =
+            member.map(|member| (member.current.epoch, member.current.previous_epoch));
+        self.base.check_epoch(step, epoch, known_epochs)?;
+
         let response = ShareGroupHeartbeatResponse {
             member_id: Some(id.clone()),
             member_epoch: epoch,
             ..Default::default()
         };
+
+        // While the disk is full, reject the heartbeats that may have to write.
         let is_full_request = request.subscribed_topic_names.is_some();
         if step.inputs.is_disk_full && (epoch <= 0 || is_full_request) {
             return Err(GroupError::CoordinatorNotAvailable);
         }
+
         if epoch < 0 {
             self.end_session(step, id, state_log::MEMBER_LEFT);
             return Ok(response);
         }
+
         let mut has_changed = false;
         if let Some(names) = &request.subscribed_topic_names {
-            has_changed = self.update_member(
-                step,
-                id,
-                MemberValue {
-                    rack_id: request
-                        .rack_id
-                        .clone()
-                        .or_else(|| self.members.get(id)?.metadata.rack_id.clone()),
-                    client_id: identity.client_id.clone(),
-                    client_host: identity.client_host.clone(),
-                    topic_names: BTreeSet::from_iter(names).into_iter().cloned().collect(),
-                },
-            )?;
+            let stored_rack = || self.members.get(id)?.metadata.rack_id.clone();
+            let metadata = MemberValue {
+                rack_id: request.rack_id.clone().or_else(stored_rack),
+                client_id: identity.client_id.clone(),
+                client_host: identity.client_host.clone(),
+                topic_names: BTreeSet::from_iter(names).into_iter().cloned().collect(),
+            };
+            has_changed = self.update_member(step, id, metadata)?;
         }
+
         self.base.touch(step, id, None);
         if !step.inputs.is_disk_full {
             self.follow_topics(step, has_changed)?;
             self.assign(step, id);
         }
+
         let current = &self.members[id].current;
         Ok(ShareGroupHeartbeatResponse {
             member_epoch: current.epoch,
@@ -175,37 +199,34 @@ impl ShareGroup {
         if self
             .members
             .get(id)
-            .is_some_and(|it| it.metadata == metadata)
+            .is_some_and(|member| member.metadata == metadata)
         {
             return Ok(false);
         }
-        let others = self
-            .members
-            .iter()
-            .filter(|(other, _)| *other != id)
-            .map(|(_, it)| it.metadata.topic_names.len());
-        if others.sum::<usize>() + metadata.topic_names.len() > SUBSCRIPTIONS_MAX {
+
+        // Check the group's limits.
+        let others = self.members.iter().filter(|(other, _)| *other != id);
+        let other_subscriptions: usize = others
+            .map(|(_, member)| member.metadata.topic_names.len())
+            .sum();
+        if other_subscriptions + metadata.topic_names.len() > SUBSCRIPTIONS_MAX {
             return Err(GroupError::GroupMaxSizeReached);
         }
-        step.memory_budget
-            .reserve_new(2 * self.base.store.cost(id.len(), metadata.encoded(0).len()))?;
-        let topics = step.topics;
-        self.initialize(
-            step,
-            metadata
-                .topic_names
-                .iter()
-                .filter_map(|name| topics.by_name(name))
-                .collect(),
-        )?;
+        let record_bytes = self.base.store.cost(id.len(), metadata.encoded(0).len());
+        step.memory_budget.reserve_new(2 * record_bytes)?;
+
+        // Initialize the partitions before storing the member, because that can still fail.
+        let names = metadata.topic_names.iter();
+        let subscribed = names.filter_map(|name| step.topics.by_name(name)).collect();
+        self.initialize(step, subscribed)?;
+
         self.base
             .store
             .put(step, RecordType::ShareMember, id, &metadata);
         let member = self.members.entry(id.clone()).or_default();
-        Ok(
-            std::mem::replace(&mut member.metadata, metadata).topic_names
-                != member.metadata.topic_names,
-        )
+        let has_changed = member.metadata.topic_names != metadata.topic_names;
+        member.metadata = metadata;
+        Ok(has_changed)
     }
 
     /// Initializes new partitions, and raises the epoch if the subscriptions or their topics have changed.
@@ -218,54 +239,62 @@ impl ShareGroup {
         if !has_new_subscription && self.metadata_version == Some(topics.version()) {
             return Ok(());
         }
-        let names = BTreeSet::from_iter(
-            self.members
-                .values()
-                .flat_map(|it| it.metadata.topic_names.iter().cloned()),
-        );
+
+        let members = self.members.values();
+        let names: BTreeSet<_> = members
+            .flat_map(|member| member.metadata.topic_names.iter().cloned())
+            .collect();
         let hash = hash_topics(topics, &names);
         if has_new_subscription || hash != self.base.epoch.metadata_hash {
             self.base.raise_epoch(step, RecordType::ShareEpoch, hash);
         }
-        self.initialize(
-            step,
-            names
-                .iter()
-                .filter_map(|name| topics.by_name(name))
-                .collect(),
-        )?;
+
+        let subscribed = names
+            .iter()
+            .filter_map(|name| topics.by_name(name))
+            .collect();
+        self.initialize(step, subscribed)?;
         self.metadata_version = Some(topics.version());
         Ok(())
     }
 
-    /// Brings a member to the group's epoch. Each topic's partitions go round-robin to its subscribers, or the subscribers to
-    /// the partitions if there are more of them. Nothing has to be revoked first, because records are locked individually.
+    /// Brings a member to the group's epoch and computes its assignment. Nothing has to be revoked
+    /// first, because records are locked individually.
+    ///
+    /// Each topic's partitions go round-robin to its subscribers in member ID order: with 5
+    /// partitions, two subscribers get {0, 2, 4} and {1, 3}. If there are more subscribers than
+    /// partitions, the subscribers go round-robin to the partitions: with 2 partitions, three
+    /// subscribers get {0}, {1} and {0}.
     fn assign(&mut self, step: &mut Step<'_>, id: &Arc<str>) {
         let member = &self.members[id];
         let epoch = self.base.epoch.epoch;
         if member.current.epoch == epoch {
             return;
         }
-        let mut ranks = BTreeMap::from_iter(
-            member
-                .metadata
-                .topic_names
-                .iter()
-                .map(|name| (name, (0, 0))),
-        );
-        for (other, Member { metadata, .. }) in &self.members {
-            for name in &metadata.topic_names {
-                ranks.entry(name).and_modify(|(rank, count)| {
-                    (*rank, *count) = (*rank + i32::from(other < id), *count + 1)
-                });
+
+        // Find the member's position among the subscribers of each of its topics.
+        let names = member.metadata.topic_names.iter();
+        let mut positions: BTreeMap<_, _> = names
+            .map(|name| (name, SubscriberPosition::default()))
+            .collect();
+        for (other_id, other) in &self.members {
+            for name in &other.metadata.topic_names {
+                if let Some(position) = positions.get_mut(name) {
+                    position.subscribers += 1;
+                    if other_id < id {
+                        position.rank += 1;
+                    }
+                }
             }
         }
-        let assigned = ranks.into_iter().filter_map(|(name, (rank, count))| {
+
+        let assigned = positions.into_iter().filter_map(|(name, position)| {
             let topic = step.topics.by_name(name)?;
+            let first = position.rank % topic.partitions;
             Some(TopicIdPartitions {
                 topic_id: topic.id,
-                partitions: (rank % topic.partitions..topic.partitions)
-                    .step_by(count)
+                partitions: (first..topic.partitions)
+                    .step_by(position.subscribers)
                     .collect(),
             })
         });
@@ -275,18 +304,20 @@ impl ShareGroup {
             state: 0,
             assigned: assigned.collect(),
         };
+
         self.base
             .store
             .put(step, RecordType::ShareCurrent, id, &current);
         self.members.entry(id.clone()).or_default().current = current;
     }
 
+    /// Returns the group's ShareGroupDescribe entry.
     pub(crate) fn describe(&self, topics: &dyn Topics) -> DescribedShareGroup {
-        let named = |it: &TopicIdPartitions| {
+        let named = |topic: &TopicIdPartitions| {
             Some(DescribedTopicPartitions {
-                topic_id: it.topic_id,
-                topic_name: topics.name_of(it.topic_id)?.into(),
-                partitions: it.partitions.clone(),
+                topic_id: topic.topic_id,
+                topic_name: topics.name_of(topic.topic_id)?.into(),
+                partitions: topic.partitions.clone(),
             })
         };
         let members = self
@@ -303,6 +334,7 @@ impl ShareGroup {
                     topic_partitions: current.assigned.iter().filter_map(named).collect(),
                 },
             });
+
         DescribedShareGroup {
             group_state: self.state().into(),
             group_epoch: self.base.epoch.epoch,
@@ -330,9 +362,10 @@ impl ModernGroup for ShareGroup {
         value: Option<&[u8]>,
     ) -> Result<(), RecordError> {
         match (record_type, value) {
-            (RecordType::ShareState, _) => {
-                self.replay_state(name, value.map(|it| decode(record_type, it)).transpose()?)
-            }
+            (RecordType::ShareState, _) => self.replay_state(
+                name,
+                value.map(|value| decode(record_type, value)).transpose()?,
+            ),
             (RecordType::ShareEpoch, Some(value)) => self.base.epoch = decode(record_type, value)?,
             (RecordType::ShareMember, Some(value)) => {
                 self.members.entry(name.clone()).or_default().metadata = decode(record_type, value)?
@@ -347,9 +380,9 @@ impl ModernGroup for ShareGroup {
     }
 
     fn loaded(&mut self, step: &mut Step<'_>) {
-        self.members
-            .keys()
-            .for_each(|id| self.base.touch(step, id, None));
+        for id in self.members.keys() {
+            self.base.touch(step, id, None);
+        }
     }
 
     fn remove_member(&mut self, step: &mut Step<'_>, member: &Arc<str>) {
@@ -385,6 +418,7 @@ impl ModernGroup for ShareGroup {
     }
 
     fn check_offset_access(&self, _: Option<&str>, _: i32) -> Result<(), GroupError> {
+        // A share group has no committed offsets.
         Err(wrong_kind(&self.base.store.group, "consumer"))
     }
 }

@@ -1,7 +1,13 @@
-//! The durable state of a share group's partitions, which Kafka keeps in a separate share coordinator.
+//! The durable state of a share group's partitions, which Kafka keeps in a separate share
+//! coordinator.
 //!
-//! Each record has a partition's whole state. Invariant: a write is accepted only for the current state epoch, and only if no
-//! later read or write has been, by leader epoch and then by the leader's sequence number.
+//! A partition's leader reads the [`ShareState`] when it starts to serve the group, and writes it
+//! back as records are acknowledged. Both go through [`ShareGroup::access_state`]. Each log record
+//! holds a partition's whole state.
+//!
+//! Invariant: a write is accepted only for the current state epoch, and only if no later read or
+//! write has been accepted. Operations are ordered by leader epoch and then by the leader's
+//! sequence number, so a new leader's read fences the previous leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,15 +25,24 @@ use crate::step::Step;
 
 /// The most partitions of one group. Several steps visit them all.
 const PARTITIONS_MAX: usize = 10_000;
-/// The most ranges in a state: a finished one after each of the most records that can be unfinished.
+/// The most batches in a state. It allows for the maximum number of unfinished records, each
+/// between two finished ranges.
 const BATCHES_MAX: usize = 20_001;
+
+/// The estimated sizes of the name and the value of a new partition's record.
+const NEW_STATE_NAME_BYTES: usize = 48;
+const NEW_STATE_VALUE_BYTES: usize = 40;
 
 tailwater_codec::flexible_structs! {
     /// The stored state of a share partition.
     ///
-    /// `state_epoch` changes when the offsets are reset. `leader_epoch` and `sequence` are those of the last read or write, and
-    /// `log_epoch` is the leader epoch to whose log the offsets refer, or -1. All records below `start_offset` are finished; it is -1
-    /// until the first fetch. `batches` ascend from there, and offsets outside them have never been delivered.
+    /// - `state_epoch` changes when the offsets are reset.
+    /// - `leader_epoch` and `sequence` identify the last read or write.
+    /// - `log_epoch` is the leader epoch to whose log the offsets refer, or -1.
+    /// - `start_offset` is the offset below which all records are finished, or -1 until the first
+    ///   fetch.
+    /// - `redeliveries` counts the repeated deliveries since the last reset.
+    /// - `batches` ascend from the start offset. Offsets outside them have never been delivered.
     pub struct ShareState {
         state_epoch: i32,
         leader_epoch: i32,
@@ -52,16 +67,20 @@ impl ShareState {
 
     /// Returns whether the offsets are in order, and the counts in range.
     pub fn is_valid(&self) -> bool {
+        if self.start_offset < -1 || self.batches.len() > BATCHES_MAX {
+            return false;
+        }
+
         let mut next = self.start_offset.max(0);
-        self.start_offset >= -1
-            && self.batches.len() <= BATCHES_MAX
-            && self.batches.iter().all(|it| {
-                let is_valid = next <= it.first_offset
-                    && (it.first_offset..i64::MAX).contains(&it.last_offset)
-                    && it.delivery_count >= 0;
-                next = it.last_offset.saturating_add(1);
-                is_valid
-            })
+        for batch in &self.batches {
+            let is_in_order = next <= batch.first_offset
+                && (batch.first_offset..i64::MAX).contains(&batch.last_offset);
+            if !is_in_order || batch.delivery_count < 0 {
+                return false;
+            }
+            next = batch.last_offset + 1;
+        }
+        true
     }
 
     /// Returns this state with the changes of a WriteShareGroupState request.
@@ -77,9 +96,12 @@ impl ShareState {
             changes.is_valid(),
             "The state batches must ascend without overlapping.",
         )?;
+
+        // A delivery window merges overlapping ranges, and drops those below the start offset.
         self.start_offset = self.start_offset.max(update.start_offset);
         let mut window = DeliveryWindow::restore(&self, i64::MAX);
         window.apply(&changes.batches, i64::MAX);
+
         let or_stored = |new, stored| if new == -1 { stored } else { new };
         Ok(Self {
             state_epoch: or_stored(update.state_epoch, self.state_epoch),
@@ -94,11 +116,12 @@ impl ShareState {
         self.count(|state| matches!(state, ACKNOWLEDGED | ARCHIVED))
     }
 
+    /// Returns the number of offsets whose delivery state satisfies `is_counted`.
     fn count(&self, is_counted: impl Fn(i8) -> bool) -> i64 {
         self.batches
             .iter()
-            .filter(|it| is_counted(it.delivery_state))
-            .map(|it| it.last_offset - it.first_offset + 1)
+            .filter(|batch| is_counted(batch.delivery_state))
+            .map(|batch| batch.last_offset - batch.first_offset + 1)
             .sum()
     }
 }
@@ -155,29 +178,44 @@ pub struct ShareOffset {
     pub redeliveries: i64,
 }
 
+/// Returns the name in the key of a partition's record.
 fn name_of((topic, partition): (Uuid, i32)) -> String {
     format!("{topic}:{partition}")
 }
 
-/// Returns an epoch that differs from those of earlier states, also of a deleted group with the same ID.
+/// Returns a state epoch that differs from those of earlier states, including the states of a
+/// deleted group with the same ID. The epoch is taken from the log end offset, which every write
+/// advances.
 fn new_state_epoch(step: &Step<'_>) -> i32 {
     (step.inputs.log_end & i64::from(i32::MAX)) as i32
 }
 
 impl ShareGroup {
+    /// Applies a replayed state record or its tombstone. A malformed name or an invalid state is
+    /// ignored.
     pub(super) fn replay_state(&mut self, name: &str, state: Option<ShareState>) {
-        let parsed = name
-            .split_once(':')
-            .and_then(|(topic, index)| topic.parse().ok().zip(index.parse().ok()));
-        match (parsed, state) {
-            (Some(partition), Some(state)) if state.is_valid() => {
-                _ = self.partitions.insert(partition, state)
+        let Some((topic, index)) = name.split_once(':') else {
+            return;
+        };
+        let Ok(topic) = topic.parse() else {
+            return;
+        };
+        let Ok(index) = index.parse() else {
+            return;
+        };
+
+        match state {
+            Some(state) if state.is_valid() => {
+                self.partitions.insert((topic, index), state);
             }
-            (Some(partition), None) => _ = self.partitions.remove(&partition),
-            _ => {}
+            Some(_) => {}
+            None => {
+                self.partitions.remove(&(topic, index));
+            }
         }
     }
 
+    /// Stores and writes a partition's state.
     fn put(&mut self, step: &mut Step<'_>, partition: (Uuid, i32), state: ShareState) {
         self.base
             .store
@@ -185,6 +223,7 @@ impl ShareGroup {
         self.partitions.insert(partition, state);
     }
 
+    /// Deletes the state of the partitions that satisfy `is_removed`.
     fn remove_where(&mut self, step: &mut Step<'_>, is_removed: impl Fn(&(Uuid, i32)) -> bool) {
         for (partition, _) in self
             .partitions
@@ -193,6 +232,8 @@ impl ShareGroup {
             self.base
                 .store
                 .remove(step, RecordType::ShareState, &name_of(partition));
+
+            // Make the next heartbeat initialize the partitions that are still subscribed.
             self.metadata_version = None;
         }
     }
@@ -202,8 +243,11 @@ impl ShareGroup {
         self.remove_where(step, |(topic, _)| topics.name_of(*topic).is_none());
     }
 
-    /// Gives a state to each partition of `topics` that has none. One that was added to a topic which the group has
-    /// been reading starts at offset 0, so that its first records are not skipped.
+    /// Creates a state for each partition of `topics` that has none.
+    ///
+    /// A partition that was added to a topic which the group is already reading starts at offset 0,
+    /// so that its first records are not skipped. Other partitions get their start offset with
+    /// their first fetch.
     pub(super) fn initialize(
         &mut self,
         step: &mut Step<'_>,
@@ -211,38 +255,45 @@ impl ShareGroup {
     ) -> Result<(), GroupError> {
         let mut missing = Vec::new();
         for TopicInfo { id, partitions } in topics {
-            let has_started = self
-                .partitions
-                .range((id, 0)..(id, partitions))
-                .any(|(_, it)| it.start_offset >= 0);
-            let new = (0..partitions)
-                .map(|index| (id, index))
-                .filter(|it| !self.partitions.contains_key(it));
-            missing.extend(new.map(|it| {
-                (
-                    it,
-                    ShareState::new(new_state_epoch(step), if has_started { 0 } else { -1 }),
-                )
-            }));
+            let mut states = self.partitions.range((id, 0)..(id, partitions));
+            let has_started = states.any(|(_, state)| state.start_offset >= 0);
+            let start_offset = if has_started { 0 } else { -1 };
+            for index in 0..partitions {
+                if !self.partitions.contains_key(&(id, index)) {
+                    missing.push((
+                        (id, index),
+                        ShareState::new(new_state_epoch(step), start_offset),
+                    ));
+                }
+            }
+
             if self.partitions.len() + missing.len() > PARTITIONS_MAX {
                 return Err(GroupError::InvalidRequest(format!(
                     "A share group can read at most {PARTITIONS_MAX} partitions."
                 )));
             }
         }
+        let state_bytes = self
+            .base
+            .store
+            .cost(NEW_STATE_NAME_BYTES, NEW_STATE_VALUE_BYTES);
         step.memory_budget
-            .reserve_new(missing.len() as u64 * self.base.store.cost(48, 40))?;
-        // This record keeps the group when its last state is deleted.
+            .reserve_new(missing.len() as u64 * state_bytes)?;
+
+        // Write the group's epoch record, which keeps the group when its last state is deleted.
         self.base.epoch.epoch = self.base.epoch.epoch.max(1);
         self.base
             .store
             .put(step, RecordType::ShareEpoch, "", &self.base.epoch);
-        missing
-            .into_iter()
-            .for_each(|(partition, state)| self.put(step, partition, state));
+
+        for (partition, state) in missing {
+            self.put(step, partition, state);
+        }
         Ok(())
     }
 
+    /// Performs an operation on one partition's state. Only reads return the state; other
+    /// operations return a default.
     pub(crate) fn access_state(
         &mut self,
         step: &mut Step<'_>,
@@ -256,29 +307,33 @@ impl ShareGroup {
                 "The state's offsets are out of order, or it has too many batches.",
             )?;
         }
+
+        // An initialization creates the state if necessary, but must not replace a newer state that
+        // is in use.
         if let StateOperation::Initialize(state) = &request.operation {
-            if self
-                .partitions
-                .get(&partition)
-                .is_some_and(|it| it.state_epoch > state.state_epoch && it.start_offset >= 0)
-            {
+            if self.partitions.get(&partition).is_some_and(|stored| {
+                stored.state_epoch > state.state_epoch && stored.start_offset >= 0
+            }) {
                 return Err(GroupError::FencedStateEpoch);
             }
             self.initialize(step, vec![topic_of(step.topics, partition)?])?;
         }
+
         let stored = self
             .partitions
             .get(&partition)
             .ok_or(GroupError::UnknownTopicOrPartition)?;
-        let check_order = |stamp| {
-            (stamp >= (stored.leader_epoch, stored.sequence))
-                .then_some(())
-                .ok_or(GroupError::FencedLeaderEpoch)
+        let check_order = |leader_epoch: i32, sequence: i64| {
+            if (leader_epoch, sequence) < (stored.leader_epoch, stored.sequence) {
+                return Err(GroupError::FencedLeaderEpoch);
+            }
+            Ok(())
         };
+
         match request.operation {
             StateOperation::Inspect => return Ok(stored.clone()),
             StateOperation::Read(leader_epoch, sequence) => {
-                check_order((leader_epoch, sequence))?;
+                check_order(leader_epoch, sequence)?;
                 let state = ShareState {
                     leader_epoch,
                     sequence,
@@ -291,23 +346,25 @@ impl ShareGroup {
                 return Err(GroupError::FencedStateEpoch);
             }
             StateOperation::Write(ref state) => {
-                check_order((state.leader_epoch, state.sequence))?;
-                let cost = |it: &ShareState| {
-                    self.base
-                        .store
-                        .cost(0, it.batches.len() * StateBatch::default().encoded(0).len())
+                check_order(state.leader_epoch, state.sequence)?;
+                let cost = |state: &ShareState| {
+                    self.base.store.cost(
+                        0,
+                        state.batches.len() * StateBatch::default().encoded(0).len(),
+                    )
                 };
                 step.memory_budget
                     .reserve_growth(cost(state).saturating_sub(cost(stored)))?;
                 self.put(step, partition, state.clone());
             }
             StateOperation::Initialize(ref state) => self.put(step, partition, state.clone()),
-            StateOperation::Delete => self.remove_where(step, |it| *it == partition),
+            StateOperation::Delete => self.remove_where(step, |other| *other == partition),
         }
         Ok(ShareState::default())
     }
 
-    /// Applies a change, and returns the offsets from before it.
+    /// Applies a change to an empty group's offsets, and returns the offsets from before the
+    /// change.
     pub(crate) fn change_offsets(
         &mut self,
         step: &mut Step<'_>,
@@ -316,6 +373,7 @@ impl ShareGroup {
         if !self.members.is_empty() {
             return Err(GroupError::NonEmptyGroup);
         }
+
         let before = self.offsets(step.topics);
         match change {
             OffsetsChange::Delete(topics) => {
@@ -323,15 +381,16 @@ impl ShareGroup {
             }
             OffsetsChange::Reset(offsets) => {
                 require(
-                    offsets.values().all(|it| *it >= -1),
+                    offsets.values().all(|offset| *offset >= -1),
                     "A start offset is negative.",
                 )?;
                 let mut topics = offsets
                     .keys()
-                    .map(|it| topic_of(step.topics, *it))
+                    .map(|partition| topic_of(step.topics, *partition))
                     .collect::<Result<Vec<_>, _>>()?;
                 topics.dedup();
                 self.initialize(step, topics)?;
+
                 for (partition, offset) in offsets {
                     self.put(
                         step,
@@ -344,6 +403,7 @@ impl ShareGroup {
         Ok(before)
     }
 
+    /// Returns a summary of each partition's state, omitting deleted topics.
     pub(crate) fn offsets(&self, topics: &dyn Topics) -> Vec<ShareOffset> {
         let existing = self
             .partitions
@@ -363,9 +423,10 @@ impl ShareGroup {
     }
 }
 
+/// Returns the topic of a partition, or an error if the partition does not exist.
 fn topic_of(topics: &dyn Topics, (id, index): (Uuid, i32)) -> Result<TopicInfo, GroupError> {
     let topic = topics.name_of(id).and_then(|name| topics.by_name(name));
     topic
-        .filter(|it| (0..it.partitions).contains(&index))
+        .filter(|topic| (0..topic.partitions).contains(&index))
         .ok_or(GroupError::UnknownTopicOrPartition)
 }

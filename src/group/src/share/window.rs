@@ -1,7 +1,22 @@
 //! The delivery state of one share partition, without I/O or a clock.
 //!
-//! Invariants: the runs cover `start..end` without gaps, and the first is unfinished. A record has at most one holder, and
-//! never leaves the finished state.
+//! A [`DeliveryWindow`] covers the offsets from the first unfinished record to the last delivered
+//! one. It stores them as *runs* of consecutive offsets with the same state and delivery count:
+//!
+//! ```text
+//!           start                                               end
+//!   finished  | available | held by A | finished | held by B |  never delivered
+//!             10          12          15         20          25
+//! ```
+//!
+//! A fetch locks available records with [`DeliveryWindow::acquire`]. The holder then finishes,
+//! releases or rejects them with [`DeliveryWindow::acknowledge`], or its lock expires. A record
+//! that is rejected or reaches the delivery limit is *archived*: it is finished, after being
+//! written to the dead-letter topic if the group has one. Here, once 10 and 11 are finished, the
+//! window starts at 12.
+//!
+//! Invariants: the runs cover `start..end` without gaps, and the first run is unfinished. A record
+//! has at most one holder, and never leaves the finished state.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -42,7 +57,8 @@ pub struct DeliveryRules {
 }
 
 impl DeliveryRules {
-    /// Returns whether the delivery limit applies to a fetch. It can be waived only where it would lose records.
+    /// Returns whether the delivery limit applies to a fetch. A fetch can waive the limit only if
+    /// the group has no dead-letter topic, where the limit would lose records.
     pub fn has_limit(&self, waives_limit: bool) -> bool {
         !waives_limit || self.has_dead_letter_topic
     }
@@ -57,27 +73,51 @@ pub struct Acquisition {
     pub records_left: i64,
     /// Whether `records_left` also applies within a batch (KIP-1206).
     pub is_strict: bool,
-    /// Whether its records should stay available beyond the delivery limit, however their locks end.
+    /// Whether the fetch's records stay available beyond the delivery limit, however their locks
+    /// end.
     pub waives_limit: bool,
     /// The size up to which the ranges of adjacent batches are merged.
     pub batch_size: i64,
     /// Whether the fetch has acquired any record, in any partition.
     pub has_records: bool,
-    /// What it has acquired in this partition.
+    /// The ranges that the fetch has acquired in this partition.
     pub acquired: Vec<AcquiredRecords>,
+}
+
+impl Acquisition {
+    /// Adds `count` offsets from `first` to the result, extending the last range if possible.
+    fn push(&mut self, first: i64, count: i64, delivery_count: i16) {
+        if let Some(last) = self.acquired.last_mut()
+            && last.last_offset + 1 == first
+            && last.delivery_count == delivery_count
+            && first - last.first_offset < self.batch_size
+        {
+            last.last_offset += count;
+        } else {
+            self.acquired.push(AcquiredRecords {
+                first_offset: first,
+                last_offset: first + count - 1,
+                delivery_count,
+            });
+        }
+
+        self.has_records = true;
+        self.records_left -= count;
+    }
 }
 
 /// A record that waits for the dead-letter topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeadLetter {
-    /// Its offset.
+    /// The record's offset.
     pub offset: i64,
-    /// How often it was delivered.
+    /// The number of times that the record was delivered.
     pub deliveries: i16,
     /// Whether a member rejected it. Otherwise it has reached the delivery limit.
     pub is_rejected: bool,
 }
 
+/// A session's lock on delivered records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Lock {
     holder: HolderId,
@@ -85,23 +125,30 @@ struct Lock {
     waives_limit: bool,
 }
 
+/// The delivery state of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
+    /// The record can be delivered.
     Available,
+    /// The record has been delivered, and its acknowledgement is pending.
     Held(Lock),
+    /// The record waits for the dead-letter topic.
     Archiving { is_rejected: bool },
+    /// The record will not be delivered again.
     Finished,
 }
 
 /// Consecutive offsets with the same state.
 #[derive(Debug, Clone, Copy)]
 struct OffsetRun {
+    /// The offset after the run.
     end: i64,
     state: State,
     deliveries: i16,
 }
 
 impl OffsetRun {
+    /// Stops delivering the records, and queues them for the dead-letter topic if there is one.
     fn archive(&mut self, is_rejected: bool, rules: &DeliveryRules) {
         self.state = if rules.has_dead_letter_topic {
             State::Archiving { is_rejected }
@@ -110,6 +157,7 @@ impl OffsetRun {
         };
     }
 
+    /// Makes the records available again, or archives them if they have reached the delivery limit.
     fn release(&mut self, rules: &DeliveryRules) {
         let waives_limit = matches!(self.state, State::Held(lock) if lock.waives_limit);
         self.state = State::Available;
@@ -124,27 +172,35 @@ impl OffsetRun {
         }
     }
 
-    /// Returns how many of these records may be delivered together, if they have failed often. Smaller deliveries
-    /// keep one bad record from taking its neighbours to the limit.
+    /// Returns how many of these records may be delivered together, or `None` if they have not
+    /// failed often enough to be throttled. Smaller deliveries keep one bad record from taking its
+    /// neighbours to the delivery limit.
+    ///
+    /// From half of the limit on, each further delivery is half as large, and the last one has a
+    /// single record.
     fn throttle(&self, wanted: i64, rules: &DeliveryRules) -> Option<i64> {
         let excess = self.deliveries - (rules.deliveries_max + 1) / 2;
-        let is_last = self.deliveries >= rules.deliveries_max - 1;
-        (rules.deliveries_max > 2 && excess >= 0).then(|| {
-            if is_last {
-                1
-            } else {
-                (wanted >> (excess + 1)).max(1)
-            }
-        })
+        if rules.deliveries_max <= 2 || excess < 0 {
+            return None;
+        }
+
+        let is_last_delivery = self.deliveries >= rules.deliveries_max - 1;
+        if is_last_delivery {
+            Some(1)
+        } else {
+            Some((wanted >> (excess + 1)).max(1))
+        }
     }
 }
 
 /// The offsets from the first unfinished one to the last that was delivered.
 #[derive(Debug, Default)]
 pub struct DeliveryWindow {
-    /// By first offset.
+    /// The runs, by first offset.
     runs: BTreeMap<i64, OffsetRun>,
+    /// The offset after the last run.
     end: i64,
+    /// The number of offsets in the runs that are not finished.
     unfinished: i64,
     redeliveries: i64,
     version: u64,
@@ -180,7 +236,8 @@ impl DeliveryWindow {
         }
     }
 
-    /// Returns the state to store, without its epochs. Locks are not stored, and neither are the deliveries that hold them.
+    /// Returns the state to store, without its epochs. Locks are not stored, so a held record is
+    /// stored as available, without counting its current delivery.
     pub fn to_state(&self) -> ShareState {
         let batches = self.runs.iter().map(|(&first_offset, run)| {
             let (delivery_state, delivery_count) = match run.state {
@@ -197,8 +254,10 @@ impl DeliveryWindow {
                 delivery_count,
             }
         });
+
+        // Offsets that were never delivered are the default, and need no batch.
         let batches = batches
-            .filter(|it| (it.delivery_state, it.delivery_count) != (AVAILABLE, 0))
+            .filter(|batch| batch.delivery_state != AVAILABLE || batch.delivery_count != 0)
             .collect();
         ShareState {
             batches,
@@ -239,13 +298,12 @@ impl DeliveryWindow {
 
     /// Returns the first offset that can be acquired once the log has it, or `None` at the limit of locks.
     pub fn next_available(&self, rules: &DeliveryRules) -> Option<i64> {
-        let released = self
-            .runs
-            .iter()
-            .find(|(_, run)| run.state == State::Available);
-        released
-            .map(|(first, _)| *first)
-            .or((self.unfinished < rules.locks_max).then_some(self.end))
+        let mut runs = self.runs.iter();
+        match runs.find(|(_, run)| run.state == State::Available) {
+            Some((first, _)) => Some(*first),
+            None if self.unfinished < rules.locks_max => Some(self.end),
+            None => None,
+        }
     }
 
     /// Returns the first of `offsets` that awaits delivery, whatever the limit of locks.
@@ -253,6 +311,7 @@ impl DeliveryWindow {
         if offsets.is_empty() {
             return None;
         }
+
         let released = self
             .overlapping(&offsets)
             .find(|(_, run)| run.state == State::Available);
@@ -275,26 +334,18 @@ impl DeliveryWindow {
 
     /// Returns the records that wait for the dead-letter topic, in order.
     pub fn dead_letters(&self) -> impl Iterator<Item = DeadLetter> {
-        let runs = self.runs.iter().filter_map(
-            |(
-                &first,
-                &OffsetRun {
-                    end,
-                    state,
-                    deliveries,
-                },
-            )| match state {
-                State::Archiving { is_rejected } => {
-                    Some((first..end).map(move |offset| DeadLetter {
-                        offset,
-                        deliveries,
-                        is_rejected,
-                    }))
-                }
-                _ => None,
-            },
-        );
-        runs.flatten()
+        let archiving = self.runs.iter().filter_map(|(&first, &run)| {
+            let State::Archiving { is_rejected } = run.state else {
+                return None;
+            };
+            let deliveries = run.deliveries;
+            Some((first..run.end).map(move |offset| DeadLetter {
+                offset,
+                deliveries,
+                is_rejected,
+            }))
+        });
+        archiving.flatten()
     }
 
     /// Finishes a record that is in the dead-letter topic now.
@@ -312,7 +363,9 @@ impl DeliveryWindow {
                 has_changed = true;
             }
         });
-        self.version += u64::from(has_changed);
+        if has_changed {
+            self.touch();
+        }
     }
 
     /// Locks the available records of one batch, as far as the limits allow. Returns whether the fetch may go on to the next batch.
@@ -323,18 +376,19 @@ impl DeliveryWindow {
         now: Duration,
         rules: &DeliveryRules,
     ) -> bool {
-        let new = OffsetRun {
-            end: batch
-                .end
-                .min(self.end.saturating_add(rules.locks_max - self.unfinished)),
+        // The candidates are the batch's released records, followed by as many undelivered records as the limit of locks allows.
+        let locks_left = rules.locks_max - self.unfinished;
+        let undelivered = OffsetRun {
+            end: batch.end.min(self.end.saturating_add(locks_left)),
             state: State::Available,
             deliveries: 0,
         };
-        let runs = self
-            .overlapping(&batch)
-            .chain([(self.end, new)])
-            .filter(|(_, run)| run.state == State::Available);
-        for (first, run) in Vec::from_iter(runs) {
+        let runs = self.overlapping(&batch).chain([(self.end, undelivered)]);
+        let candidates: Vec<_> = runs
+            .filter(|(_, run)| run.state == State::Available)
+            .collect();
+
+        for (first, run) in candidates {
             let first = first.max(batch.start);
             let mut count = run.end.min(batch.end) - first;
             if fetch.is_strict {
@@ -343,44 +397,40 @@ impl DeliveryWindow {
             if count <= 0 {
                 continue;
             }
-            let throttle = run
-                .throttle(count, rules)
-                .filter(|_| rules.has_limit(fetch.waives_limit));
+
+            // Records that have failed often are delivered in a fetch of their own.
+            let throttle = if rules.has_limit(fetch.waives_limit) {
+                run.throttle(count, rules)
+            } else {
+                None
+            };
             if throttle.is_some() && fetch.has_records {
                 return false;
             }
             let count = throttle.unwrap_or(count);
+
+            // Lock the records.
             let delivery_count = run.deliveries.saturating_add(1);
-            let state = State::Held(Lock {
+            let lock = Lock {
                 holder: fetch.holder,
                 deadline: now + rules.lock_duration,
                 waives_limit: fetch.waives_limit,
-            });
+            };
             self.update(first..first + count, |run| {
-                (run.state, run.deliveries) = (state, delivery_count)
+                run.state = State::Held(lock);
+                run.deliveries = delivery_count;
             });
-            self.redeliveries =
-                self.redeliveries
-                    .saturating_add(if delivery_count > 1 { count } else { 0 });
-            match fetch.acquired.last_mut() {
-                Some(last)
-                    if (last.last_offset + 1, last.delivery_count) == (first, delivery_count)
-                        && first - last.first_offset < fetch.batch_size =>
-                {
-                    last.last_offset += count
-                }
-                _ => fetch.acquired.push(AcquiredRecords {
-                    first_offset: first,
-                    last_offset: first + count - 1,
-                    delivery_count,
-                }),
+            if delivery_count > 1 {
+                self.redeliveries = self.redeliveries.saturating_add(count);
             }
-            (fetch.has_records, fetch.records_left) = (true, fetch.records_left - count);
+            fetch.push(first, count, delivery_count);
+
             if throttle.is_some() {
                 fetch.records_left = 0;
                 break;
             }
         }
+
         fetch.records_left > 0 && self.end >= batch.end
     }
 
@@ -396,43 +446,12 @@ impl DeliveryWindow {
         now: Duration,
         rules: &DeliveryRules,
     ) -> Result<(), GroupError> {
-        let mut next = 0;
-        for AcknowledgementBatch {
-            first_offset,
-            last_offset,
-            acknowledge_types: types,
-        } in batches
-        {
-            require(
-                next <= *first_offset && (*first_offset..i64::MAX).contains(last_offset),
-                "The acknowledged ranges must ascend without overlapping.",
-            )?;
-            next = last_offset + 1;
-            require(
-                [1, next - first_offset].contains(&(types.len() as i64)),
-                "A range needs one acknowledgement type, or one for each offset.",
-            )?;
-            require(
-                types
-                    .iter()
-                    .all(|it| (0..RENEW).contains(it) || *it == RENEW && may_renew),
-                "An acknowledgement type is unknown, or renews a lock where that is not allowed.",
-            )?;
-        }
+        check_acknowledgements(batches, may_renew)?;
         for batch in batches {
-            let offsets = batch.first_offset..batch.last_offset + 1;
-            require(
-                offsets.end <= self.end || self.runs.is_empty(),
-                "The range ends after the last delivered record.",
-            )?;
-            if offsets.end > self.end
-                || !self
-                    .overlapping(&offsets)
-                    .all(|(_, run)| matches!(run.state, State::Held(it) if it.holder == holder))
-            {
-                return Err(GroupError::InvalidRecordState);
-            }
+            self.check_held(holder, batch.first_offset..batch.last_offset + 1)?;
         }
+
+        // A batch has either one type for all its offsets, or one type for each. Apply consecutive equal types together.
         for batch in batches {
             let mut first = batch.first_offset;
             for types in batch.acknowledge_types.chunk_by(i8::eq) {
@@ -441,15 +460,34 @@ impl DeliveryWindow {
                 } else {
                     first + types.len() as i64
                 };
-                self.update(first..end, |run| match types[0] {
+                let acknowledge_type = types[0];
+                self.update(first..end, |run| match acknowledge_type {
                     RELEASE => run.release(rules),
                     REJECT => run.archive(true, rules),
                     RENEW => run.renew(now + rules.lock_duration),
                     _ => run.state = State::Finished,
                 });
-                self.version += u64::from(types[0] != RENEW);
+                // Locks are not stored, so a renewal needs no write.
+                if acknowledge_type != RENEW {
+                    self.touch();
+                }
                 first = end;
             }
+        }
+        Ok(())
+    }
+
+    /// Checks that `holder` has locked all of `offsets` that are not below the start offset.
+    fn check_held(&self, holder: HolderId, offsets: Range<i64>) -> Result<(), GroupError> {
+        require(
+            offsets.end <= self.end || self.runs.is_empty(),
+            "The range ends after the last delivered record.",
+        )?;
+
+        let is_held =
+            |run: OffsetRun| matches!(run.state, State::Held(lock) if lock.holder == holder);
+        if offsets.end > self.end || !self.overlapping(&offsets).all(|(_, run)| is_held(run)) {
+            return Err(GroupError::InvalidRecordState);
         }
         Ok(())
     }
@@ -460,15 +498,19 @@ impl DeliveryWindow {
         rules: &DeliveryRules,
         has_ended: impl Fn(HolderId, Duration) -> bool,
     ) {
-        let ended = self.runs.iter().filter(
-            |(_, run)| matches!(run.state, State::Held(it) if has_ended(it.holder, it.deadline)),
-        );
-        for offsets in Vec::from_iter(ended.map(|(first, run)| *first..run.end)) {
+        let ended = self.runs.iter().filter(|(_, run)| match run.state {
+            State::Held(lock) => has_ended(lock.holder, lock.deadline),
+            _ => false,
+        });
+        let ended: Vec<_> = ended.map(|(first, run)| *first..run.end).collect();
+
+        for offsets in ended {
             self.update(offsets, |run| run.release(rules));
             self.touch();
         }
     }
 
+    /// Returns the runs that overlap `offsets`, each with its first offset.
     fn overlapping(&self, offsets: &Range<i64>) -> impl Iterator<Item = (i64, OffsetRun)> {
         let from = self
             .runs
@@ -487,6 +529,8 @@ impl DeliveryWindow {
         if offsets.is_empty() {
             return;
         }
+
+        // Extend the window to cover the range.
         if offsets.end > self.end {
             self.runs.insert(
                 self.end,
@@ -496,20 +540,13 @@ impl DeliveryWindow {
                     deliveries: 0,
                 },
             );
-            self.unfinished += offsets.end - std::mem::replace(&mut self.end, offsets.end);
+            self.unfinished += offsets.end - self.end;
+            self.end = offsets.end;
         }
-        for at in [offsets.start, offsets.end] {
-            if let Some((_, run)) = self
-                .runs
-                .range_mut(..at)
-                .next_back()
-                .filter(|(_, run)| run.end > at)
-            {
-                let rest = *run;
-                run.end = at;
-                self.runs.insert(at, rest);
-            }
-        }
+        self.split_at(offsets.start);
+        self.split_at(offsets.end);
+
+        // Take out each run of the range, change it, and put it back. The run after the range is visited too, because it may now merge with the last changed run.
         let mut at = offsets.start;
         while at <= offsets.end
             && let Some(mut run) = self.runs.remove(&at)
@@ -517,21 +554,67 @@ impl DeliveryWindow {
             if at < offsets.end && run.state != State::Finished {
                 change(&mut run);
                 if run.state == State::Finished {
-                    (run.deliveries, self.unfinished) = (0, self.unfinished - (run.end - at));
+                    run.deliveries = 0;
+                    self.unfinished -= run.end - at;
                 }
             }
+
             match self.runs.range_mut(..at).next_back() {
-                Some((_, last)) if (last.state, last.deliveries) == (run.state, run.deliveries) => {
-                    last.end = run.end
+                // Merge the run into an equal predecessor.
+                Some((_, last)) if last.state == run.state && last.deliveries == run.deliveries => {
+                    last.end = run.end;
                 }
+                // Drop a finished first run, which advances the start offset.
                 None if run.state == State::Finished => {}
-                _ => _ = self.runs.insert(at, run),
+                _ => {
+                    self.runs.insert(at, run);
+                }
             }
             at = run.end;
         }
+
         if self.runs.is_empty() {
-            // This frees the last node.
+            // Clearing an empty map frees its last node.
             self.runs.clear();
         }
     }
+
+    /// Splits the run that contains `offset`, so that a run starts there.
+    fn split_at(&mut self, offset: i64) {
+        if let Some((_, run)) = self.runs.range_mut(..offset).next_back()
+            && run.end > offset
+        {
+            let rest = *run;
+            run.end = offset;
+            self.runs.insert(offset, rest);
+        }
+    }
+}
+
+/// Checks that acknowledged ranges ascend, and that their types are valid.
+fn check_acknowledgements(
+    batches: &[AcknowledgementBatch],
+    may_renew: bool,
+) -> Result<(), GroupError> {
+    let is_valid_type = |kind: &i8| (0..RENEW).contains(kind) || (*kind == RENEW && may_renew);
+    let mut next = 0;
+    for batch in batches {
+        require(
+            next <= batch.first_offset
+                && (batch.first_offset..i64::MAX).contains(&batch.last_offset),
+            "The acknowledged ranges must ascend without overlapping.",
+        )?;
+        next = batch.last_offset + 1;
+
+        let type_count = batch.acknowledge_types.len() as i64;
+        require(
+            type_count == 1 || type_count == next - batch.first_offset,
+            "A range needs one acknowledgement type, or one for each offset.",
+        )?;
+        require(
+            batch.acknowledge_types.iter().all(is_valid_type),
+            "An acknowledgement type is unknown, or renews a lock where that is not allowed.",
+        )?;
+    }
+    Ok(())
 }

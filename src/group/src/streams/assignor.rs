@@ -1,122 +1,220 @@
 //! The sticky task assignor.
 //!
-//! Invariants: each task is active on exactly one member, the members' active tasks differ by at most one in number, and no
-//! process has two copies of a task.
+//! [`assign`] works in three passes. It first returns each task to a member that had it before, as
+//! far as that member's quota allows, because such a member already has the task's state. It then
+//! gives the remaining tasks to the least loaded members. Finally it places the standby copies of
+//! stateful tasks. Members are identified by their index.
+//!
+//! Invariants: each task is active on exactly one member, the members' active tasks differ by at
+//! most one in number, and no process has two copies of a task.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tailwater_codec::kafka::flexible::Text;
 
 use super::member::{Task, Tasks};
+use super::topology::SubtopologyTasks;
 
-/// Returns the tasks of each of `members`, which are given as their process IDs and previous tasks.
+/// The assignor's view of a member.
+pub(super) struct Assignee<'a> {
+    pub(super) process_id: &'a Text,
+    /// The member's previous target assignment.
+    pub(super) previous: &'a Tasks,
+}
+
+/// Returns the tasks of each of `members`, with up to `standbys` standby copies of each stateful task.
 pub(super) fn assign(
-    subtopologies: &BTreeMap<Text, (i32, bool)>,
-    members: &[(&Text, &Tasks)],
+    subtopologies: &BTreeMap<Text, SubtopologyTasks>,
+    members: &[Assignee<'_>],
     standbys: usize,
 ) -> Vec<Tasks> {
-    let mut targets = vec![Tasks::default(); members.len()];
     if members.is_empty() {
-        return targets;
+        return Vec::new();
     }
-    let mut tasks = Vec::from_iter(
-        subtopologies
-            .iter()
-            .flat_map(|(id, (count, _))| (0..*count).map(|it| (id.clone(), it))),
-    );
-    // A member that gives up tasks then gives up some of each subtopology.
+
+    let mut tasks = Vec::new();
+    for (id, subtopology) in subtopologies {
+        tasks.extend((0..subtopology.count).map(|partition| (id.clone(), partition)));
+    }
+    // Interleave the subtopologies, so that a member that gives up tasks gives up some of each.
     tasks.sort_by_key(|(_, partition)| *partition);
-    let mut holders = BTreeMap::<&Task, Vec<usize>>::new();
-    for is_active in [true, false] {
-        for (index, (_, previous)) in members.iter().enumerate() {
-            let held = if is_active {
-                &previous.active
-            } else {
-                &previous.standby
-            };
-            held.iter()
-                .for_each(|task| holders.entry(task).or_default().push(index));
+
+    let mut draft = DraftAssignment::new(members);
+    draft.keep_previous_tasks(&tasks);
+    draft.assign_remaining_tasks(&tasks);
+    draft.assign_standbys(subtopologies, standbys)
+}
+
+/// An assignment under construction.
+struct DraftAssignment<'a> {
+    members: &'a [Assignee<'a>],
+    /// The members that had each task before: first as an active task, then as a standby.
+    holders: BTreeMap<&'a Task, Vec<usize>>,
+    /// The member on which each task is now active.
+    owners: BTreeMap<&'a Task, usize>,
+    targets: Vec<Tasks>,
+}
+
+impl<'a> DraftAssignment<'a> {
+    fn new(members: &'a [Assignee<'a>]) -> Self {
+        let mut holders = BTreeMap::<&Task, Vec<usize>>::new();
+        for (index, member) in members.iter().enumerate() {
+            for task in &member.previous.active {
+                holders.entry(task).or_default().push(index);
+            }
+        }
+        for (index, member) in members.iter().enumerate() {
+            for task in &member.previous.standby {
+                holders.entry(task).or_default().push(index);
+            }
+        }
+
+        Self {
+            members,
+            holders,
+            owners: BTreeMap::new(),
+            targets: vec![Tasks::default(); members.len()],
         }
     }
-    let holders_of = |task: &Task| holders.get(task).into_iter().flatten().copied();
-    let quota = tasks.len() / members.len();
-    let mut extras = tasks.len() % members.len();
-    let mut owners = BTreeMap::new();
-    for is_active in [true, false] {
-        for task in &tasks {
-            let mut candidates =
-                holders_of(task).filter(|it| members[*it].1.active.contains(task) == is_active);
-            if !owners.contains_key(task)
-                && let Some(index) = candidates
-                    .find(|it| targets[*it].active.len() < quota + usize::from(extras > 0))
-            {
-                extras -= usize::from(targets[index].active.len() == quota);
-                targets[index].active.insert(task.clone());
-                owners.insert(task, index);
+
+    fn holders_of(&self, task: &Task) -> impl Iterator<Item = usize> {
+        self.holders.get(task).into_iter().flatten().copied()
+    }
+
+    fn activate(&mut self, task: &'a Task, index: usize) {
+        self.targets[index].active.insert(task.clone());
+        self.owners.insert(task, index);
+    }
+
+    /// Makes tasks active on members that had them before, up to each member's quota.
+    fn keep_previous_tasks(&mut self, tasks: &'a [Task]) {
+        // Every member gets `quota` tasks, and `extras` members get one more.
+        let quota = tasks.len() / self.members.len();
+        let mut extras = tasks.len() % self.members.len();
+
+        // Serve the members on which a task was active first, and then those that had a standby.
+        for was_active in [true, false] {
+            for task in tasks {
+                if self.owners.contains_key(task) {
+                    continue;
+                }
+
+                let limit = if extras > 0 { quota + 1 } else { quota };
+                let holder = self.holders_of(task).find(|&index| {
+                    self.members[index].previous.active.contains(task) == was_active
+                        && self.targets[index].active.len() < limit
+                });
+                if let Some(index) = holder {
+                    if self.targets[index].active.len() == quota {
+                        extras -= 1;
+                    }
+                    self.activate(task, index);
+                }
             }
         }
     }
-    let mut by_load = BTreeSet::from_iter(targets.iter().map(|it| it.active.len()).zip(0..));
-    for task in BTreeSet::from_iter(&tasks) {
-        if !owners.contains_key(task)
-            && let Some((load, index)) = by_load.pop_first()
-        {
-            by_load.insert((load + 1, index));
-            owners.insert(task, index);
-            targets[index].active.insert(task.clone());
+
+    /// Makes each task without an owner active on the member that has the fewest active tasks.
+    fn assign_remaining_tasks(&mut self, tasks: &'a [Task]) {
+        let targets = self.targets.iter().enumerate();
+        let mut by_load: BTreeSet<_> = targets
+            .map(|(index, target)| (target.active.len(), index))
+            .collect();
+
+        // Go through one subtopology after the other, which spreads each over the members.
+        for task in BTreeSet::from_iter(tasks) {
+            if !self.owners.contains_key(task)
+                && let Some((load, index)) = by_load.pop_first()
+            {
+                by_load.insert((load + 1, index));
+                self.activate(task, index);
+            }
         }
     }
-    owners.retain(|task, _| subtopologies[&task.0].1);
-    let mut processes = Processes::new(members);
-    let quota = (owners.len() * standbys).div_ceil(members.len());
-    for (task, owner) in owners {
-        let mut used = vec![members[owner].0];
-        while used.len() <= standbys {
-            let previous = holders_of(task)
-                .find(|it| targets[*it].standby.len() < quota && !used.contains(&members[*it].0));
-            let Some(index) = previous.or_else(|| processes.least_loaded(&used)) else {
-                break;
-            };
-            processes.add_task(members[index].0);
-            used.push(members[index].0);
-            targets[index].standby.insert(task.clone());
+
+    /// Gives each stateful task up to `standbys` copies in other processes, and returns the finished assignment.
+    fn assign_standbys(
+        mut self,
+        subtopologies: &BTreeMap<Text, SubtopologyTasks>,
+        standbys: usize,
+    ) -> Vec<Tasks> {
+        let members = self.members;
+        let mut stateful = std::mem::take(&mut self.owners);
+        stateful.retain(|(subtopology, _), _| subtopologies[subtopology].is_stateful);
+        let quota = (stateful.len() * standbys).div_ceil(members.len());
+
+        let mut processes = Processes::new(members);
+        for (task, owner) in stateful {
+            // The processes that have a copy of this task.
+            let mut used = vec![members[owner].process_id];
+            while used.len() <= standbys {
+                // Prefer a member that had the task before.
+                let holder = self.holders_of(task).find(|&index| {
+                    self.targets[index].standby.len() < quota
+                        && !used.contains(&members[index].process_id)
+                });
+                let Some(index) = holder.or_else(|| processes.least_loaded(&used)) else {
+                    break;
+                };
+
+                processes.add_task(members[index].process_id);
+                used.push(members[index].process_id);
+                self.targets[index].standby.insert(task.clone());
+            }
         }
+        self.targets
     }
-    targets
 }
 
-/// The members and the number of standby tasks of each process.
+/// The members of one process, and the number of their standby tasks.
+#[derive(Default)]
+struct Process {
+    members: Vec<usize>,
+    standby_tasks: usize,
+}
+
+impl Process {
+    /// Returns the number of standby tasks per member.
+    fn load(&self) -> usize {
+        self.standby_tasks / self.members.len()
+    }
+}
+
+/// The processes of a group, for balancing standby tasks.
 #[derive(Default)]
 struct Processes<'a> {
-    by_id: BTreeMap<&'a Text, (Vec<usize>, usize)>,
-    /// By tasks per member.
+    by_id: BTreeMap<&'a Text, Process>,
+    /// The process IDs, ordered by [`Process::load`].
     by_load: BTreeSet<(usize, &'a Text)>,
 }
 
 impl<'a> Processes<'a> {
-    fn new(members: &[(&'a Text, &Tasks)]) -> Self {
-        let mut all = Self::default();
-        for (index, (id, _)) in members.iter().enumerate() {
-            all.by_id.entry(id).or_default().0.push(index);
-            all.by_load.insert((0, id));
+    fn new(members: &[Assignee<'a>]) -> Self {
+        let mut processes = Self::default();
+        for (index, member) in members.iter().enumerate() {
+            processes
+                .by_id
+                .entry(member.process_id)
+                .or_default()
+                .members
+                .push(index);
+            processes.by_load.insert((0, member.process_id));
         }
-        all
+        processes
     }
 
+    /// Returns a member of the least loaded process that is not `excluded`. A process's members take turns.
     fn least_loaded(&self, excluded: &[&Text]) -> Option<usize> {
-        let (members, tasks) = &self.by_id[self
-            .by_load
-            .iter()
-            .find(|(_, id)| !excluded.contains(id))?
-            .1];
-        Some(members[tasks % members.len()])
+        let (_, id) = self.by_load.iter().find(|(_, id)| !excluded.contains(id))?;
+        let process = &self.by_id[id];
+        Some(process.members[process.standby_tasks % process.members.len()])
     }
 
     fn add_task(&mut self, id: &'a Text) {
-        let (members, tasks) = self.by_id.entry(id).or_default();
-        self.by_load.remove(&(*tasks / members.len(), id));
-        *tasks += 1;
-        self.by_load.insert((*tasks / members.len(), id));
+        let process = self.by_id.entry(id).or_default();
+        self.by_load.remove(&(process.load(), id));
+        process.standby_tasks += 1;
+        self.by_load.insert((process.load(), id));
     }
 }
 
@@ -126,41 +224,49 @@ mod tests {
 
     #[test]
     fn growing_group_stays_balanced_and_moves_tasks_only_to_the_new_member() {
-        let subtopologies = BTreeMap::from([("0".into(), (7, false)), ("1".into(), (12, true))]);
+        let stateless = SubtopologyTasks {
+            count: 7,
+            is_stateful: false,
+        };
+        let stateful = SubtopologyTasks {
+            count: 12,
+            is_stateful: true,
+        };
+        let subtopologies = BTreeMap::from([("0".into(), stateless), ("1".into(), stateful)]);
         let processes = ["a", "a", "b", "c", "b", "d"].map(Text::from);
+
         let mut targets = Vec::new();
         for count in 1..=processes.len() {
             targets.push(Tasks::default());
-            let next = assign(
-                &subtopologies,
-                &Vec::from_iter(processes.iter().zip(&targets)),
-                2,
-            );
+            let members = processes.iter().zip(&targets);
+            let members = members.map(|(process_id, previous)| Assignee {
+                process_id,
+                previous,
+            });
+            let next = assign(&subtopologies, &Vec::from_iter(members), 2);
+
+            // The active tasks are balanced, and the existing members get no new ones.
+            let balanced = 19 / count..=19_usize.div_ceil(count);
             assert!(
                 next.iter()
-                    .all(|it| (19 / count..=19_usize.div_ceil(count)).contains(&it.active.len()))
+                    .all(|tasks| balanced.contains(&tasks.active.len()))
             );
-            assert!(
-                next.iter()
-                    .zip(&targets)
-                    .take(count - 1)
-                    .all(|(new, old)| new.active.is_subset(&old.active))
-            );
-            assert_eq!(
-                BTreeSet::from_iter(next.iter().flat_map(|it| &it.active)).len(),
-                19
-            );
+            let mut existing = next.iter().zip(&targets).take(count - 1);
+            assert!(existing.all(|(new, old)| new.active.is_subset(&old.active)));
+            let active = BTreeSet::from_iter(next.iter().flat_map(|tasks| &tasks.active));
+            assert_eq!(active.len(), 19);
+
+            // Each stateful task has up to two standbys, and no process has a task twice.
             let copies = Vec::from_iter(
                 processes
                     .iter()
                     .zip(&next)
-                    .flat_map(|(id, it)| it.all().map(move |task| (id, task))),
+                    .flat_map(|(id, tasks)| tasks.all().map(move |task| (id, task))),
             );
             let expected = 19 + 12 * (BTreeSet::from_iter(&processes[..count]).len() - 1).min(2);
-            assert_eq!(
-                (copies.len(), BTreeSet::from_iter(copies).len()),
-                (expected, expected)
-            );
+            assert_eq!(copies.len(), expected);
+            assert_eq!(BTreeSet::from_iter(copies).len(), expected);
+
             targets = next;
         }
     }

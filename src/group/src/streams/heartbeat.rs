@@ -1,4 +1,9 @@
-//! StreamsGroupHeartbeat.
+//! StreamsGroupHeartbeat handling.
+//!
+//! [`Groups::streams_heartbeat`] validates the request and finds or creates the group. The group
+//! then stores the member's changes, recomputes the target assignment if necessary, moves the
+//! member one step towards its target, and responds with the member's tasks and any status that it
+//! must know.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,17 +11,19 @@ use std::sync::Arc;
 use tailwater_codec::kafka::flexible::Field as _;
 use tailwater_codec::messages::{
     EndpointPartitions, InternalTopic, StreamsGroupHeartbeatRequest as Request,
-    StreamsGroupHeartbeatResponse as Response, TopicNamePartitions,
+    StreamsGroupHeartbeatResponse as Response, TopicNamePartitions, Topology,
 };
 
+use super::StreamsGroup;
+use super::assignor::{self, Assignee};
 use super::member::{MemberValue, Task, Tasks, task_ids};
 use super::topology::{ConfiguredTopology, Status, sources, topology_topics, validated};
-use super::{StreamsGroup, assignor};
 use crate::groups::Groups;
 use crate::modern::{ModernGroup as _, RecordType, check_names, hash_topics, require};
 use crate::step::Step;
 use crate::{GroupError, Identity, state_log};
 
+/// The maximum encoded size of a member's metadata.
 const MEMBER_BYTES_MAX: usize = 8 << 10;
 /// The estimated memory of one copy of a task, in the target and the current assignment.
 const TASK_BYTES: u64 = 128;
@@ -30,45 +37,58 @@ pub struct StreamsHeartbeatReply {
     pub missing_topics: Vec<InternalTopic>,
 }
 
+/// Validates the fields of a heartbeat that do not depend on the group's state.
 fn check(request: &Request) -> Result<(), GroupError> {
     check_names(
         &request.group_id,
         &request.member_id,
         request.rack_id.as_deref(),
     )?;
-    let tasks = [
-        &request.active_tasks,
-        &request.standby_tasks,
-        &request.warmup_tasks,
-    ]
-    .map(|it| it.as_ref().map(Vec::len));
+
     require(
         request.instance_id.is_none(),
         "group.instance.id cannot be used with group.protocol=streams.",
     )?;
+    let has_warmup_tasks = request
+        .warmup_tasks
+        .as_ref()
+        .is_some_and(|tasks| !tasks.is_empty());
     require(
-        request.task_offsets.is_none() && request.task_end_offsets.is_none() && tasks[2] <= Some(0),
+        request.task_offsets.is_none() && request.task_end_offsets.is_none() && !has_warmup_tasks,
         "Warm-up tasks and task offsets are not supported.",
     )?;
     require(
         request.member_epoch >= -1,
         "The member epoch must be -1 or more.",
     )?;
+
+    let task_lists = [
+        &request.active_tasks,
+        &request.standby_tasks,
+        &request.warmup_tasks,
+    ];
+    let lists_sent = task_lists.iter().filter(|list| list.is_some()).count();
     require(
-        tasks == [None; 3] || !tasks.contains(&None),
+        lists_sent == 0 || lists_sent == task_lists.len(),
         "The three lists of tasks must be sent together.",
     )?;
+
+    let joins = request.member_epoch == 0;
+    let has_empty_lists = task_lists
+        .iter()
+        .all(|list| list.as_ref().is_some_and(Vec::is_empty));
     require(
-        request.topology.is_some() == (request.member_epoch == 0),
+        request.topology.is_some() == joins,
         "A member must send its topology when it joins, and only then.",
     )?;
     require(
-        request.member_epoch != 0 || tasks == [Some(0); 3] && request.rebalance_timeout_ms != -1,
+        !joins || (has_empty_lists && request.rebalance_timeout_ms != -1),
         "A joining member must send a rebalance timeout and empty lists of tasks.",
     )
 }
 
 impl Groups {
+    /// Handles StreamsGroupHeartbeat.
     pub(crate) fn streams_heartbeat(
         &mut self,
         step: &mut Step<'_>,
@@ -86,6 +106,7 @@ impl Groups {
 }
 
 impl StreamsGroup {
+    /// Handles a heartbeat that has passed [`check`].
     fn heartbeat(
         &mut self,
         step: &mut Step<'_>,
@@ -94,49 +115,30 @@ impl StreamsGroup {
     ) -> Result<StreamsHeartbeatReply, GroupError> {
         let id = &request.member_id;
         let epoch = request.member_epoch;
-        let owned = request
-            .active_tasks
-            .as_ref()
-            .zip(request.standby_tasks.as_ref())
-            .map(|(active, standby)| Tasks::new(active, standby));
-        let known = self.members.get(id).map(|it| {
-            if owned
-                .as_ref()
-                .is_some_and(|owned| owned.without(&it.assigned).is_empty())
-            {
-                (it.epoch, it.previous_epoch)
-            } else {
-                (it.epoch, it.epoch)
-            }
-        });
-        self.base.check_epoch(step, epoch, known)?;
-        // A task's partition may be missing, because its topic can have been created again.
-        let parts = BTreeSet::from_iter(
-            self.topology
-                .subtopologies
-                .iter()
-                .map(|it| &it.subtopology_id),
-        );
-        require(
-            owned
-                .iter()
-                .flat_map(Tasks::all)
-                .all(|(part, partition)| parts.contains(part) && *partition >= 0),
-            "A reported task is not in the topology.",
-        )?;
+        let owned = match (&request.active_tasks, &request.standby_tasks) {
+            (Some(active), Some(standby)) => Some(Tasks::new(active, standby)),
+            _ => None,
+        };
+        self.check_member(step, request, owned.as_ref())?;
+
+        // While the disk is full, keep the session alive but change nothing. A member that reports tasks gets a retriable error, and will report them again.
         if step.inputs.is_disk_full {
-            // The member repeats what it has reported.
-            known.inspect(|_| self.base.touch(step, id, None));
+            if self.members.contains_key(id) {
+                self.base.touch(step, id, None);
+            }
             return if epoch > 0 && owned.is_none() {
                 Ok(self.reply(step, request, false))
             } else {
                 Err(GroupError::CoordinatorNotAvailable)
             };
         }
+
         let has_changed = epoch >= 0 && self.update_member(step, identity, request)?;
         if request.shutdown_application {
             self.shutdown_requester.get_or_insert_with(|| id.clone());
         }
+
+        // A negative epoch means that the member is leaving.
         if epoch < 0 {
             self.end_session(step, id, state_log::MEMBER_LEFT);
             let response = Response {
@@ -150,12 +152,43 @@ impl StreamsGroup {
                 missing_topics: Vec::new(),
             });
         }
+
         self.base.touch(step, id, None);
         self.update_target(step, has_changed)?;
         let has_new_tasks = self.reconcile(step, id, owned.as_ref());
-        // A member reports its tasks after a lost response.
+
+        // A member that has lost a response reports tasks that differ from its assignment, and
+        // needs the assignment again.
         let is_outdated = owned.is_some_and(|owned| owned != self.members[id].assigned);
         Ok(self.reply(step, request, epoch == 0 || has_new_tasks || is_outdated))
+    }
+
+    /// Checks the member's epoch, and that the tasks which it reports as `owned` are in the topology.
+    fn check_member(
+        &self,
+        step: &Step<'_>,
+        request: &Request,
+        owned: Option<&Tasks>,
+    ) -> Result<(), GroupError> {
+        // The previous epoch is accepted only if the member owns nothing beyond its assignment.
+        let known_epochs = self.members.get(&request.member_id).map(|member| {
+            if owned.is_some_and(|owned| owned.without(&member.assigned).is_empty()) {
+                (member.epoch, member.previous_epoch)
+            } else {
+                (member.epoch, member.epoch)
+            }
+        });
+        self.base
+            .check_epoch(step, request.member_epoch, known_epochs)?;
+
+        // A task's partition need not exist, because its topic may have been re-created with fewer partitions.
+        let subtopologies = self.topology.subtopologies.iter();
+        let ids: BTreeSet<_> = subtopologies.map(|part| &part.subtopology_id).collect();
+        let mut tasks = owned.into_iter().flat_map(Tasks::all);
+        require(
+            tasks.all(|(id, partition)| ids.contains(id) && *partition >= 0),
+            "A reported task is not in the topology.",
+        )
     }
 
     /// Stores the member, and the topology of a group's first member. Returns whether the member has changed.
@@ -167,28 +200,34 @@ impl StreamsGroup {
     ) -> Result<bool, GroupError> {
         let id = &request.member_id;
         let topology = request.topology.as_ref().map(validated).transpose()?;
-        let stored = self.members.get(id).map(|it| &it.metadata);
-        let old = stored
-            .filter(|_| topology.is_none())
-            .cloned()
-            .unwrap_or_default();
+
+        // Omitted fields keep their values, except in a join, which is the only request with a topology.
+        let stored = self.members.get(id).map(|member| &member.metadata);
+        let old = match stored {
+            Some(stored) if topology.is_none() => stored.clone(),
+            _ => MemberValue::default(),
+        };
         let metadata = MemberValue {
             instance_id: None,
             rack_id: request.rack_id.clone().or(old.rack_id),
             client_id: identity.client_id.clone(),
             client_host: identity.client_host.clone(),
-            rebalance_timeout_ms: Some(request.rebalance_timeout_ms)
-                .filter(|it| *it != -1)
-                .unwrap_or(old.rebalance_timeout_ms),
-            topology_epoch: topology.as_ref().map_or(old.topology_epoch, |it| it.epoch),
+            rebalance_timeout_ms: match request.rebalance_timeout_ms {
+                -1 => old.rebalance_timeout_ms,
+                timeout => timeout,
+            },
+            topology_epoch: topology
+                .as_ref()
+                .map_or(old.topology_epoch, |topology| topology.epoch),
             process_id: request.process_id.clone().unwrap_or(old.process_id),
             user_endpoint: request.user_endpoint.clone().or(old.user_endpoint),
             client_tags: request.client_tags.clone().unwrap_or(old.client_tags),
         };
+
         let has_changed = stored != Some(&metadata);
         let bytes = metadata.encoded(0).len();
         require(
-            stored.is_none_or(|it| it.process_id == metadata.process_id),
+            stored.is_none_or(|stored| stored.process_id == metadata.process_id),
             "A member cannot move to another process.",
         )?;
         require(
@@ -199,26 +238,16 @@ impl StreamsGroup {
             step.memory_budget
                 .reserve_new(3 * self.base.store.cost(id.len(), bytes))?;
         }
-        if let Some(topology) = topology.filter(|it| {
-            *it != self.topology && (self.members.is_empty() || it.epoch >= self.topology.epoch)
-        }) {
-            require(
-                self.members.is_empty(),
-                "The topology differs from that of the group's members. Stop them all before you start a changed application.",
-            )?;
-            ConfiguredTopology::new(&topology, step.topics)?;
-            step.memory_budget
-                .reserve_new(self.base.store.cost(0, topology.encoded(0).len()))?;
-            self.base
-                .store
-                .put(step, RecordType::StreamsTopology, "", &topology);
-            self.topology = topology;
-            self.metadata_version = None;
+
+        if let Some(topology) = topology {
+            self.update_topology(step, topology)?;
         }
+        // The first member starts the initial rebalance delay.
         if self.members.is_empty() {
             self.delayed_until =
                 step.after_ms(self.base.setting(step, "initial.rebalance.delay.ms"));
         }
+
         if has_changed {
             self.base
                 .store
@@ -229,7 +258,36 @@ impl StreamsGroup {
         Ok(has_changed)
     }
 
-    /// Follows changes of members, topics and `streams.num.standby.replicas`.
+    /// Stores a joining member's topology if the group is empty. A member with an older topology epoch may join a non-empty group, and is told that its topology is stale.
+    fn update_topology(
+        &mut self,
+        step: &mut Step<'_>,
+        topology: Topology,
+    ) -> Result<(), GroupError> {
+        let is_stale = !self.members.is_empty() && topology.epoch < self.topology.epoch;
+        if topology == self.topology || is_stale {
+            return Ok(());
+        }
+        require(
+            self.members.is_empty(),
+            "The topology differs from that of the group's members. Stop them all before you start a changed application.",
+        )?;
+
+        // Reject a topology that cannot be configured or does not fit in memory.
+        ConfiguredTopology::new(&topology, step.topics)?;
+        step.memory_budget
+            .reserve_new(self.base.store.cost(0, topology.encoded(0).len()))?;
+
+        self.base
+            .store
+            .put(step, RecordType::StreamsTopology, "", &topology);
+        self.topology = topology;
+        self.metadata_version = None;
+        Ok(())
+    }
+
+    /// Bumps the group epoch and recomputes the target assignment after a change of members, topics
+    /// or `streams.num.standby.replicas`.
     fn update_target(
         &mut self,
         step: &mut Step<'_>,
@@ -243,31 +301,38 @@ impl StreamsGroup {
             self.metadata_version = version;
             hash = hash_topics(step.topics, topology_topics(&self.topology)) ^ i64::from(standbys);
         }
+
         if has_new_member || hash != self.base.epoch.metadata_hash {
             self.base.raise_epoch(step, RecordType::StreamsEpoch, hash);
         }
+
         if self.target.epoch == self.base.epoch.epoch || step.inputs.now < self.delayed_until {
             return Ok(());
         }
-        let members = Vec::from_iter(
-            self.members
-                .values()
-                .map(|it| (&it.metadata.process_id, &it.target)),
-        );
+
+        let members = self.members.values().map(|member| Assignee {
+            process_id: &member.metadata.process_id,
+            previous: &member.target,
+        });
+        let members: Vec<_> = members.collect();
         let targets = assignor::assign(&self.configured.tasks, &members, standbys as usize);
-        let added = targets
+
+        let tasks_before = members
             .iter()
-            .flat_map(Tasks::all)
-            .count()
-            .saturating_sub(members.iter().flat_map(|it| it.1.all()).count());
+            .flat_map(|member| member.previous.all())
+            .count();
+        let tasks_after = targets.iter().flat_map(Tasks::all).count();
+        let added = tasks_after.saturating_sub(tasks_before);
         step.memory_budget
             .reserve_growth(added as u64 * TASK_BYTES)?;
+
         for ((id, member), target) in self.members.iter_mut().zip(targets) {
             self.base
                 .store
                 .put(step, RecordType::StreamsTarget, id, &target.to_assignment());
             member.target = target;
         }
+
         self.target.epoch = self.base.epoch.epoch;
         self.base
             .store
@@ -287,7 +352,34 @@ impl StreamsGroup {
         if member.is_reconciled(epoch) {
             return false;
         }
+
         let before = member.assigned.clone();
+        let blocked = self.blocked_tasks(id);
+        let member = self.members.entry(id.clone()).or_default();
+        member.reconcile(epoch, owned, &blocked);
+
+        // A member that does not give up its revoked tasks within its rebalance timeout loses its
+        // session.
+        if !member.revoked.is_empty() {
+            let deadline = *member
+                .revocation_deadline
+                .get_or_insert(step.after_ms(member.metadata.rebalance_timeout_ms));
+            self.base.touch(step, id, Some(deadline));
+        }
+
+        self.base
+            .store
+            .put(step, RecordType::StreamsCurrent, id, &member.to_value());
+        let has_changed = member.assigned != before;
+        if has_changed {
+            self.raise_endpoint_epoch(step);
+        }
+        has_changed
+    }
+
+    /// Returns the tasks that a member must not get yet: those that are still active on another member, and those of which its own process still has a copy.
+    fn blocked_tasks(&self, id: &Arc<str>) -> Tasks {
+        let member = &self.members[id];
         let mut blocked = Tasks::default();
         for (_, other) in self.members.iter().filter(|(other, _)| *other != id) {
             for tasks in [&other.assigned, &other.revoked] {
@@ -300,59 +392,50 @@ impl StreamsGroup {
                 }
             }
         }
-        let member = self.members.entry(id.clone()).or_default();
-        member.reconcile(epoch, owned, &blocked);
-        if !member.revoked.is_empty() {
-            let deadline = *member
-                .revocation_deadline
-                .get_or_insert(step.after_ms(member.metadata.rebalance_timeout_ms));
-            self.base.touch(step, id, Some(deadline));
-        }
-        self.base
-            .store
-            .put(step, RecordType::StreamsCurrent, id, &member.to_value());
-        let has_changed = member.assigned != before;
-        if has_changed {
-            self.raise_endpoint_epoch(step);
-        }
-        has_changed
+        blocked
     }
 
+    /// Builds the response for a member that stays in the group. Its tasks are included if
+    /// `with_tasks` is set.
     fn reply(&self, step: &Step<'_>, request: &Request, with_tasks: bool) -> StreamsHeartbeatReply {
         let member = &self.members[&request.member_id];
-        let statuses = [
-            (member.metadata.topology_epoch < self.topology.epoch)
-                .then(|| Status::StaleTopology.with("The group has a newer topology.")),
-            self.shutdown_requester.as_ref().map(|id| {
-                Status::ShutdownApplication.with(format!(
-                    "Member {id} has asked the application to shut down."
-                ))
-            }),
-            (step.inputs.now < self.delayed_until)
-                .then(|| Status::AssignmentDelayed.with("The group is waiting for more members.")),
-            self.configured.status.clone(),
-        ];
+
+        let mut statuses = Vec::new();
+        if member.metadata.topology_epoch < self.topology.epoch {
+            statuses.push(Status::StaleTopology.with("The group has a newer topology."));
+        }
+        if let Some(id) = &self.shutdown_requester {
+            statuses.push(Status::ShutdownApplication.with(format!(
+                "Member {id} has asked the application to shut down."
+            )));
+        }
+        if step.inputs.now < self.delayed_until {
+            statuses.push(Status::AssignmentDelayed.with("The group is waiting for more members."));
+        }
+        statuses.extend(self.configured.status.clone());
+
+        // The endpoints are sent only if they have changed since the member last saw them.
         let has_endpoints = self
             .members
             .values()
-            .any(|it| it.metadata.user_endpoint.is_some());
+            .any(|member| member.metadata.user_endpoint.is_some());
         let endpoint_information_epoch = if has_endpoints {
             self.endpoint_epoch
         } else {
             0
         };
+        let has_new_endpoints = endpoint_information_epoch != request.endpoint_information_epoch;
+
         let response = Response {
             member_id: request.member_id.clone(),
             member_epoch: member.epoch,
             heartbeat_interval_ms: self.base.setting(step, "heartbeat.interval.ms"),
-            status: Some(statuses.into_iter().flatten().collect()),
+            status: Some(statuses),
             active_tasks: with_tasks.then(|| task_ids(&member.assigned.active)),
             standby_tasks: with_tasks.then(|| task_ids(&member.assigned.standby)),
             warmup_tasks: with_tasks.then(Vec::new),
             endpoint_information_epoch,
-            partitions_by_user_endpoint: (endpoint_information_epoch
-                != request.endpoint_information_epoch)
-                .then(|| self.endpoints()),
+            partitions_by_user_endpoint: has_new_endpoints.then(|| self.endpoints()),
             ..Default::default()
         };
         StreamsHeartbeatReply {
@@ -361,40 +444,46 @@ impl StreamsGroup {
         }
     }
 
+    /// Returns the source partitions of each member that has an endpoint for interactive queries.
     fn endpoints(&self) -> Vec<EndpointPartitions> {
-        let parts = BTreeMap::from_iter(
-            self.topology
-                .subtopologies
-                .iter()
-                .map(|it| (&it.subtopology_id, it)),
-        );
-        let partitions = |tasks: &BTreeSet<Task>| {
-            let mut all = Vec::new();
+        let subtopologies = self.topology.subtopologies.iter();
+        let subtopologies: BTreeMap<_, _> = subtopologies
+            .map(|part| (&part.subtopology_id, part))
+            .collect();
+
+        let source_partitions = |tasks: &BTreeSet<Task>| {
+            let mut topics = Vec::new();
             for ids in task_ids(tasks) {
-                for name in parts
-                    .get(&ids.subtopology_id)
-                    .into_iter()
-                    .flat_map(|it| sources(it))
-                {
-                    let partitions = Vec::from_iter(
-                        ids.partitions
-                            .iter()
-                            .copied()
-                            .take_while(|it| Some(it) < self.configured.partitions.get(name)),
-                    );
-                    all.extend((!partitions.is_empty()).then(|| TopicNamePartitions {
-                        topic_name: name.clone(),
-                        partitions,
-                    }));
+                let Some(subtopology) = subtopologies.get(&ids.subtopology_id) else {
+                    continue;
+                };
+                for name in sources(subtopology) {
+                    // A source topic may have fewer partitions than its subtopology has tasks.
+                    let Some(count) = self.configured.partitions.get(name) else {
+                        continue;
+                    };
+                    let existing = ids
+                        .partitions
+                        .iter()
+                        .copied()
+                        .take_while(|partition| partition < count);
+                    let partitions: Vec<_> = existing.collect();
+                    if !partitions.is_empty() {
+                        topics.push(TopicNamePartitions {
+                            topic_name: name.clone(),
+                            partitions,
+                        });
+                    }
                 }
             }
-            all
+            topics
         };
-        let endpoints = self.members.values().filter_map(|it| {
+
+        let endpoints = self.members.values().filter_map(|member| {
             Some(EndpointPartitions {
-                user_endpoint: it.metadata.user_endpoint.clone()?,
-                active_partitions: partitions(&it.assigned.active),
-                standby_partitions: partitions(&it.assigned.standby),
+                user_endpoint: member.metadata.user_endpoint.clone()?,
+                active_partitions: source_partitions(&member.assigned.active),
+                standby_partitions: source_partitions(&member.assigned.standby),
             })
         });
         endpoints.collect()

@@ -9,7 +9,13 @@ use tailwater_codec::messages::{Endpoint, KeyValue, TaskAssignment, TaskIds};
 /// A subtopology's ID and a partition.
 pub(super) type Task = (Text, i32);
 
+// Kafka's codes for a member's state in its current-assignment record.
+const STABLE: i8 = 1;
+const UNREVOKED_TASKS: i8 = 2;
+const UNRELEASED_TASKS: i8 = 3;
+
 tailwater_codec::flexible_structs! {
+    /// The record value of a member's metadata.
     pub(super) struct MemberValue {
         instance_id: Option<Text>,
         rack_id: Option<Text>,
@@ -22,6 +28,7 @@ tailwater_codec::flexible_structs! {
         client_tags: Vec<KeyValue>,
     }
 
+    /// The record value of a member's current assignment.
     pub(super) struct CurrentValue {
         epoch: i32,
         previous_epoch: i32,
@@ -34,6 +41,7 @@ tailwater_codec::flexible_structs! {
         revoked_warmup: Vec<TaskIds>,
     }
 
+    /// The active tasks of one subtopology, with the epoch at which each was assigned.
     pub(super) struct ActiveTaskIds {
         subtopology_id: Text,
         partitions: Vec<i32>,
@@ -41,31 +49,39 @@ tailwater_codec::flexible_structs! {
     }
 }
 
+/// A set of active tasks and a set of standby tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Tasks {
     pub(super) active: BTreeSet<Task>,
     pub(super) standby: BTreeSet<Task>,
 }
 
-fn expand(ids: &[TaskIds]) -> BTreeSet<Task> {
-    ids.iter()
-        .flat_map(|it| {
-            it.partitions
-                .iter()
-                .map(|partition| (it.subtopology_id.clone(), *partition))
-        })
-        .collect()
+/// Converts the protocol's lists of partitions by subtopology to a set of tasks.
+fn expand(lists: &[TaskIds]) -> BTreeSet<Task> {
+    let mut tasks = BTreeSet::new();
+    for ids in lists {
+        for &partition in &ids.partitions {
+            tasks.insert((ids.subtopology_id.clone(), partition));
+        }
+    }
+    tasks
 }
 
+/// Converts a set of tasks to the protocol's lists of partitions by subtopology.
 pub(super) fn task_ids(tasks: &BTreeSet<Task>) -> Vec<TaskIds> {
-    let tasks = Vec::from_iter(tasks);
-    let parts = tasks.chunk_by(|a, b| a.0 == b.0);
-    parts
-        .map(|part| TaskIds {
-            subtopology_id: part[0].0.clone(),
-            partitions: part.iter().map(|it| it.1).collect(),
-        })
-        .collect()
+    let mut lists: Vec<TaskIds> = Vec::new();
+    for (subtopology_id, partition) in tasks {
+        match lists.last_mut() {
+            Some(last) if last.subtopology_id == *subtopology_id => {
+                last.partitions.push(*partition)
+            }
+            _ => lists.push(TaskIds {
+                subtopology_id: subtopology_id.clone(),
+                partitions: vec![*partition],
+            }),
+        }
+    }
+    lists
 }
 
 impl Tasks {
@@ -84,6 +100,7 @@ impl Tasks {
         self.all().next().is_none()
     }
 
+    /// Returns the tasks that `other` does not have in the same role.
     pub(super) fn without(&self, other: &Self) -> Self {
         Self {
             active: &self.active - &other.active,
@@ -104,6 +121,7 @@ impl Tasks {
     }
 }
 
+/// A member of a streams group.
 #[derive(Debug, Default)]
 pub(super) struct Member {
     pub(super) metadata: MemberValue,
@@ -111,10 +129,11 @@ pub(super) struct Member {
     pub(super) previous_epoch: i32,
     pub(super) target: Tasks,
     pub(super) assigned: Tasks,
-    /// The tasks that it has been told to give up, and may still run.
+    /// The tasks that the member has been told to give up, and may still run.
     pub(super) revoked: Tasks,
-    /// The epoch since which it has had each active task, assigned or revoked (KIP-1251).
+    /// The epoch since which the member has had each active task, assigned or revoked (KIP-1251).
     pub(super) active_since: BTreeMap<Task, i32>,
+    /// When the member is removed unless it has given up its revoked tasks.
     pub(super) revocation_deadline: Option<Duration>,
 }
 
@@ -123,18 +142,24 @@ impl Member {
         self.epoch == target_epoch && self.revoked.is_empty() && self.assigned == self.target
     }
 
-    /// Takes the next step towards the target. `owned` is what the member reports, and `blocked` has the tasks that it must not
-    /// get yet.
+    /// Takes the next step towards the target. `owned` is what the member reports, and `blocked`
+    /// has the tasks that the member must not get yet.
     pub(super) fn reconcile(&mut self, target_epoch: i32, owned: Option<&Tasks>, blocked: &Tasks) {
         let may_run = |tasks: &Tasks| {
             !tasks.is_empty() && owned.is_none_or(|owned| !owned.is_disjoint(tasks))
         };
+
+        // Wait until the member has confirmed the previous revocation.
         if may_run(&self.revoked) {
             return;
         }
+
+        // Revoke the tasks that are not in the target.
         self.revoked = self.assigned.without(&self.target);
         self.assigned = self.assigned.without(&self.revoked);
         self.revocation_deadline = None;
+
+        // With nothing left to revoke, enter the target epoch and take the tasks that are free.
         if !may_run(&self.revoked) {
             self.revoked = Tasks::default();
             self.assigned = self.target.without(&blocked.without(&self.assigned));
@@ -142,62 +167,61 @@ impl Member {
                 self.previous_epoch = std::mem::replace(&mut self.epoch, target_epoch);
             }
         }
-        let since = |task: &Task| {
-            (
-                task.clone(),
-                self.active_since.get(task).copied().unwrap_or(target_epoch),
-            )
-        };
-        self.active_since = self
-            .assigned
-            .active
-            .union(&self.revoked.active)
-            .map(since)
-            .collect();
+
+        // Active tasks that are new to the member date from the target epoch.
+        let active = self.assigned.active.union(&self.revoked.active);
+        let active_since = active.map(|task| {
+            let since = self.active_since.get(task).copied().unwrap_or(target_epoch);
+            (task.clone(), since)
+        });
+        self.active_since = active_since.collect();
     }
 
+    /// Returns the value of the member's current-assignment record.
     pub(super) fn to_value(&self) -> CurrentValue {
-        let with_epochs = |TaskIds {
-                               subtopology_id,
-                               partitions,
-                           }| ActiveTaskIds {
-            assignment_epochs: Some(
-                partitions
-                    .iter()
-                    .map(|it| self.active_since[&(subtopology_id.clone(), *it)])
-                    .collect(),
-            ),
-            subtopology_id,
-            partitions,
+        let state = if !self.revoked.is_empty() {
+            UNREVOKED_TASKS
+        } else if self.assigned == self.target {
+            STABLE
+        } else {
+            UNRELEASED_TASKS
         };
+
         CurrentValue {
             epoch: self.epoch,
             previous_epoch: self.previous_epoch,
-            // Kafka's STABLE, UNREVOKED_TASKS and UNRELEASED_TASKS.
-            state: match (self.revoked.is_empty(), self.assigned == self.target) {
-                (true, true) => 1,
-                (false, _) => 2,
-                (true, false) => 3,
-            },
-            active: task_ids(&self.assigned.active)
-                .into_iter()
-                .map(with_epochs)
-                .collect(),
+            state,
+            active: self.with_epochs(&self.assigned.active),
             standby: task_ids(&self.assigned.standby),
-            revoked_active: task_ids(&self.revoked.active)
-                .into_iter()
-                .map(with_epochs)
-                .collect(),
+            revoked_active: self.with_epochs(&self.revoked.active),
             revoked_standby: task_ids(&self.revoked.standby),
             ..CurrentValue::default()
         }
     }
 
+    /// Converts some of the member's active tasks to their form in a record.
+    fn with_epochs(&self, tasks: &BTreeSet<Task>) -> Vec<ActiveTaskIds> {
+        let lists = task_ids(tasks).into_iter().map(|ids| {
+            let since =
+                |&partition: &i32| self.active_since[&(ids.subtopology_id.clone(), partition)];
+            let epochs = ids.partitions.iter().map(since).collect();
+            ActiveTaskIds {
+                subtopology_id: ids.subtopology_id,
+                partitions: ids.partitions,
+                assignment_epochs: Some(epochs),
+            }
+        });
+        lists.collect()
+    }
+
+    /// Applies the value of the member's current-assignment record.
     pub(super) fn restore(&mut self, value: CurrentValue) {
         self.epoch = value.epoch;
         self.previous_epoch = value.previous_epoch;
         self.assigned = Tasks::new(&[], &value.standby);
         self.revoked = Tasks::new(&[], &value.revoked_standby);
+
+        // Restore the active tasks. A task without an assignment epoch gets the member's epoch.
         self.active_since.clear();
         for (tasks, stored) in [
             (&mut self.assigned, value.active),

@@ -1,7 +1,14 @@
-//! Streams groups (KIP-1071).
+//! Streams groups (KIP-1071), in which the coordinator assigns the tasks of a Kafka Streams
+//! application.
 //!
-//! Invariant: a task becomes active on a member only after its previous owner has released it or was removed, and a process
-//! never has two copies of a task.
+//! The first member sends the application's *topology*, which consists of subtopologies. A *task*
+//! is one partition of one subtopology. It is *active* on one member, and may have *standby* copies
+//! on members in other processes. The `topology` module derives the tasks from the topics,
+//! `assignor` computes a target assignment, and `heartbeat` moves each member towards its target as
+//! in KIP-848.
+//!
+//! Invariant: a task becomes active on a member only after its previous owner has released it or
+//! was removed, and a process never has two copies of a task.
 
 mod assignor;
 mod heartbeat;
@@ -28,16 +35,19 @@ use crate::step::Step;
 use crate::{CommitOffsets, GroupError};
 
 tailwater_codec::flexible_structs! {
+    /// The record value with the group epoch for which the target assignment was computed.
     struct TargetEpochValue {
         epoch: i32,
     }
 }
 
+/// A streams group: its members, its topology and the target assignment's epoch.
 #[derive(Debug, Default)]
 pub(crate) struct StreamsGroup {
     base: Membership,
     members: BTreeMap<Arc<str>, Member>,
     topology: Topology,
+    /// The topology's tasks, given the topics that exist.
     configured: ConfiguredTopology,
     /// The metadata version that `configured` and the epoch's hash reflect.
     metadata_version: Option<u64>,
@@ -55,32 +65,37 @@ impl GroupKind for StreamsGroup {
 }
 
 impl StreamsGroup {
-    /// Takes the new number from the log, so that it differs from those of earlier coordinators.
+    /// Changes the endpoint epoch. The new number is taken from the log end offset, so that it
+    /// differs from those of earlier coordinators.
     fn raise_endpoint_epoch(&mut self, step: &Step<'_>) {
         self.endpoint_epoch = (step.inputs.log_end % i64::from(i32::MAX)) as i32 + 1;
     }
 
+    /// Returns the group's StreamsGroupDescribe entry.
     pub(crate) fn describe(&self) -> DescribedStreamsGroup {
-        let sized = |it: &InternalTopic| InternalTopic {
-            partitions: self
-                .configured
-                .partitions
-                .get(&it.name)
-                .copied()
-                .unwrap_or(it.partitions),
-            ..it.clone()
+        let sized = |topic: &InternalTopic| {
+            let configured = self.configured.partitions.get(&topic.name).copied();
+            InternalTopic {
+                partitions: configured.unwrap_or(topic.partitions),
+                ..topic.clone()
+            }
         };
         let parts = self
             .topology
             .subtopologies
             .iter()
-            .map(|it| DescribedSubtopology {
-                subtopology_id: it.subtopology_id.clone(),
-                source_topics: it.source_topics.clone(),
-                repartition_sink_topics: it.repartition_sink_topics.clone(),
-                state_changelog_topics: it.state_changelog_topics.iter().map(sized).collect(),
-                repartition_source_topics: it.repartition_source_topics.iter().map(sized).collect(),
+            .map(|part| DescribedSubtopology {
+                subtopology_id: part.subtopology_id.clone(),
+                source_topics: part.source_topics.clone(),
+                repartition_sink_topics: part.repartition_sink_topics.clone(),
+                state_changelog_topics: part.state_changelog_topics.iter().map(sized).collect(),
+                repartition_source_topics: part
+                    .repartition_source_topics
+                    .iter()
+                    .map(sized)
+                    .collect(),
             });
+
         let members = self.members.iter().map(|(id, member)| {
             let metadata = member.metadata.clone();
             DescribedStreamsMember {
@@ -98,6 +113,7 @@ impl StreamsGroup {
                 ..Default::default()
             }
         });
+
         DescribedStreamsGroup {
             group_state: self.state().into(),
             group_epoch: self.base.epoch.epoch,
@@ -134,6 +150,7 @@ impl ModernGroup for StreamsGroup {
             }
             return Ok(());
         };
+
         let member = self.members.entry(name.clone());
         match record_type {
             RecordType::StreamsEpoch => self.base.epoch = decode(record_type, value)?,
@@ -151,10 +168,11 @@ impl ModernGroup for StreamsGroup {
     }
 
     fn loaded(&mut self, step: &mut Step<'_>) {
-        self.members
-            .keys()
-            .for_each(|id| self.base.touch(step, id, None));
-        // The next heartbeat reports an error.
+        for id in self.members.keys() {
+            self.base.touch(step, id, None);
+        }
+
+        // If the topology cannot be configured, the next heartbeat reports the error.
         self.configured = ConfiguredTopology::new(&self.topology, step.topics).unwrap_or_default();
         self.raise_endpoint_epoch(step);
     }
@@ -168,13 +186,16 @@ impl ModernGroup for StreamsGroup {
         ] {
             self.base.store.remove(step, record_type, member);
         }
+
         self.base.raise_epoch(
             step,
             RecordType::StreamsEpoch,
             self.base.epoch.metadata_hash,
         );
         self.raise_endpoint_epoch(step);
-        self.shutdown_requester.take_if(|_| self.members.is_empty());
+        if self.members.is_empty() {
+            self.shutdown_requester = None;
+        }
     }
 
     fn state(&self) -> &'static str {
@@ -187,7 +208,7 @@ impl ModernGroup for StreamsGroup {
         } else if self
             .members
             .values()
-            .all(|it| it.is_reconciled(self.target.epoch))
+            .all(|member| member.is_reconciled(self.target.epoch))
         {
             "Stable"
         } else {
@@ -206,7 +227,7 @@ impl ModernGroup for StreamsGroup {
                 .subtopologies
                 .iter()
                 .flat_map(sources)
-                .any(|it| **it == *topic)
+                .any(|source| **source == *topic)
     }
 
     fn check_commit(
@@ -217,9 +238,12 @@ impl ModernGroup for StreamsGroup {
     ) -> Result<(), GroupError> {
         let epoch = commit.generation_or_epoch;
         let in_transaction = commit.transaction.is_some();
+
+        // A non-member may commit to an empty group, or in a transaction.
         if epoch < 0 && (self.members.is_empty() || in_transaction && commit.member.is_empty()) {
             return Ok(());
         }
+
         let member = self
             .members
             .get(&commit.member)
@@ -227,15 +251,17 @@ impl ModernGroup for StreamsGroup {
         if !commit.supports_member_epochs && !in_transaction {
             return Err(GroupError::UnsupportedVersion);
         }
-        let since = self
-            .configured
-            .readers
-            .get(&topic)
-            .and_then(|id| member.active_since.get(&(id.clone(), partition)));
-        (*since.unwrap_or(&member.epoch)..=member.epoch)
-            .contains(&epoch)
-            .then_some(())
-            .ok_or(GroupError::StaleMemberEpoch)
+
+        // An older epoch is accepted if the member has had the partition's task since then (KIP-1251).
+        let subtopology = self.configured.readers.get(&topic);
+        let active_since =
+            subtopology.and_then(|id| member.active_since.get(&(id.clone(), partition)));
+        let oldest_epoch = *active_since.unwrap_or(&member.epoch);
+        if (oldest_epoch..=member.epoch).contains(&epoch) {
+            Ok(())
+        } else {
+            Err(GroupError::StaleMemberEpoch)
+        }
     }
 
     fn check_offset_access(&self, member: Option<&str>, epoch: i32) -> Result<(), GroupError> {

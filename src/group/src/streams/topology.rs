@@ -1,4 +1,17 @@
 //! A topology's tasks and internal topics, given the topics that exist.
+//!
+//! A subtopology has as many tasks as its largest source topic has partitions. Subtopologies are
+//! connected by *repartition topics*, and keep their state in *changelog topics*. Both are
+//! *internal*, and [`ConfiguredTopology::new`] derives their partition counts:
+//!
+//! ```text
+//!   orders (6) --> subtopology 0 --> repartition topic (6) --> subtopology 1 --> changelog (6)
+//!                  6 tasks                                     6 tasks
+//! ```
+//!
+//! Topics that a subtopology joins form a *copartition group*, and must have equal partition
+//! counts. A problem that creating or changing topics can solve is reported as a status, and any
+//! other problem as an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +23,20 @@ use uuid::Uuid;
 use crate::GroupError;
 use crate::modern::require;
 
-/// Limits that bound the work of one heartbeat: encoded bytes, references to topics, and source partitions.
+// These limits bound the work of one heartbeat.
+/// The maximum encoded size of a topology.
 const TOPOLOGY_BYTES_MAX: usize = 1 << 20;
+/// The most references to topics in a topology.
 const TOPICS_MAX: usize = 2_000;
+/// The most source partitions of a topology.
 const PARTITIONS_MAX: i64 = 10_000;
-/// Each pass decides at least one more step in each chain of repartition topics, and all steps if they are in order.
+/// The most passes over the subtopologies for sizing repartition topics. Each pass sizes at least one more topic in each chain, and the whole chain if its subtopologies are in order.
 const PASSES_MAX: usize = 32;
+
+/// The maximum length of a subtopology's ID.
+const SUBTOPOLOGY_ID_BYTES_MAX: usize = 249;
+/// The most topic names that a status message lists.
+const LISTED_NAMES_MAX: usize = 5;
 
 /// The status codes of KIP-1071.
 #[derive(Debug, Clone, Copy)]
@@ -39,17 +60,20 @@ impl Status {
 
 /// Returns the topics that a subtopology reads.
 pub(super) fn sources(part: &Subtopology) -> impl Iterator<Item = &Text> {
-    part.source_topics
-        .iter()
-        .chain(part.repartition_source_topics.iter().map(|it| &it.name))
+    part.source_topics.iter().chain(
+        part.repartition_source_topics
+            .iter()
+            .map(|topic| &topic.name),
+    )
 }
 
 /// Returns every reference to a topic in a topology.
 pub fn topology_topics(topology: &Topology) -> impl Iterator<Item = &Text> {
-    topology.subtopologies.iter().flat_map(|it| {
-        sources(it)
-            .chain(&it.repartition_sink_topics)
-            .chain(it.state_changelog_topics.iter().map(|it| &it.name))
+    topology.subtopologies.iter().flat_map(|part| {
+        let changelogs = part.state_changelog_topics.iter().map(|topic| &topic.name);
+        sources(part)
+            .chain(&part.repartition_sink_topics)
+            .chain(changelogs)
     })
 }
 
@@ -66,13 +90,14 @@ pub(super) fn validated(topology: &Topology) -> Result<Topology, GroupError> {
             "A topology can have at most {TOPICS_MAX} topics and {TOPOLOGY_BYTES_MAX} bytes."
         )));
     }
+
     let mut ids = BTreeSet::new();
     for part in &topology.subtopologies {
         require(
             part.source_topic_regex.is_empty(),
             "Source topics cannot be patterns with group.protocol=streams.",
         )?;
-        if part.subtopology_id.len() > 249
+        if part.subtopology_id.len() > SUBTOPOLOGY_ID_BYTES_MAX
             || !ids.insert(&part.subtopology_id)
             || sources(part).next().is_none()
         {
@@ -80,63 +105,82 @@ pub(super) fn validated(topology: &Topology) -> Result<Topology, GroupError> {
                 "Each subtopology needs a short, unique ID and a source topic.",
             ));
         }
+
         if let Some(topic) = part
             .state_changelog_topics
             .iter()
-            .find(|it| it.partitions != 0)
+            .find(|topic| topic.partitions != 0)
         {
             return Err(invalid(format!(
                 "The partition count of changelog topic {} must be left to the broker.",
                 topic.name
             )));
         }
-        let fits = |indexes: &[i16], count| {
-            indexes.len() <= count
-                && indexes
-                    .iter()
-                    .all(|it| usize::try_from(*it).is_ok_and(|it| it < count))
+
+        // A copartition group names topics by their indexes in the subtopology's lists.
+        let fits = |indexes: &[i16], count: usize| {
+            let is_in_range =
+                |index: &i16| usize::try_from(*index).is_ok_and(|index| index < count);
+            indexes.len() <= count && indexes.iter().all(is_in_range)
         };
-        if !part.copartition_groups.iter().all(|it| {
-            fits(&it.source_topics, part.source_topics.len())
+        let are_groups_valid = part.copartition_groups.iter().all(|group| {
+            fits(&group.source_topics, part.source_topics.len())
                 && fits(
-                    &it.repartition_source_topics,
+                    &group.repartition_source_topics,
                     part.repartition_source_topics.len(),
                 )
-        }) {
+        });
+        if !are_groups_valid {
             return Err(invalid(
                 "A copartition group refers to a topic that its subtopology lacks.",
             ));
         }
     }
+
+    // Sort by length first, so that numeric IDs are in numeric order.
     let mut sorted = topology.clone();
     sorted
         .subtopologies
-        .sort_by_key(|it| (it.subtopology_id.len(), it.subtopology_id.clone()));
+        .sort_by_key(|part| (part.subtopology_id.len(), part.subtopology_id.clone()));
     Ok(sorted)
+}
+
+/// The tasks of one subtopology.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SubtopologyTasks {
+    pub(super) count: i32,
+    /// Whether the tasks have state, and therefore get standby copies.
+    pub(super) is_stateful: bool,
 }
 
 /// A topology with the partition counts of its topics.
 #[derive(Debug, Default)]
 pub(super) struct ConfiguredTopology {
-    /// Why no task can be assigned.
+    /// The reason why no task can be assigned, if there is one.
     pub(super) status: Option<StreamsStatus>,
+    /// The partition count of each topic. For an internal topic, this is the count that it needs.
     pub(super) partitions: BTreeMap<Text, i32>,
+    /// The internal topics that must be created.
     pub(super) missing: Vec<InternalTopic>,
-    /// The number of tasks of each subtopology, and whether they have state. Empty if there is a status.
-    pub(super) tasks: BTreeMap<Text, (i32, bool)>,
+    /// The tasks of each subtopology. Empty if there is a status.
+    pub(super) tasks: BTreeMap<Text, SubtopologyTasks>,
     /// The subtopology that reads each topic.
     pub(super) readers: BTreeMap<Uuid, Text>,
 }
 
 impl ConfiguredTopology {
+    /// Derives the partition counts and tasks of a [`validated`] topology from the current topics.
     pub(super) fn new(topology: &Topology, topics: &dyn Topics) -> Result<Self, GroupError> {
         let mut configured = Self::default();
         let parts = &topology.subtopologies;
+
+        // Everything else follows from the source topics, so they must all exist.
         let mut absent = BTreeSet::new();
-        for name in parts.iter().flat_map(|it| &it.source_topics) {
-            match topics.by_name(name) {
-                Some(topic) => _ = configured.partitions.insert(name.clone(), topic.partitions),
-                None => _ = absent.insert(&**name),
+        for name in parts.iter().flat_map(|part| &part.source_topics) {
+            if let Some(topic) = topics.by_name(name) {
+                configured.partitions.insert(name.clone(), topic.partitions);
+            } else {
+                absent.insert(&**name);
             }
         }
         if !absent.is_empty() {
@@ -146,40 +190,41 @@ impl ConfiguredTopology {
             )));
             return Ok(configured);
         }
+
+        // Size the internal topics, and compare them with those that exist.
         configured.size_repartition_topics(parts)?;
         configured.status = configured
             .copartition(parts)
             .and_then(|()| configured.check_internal_topics(parts, topics))
             .err();
-        if parts
-            .iter()
-            .flat_map(sources)
+
+        let names = parts.iter().flat_map(sources);
+        let source_partitions: i64 = names
             .map(|name| i64::from(configured.partitions[name]))
-            .sum::<i64>()
-            > PARTITIONS_MAX
-        {
+            .sum();
+        if source_partitions > PARTITIONS_MAX {
             return Err(invalid(format!(
                 "A topology can read at most {PARTITIONS_MAX} partitions."
             )));
         }
+
         for part in parts {
             let id = &part.subtopology_id;
             configured.readers.extend(
                 sources(part).filter_map(|name| Some((topics.by_name(name)?.id, id.clone()))),
             );
             if configured.status.is_none() {
-                configured.tasks.insert(
-                    id.clone(),
-                    (
-                        configured.task_count(part),
-                        !part.state_changelog_topics.is_empty(),
-                    ),
-                );
+                let tasks = SubtopologyTasks {
+                    count: configured.task_count(part),
+                    is_stateful: !part.state_changelog_topics.is_empty(),
+                };
+                configured.tasks.insert(id.clone(), tasks);
             }
         }
         Ok(configured)
     }
 
+    /// Returns the largest partition count among a subtopology's sources that have been sized.
     fn task_count(&self, part: &Subtopology) -> i32 {
         sources(part)
             .filter_map(|name| self.partitions.get(name).copied())
@@ -189,20 +234,24 @@ impl ConfiguredTopology {
 
     /// Gives each repartition topic without a fixed count the largest task count of the subtopologies that write it.
     fn size_repartition_topics(&mut self, parts: &[Subtopology]) -> Result<(), GroupError> {
-        let fixed = parts
+        for topic in parts
             .iter()
-            .flat_map(|it| &it.repartition_source_topics)
-            .filter(|it| it.partitions > 0);
-        self.partitions
-            .extend(fixed.map(|it| (it.name.clone(), it.partitions)));
+            .flat_map(|part| &part.repartition_source_topics)
+        {
+            if topic.partitions > 0 {
+                self.partitions.insert(topic.name.clone(), topic.partitions);
+            }
+        }
         let fixed = self.partitions.clone();
+
+        // Propagate the task counts along the chains of subtopologies until nothing grows.
         for _ in 0..PASSES_MAX {
             let mut has_grown = false;
             for part in parts {
                 let count = self.task_count(part);
                 for name in &part.repartition_sink_topics {
-                    if !fixed.contains_key(name) && self.partitions.get(name).unwrap_or(&0) < &count
-                    {
+                    let current = self.partitions.get(name).copied().unwrap_or(0);
+                    if !fixed.contains_key(name) && current < count {
                         self.partitions.insert(name.clone(), count);
                         has_grown = true;
                     }
@@ -212,6 +261,7 @@ impl ConfiguredTopology {
                 break;
             }
         }
+
         match parts
             .iter()
             .flat_map(sources)
@@ -224,72 +274,80 @@ impl ConfiguredTopology {
         }
     }
 
+    /// Gives the topics of each copartition group the same partition count. Fails if two of them have different counts that cannot be changed.
     fn copartition(&mut self, parts: &[Subtopology]) -> Result<(), StreamsStatus> {
-        for (part, group) in parts
-            .iter()
-            .flat_map(|part| part.copartition_groups.iter().map(move |it| (part, it)))
-        {
-            let internal = group
-                .repartition_source_topics
-                .iter()
-                .filter_map(|it| part.repartition_source_topics.get(*it as usize));
-            let external = group
-                .source_topics
-                .iter()
-                .filter_map(|it| part.source_topics.get(*it as usize));
-            let fixed = external.chain(
-                internal
+        for part in parts {
+            for group in &part.copartition_groups {
+                let external = group
+                    .source_topics
+                    .iter()
+                    .filter_map(|&index| part.source_topics.get(index as usize));
+                let internal = group
+                    .repartition_source_topics
+                    .iter()
+                    .filter_map(|&index| part.repartition_source_topics.get(index as usize));
+
+                // The counts of source topics, and those that the application has chosen, are fixed.
+                let chosen = internal.clone().filter(|topic| topic.partitions > 0);
+                let fixed = external.chain(chosen.map(|topic| &topic.name));
+                let fixed_counts: BTreeSet<_> =
+                    fixed.clone().map(|name| self.partitions[name]).collect();
+                if fixed_counts.len() > 1 {
+                    return Err(Status::IncorrectlyPartitionedTopics.with(format!(
+                        "These topics need the same number of partitions: {}.",
+                        listed(fixed.map(|name| &**name))
+                    )));
+                }
+
+                // The repartition topics take the fixed count, or else the largest of their own.
+                let largest = internal
                     .clone()
-                    .filter(|it| it.partitions > 0)
-                    .map(|it| &it.name),
-            );
-            let counts = BTreeSet::from_iter(fixed.clone().map(|name| self.partitions[name]));
-            if counts.len() > 1 {
-                return Err(Status::IncorrectlyPartitionedTopics.with(format!(
-                    "These topics need the same number of partitions: {}.",
-                    listed(fixed.map(|it| &**it))
-                )));
+                    .map(|topic| self.partitions[&topic.name])
+                    .max();
+                if let Some(count) = fixed_counts.first().copied().or(largest) {
+                    for topic in internal {
+                        self.partitions.insert(topic.name.clone(), count);
+                    }
+                }
             }
-            let count = counts
-                .first()
-                .copied()
-                .or(internal.clone().map(|it| self.partitions[&it.name]).max());
-            self.partitions
-                .extend(internal.filter_map(|it| Some((it.name.clone(), count?))));
         }
         Ok(())
     }
 
+    /// Sizes the changelog topics, and checks that all internal topics exist with the right
+    /// partition counts. Lists those that do not exist in `self.missing`.
     fn check_internal_topics(
         &mut self,
         parts: &[Subtopology],
         topics: &dyn Topics,
     ) -> Result<(), StreamsStatus> {
-        // A changelog of several subtopologies gets the highest count.
+        // A changelog that several subtopologies share gets the highest of their task counts.
         let mut counts = Vec::from_iter(parts.iter().map(|part| (self.task_count(part), part)));
-        counts.sort_by_key(|it| std::cmp::Reverse(it.0));
+        counts.sort_by_key(|(count, _)| std::cmp::Reverse(*count));
         for (count, part) in counts {
             for topic in &part.state_changelog_topics {
                 self.partitions.entry(topic.name.clone()).or_insert(count);
             }
         }
+
         let mut missing = BTreeMap::new();
-        for topic in parts.iter().flat_map(|it| {
-            it.repartition_source_topics
+        let internal = parts.iter().flat_map(|part| {
+            part.repartition_source_topics
                 .iter()
-                .chain(&it.state_changelog_topics)
-        }) {
+                .chain(&part.state_changelog_topics)
+        });
+        for topic in internal {
             let name = &topic.name;
-            let partitions = self.partitions[&topic.name];
-            match topics.by_name(name).map(|it| it.partitions) {
+            let partitions = self.partitions[name];
+            match topics.by_name(name).map(|existing| existing.partitions) {
                 None => {
-                    _ = missing.insert(
+                    missing.insert(
                         &**name,
                         InternalTopic {
                             partitions,
                             ..topic.clone()
                         },
-                    )
+                    );
                 }
                 Some(found) if found != partitions => {
                     return Err(Status::IncorrectlyPartitionedTopics.with(format!(
@@ -299,19 +357,21 @@ impl ConfiguredTopology {
                 Some(_) => {}
             }
         }
+
         let names = listed(missing.keys().copied());
         self.missing = missing.into_values().collect();
-        self.missing.is_empty().then_some(()).ok_or_else(|| {
-            Status::MissingInternalTopics
-                .with(format!("These internal topics do not exist yet: {names}."))
-        })
+        if self.missing.is_empty() {
+            return Ok(());
+        }
+        Err(Status::MissingInternalTopics
+            .with(format!("These internal topics do not exist yet: {names}.")))
     }
 }
 
 /// Joins the first few names.
 fn listed<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     let mut names = names.into_iter();
-    let shown = Vec::from_iter(names.by_ref().take(5)).join(", ");
+    let shown = Vec::from_iter(names.by_ref().take(LISTED_NAMES_MAX)).join(", ");
     match names.count() {
         0 => shown,
         more => format!("{shown} and {more} more"),
