@@ -56,9 +56,11 @@ pub trait ObjectStore: Send + Sync + fmt::Debug {
 /// One of a store's request queues. A request never waits behind those of another lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
-    /// The requests that acknowledgements of diskless topics wait for. They run at the shards' priority.
+    /// The lane for the requests that acknowledgements of diskless topics wait for. It runs at the
+    /// shards' priority.
     Journal,
-    /// The requests that an unavailable diskless partition waits for. They also run at the shards' priority.
+    /// The lane for the requests that an unavailable diskless partition waits for. It also runs at
+    /// the shards' priority.
     Takeover,
     /// Uploads, remote reads and sweeps, which run at low priority. A newly opened store uses this lane.
     Bulk,
@@ -101,8 +103,13 @@ impl ObjectPage {
     pub fn from_sorted(listing: impl IntoIterator<Item = ObjectInfo>) -> ObjectPage {
         let mut listing = listing.into_iter();
         let objects: Vec<_> = listing.by_ref().take(PAGE_OBJECTS_MAX).collect();
-        let last = listing.next().and(objects.last());
-        let next = last.map(|last| last.name.clone());
+
+        // There is a next page only if the listing has objects left.
+        let next = if listing.next().is_some() {
+            objects.last().map(|last| last.name.clone())
+        } else {
+            None
+        };
         ObjectPage { objects, next }
     }
 }
@@ -158,6 +165,7 @@ pub fn check_name(name: &str) -> Result<(), ObjectError> {
     {
         return Ok(());
     }
+
     let detail = format!("invalid object name {name:?}");
     Err(ObjectError::new(ObjectErrorKind::Denied, detail))
 }
