@@ -14,8 +14,11 @@ use crate::{ShardId, context};
 /// One shard's counts, on their own cache lines.
 #[repr(align(128))]
 struct Row {
+    /// The number of durable acknowledgements.
     all: AtomicU64,
+    /// The number of acknowledgements that took longer than the target.
     late: AtomicU64,
+    /// The background I/O share, in thousandths.
     share: AtomicU32,
 }
 
@@ -81,14 +84,15 @@ impl AckLatencyStats {
         if target == 0 {
             return;
         }
+
         let row = self.row(shard);
         // There is a single writer, so a separate load and store cannot lose an update.
-        let add =
+        let increment =
             |cell: &AtomicU64| cell.store(cell.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
         if nanos > target {
-            add(&row.late);
+            increment(&row.late);
         }
-        add(&row.all);
+        increment(&row.all);
     }
 
     /// Returns a shard's counts since the target was set.
@@ -105,14 +109,13 @@ impl AckLatencyStats {
 
     /// Returns the counts summed over all shards.
     pub fn total(&self) -> AckCounts {
-        let shards = (0..self.rows.len()).map(|shard| ShardId(shard as u16));
-        shards.fold(AckCounts::default(), |sum, shard| {
-            let of_shard = self.of_shard(shard);
-            AckCounts {
-                all: sum.all + of_shard.all,
-                late: sum.late + of_shard.late,
-            }
-        })
+        let mut total = AckCounts::default();
+        for index in 0..self.rows.len() {
+            let counts = self.of_shard(ShardId(index as u16));
+            total.all += counts.all;
+            total.late += counts.late;
+        }
+        total
     }
 
     /// Publishes the fraction of time in which the shard's background I/O may run, in thousandths. Only `shard` itself

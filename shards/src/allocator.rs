@@ -24,13 +24,13 @@ const TRIM_THRESHOLD_BYTES: c_int = 8 * 1024 * 1024;
 /// kernel. Allocations of at least `mmap_threshold_bytes` are returned as soon as they are freed.
 pub fn set_malloc_thresholds(mmap_threshold_bytes: c_int) {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    for (what, bytes) in [
+    for (parameter, bytes) in [
         (libc::M_MMAP_THRESHOLD, mmap_threshold_bytes),
         (libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES),
     ] {
         // SAFETY: `mallopt` takes two integers and may be called at any time.
-        let taken = unsafe { libc::mallopt(what, bytes) };
-        if taken == 0 {
+        let status = unsafe { libc::mallopt(parameter, bytes) };
+        if status == 0 {
             tracing::debug!("mallopt failed; using the allocator's default threshold");
         }
     }

@@ -233,7 +233,7 @@ pub enum BootError {
 impl BootError {
     /// Returns advice on how to make the engine available, including the command if there is one.
     pub fn remedy(&self) -> String {
-        let fixed = match self {
+        let advice = match self {
             BootError::LockedMemory { needed_bytes, .. } => {
                 let needed_kib = needed_bytes / 1024;
                 return format!(
@@ -256,7 +256,7 @@ impl BootError {
             BootError::GlommioDevice { .. } => "use a directory on another device",
             _ => "see io_uring_setup(2) for what this error means",
         };
-        fixed.to_owned()
+        advice.to_owned()
     }
 
     /// Returns whether the error is specific to one engine, so that another engine may still start.
@@ -355,10 +355,14 @@ where
     if cfg.cpus.is_empty() || cfg.cpus.len() > usize::from(u16::MAX) {
         return Err(BootError::ShardCount(cfg.cpus.len()));
     }
+
     if !cfg.is_embedded {
         crate::allocator::set_malloc_thresholds(crate::allocator::SHARD_MMAP_THRESHOLD_BYTES);
     }
+
     let main: Main = Arc::new(move |id| Box::pin(main(id)));
+
+    // Try the configured engine, or else each engine in order of preference until one starts.
     let candidates = match &cfg.engine {
         Some(engine) => std::slice::from_ref(engine),
         None => &Engine::REAL,
@@ -383,10 +387,10 @@ where
     unreachable!("the last engine either starts or returns an error")
 }
 
-/// Starts `engine` after the `skipped` ones have failed.
+/// Starts `engine` after the `skipped` engines have failed.
 ///
-/// The kernel releases the locked memory of closed rings in the background. If the previous engine
-/// has used it up, this one gets a moment to obtain it.
+/// If the previous engine used up the locked memory limit, the start is retried for a moment,
+/// because the kernel releases the locked memory of closed rings in the background.
 fn start_after(
     skipped: &[SkippedEngine],
     engine: Engine,

@@ -37,8 +37,10 @@ pub const BLOCK_BYTES: usize = 4096;
 /// The bytes that [`DmaBuf::gathered_in_steps`] copies without yielding.
 const COPY_STEP_BYTES: usize = 512 << 10;
 
-/// The bytes that [`DmaBuf::mapped_in_steps`] converts in one call, which fit in the L1 cache, and without yielding.
+/// The bytes that [`DmaBuf::mapped_in_steps`] converts in one call. They fit in the L1 cache.
 const MAP_PIECE_BYTES: usize = 2 * BLOCK_BYTES;
+
+/// The bytes that [`DmaBuf::mapped_in_steps`] converts without yielding.
 const MAP_STEP_BYTES: usize = 256 << 10;
 
 /// Returns the process memory used by a [`DmaBuf`] of `len` bytes, including one block for alignment. Accurate from 128
@@ -75,11 +77,14 @@ impl DmaBuf {
     ) -> DmaBuf {
         let mut builder = DmaBufBuilder::new(len);
         builder.push_zeros(head);
-        pieces.into_iter().for_each(|piece| builder.push(piece));
+        for piece in pieces {
+            builder.push(piece);
+        }
         builder.finish()
     }
 
-    /// Like [`DmaBuf::gathered`] without a head, but yields to the shard's other tasks after each MiB.
+    /// Like [`DmaBuf::gathered`] without a head, but yields to the shard's other tasks whenever it
+    /// has copied at least 512 KiB.
     ///
     /// # Panics
     /// As [`DmaBuf::gathered`].
@@ -88,15 +93,15 @@ impl DmaBuf {
         pieces: impl IntoIterator<Item = &'a [u8]>,
     ) -> DmaBuf {
         let mut builder = DmaBufBuilder::new(len);
-        let mut copied = 0;
+        let mut copied_since_yield = 0;
         for piece in pieces {
             for step in piece.chunks(COPY_STEP_BYTES) {
-                if copied >= COPY_STEP_BYTES {
-                    copied = 0;
+                if copied_since_yield >= COPY_STEP_BYTES {
+                    copied_since_yield = 0;
                     crate::yield_now().await;
                 }
                 builder.push(step);
-                copied += step.len();
+                copied_since_yield += step.len();
             }
         }
         builder.finish()
@@ -110,11 +115,13 @@ impl DmaBuf {
     ) -> DmaBuf {
         let mut builder = DmaBufBuilder::new(source.len());
         for (index, piece) in source.chunks(MAP_PIECE_BYTES).enumerate() {
-            let at = index * MAP_PIECE_BYTES;
-            if at > 0 && at.is_multiple_of(MAP_STEP_BYTES) {
+            let position = index * MAP_PIECE_BYTES;
+            if position > 0 && position.is_multiple_of(MAP_STEP_BYTES) {
                 crate::yield_now().await;
             }
-            builder.push_with(piece.len(), |output| convert(at as u64, piece, output));
+            builder.push_with(piece.len(), |output| {
+                convert(position as u64, piece, output)
+            });
         }
         builder.finish()
     }
@@ -122,7 +129,10 @@ impl DmaBuf {
     /// Wraps the first `len` bytes of `buffer`, which a read has filled. Returns `None` if `len` is 0.
     pub(crate) fn filled(mut buffer: DmaBuffer, len: usize) -> Option<DmaBuf> {
         buffer.trim_to_size(len);
-        (len > 0).then_some(DmaBuf { buffer })
+        if len == 0 {
+            return None;
+        }
+        Some(DmaBuf { buffer })
     }
 
     /// Makes the buffer immutable, so that it can be shared and sent without copying.
@@ -176,6 +186,7 @@ pub struct SharedBuf {
     inner: Arc<Frozen>,
 }
 
+/// The state that the clones of a [`SharedBuf`] share.
 struct Frozen {
     /// The now immutable contents of `buffer`.
     data: NonNull<[u8]>,

@@ -102,7 +102,8 @@ impl BusyTime {
     /// # Panics
     /// If the process has no such shard.
     pub fn thread_id(&self, shard: ShardId) -> Option<i32> {
-        Some(self.row(shard).thread.load(Ordering::Acquire)).filter(|id| *id != 0)
+        let thread = self.row(shard).thread.load(Ordering::Acquire);
+        if thread == 0 { None } else { Some(thread) }
     }
 
     /// Returns the shard's busy time since it started.
@@ -112,12 +113,13 @@ impl BusyTime {
     pub fn of_shard(&self, shard: ShardId) -> Duration {
         let row = self.row(shard);
         let thread = row.thread.load(Ordering::Acquire);
-        let added = Duration::from_nanos(row.nanos.load(Ordering::Relaxed));
-        match (self.sums_poll_times(), thread) {
-            (true, _) | (false, 0) => added,
-            // If the thread has just exited, fall back to the stored value.
-            (false, thread) => thread_cpu_time(thread).unwrap_or(added),
+        let stored = Duration::from_nanos(row.nanos.load(Ordering::Relaxed));
+        if self.sums_poll_times() || thread == 0 {
+            return stored;
         }
+
+        // If the thread has just exited, fall back to the stored value.
+        thread_cpu_time(thread).unwrap_or(stored)
     }
 }
 
@@ -137,15 +139,20 @@ fn thread_cpu_time(thread: i32) -> Option<Duration> {
     const CPUCLOCK_PERTHREAD: libc::clockid_t = 4;
     const CPUCLOCK_SCHED: libc::clockid_t = 2;
     let clock = (!thread << 3) | CPUCLOCK_PERTHREAD | CPUCLOCK_SCHED;
+
     let mut time = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
     // SAFETY: the call writes only the given `timespec`, and returns an error for an invalid clock id.
     let outcome = unsafe { libc::clock_gettime(clock, &raw mut time) };
+    if outcome != 0 {
+        return None;
+    }
+
     let seconds = u64::try_from(time.tv_sec).ok()?;
     let nanos = u32::try_from(time.tv_nsec).ok()?;
-    (outcome == 0).then(|| Duration::new(seconds, nanos))
+    Some(Duration::new(seconds, nanos))
 }
 
 #[cfg(test)]

@@ -113,7 +113,12 @@ pub(crate) fn current() -> Rc<ShardContext> {
 
 /// Returns the current shard's context, or `None` outside a shard.
 pub(crate) fn try_current() -> Option<Rc<ShardContext>> {
-    CURRENT.with(|current| current.try_borrow().ok().and_then(|c| c.clone()))
+    CURRENT.with(|current| {
+        current
+            .try_borrow()
+            .ok()
+            .and_then(|context| context.clone())
+    })
 }
 
 /// Returns whether the caller runs on a shard, where this crate's free functions may be used.
@@ -131,8 +136,11 @@ pub fn shard_count() -> u16 {
     with(|context| context.shard_count)
 }
 
-/// Returns the current shard's value of type `T`, which is created on first use. A thread-local would be shared by all
-/// simulated shards. Panics outside a shard.
+/// Returns the current shard's value of type `T`, which is created on first use. Panics outside a
+/// shard.
+///
+/// Use this instead of a thread-local, because all simulated shards run on one thread and would
+/// share the value.
 pub fn shard_local<T: Default + 'static>() -> Rc<T> {
     with(|context| {
         let found = context
@@ -140,10 +148,12 @@ pub fn shard_local<T: Default + 'static>() -> Rc<T> {
             .borrow()
             .iter()
             .find_map(|value| Rc::clone(value).downcast().ok());
-        found.unwrap_or_else(|| {
-            let value = Rc::new(T::default());
-            context.locals.borrow_mut().push(value.clone());
-            value
-        })
+        if let Some(value) = found {
+            return value;
+        }
+
+        let value = Rc::new(T::default());
+        context.locals.borrow_mut().push(value.clone());
+        value
     })
 }

@@ -31,25 +31,25 @@ pub fn default_shards() -> io::Result<u16> {
 /// no quota. Unreadable files are ignored.
 fn quota_cpus(root: &Path, proc_cgroup: &Path) -> Option<usize> {
     let membership = fs::read_to_string(proc_cgroup).unwrap_or_default();
-    let mut least: Option<usize> = None;
-    for dir in cgroup_dirs(root, &membership) {
-        let quota = read_v2(&dir).or_else(|| read_v1(&dir));
-        least = match (least, quota) {
-            (Some(a), Some(b)) => Some(a.min(b)),
-            (a, b) => a.or(b),
-        };
-    }
-    least
+    cgroup_dirs(root, &membership)
+        .iter()
+        .filter_map(|dir| read_v2(dir).or_else(|| read_v1(dir)))
+        .min()
 }
 
 /// Returns the cgroup directories whose quotas apply, given the contents of /proc/self/cgroup.
 fn cgroup_dirs(root: &Path, membership: &str) -> Vec<PathBuf> {
     let mut dirs = Vec::new();
     for line in membership.lines() {
+        // A line is "ID:CONTROLLERS:PATH". The controller list is empty for cgroup v2.
         let mut fields = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else {
+        let Some(controllers) = fields.next() else {
             continue;
         };
+        let Some(path) = fields.next() else {
+            continue;
+        };
+
         let mount = if controllers.is_empty() {
             root.to_owned()
         } else if controllers.split(',').any(|name| name == "cpu") {
@@ -63,11 +63,12 @@ fn cgroup_dirs(root: &Path, membership: &str) -> Vec<PathBuf> {
         } else {
             continue;
         };
+
         // Walk from the cgroup up to the mount point. In a container the path may be the host's, in which case only the
         // mount point exists.
         let relative = Path::new(path.trim_start_matches('/'));
-        for above in relative.ancestors() {
-            dirs.push(mount.join(above));
+        for ancestor in relative.ancestors() {
+            dirs.push(mount.join(ancestor));
         }
     }
     dirs
@@ -88,6 +89,8 @@ fn read_v1(dir: &Path) -> Option<usize> {
     whole_cpus(quota, period)
 }
 
+/// Converts a quota to a number of CPUs, rounded down but at least one. Returns `None` if the
+/// period is 0.
 fn whole_cpus(quota_us: u64, period_us: u64) -> Option<usize> {
     let cpus = quota_us.checked_div(period_us)?;
     Some(usize::try_from(cpus).unwrap_or(usize::MAX).max(1))

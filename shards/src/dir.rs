@@ -21,6 +21,8 @@ pub struct Entry {
     pub is_dir: bool,
 }
 
+/// Calls the function of this name in the real or the simulated file system, depending on the
+/// shard's engine.
 macro_rules! dispatch {
     ($function:ident($($argument:expr),*)) => {
         match context::current().engine {
@@ -82,6 +84,8 @@ pub fn try_sync_file_system(
             EngineHandle::Glommio(_) | EngineHandle::Native(_) => syncfs::try_sync(files).await,
             EngineHandle::Sim(_) => sim::sync_files(files).await.map(|()| true),
         };
+
+        // Count the sync unless it was skipped.
         if !matches!(result, Ok(false)) {
             context.io.count(class, |stats| stats.syncs += 1);
         }

@@ -24,6 +24,7 @@ pub struct Failure(Arc<FailureState>);
 #[derive(Default, Debug)]
 struct FailureState {
     first: OnceLock<ShardPanicked>,
+    /// Triggered when `first` is set, to wake the main future of every shard.
     recorded: Shutdown,
 }
 
@@ -35,7 +36,8 @@ impl Failure {
     }
 }
 
-/// The state that one set of embedded shards shares in place of the process's.
+/// The failure state and worker pools of one set of embedded shards. Shards that own their process
+/// abort it on a failure, and use process-wide pools.
 #[derive(Clone, Default)]
 pub(crate) struct Embedded {
     pub(crate) failure: Failure,
@@ -56,7 +58,10 @@ impl Embedded {
 
     /// Returns the shared state if the calling thread is an embedded shard.
     pub(crate) fn current() -> Option<Embedded> {
-        CURRENT.with_borrow(|current| Some(current.as_ref()?.1.clone()))
+        CURRENT.with_borrow(|current| {
+            let (_shard, embedded) = current.as_ref()?;
+            Some(embedded.clone())
+        })
     }
 }
 
@@ -76,14 +81,12 @@ pub(crate) fn fail(message: impl FnOnce() -> String) {
     let Some((shard, Embedded { failure, .. })) = CURRENT.with_borrow(Clone::clone) else {
         return;
     };
+
+    let state = &failure.0;
     let message = message();
-    if failure
-        .0
-        .first
-        .set(ShardPanicked { shard, message })
-        .is_ok()
-    {
-        failure.0.recorded.trigger();
+    let is_first = state.first.set(ShardPanicked { shard, message }).is_ok();
+    if is_first {
+        state.recorded.trigger();
     }
 }
 
@@ -104,6 +107,7 @@ pub(crate) async fn run_main(main: impl Future<Output = ()> + 'static) -> Result
     let Some(Embedded { failure, .. }) = Embedded::current() else {
         return main.await.map_err(|panicked| panicked.message);
     };
+
     let failed = pin!(failure.0.recorded.triggered());
     drop(select(main, failed).await);
     Ok(())

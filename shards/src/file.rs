@@ -1,8 +1,12 @@
 //! Direct I/O files, which bypass the page cache.
 //!
-//! This module applies I/O classes, limits, counters, encryption and alignment checks; the engine performs the operations.
-//! Invariant: a write either completes in full or returns an error. Callers decide how to handle errors (the WAL
-//! terminates the process).
+//! Each operation of a [`File`] takes the same steps. It checks the alignment, waits until the I/O
+//! scheduler admits it, calls the engine, and then reports the outcome to the scheduler and to the
+//! statistics of its I/O class. An encrypted file also encrypts before a write and decrypts after a
+//! read.
+//!
+//! Invariant: a write either completes in full or returns an error. Callers decide how to handle
+//! errors (the WAL terminates the process).
 
 use std::fmt;
 use std::io;
@@ -26,7 +30,7 @@ use crate::io_scheduler::{
 use crate::sim::engine::file as sim;
 use crate::time::Instant;
 
-/// The pieces of a split write that may be waiting or in flight.
+/// The maximum number of pieces of a split write that are waiting or in flight.
 const PIECES_IN_FLIGHT_MAX: usize = 8;
 
 /// Options for opening a file. Read access is always included.
@@ -64,6 +68,7 @@ impl OpenOptions {
 pub struct File {
     inner: Inner,
     context: Rc<ShardContext>,
+    /// The volume whose I/O limits apply to this file.
     volume: Volume,
     cipher: Option<Rc<FileCipher>>,
 }
@@ -75,6 +80,7 @@ enum Inner {
     Sim(sim::File),
 }
 
+/// Evaluates `$call` with `$file` bound to the engine's file.
 macro_rules! dispatch {
     ($self:expr, $file:ident => $call:expr) => {
         match &$self.inner {
@@ -105,6 +111,7 @@ impl File {
         let Some(keys) = file_keys() else {
             return opening;
         };
+
         Box::pin(async move {
             let file = opening.await?;
             let cipher = keys.cipher(path, options != OpenOptions::READ).await?;
@@ -121,6 +128,7 @@ impl File {
             let context = context::current();
             let OpenOptions { create_new, write } = options;
             let write = write || create_new;
+
             let inner = match &context.engine {
                 EngineHandle::Glommio(_) => {
                     Inner::Glommio(glommio::File::open(path, create_new, write).await?)
@@ -130,6 +138,7 @@ impl File {
                 }
                 EngineHandle::Sim(_) => Inner::Sim(sim::File::open(path, create_new, write).await?),
             };
+
             Ok(File {
                 inner,
                 volume: context.io.volume_of(path),
@@ -166,7 +175,8 @@ impl File {
         }
     }
 
-    /// Copies and writes each piece on its own. Waits for all even if one fails, so that none completes later.
+    /// Splits a large write, and copies and writes each piece separately. Waits for all pieces even
+    /// if one fails, so that no piece completes after this function returns.
     async fn write_in_pieces(&self, class: IoClass, pos: u64, buf: &SharedBuf) -> io::Result<()> {
         let pieces = (pos..)
             .step_by(OPERATION_BYTES_MAX)
@@ -175,17 +185,21 @@ impl File {
             let piece = DmaBuf::gathered(piece.len(), 0, [piece]).freeze();
             self.write_at_once(class, pos, &piece).await
         });
+
         let results: Vec<_> = writes.buffered(PIECES_IN_FLIGHT_MAX).collect().await;
         results.into_iter().collect()
     }
 
+    /// Writes the buffer with a single operation of the engine.
     async fn write_at_once(&self, class: IoClass, pos: u64, buf: &SharedBuf) -> io::Result<()> {
         let admitted = self.admit(class, Operation::Write(buf.len())).await;
+
         let encrypted = match &self.cipher {
             Some(cipher) => Some(encrypt(cipher, pos, buf).await),
             None => None,
         };
         let buf = encrypted.as_ref().unwrap_or(buf);
+
         let result = dispatch!(self, file => file.write(pos, buf).await);
         admitted.finish(result.is_ok());
         self.count(class, |stats| count_write(stats, &result, buf.len()));
@@ -226,12 +240,15 @@ impl File {
     ) -> io::Result<()> {
         assert_aligned(pos, buf.len());
         let written = |at_nanos| written(Instant::from_nanos(at_nanos));
+
         let admitted = self.admit(class, Operation::DurableWrite(buf.len())).await;
+
         let encrypted = match &self.cipher {
             Some(cipher) => Some(encrypt(cipher, pos, buf).await),
             None => None,
         };
         let buf = encrypted.as_ref().unwrap_or(buf);
+
         let result = dispatch!(self, file => file.write_durable(pos, buf, written).await);
         admitted.finish(result.is_ok());
         self.count(class, |stats| {
@@ -253,10 +270,12 @@ impl File {
             let admitted = self.admit(class, Operation::Read(len)).await;
             let result = dispatch!(self, file => file.read(pos, len).await);
             admitted.finish(result.as_ref().is_ok_and(|bytes| bytes.len() == len));
+
             self.count(class, |stats| {
                 stats.reads += 1;
                 stats.bytes_read += result.as_ref().map_or(0, |bytes| bytes.len() as u64);
             });
+
             match &self.cipher {
                 Some(cipher) => Ok(decrypt(cipher, pos, result?).await),
                 None => result,
@@ -290,14 +309,10 @@ impl File {
         while size > len {
             // Cutting inside a block would rewrite it.
             let end = size.next_multiple_of(BLOCK_BYTES as u64);
-            let free = async |bytes| self.truncate(end - bytes).await;
-            size = end
-                - self
-                    .context
-                    .io
-                    .discards
-                    .step(end - len, is_urgent(), free)
-                    .await?;
+            let free_tail = async |bytes| self.truncate(end - bytes).await;
+            let discards = &self.context.io.discards;
+            let freed_bytes = discards.step(end - len, is_urgent(), free_tail).await?;
+            size = end - freed_bytes;
         }
         Ok(())
     }
@@ -324,6 +339,7 @@ impl File {
         self.context.io.write_step(self.volume, demand, range_bytes)
     }
 
+    /// Waits until the I/O scheduler lets the operation start.
     fn admit(&self, class: IoClass, operation: Operation) -> impl Future<Output = Admitted<'_>> {
         self.context.io.admit(self.volume, class, operation)
     }
@@ -335,7 +351,9 @@ impl File {
 
 fn count_write(stats: &mut ClassStats, result: &io::Result<()>, len: usize) {
     stats.writes += 1;
-    stats.bytes_written += if result.is_ok() { len as u64 } else { 0 };
+    if result.is_ok() {
+        stats.bytes_written += len as u64;
+    }
 }
 
 fn assert_aligned(pos: u64, len: usize) {

@@ -47,14 +47,20 @@ pub(crate) fn encrypt<'a>(
     })
 }
 
-/// Decrypts the result of a read. Omits a partial cipher block, which only a damaged file ends in.
+/// Decrypts the result of a read. A partial cipher block at the end, which only a damaged file has,
+/// is omitted.
 pub(crate) fn decrypt(cipher: &FileCipher, pos: u64, stored: Bytes) -> LocalBoxFuture<'_, Bytes> {
     Box::pin(async move {
-        let whole = stored.as_chunks::<CIPHER_BLOCK_BYTES>().0.as_flattened();
-        if whole.is_empty() {
+        let (whole_blocks, _partial_block) = stored.as_chunks::<CIPHER_BLOCK_BYTES>();
+        let ciphertext = whole_blocks.as_flattened();
+        if ciphertext.is_empty() {
             return Bytes::new();
         }
+
         let step = |at, from: &_, to: &mut _| cipher.decrypt(pos + at, from, to);
-        DmaBuf::mapped_in_steps(whole, step).await.freeze().bytes()
+        DmaBuf::mapped_in_steps(ciphertext, step)
+            .await
+            .freeze()
+            .bytes()
     })
 }

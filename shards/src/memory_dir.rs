@@ -16,8 +16,12 @@ const PREFIX: &str = "tailwater-in-memory-";
 /// Permissions of the directories.
 const MODE: u32 = 0o700;
 
-/// Attempts to create a directory. One fails if another process removes the directory before it is locked.
+/// The maximum number of attempts to create a directory. An attempt fails if another process
+/// removes the directory before it is locked.
 const ATTEMPTS_MAX: usize = 8;
+
+/// The unit of `st_blocks` in stat(2).
+const STAT_BLOCK_BYTES: u64 = 512;
 
 /// A directory on tmpfs that only this user can read, deleted on drop.
 #[derive(Debug)]
@@ -40,13 +44,18 @@ impl MemoryDir {
         if rustix::fs::statfs(parent)?.f_type != libc::TMPFS_MAGIC as rustix::fs::FsWord {
             return Err(io::Error::other("it is not a tmpfs"));
         }
+
         remove_stale(parent);
+
         for _ in 0..ATTEMPTS_MAX {
             let path = parent.join(format!("{PREFIX}{:016x}", host::random_u64()));
             DirBuilder::new().mode(MODE).create(&path)?;
+
             match try_lock(&path) {
                 Ok(Some(_lock)) if fs::exists(&path)? => return Ok(MemoryDir { path, _lock }),
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                // Another process took the new directory for a stale one, and has locked or removed
+                // it. Try another name.
                 _ => {}
             }
         }
@@ -93,11 +102,11 @@ fn remove_stale(parent: &Path) {
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
         if entry.file_name().to_str().is_some_and(is_generated_name)
             && let Ok(Some(lock)) = try_lock(&entry.path())
-            && let Ok(found) = lock.metadata()
-            && found.uid() == rustix::process::geteuid().as_raw()
-            && found.mode() & 0o777 == MODE
+            && let Ok(metadata) = lock.metadata()
+            && metadata.uid() == rustix::process::geteuid().as_raw()
+            && metadata.mode() & 0o777 == MODE
         {
-            // The next start tries again.
+            // A failure is ignored, because the next startup tries again.
             let _removed = fs::remove_dir_all(entry.path());
         }
     }
@@ -125,11 +134,11 @@ impl TmpfsQuota {
         while let Some(dir) = pending.pop() {
             // Entries may be deleted concurrently, and then use no space.
             for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-                let Ok(found) = entry.metadata() else {
+                let Ok(metadata) = entry.metadata() else {
                     continue;
                 };
-                if !found.is_dir() {
-                    used += found.blocks() * 512;
+                if !metadata.is_dir() {
+                    used += metadata.blocks() * STAT_BLOCK_BYTES;
                 } else if entry.path() != self.reserved_dir {
                     pending.push(entry.path());
                 }

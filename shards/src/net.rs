@@ -156,6 +156,7 @@ enum StreamInner {
     Sim(sim::Stream),
 }
 
+/// Evaluates `$call` with `$stream` bound to the engine's stream.
 macro_rules! dispatch {
     ($self:expr, $stream:ident => $call:expr) => {
         match &$self.inner {
@@ -204,10 +205,12 @@ impl Stream {
             (1..=buf.capacity() - buf.len()).contains(&bytes_max),
             "the bytes must fit in the spare capacity"
         );
+
         match &self.inner {
             StreamInner::Native(stream) => stream.poll_append(cx, buf, bytes_max),
             StreamInner::Glommio(stream) => match stream.descriptor().try_append(buf, bytes_max) {
-                // glommio waits for a socket only as part of a read.
+                // glommio waits for a socket only as part of a read, so fall back to reading and
+                // copying.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.poll_append_copy(cx, buf, bytes_max)
                 }
@@ -217,6 +220,7 @@ impl Stream {
         }
     }
 
+    /// Implements [`Stream::poll_append`] by reading into a stack buffer and copying from there.
     #[inline(never)]
     fn poll_append_copy(
         &self,
@@ -253,18 +257,21 @@ impl Stream {
     /// Sends all of `bufs` in order, waiting for buffer space as needed. After an error, or if the future is dropped,
     /// an unknown prefix has been sent and the connection is unusable.
     pub async fn write_vectored_all(&self, bufs: &[Bytes]) -> io::Result<()> {
-        let mut left = &mut bufs.to_vec()[..];
-        while !left.is_empty() {
-            let mut sent = poll_fn(|cx| self.poll_write_vectored(cx, left)).await?;
-            while let Some(first) = left.first_mut() {
+        let mut unsent = &mut bufs.to_vec()[..];
+        while !unsent.is_empty() {
+            let mut sent = poll_fn(|cx| self.poll_write_vectored(cx, unsent)).await?;
+
+            // Skip the buffers that were sent in full, and the sent part of the next buffer.
+            while let Some(first) = unsent.first_mut() {
                 if sent < first.len() {
                     first.advance(sent);
                     break;
                 }
                 sent -= first.len();
-                left = &mut left[1..];
+                unsent = &mut unsent[1..];
             }
         }
+
         poll_fn(|cx| self.poll_flush(cx)).await
     }
 

@@ -45,11 +45,11 @@ pub fn probe_staging(dir: &Path, bytes: u64) -> io::Result<()> {
     // part of it. An unlimited file system reports a size of 0.
     let total = space_of(dir)?.total_bytes;
     if total > 0 && total < bytes {
-        let what = format!(
+        let message = format!(
             "its file system is smaller than {} MiB",
             bytes.div_ceil(1 << 20)
         );
-        return Err(io::Error::new(io::ErrorKind::StorageFull, what));
+        return Err(io::Error::new(io::ErrorKind::StorageFull, message));
     }
     Ok(())
 }

@@ -21,7 +21,13 @@ struct Inner {
 struct Waiters {
     next_id: u64,
     /// Wakers in registration order, which keeps simulated runs deterministic. Bounded by the number of waiting tasks.
-    wakers: Vec<(u64, Waker)>,
+    wakers: Vec<Waiter>,
+}
+
+/// A waiting task's waker, with the id of its [`Registration`].
+struct Waiter {
+    id: u64,
+    waker: Waker,
 }
 
 impl Shutdown {
@@ -36,8 +42,8 @@ impl Shutdown {
             return;
         }
         let wakers = std::mem::take(&mut self.inner.lock().wakers);
-        for (_, waker) in wakers {
-            waker.wake();
+        for waiter in wakers {
+            waiter.waker.wake();
         }
     }
 
@@ -56,6 +62,7 @@ impl Shutdown {
             if self.is_triggered() {
                 return Poll::Ready(());
             }
+
             registration.register(cx.waker());
             // Check again, because the signal may have been triggered before the waker was registered.
             if self.is_triggered() {
@@ -81,17 +88,22 @@ struct Registration<'a> {
 }
 
 impl Registration<'_> {
+    /// Adds the waker to the list, or replaces the waker from an earlier poll.
     fn register(&mut self, waker: &Waker) {
         let mut waiters = self.inner.lock();
         if let Some(id) = self.id
-            && let Some((_, held)) = waiters.wakers.iter_mut().find(|(held, _)| *held == id)
+            && let Some(waiter) = waiters.wakers.iter_mut().find(|waiter| waiter.id == id)
         {
-            held.clone_from(waker);
+            waiter.waker.clone_from(waker);
             return;
         }
+
         let id = waiters.next_id;
         waiters.next_id += 1;
-        waiters.wakers.push((id, waker.clone()));
+        waiters.wakers.push(Waiter {
+            id,
+            waker: waker.clone(),
+        });
         self.id = Some(id);
     }
 }
@@ -99,7 +111,7 @@ impl Registration<'_> {
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
         if let Some(id) = self.id {
-            self.inner.lock().wakers.retain(|(held, _)| *held != id);
+            self.inner.lock().wakers.retain(|waiter| waiter.id != id);
         }
     }
 }

@@ -1,11 +1,14 @@
 //! The slowest recent requests, with their client and their time per stage.
 //!
-//! Each shard appends to its own short list. A reader locks the list, but the shard never waits for that lock: a
-//! request that finishes while it is held is not recorded. Request kinds are opaque numbers here.
+//! After each request, a shard asks [`is_slow`], which only loads two atomics, and then calls
+//! [`record_slow`] if needed. That adds the request to the shard's own short list. A reader locks
+//! the list, but the shard never waits for that lock: a request that finishes while the lock is
+//! held is not recorded. Request kinds are opaque numbers here.
 //!
-//! Limits: the [`KEPT_MAX`] slowest requests of each of the current and the previous minute, and the last
-//! [`EXPLAINED_MAX`] requests of clients that asked for a latency breakdown of every request. With a [`TracePolicy`],
-//! up to [`TRACED_MAX`] requests also wait for an exporter; further ones are counted and dropped.
+//! A shard keeps the [`KEPT_MAX`] slowest requests of each of the current and the previous minute,
+//! and the last [`EXPLAINED_MAX`] requests of clients that asked for a latency breakdown of every
+//! request. With a [`TracePolicy`], up to [`TRACED_MAX`] requests also wait for an exporter.
+//! Further requests are counted and dropped.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -56,20 +59,26 @@ pub struct TracePolicy {
 #[derive(Debug, Default)]
 struct Row {
     /// The latency that a request must exceed to be recorded.
-    least_ns: AtomicU64,
+    latency_threshold_ns: AtomicU64,
     /// The time from which the next request is recorded, whatever its latency.
-    over_ns: AtomicU64,
+    record_next_from_ns: AtomicU64,
     kept: Mutex<RetainedRequests>,
 }
 
+/// The lists of one shard.
 #[derive(Debug, Default)]
 struct RetainedRequests {
+    /// The slowest requests of the current minute, slowest first.
     minute: Vec<SlowRequest>,
+    /// The slowest requests of the previous minute, slowest first.
     before: Vec<SlowRequest>,
+    /// The requests of clients that asked for a latency breakdown, newest first.
     explained: VecDeque<SlowRequest>,
     minute_end_ns: u64,
     policy: Option<TracePolicy>,
+    /// The time from which the next request is sampled for tracing.
     next_sample_ns: u64,
+    /// The requests that wait for the trace exporter.
     traced: Vec<SlowRequest>,
     traces_dropped: u64,
 }
@@ -80,13 +89,16 @@ impl RetainedRequests {
         let Some(policy) = self.policy else {
             return;
         };
-        match policy.sample_interval {
-            Some(interval) if at.as_nanos() >= self.next_sample_ns => {
-                self.next_sample_ns = (at + interval).as_nanos();
-            }
-            _ if Duration::from_nanos(request.times.total()) > policy.threshold => {}
-            _ => return,
+
+        // Select the request if a sample is due, or else if it exceeds the threshold.
+        if let Some(interval) = policy.sample_interval
+            && at.as_nanos() >= self.next_sample_ns
+        {
+            self.next_sample_ns = (at + interval).as_nanos();
+        } else if Duration::from_nanos(request.times.total()) <= policy.threshold {
+            return;
         }
+
         if self.traced.len() < TRACED_MAX {
             self.traced.push(request.clone());
         } else {
@@ -96,10 +108,12 @@ impl RetainedRequests {
 
     /// Adds the request to the current minute's list if it is among the slowest.
     fn rank(&mut self, request: SlowRequest, at: Instant) {
+        // Start a new list when the minute is over.
         if at.as_nanos() >= self.minute_end_ns {
             self.before = std::mem::take(&mut self.minute);
             self.minute_end_ns = (at + MINUTE).as_nanos();
         }
+
         let total = request.times.total();
         let index = self
             .minute
@@ -163,14 +177,16 @@ impl SlowRequestLog {
 
 impl Row {
     fn is_slow(&self, nanos: u64, at: Instant) -> bool {
-        nanos > self.least_ns.load(Ordering::Relaxed)
-            || at.as_nanos() >= self.over_ns.load(Ordering::Relaxed)
+        nanos > self.latency_threshold_ns.load(Ordering::Relaxed)
+            || at.as_nanos() >= self.record_next_from_ns.load(Ordering::Relaxed)
     }
 
+    /// Records a request, unless a reader holds the lock. See [`record_slow`].
     fn keep(&self, slow: SlowRequest, explains: bool) {
         let Ok(mut kept) = self.kept.try_lock() else {
             return;
         };
+
         let at = now();
         kept.trace(&slow, at);
         if explains {
@@ -179,21 +195,29 @@ impl Row {
         } else {
             kept.rank(slow, at);
         }
+
         self.publish_conditions(&kept);
     }
 
+    /// Updates the two atomics that [`Row::is_slow`] reads.
     fn publish_conditions(&self, kept: &RetainedRequests) {
+        // Once the minute's list is full, a request must be slower than the list's last entry.
         let last = kept.minute.get(KEPT_MAX - 1);
-        let mut least_ns = last.map_or(0, |last| last.times.total());
-        let mut over_ns = kept.minute_end_ns;
+        let mut latency_threshold_ns = last.map_or(0, |last| last.times.total());
+        let mut record_next_from_ns = kept.minute_end_ns;
+
         if let Some(policy) = kept.policy {
-            least_ns = least_ns.min(u64::try_from(policy.threshold.as_nanos()).unwrap_or(u64::MAX));
+            latency_threshold_ns = latency_threshold_ns
+                .min(u64::try_from(policy.threshold.as_nanos()).unwrap_or(u64::MAX));
             if policy.sample_interval.is_some() {
-                over_ns = over_ns.min(kept.next_sample_ns);
+                record_next_from_ns = record_next_from_ns.min(kept.next_sample_ns);
             }
         }
-        self.least_ns.store(least_ns, Ordering::Relaxed);
-        self.over_ns.store(over_ns, Ordering::Relaxed);
+
+        self.latency_threshold_ns
+            .store(latency_threshold_ns, Ordering::Relaxed);
+        self.record_next_from_ns
+            .store(record_next_from_ns, Ordering::Relaxed);
     }
 }
 

@@ -60,6 +60,7 @@ impl StagingMemory {
             from.len(),
             self.bytes
         );
+
         match &self.inner {
             Inner::Mapped(mapped) => mapped.write(at, from),
             Inner::Sim(staged) => staged.write(at, from),

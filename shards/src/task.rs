@@ -21,6 +21,9 @@ use crate::engine::{EngineHandle, glommio, native};
 use crate::fatal::ProcessEnds;
 use crate::sim::engine as sim;
 
+/// The result of [`poll_max`] in the simulator.
+const SIMULATED_POLL_MAX: Duration = Duration::from_micros(200);
+
 /// The error for a task that panicked. The panic has already been logged and counted.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("task {task} panicked: {message}")]
@@ -109,10 +112,11 @@ pub fn poll_max() -> Duration {
     context::with(|context| match &context.engine {
         EngineHandle::Native(shard) => shard.poll_max(),
         EngineHandle::Glommio(shard) => shard.poll_max(),
-        EngineHandle::Sim(_) => Duration::from_micros(200),
+        EngineHandle::Sim(_) => SIMULATED_POLL_MAX,
     })
 }
 
+/// Implements [`spawn`] and [`spawn_for`].
 fn spawn_any<F>(name: &'static str, client_addr: Option<IpAddr>, future: F) -> Task<F::Output>
 where
     F: Future + 'static,
@@ -134,9 +138,10 @@ where
 pub async fn yield_now() {
     let mut yielded = false;
     std::future::poll_fn(move |cx| {
-        if std::mem::replace(&mut yielded, true) {
+        if yielded {
             return Poll::Ready(());
         }
+        yielded = true;
         wake_after_io(cx);
         Poll::Pending
     })
@@ -146,10 +151,8 @@ pub async fn yield_now() {
 /// Wakes the task after the other ready tasks have run and the engine has polled for I/O. A future that has used up its
 /// time budget calls this instead of waking itself.
 pub fn wake_after_io(cx: &mut Context<'_>) {
-    match context::try_current()
-        .as_ref()
-        .map(|context| &context.engine)
-    {
+    let context = context::try_current();
+    match context.as_ref().map(|context| &context.engine) {
         Some(EngineHandle::Glommio(shard)) => shard.wake_after_io(cx),
         Some(EngineHandle::Native(shard)) => shard.wake_after_io(cx),
         Some(EngineHandle::Sim(_)) | None => cx.waker().wake_by_ref(),
@@ -217,9 +220,13 @@ impl<T> Future for CatchPanic<T> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
+
+        // After a failure of embedded shards, no task makes progress.
         if this.failure.as_ref().and_then(Failure::get).is_some() {
             return Poll::Pending;
         }
+
+        // Drop a finished future inside `catch_unwind` too, because its destructors may panic.
         let polled = catch_unwind(AssertUnwindSafe(|| {
             let future = this.future.as_mut();
             let polled = future.expect("polled after completion").as_mut().poll(cx);
@@ -228,6 +235,7 @@ impl<T> Future for CatchPanic<T> {
             }
             polled
         }));
+
         let output = match polled {
             Ok(Poll::Pending) => return Poll::Pending,
             Ok(Poll::Ready(output)) => Ok(output),
@@ -257,6 +265,7 @@ fn drop_caught<T>(name: &'static str, future: &mut Option<LocalBoxFuture<'static
     }
 }
 
+/// Stops embedded shards because of a panic in `task`. Does nothing on other shards.
 fn fail_if_embedded(task: &str, payload: &(dyn Any + Send)) {
     embedded::fail(|| format!("task {task} panicked: {}", panic_message(payload)));
 }
@@ -266,15 +275,21 @@ pub(crate) fn caught(task: &'static str, payload: Box<dyn Any + Send>) -> TaskPa
     if payload.is::<ProcessEnds>() {
         resume_unwind(payload);
     }
+
     let message = panic_message(&*payload);
+
+    // `ShardStops` is not a new panic: it ends a task of a shard that has already failed.
     if payload.is::<ShardStops>() {
         return TaskPanicked { task, message };
     }
+
     fail_if_embedded(task, &*payload);
-    // A panic in the payload's destructor would otherwise unwind into the executor.
+    // Drop the payload under `catch_unwind`, because a panic in its destructor would unwind into
+    // the executor.
     if let Err(second) = catch_unwind(AssertUnwindSafe(move || drop(payload))) {
         std::mem::forget(second);
     }
+
     if let Some(context) = context::try_current() {
         context.caught_panics.set(context.caught_panics.get() + 1);
         count(Counter::TaskPanics);

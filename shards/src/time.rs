@@ -91,18 +91,18 @@ pub fn random_u64() -> u64 {
 /// Returns the bytes of a random (version 4) UUID, as specified by RFC 9562.
 pub fn random_uuid() -> [u8; 16] {
     let bits = u128::from(random_u64()) << 64 | u128::from(random_u64());
-    let version = (bits & !(0xf << 76)) | 0x4 << 76;
-    let variant = (version & !(0b11 << 62)) | 0b10 << 62;
-    variant.to_be_bytes()
+
+    // Set the four version bits to 4, and the two variant bits to binary 10.
+    let with_version = (bits & !(0xf << 76)) | 0x4 << 76;
+    let with_variant = (with_version & !(0b11 << 62)) | 0b10 << 62;
+    with_variant.to_be_bytes()
 }
 
 /// Returns 256 bits for a key or a salt, from the kernel's secure generator or, in the simulator, from the seed.
 pub fn random_secret() -> [u8; 32] {
     let mut secret = [0; 32];
-    secret
-        .as_chunks_mut()
-        .0
-        .fill_with(|| random_u64().to_le_bytes());
+    let (words, _remainder) = secret.as_chunks_mut();
+    words.fill_with(|| random_u64().to_le_bytes());
     secret
 }
 
@@ -113,20 +113,20 @@ pub async fn sleep(duration: Duration) {
 
 /// Sleeps until `at`. Completes immediately if that time has passed.
 pub fn sleep_until(at: Instant) -> Sleep {
-    Sleep(SleepOf::until(at))
+    Sleep(EngineSleep::until(at))
 }
 
 /// The future returned by [`sleep_until`]. Its timer is set on the first poll and cancelled on drop.
 #[must_use = "a sleep does nothing unless awaited"]
-pub struct Sleep(SleepOf);
+pub struct Sleep(EngineSleep);
 
 impl Future for Sleep {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         match &mut self.0 {
-            SleepOf::Real(sleep) => Pin::new(sleep).poll(cx),
-            SleepOf::Sim(sleep) => Pin::new(sleep).poll(cx),
+            EngineSleep::Real(sleep) => Pin::new(sleep).poll(cx),
+            EngineSleep::Sim(sleep) => Pin::new(sleep).poll(cx),
         }
     }
 }
@@ -152,17 +152,18 @@ pub async fn timeout<F: Future>(duration: Duration, future: F) -> Result<F::Outp
     .await
 }
 
-enum SleepOf {
+/// The engine's timer future behind a [`Sleep`].
+enum EngineSleep {
     Real(timers::Sleep),
     Sim(sim::Sleep),
 }
 
-impl SleepOf {
-    fn until(at: Instant) -> SleepOf {
+impl EngineSleep {
+    fn until(at: Instant) -> EngineSleep {
         context::with(|context| match &context.engine {
-            EngineHandle::Glommio(shard) => SleepOf::Real(shard.sleep_until(at.0)),
-            EngineHandle::Native(shard) => SleepOf::Real(shard.sleep_until(at.0)),
-            EngineHandle::Sim(shard) => SleepOf::Sim(shard.sleep_until(at.0)),
+            EngineHandle::Glommio(shard) => EngineSleep::Real(shard.sleep_until(at.0)),
+            EngineHandle::Native(shard) => EngineSleep::Real(shard.sleep_until(at.0)),
+            EngineHandle::Sim(shard) => EngineSleep::Sim(shard.sleep_until(at.0)),
         })
     }
 }

@@ -37,6 +37,7 @@ fn with_pools(f: impl FnOnce(&WorkerPools)) {
     }
 }
 
+/// The place where a worker thread leaves a job's result for the waiting task.
 struct Slot<T> {
     done: Option<thread::Result<T>>,
     waker: Option<Waker>,
@@ -81,23 +82,29 @@ pub(crate) async fn run_job<T: Send + 'static>(
         let task = crate::spawn("worker thread", async move { work() });
         return task.await.unwrap_or_else(|panicked| panic!("{panicked}"));
     }
+
+    // The job stores its result in a slot that it shares with this future.
     let slot = Arc::new(Mutex::new(Slot {
         done: None,
         waker: None,
     }));
-    let filled = Arc::clone(&slot);
+    let job_slot = Arc::clone(&slot);
     let job = move || {
-        if Arc::strong_count(&filled) == 1 {
+        // Skip the work if the caller has dropped its future, and with it the other reference to
+        // the slot.
+        if Arc::strong_count(&job_slot) == 1 {
             return;
         }
+
         let done = catch_unwind(AssertUnwindSafe(work));
-        let mut slot = filled.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = job_slot.lock().unwrap_or_else(PoisonError::into_inner);
         slot.done = Some(done);
         if let Some(waker) = slot.waker.take() {
             waker.wake();
         }
     };
     begin(Box::new(job));
+
     let done = poll_fn(|cx| {
         let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
         match slot.done.take() {
@@ -126,8 +133,9 @@ fn submit(pool: &OnceLock<Sender<Job>>, name: &str, job: Job) {
 /// The scheduling priority of a pool's threads.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Priority {
-    /// That of the shard that starts them.
+    /// The priority of the shard that starts the threads.
     Inherited,
+    /// The priority that [`crate::lower_thread_priority`] sets.
     Low,
 }
 
@@ -149,6 +157,8 @@ pub(crate) fn start_threads(
             if let Some(cpus) = cpus {
                 let _ = rustix::thread::sched_setaffinity(None, &cpus);
             }
+
+            // Run jobs until the queue's sender is dropped. The lock is released before a job runs.
             loop {
                 let job = jobs.lock().unwrap_or_else(PoisonError::into_inner).recv();
                 match job {
@@ -157,6 +167,7 @@ pub(crate) fn start_threads(
                 }
             }
         };
+
         let spawned = thread::Builder::new()
             .name(format!("{name}-{index}"))
             .spawn(work);

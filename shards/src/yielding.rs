@@ -48,11 +48,12 @@ pub struct YieldBudget {
 impl YieldBudget {
     /// Records `units` of work, and yields if that completes a slice. A short loop never yields.
     pub async fn spend(&mut self, units: usize) {
-        let clock_reads = self.spent / UNITS_PER_CLOCK_READ;
+        let clock_reads_before = self.spent / UNITS_PER_CLOCK_READ;
         self.spent = self.spent.saturating_add(units);
-        if self.spent >= UNITS_PER_SLICE
-            || self.spent / UNITS_PER_CLOCK_READ > clock_reads && is_yield_due()
-        {
+
+        // A slice ends after a fixed amount of work, or earlier if the task's time is up. The clock is read only once in `UNITS_PER_CLOCK_READ` units.
+        let should_read_clock = self.spent / UNITS_PER_CLOCK_READ > clock_reads_before;
+        if self.spent >= UNITS_PER_SLICE || (should_read_clock && is_yield_due()) {
             self.spent = 0;
             yield_now().await;
         }
@@ -104,7 +105,8 @@ pub trait YieldingIterator: Iterator + Sized {
     /// Returns the items for which `predicate` holds. Unlike a `filter` before
     /// [`collect_yielding`](Self::collect_yielding), this also counts the items that it drops.
     async fn filter_yielding(self, predicate: impl FnMut(&Self::Item) -> bool) -> Vec<Self::Item> {
-        self.partition_yielding(predicate).await.0
+        let (matching, _others) = self.partition_yielding(predicate).await;
+        matching
     }
 }
 

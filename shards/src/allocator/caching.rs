@@ -25,11 +25,17 @@ use super::small;
 /// The range of allocation sizes that are cached. From [`MAPPED_BYTES`] up, all allocations qualify, because the C
 /// library would map each one afresh. Below that, only page-aligned ones do.
 const BUFFER_BYTES: std::ops::RangeInclusive<usize> = PAGE_BYTES..=2 << 20;
+
+/// The size from which the C library maps fresh memory for an allocation.
 const MAPPED_BYTES: usize = 128 << 10;
+
 /// Buffers above [`BUFFER_BYTES`] are cached up to this size. Prefaulting, zeroing or copying one at once would stall the
 /// shard, so that is left to the kernel and the C library.
 const LARGE_BUFFER_BYTES_MAX: usize = 16 << 20;
+
+/// The maximum number of buffers in a thread's cache.
 const CACHE_COUNT_MAX: usize = 256;
+
 const PAGE_BYTES: usize = 4096;
 
 /// The bytes of freed buffers that a shard caches unless [`set_buffer_cache_limit`] is called.
@@ -44,10 +50,18 @@ pub struct CachingAllocator;
 struct FreeList {
     is_enabled: bool,
     bytes_max: usize,
+    /// The total usable size of the cached buffers.
     bytes: usize,
+    /// The number of cached buffers, which are the first entries of `blocks`.
     count: usize,
-    /// The address and usable size of each cached buffer.
-    blocks: [(*mut u8, usize); CACHE_COUNT_MAX],
+    blocks: [CachedBuffer; CACHE_COUNT_MAX],
+}
+
+/// A freed buffer in a [`FreeList`].
+#[derive(Clone, Copy)]
+struct CachedBuffer {
+    block: *mut u8,
+    usable_bytes: usize,
 }
 
 thread_local! {
@@ -58,14 +72,17 @@ thread_local! {
             bytes_max: 0,
             bytes: 0,
             count: 0,
-            blocks: [(ptr::null_mut(), 0); CACHE_COUNT_MAX],
+            blocks: [CachedBuffer { block: ptr::null_mut(), usable_bytes: 0 }; CACHE_COUNT_MAX],
         })
     };
 }
 
 /// Enables caching on this thread until the guard is dropped, which frees the cached memory.
 pub(crate) fn enable_thread_cache() -> ThreadCacheGuard {
-    with_cache(|cache| (cache.is_enabled, cache.bytes_max) = (true, BUFFER_CACHE_BYTES_DEFAULT));
+    with_cache(|cache| {
+        cache.is_enabled = true;
+        cache.bytes_max = BUFFER_CACHE_BYTES_DEFAULT;
+    });
     small::set_enabled(true);
     ThreadCacheGuard(())
 }
@@ -81,6 +98,7 @@ pub fn set_buffer_cache_limit(bytes_max: usize) {
     });
 }
 
+/// The guard that [`enable_thread_cache`] returns.
 pub(crate) struct ThreadCacheGuard(());
 
 impl Drop for ThreadCacheGuard {
@@ -111,9 +129,9 @@ impl FreeList {
     /// Removes and returns the most recently freed buffer that holds `bytes` and is not much larger.
     fn take(&mut self, bytes: usize) -> Option<*mut u8> {
         let fits = bytes..=bytes + bytes / 8 + PAGE_BYTES;
-        let mut cache = self.blocks[..self.count].iter();
-        let at = cache.rposition(|(_, holds)| fits.contains(holds))?;
-        Some(self.remove(at))
+        let mut cached = self.blocks[..self.count].iter();
+        let index = cached.rposition(|buffer| fits.contains(&buffer.usable_bytes))?;
+        Some(self.remove(index))
     }
 
     /// Caches a freed buffer. Returns false if the caller must free it instead.
@@ -121,16 +139,21 @@ impl FreeList {
         if !self.is_enabled || !block.addr().is_multiple_of(PAGE_BYTES) {
             return false;
         }
-        let holds = usable(block);
-        if holds > self.bytes_max / 2 {
+        let usable_bytes = usable(block);
+        if usable_bytes > self.bytes_max / 2 {
             return false;
         }
-        while self.count == CACHE_COUNT_MAX || self.bytes + holds > self.bytes_max {
+
+        while self.count == CACHE_COUNT_MAX || self.bytes + usable_bytes > self.bytes_max {
             self.evict_oldest();
         }
-        self.blocks[self.count] = (block, holds);
+
+        self.blocks[self.count] = CachedBuffer {
+            block,
+            usable_bytes,
+        };
         self.count += 1;
-        self.bytes += holds;
+        self.bytes += usable_bytes;
         true
     }
 
@@ -140,10 +163,13 @@ impl FreeList {
         unsafe { libc::free(block.cast::<c_void>()) };
     }
 
-    fn remove(&mut self, at: usize) -> *mut u8 {
-        let (block, holds) = self.blocks[at];
-        self.bytes -= holds;
-        self.blocks.copy_within(at + 1..self.count, at);
+    fn remove(&mut self, index: usize) -> *mut u8 {
+        let CachedBuffer {
+            block,
+            usable_bytes,
+        } = self.blocks[index];
+        self.bytes -= usable_bytes;
+        self.blocks.copy_within(index + 1..self.count, index);
         self.count -= 1;
         block
     }
@@ -187,16 +213,21 @@ unsafe impl GlobalAlloc for CachingAllocator {
             // SAFETY: the caller upholds the `GlobalAlloc` contract.
             return unsafe { System.alloc(layout) };
         }
-        let (cache, is_shard) = with_cache(|cache| (cache.take(layout.size()), cache.is_enabled));
-        if let Some(block) = cache {
+
+        // Reuse a cached buffer if one fits. The same access to the thread-local tells whether this thread is a shard.
+        let (cached, is_shard) = with_cache(|cache| (cache.take(layout.size()), cache.is_enabled));
+        if let Some(block) = cached {
             return block;
         }
+
+        // Allocate a new buffer. It is page-aligned, so that the cache accepts it when it is freed.
         let mut block = ptr::null_mut();
         // SAFETY: the output pointer is valid, and the alignment is a power of two.
         let failed = unsafe { libc::posix_memalign(&raw mut block, PAGE_BYTES, layout.size()) };
         if failed != 0 {
             return ptr::null_mut();
         }
+
         if is_shard && layout.size() >= MAPPED_BYTES && is_buffer(layout) {
             prefault(block, layout.size());
         }
@@ -221,6 +252,7 @@ unsafe impl GlobalAlloc for CachingAllocator {
             // SAFETY: the caller upholds the `GlobalAlloc` contract.
             return unsafe { System.alloc_zeroed(layout) };
         }
+
         // SAFETY: the caller upholds the `GlobalAlloc` contract.
         let block = unsafe { self.alloc(layout) };
         if !block.is_null() {
@@ -235,13 +267,18 @@ unsafe impl GlobalAlloc for CachingAllocator {
         let new = unsafe { Layout::from_size_align_unchecked(size, layout.align()) };
         let class = |layout: Layout| small::class_of(layout.size(), layout.align());
         match (class(layout), class(new)) {
+            // Neither size is a small allocation or a buffer, so the system allocator can resize
+            // the block.
             (None, None) if !is_buffer(layout) && !is_buffer(new) => {
                 // SAFETY: the caller upholds the `GlobalAlloc` contract.
                 return unsafe { System.realloc(block, layout, size) };
             }
+            // The block already has the full size of its class.
             (Some(old), Some(new)) if old == new => return block,
             _ => {}
         }
+
+        // Otherwise, move the contents to a new allocation.
         // SAFETY: the caller upholds the `GlobalAlloc` contract.
         let moved = unsafe { self.alloc(new) };
         if !moved.is_null() {

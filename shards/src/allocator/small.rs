@@ -18,7 +18,10 @@ const CLASS_BYTES: usize = 32;
 const SMALL_BYTES_MAX: usize = 2048;
 const CLASSES: usize = SMALL_BYTES_MAX / CLASS_BYTES;
 
+/// The maximum bytes in one thread's cache, over all classes.
 const CACHE_BYTES_MAX: usize = 1 << 20;
+
+/// The maximum bytes of one class in one thread's cache.
 const CLASS_CACHE_BYTES_MAX: usize = 256 << 10;
 
 /// The alignment that malloc guarantees.
@@ -28,6 +31,7 @@ const ALIGN: usize = 16;
 struct FreeList {
     /// Remaining cache capacity, in bytes.
     capacity_left: usize,
+    /// The head of each class's list, or null if the list is empty.
     first: [*mut u8; CLASSES],
     bytes_by_class: [usize; CLASSES],
 }
@@ -51,7 +55,10 @@ fn with_cache<T>(work: impl FnOnce(&mut FreeList) -> T) -> T {
 
 /// Returns the size class of an allocation, or `None` if it is too large or overaligned. `bytes` must be nonzero.
 pub(super) fn class_of(bytes: usize, align: usize) -> Option<usize> {
-    (bytes <= SMALL_BYTES_MAX && align <= ALIGN).then(|| (bytes - 1) / CLASS_BYTES)
+    if bytes > SMALL_BYTES_MAX || align > ALIGN {
+        return None;
+    }
+    Some((bytes - 1) / CLASS_BYTES)
 }
 
 fn bytes_of(class: usize) -> usize {
@@ -111,6 +118,7 @@ impl FreeList {
         {
             return false;
         }
+
         // SAFETY: the allocation is unused, and is large and aligned enough for a pointer.
         unsafe { block.cast::<*mut u8>().write(self.first[class]) };
         self.first[class] = block;

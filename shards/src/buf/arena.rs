@@ -25,6 +25,7 @@ const COPY_STEP_BYTES: usize = 2048;
 /// An arena of small byte strings, stored in fixed-size chunks.
 pub struct Arena {
     chunk_bytes: usize,
+    /// The chunk that is being filled.
     open: Option<Chunk>,
 }
 
@@ -94,13 +95,19 @@ impl Arena {
             bytes.len(),
             self.chunk_bytes
         );
+
+        // Continue the open chunk if the bytes fit, and start a new chunk otherwise.
         let has_capacity = |chunk: &Chunk| chunk.rest.capacity() - chunk.rest.len() >= bytes.len();
         let open = self.open.take().filter(has_capacity);
         let is_first = open.is_none();
         let mut chunk = open.unwrap_or_else(|| Chunk::new(self.chunk_bytes));
+
         for step in bytes.chunks(COPY_STEP_BYTES) {
             chunk.rest.extend_from_slice(step);
         }
+
+        // Split the copy off the chunk. It keeps the chunk registered and allocated until it is
+        // dropped.
         let part = Part {
             _registration: Arc::clone(&chunk.registration),
             bytes: chunk.rest.split().freeze(),

@@ -15,9 +15,17 @@ const BYTES_MAX: usize = 32 << 10;
 /// A pool of reusable write buffers, local to one shard.
 #[derive(Debug, Default)]
 pub struct BufferPool {
-    /// Each buffer, with the position from which it is all zeros.
-    kept: Vec<(SharedBuf, usize)>,
+    /// The pooled buffers, newest first.
+    kept: Vec<PooledBuffer>,
+    /// Makes the pool `!Send`.
     _shard: std::marker::PhantomData<Rc<()>>,
+}
+
+#[derive(Debug)]
+struct PooledBuffer {
+    buf: SharedBuf,
+    /// The position from which the buffer is all zeros.
+    zeros_from: usize,
 }
 
 impl BufferPool {
@@ -31,13 +39,21 @@ impl BufferPool {
         finish: impl FnOnce(&mut [u8]) -> T,
     ) -> (SharedBuf, T) {
         let mut filled = head;
-        for (buf, zeros_from) in self.kept.iter_mut().filter(|(buf, _)| buf.len() == len) {
+        for PooledBuffer { buf, zeros_from } in &mut self.kept {
+            if buf.len() != len {
+                continue;
+            }
+
+            // A buffer is free for reuse if the pool has its only reference and no write from it is in flight.
             let Some(frozen) = Arc::get_mut(&mut buf.inner) else {
                 continue;
             };
             let Some(buffer) = frozen.buffer.as_mut().and_then(Rc::get_mut) else {
                 continue;
             };
+
+            // Overwrite the previous contents, and zero the part of them that lies beyond the new
+            // contents.
             let bytes = buffer.as_bytes_mut();
             bytes[..head].fill(0);
             for piece in pieces {
@@ -46,16 +62,26 @@ impl BufferPool {
             }
             bytes[filled..filled.max(*zeros_from)].fill(0);
             *zeros_from = filled;
+
             let finished = finish(&mut bytes[..filled]);
             frozen.data = bytes.into();
             return (buf.clone(), finished);
         }
+
+        // No pooled buffer is free, so allocate a new one.
         let mut buf = DmaBuf::gathered(len, head, pieces.inspect(|piece| filled += piece.len()));
         let finished = finish(&mut buf[..filled]);
         let buf = buf.freeze();
+
         if len <= BYTES_MAX {
             self.kept.truncate(COUNT_MAX - 1);
-            self.kept.insert(0, (buf.clone(), filled));
+            self.kept.insert(
+                0,
+                PooledBuffer {
+                    buf: buf.clone(),
+                    zeros_from: filled,
+                },
+            );
         }
         (buf, finished)
     }

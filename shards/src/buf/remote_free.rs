@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::mem::ManuallyDrop;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use glommio::io::{DmaBuffer, ReadResult};
@@ -62,9 +62,11 @@ pub(crate) struct RemoteFreeList {
     registered: Mutex<BTreeMap<usize, usize>>,
 }
 
+/// The part of a [`RemoteFreeList`] that its lock protects.
 #[derive(Default)]
 struct List {
     payloads: Vec<InTransit>,
+    /// The waker of the owner's task that waits in [`RemoteFreeList::poll_due`].
     waker: Option<Waker>,
 }
 
@@ -84,12 +86,14 @@ impl RemoteFreeList {
         self.register_range(payload.as_ptr().addr(), payload.len());
     }
 
-    fn register_range(&self, address: usize, bytes: usize) {
-        let mut registered = self
-            .registered
+    fn lock_registered(&self) -> MutexGuard<'_, BTreeMap<usize, usize>> {
+        self.registered
             .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        registered.insert(address, bytes);
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn register_range(&self, address: usize, bytes: usize) {
+        self.lock_registered().insert(address, bytes);
     }
 
     fn unregister_buffer(&self, payload: &[u8]) {
@@ -97,32 +101,24 @@ impl RemoteFreeList {
     }
 
     fn unregister_range(&self, address: usize) {
-        let mut registered = self
-            .registered
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        registered.remove(&address);
+        self.lock_registered().remove(&address);
     }
 
     /// Returns whether a payload is registered at `address`.
     #[cfg(test)]
     pub(crate) fn is_registered(&self, address: usize) -> bool {
-        let registered = self
-            .registered
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        registered.contains_key(&address)
+        self.lock_registered().contains_key(&address)
     }
 
     /// Returns the address and length of the registered allocation that contains `bytes`.
     pub(crate) fn allocation_of(&self, bytes: &[u8]) -> Option<(usize, usize)> {
-        let registered = self
-            .registered
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let at = bytes.as_ptr().addr();
-        let (begin, len) = registered.range(..=at).next_back()?;
-        (at + bytes.len() <= begin + len).then_some((*begin, *len))
+        let registered = self.lock_registered();
+
+        // Allocations do not overlap, so only the last one that starts at or before `bytes` can contain them.
+        let address = bytes.as_ptr().addr();
+        let (&start, &len) = registered.range(..=address).next_back()?;
+        let is_contained = address + bytes.len() <= start + len;
+        is_contained.then_some((start, len))
     }
 
     /// Frees the queued payloads. Cheap when there are none.
@@ -131,6 +127,8 @@ impl RemoteFreeList {
         if self.waiting_bytes.load(Ordering::Acquire) == 0 {
             return;
         }
+
+        // Take the payloads under the lock, and drop them after releasing it.
         let payloads = {
             let mut list = self.list.lock().unwrap_or_else(PoisonError::into_inner);
             self.waiting_bytes.store(0, Ordering::Release);
@@ -161,11 +159,15 @@ impl RemoteFreeList {
         Poll::Pending
     }
 
+    /// Queues a payload from another thread, and wakes the owner if the list has reached
+    /// [`WAKE_BYTES`].
     fn put(&self, payload: Payload) {
         let bytes = payload.bytes();
         let payload = InTransit(ManuallyDrop::new(payload));
         let waker = {
             let mut list = self.list.lock().unwrap_or_else(PoisonError::into_inner);
+
+            // After the owner has exited, the payload is leaked.
             let Some(list) = list.as_mut() else { return };
             list.payloads.push(payload);
             let before = self.waiting_bytes.fetch_add(bytes, Ordering::AcqRel);
@@ -175,6 +177,7 @@ impl RemoteFreeList {
                 None
             }
         };
+
         if let Some(waker) = waker {
             waker.wake();
         }

@@ -29,11 +29,14 @@ pub(crate) struct Blocking {
     state: RefCell<Helper>,
 }
 
+/// The state of the helper thread.
 enum Helper {
+    /// The thread has not been started yet.
     Idle,
     /// The thread is running and takes jobs from this queue. Its callers bound the queue: a task has one call in
     /// flight, and a file is closed once.
     Running(Sender<Job>),
+    /// The shard has shut down.
     Ended,
 }
 
@@ -60,6 +63,8 @@ impl Blocking {
             result: None,
             waker: None,
         }));
+
+        // Queue a job that stores the result in the slot and wakes this task.
         let thread_slot = Arc::clone(&slot);
         self.send(Box::new(move || {
             let result = call();
@@ -72,7 +77,8 @@ impl Blocking {
                 waker.wake();
             }
         }))?;
-        Ok(poll_fn(move |cx| {
+
+        let result = poll_fn(move |cx| {
             let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
             match slot.result.take() {
                 Some(result) => Poll::Ready(result),
@@ -81,8 +87,8 @@ impl Blocking {
                     Poll::Pending
                 }
             }
-        })
-        .await)
+        });
+        Ok(result.await)
     }
 
     /// Drops `what` on the helper thread, or on this thread if the helper is unavailable.
@@ -91,6 +97,7 @@ impl Blocking {
         drop(self.send(Box::new(move || drop(what))));
     }
 
+    /// Queues a job, and starts the helper thread if this is the first job.
     fn send(&self, job: Job) -> io::Result<()> {
         let mut state = self.state.borrow_mut();
         if let Helper::Idle = *state {
@@ -112,7 +119,9 @@ impl Blocking {
             .spawn(move || {
                 // The thread inherited the shard's CPU affinity. Failing to widen it is harmless.
                 let _moved = rustix::thread::sched_setaffinity(None, &cpus);
-                jobs.into_iter().for_each(|job| job());
+                for job in jobs {
+                    job();
+                }
             })?;
         Ok(sender)
     }
@@ -122,6 +131,8 @@ impl Blocking {
         let Helper::Running(jobs) = self.state.replace(Helper::Ended) else {
             return;
         };
+
+        // Jobs run in order, so all queued calls have finished when this last job reports back.
         let (done, is_done) = channel();
         let last: Job = Box::new(move || done.send(()).unwrap_or_default());
         if jobs.send(last).is_ok() && is_done.recv_timeout(END_MAX).is_err() {

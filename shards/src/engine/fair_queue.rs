@@ -1,13 +1,24 @@
-//! A fair queue that gives each flow (a client IP address) equal CPU time, however many tasks it has (Demers, Keshav
-//! and Shenker, 1989).
+//! A fair queue that gives each flow (a client IP address) equal CPU time, however many tasks it
+//! has (Demers, Keshav and Shenker, 1989).
 //!
-//! In virtual time, a flow's next task poll starts where its previous one ended, and the flow with the earliest finish
-//! time runs first. The virtual clock is the start time of the current poll, so an idle flow gains neither credit nor
-//! debt. A poll's cost is known only afterwards. Until then it is estimated as the cost of the flow's previous poll,
-//! and at least [`POLL_NANOS_MIN`].
+//! The scheduler [pops](FairQueue::pop) a task, polls it, and [charges](FairQueue::charge) its flow
+//! for the time taken. Charges move the flow forward in virtual time: a flow's next poll starts
+//! where its previous poll ended, and the flow with the earliest finish time runs first. The
+//! virtual clock is the start time of the current poll, so an idle flow gains neither credit nor
+//! debt. A poll's cost is known only afterwards. Until then it is estimated as the cost of the
+//! flow's previous poll, and at least [`POLL_NANOS_MIN`].
 //!
-//! Invariants: a flow is in the heap exactly once while it has a ready task here and none being polled, and otherwise
-//! not at all. When no flow is waiting, all debt is cleared.
+//! For example, if the polls of flow A take 100 µs and those of flow B take 25 µs, B runs four
+//! times for each poll of A:
+//!
+//! ```text
+//!   virtual time (µs)  0    25   50   75   100  125
+//!   flow A             |-------------------|-----
+//!   flow B             |----|----|----|----|----|
+//! ```
+//!
+//! Invariants: a flow is in the heap exactly once while it has a ready task here and no task being
+//! polled. Otherwise the flow is not in the heap. When no flow is waiting, all debt is cleared.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -21,10 +32,13 @@ const POLL_NANOS_MIN: Nanos = 25_000;
 pub(super) struct FairQueue<T> {
     /// Per-flow state, indexed by flow id.
     flows: Vec<FlowState<T>>,
+    /// The waiting flows, with the earliest estimated finish time on top.
     order: BinaryHeap<Reverse<Rank>>,
+    /// The virtual clock.
     clock: Nanos,
     /// The latest virtual finish time of any flow.
     furthest: Nanos,
+    /// The number of heap insertions so far, which breaks ties.
     arrivals: u64,
 }
 
@@ -34,16 +48,16 @@ struct FlowState<T> {
     /// Whether one of the flow's tasks is being polled.
     is_served: bool,
     /// The virtual finish time of the flow's last poll, or its start time while that poll is queued or running.
-    upto: Nanos,
+    virtual_time: Nanos,
     /// The cost of the flow's last poll.
-    last: Nanos,
+    last_cost: Nanos,
 }
 
 /// A heap entry, ordered by estimated virtual finish time and then by arrival.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     finish_tag: Nanos,
-    number: u64,
+    arrival: u64,
     start_tag: Nanos,
     flow: usize,
 }
@@ -65,8 +79,8 @@ impl<T> Default for FlowState<T> {
         FlowState {
             ready: VecDeque::new(),
             is_served: false,
-            upto: 0,
-            last: 0,
+            virtual_time: 0,
+            last_cost: 0,
         }
     }
 }
@@ -77,10 +91,12 @@ impl<T> FairQueue<T> {
         self.order.is_empty()
     }
 
+    /// Adds a ready task to its flow.
     pub(super) fn push(&mut self, flow: usize, task: T) {
         if flow >= self.flows.len() {
             self.flows.resize_with(flow + 1, FlowState::default);
         }
+
         let state = &mut self.flows[flow];
         state.ready.push_back(task);
         if state.ready.len() == 1 && !state.is_served {
@@ -88,14 +104,15 @@ impl<T> FairQueue<T> {
         }
     }
 
+    /// Inserts the flow into the heap. A flow that has been idle starts at the virtual clock.
     fn enqueue(&mut self, flow: usize) {
         let state = &mut self.flows[flow];
-        state.upto = state.upto.max(self.clock);
+        state.virtual_time = state.virtual_time.max(self.clock);
         self.arrivals += 1;
         self.order.push(Reverse(Rank {
-            finish_tag: state.upto + state.last.max(POLL_NANOS_MIN),
-            number: self.arrivals,
-            start_tag: state.upto,
+            finish_tag: state.virtual_time + state.last_cost.max(POLL_NANOS_MIN),
+            arrival: self.arrivals,
+            start_tag: state.virtual_time,
             flow,
         }));
     }
@@ -120,15 +137,20 @@ impl<T> FairQueue<T> {
     pub(super) fn charge(&mut self, flow: usize, elapsed: Nanos) {
         let others = self.order.len() as u64 + 1;
         let cost = elapsed.min((DEBT_NANOS_MAX / others).max(POLL_NANOS_MIN));
+
         let state = &mut self.flows[flow];
         state.is_served = false;
-        state.upto += cost;
-        state.last = cost;
+        state.virtual_time += cost;
+        state.last_cost = cost;
         let has_more = !state.ready.is_empty();
-        self.furthest = self.furthest.max(state.upto);
+
+        self.furthest = self.furthest.max(state.virtual_time);
+
+        // Clear all debt when no other flow is waiting.
         if self.order.is_empty() {
             self.clock = self.furthest;
         }
+
         if has_more {
             self.enqueue(flow);
         }
@@ -141,7 +163,7 @@ impl<T> FairQueue<T> {
         assert!(state.ready.is_empty(), "a task that has ended is not ready");
         // Advance the virtual clock. Otherwise a flow that is recreated for every poll would always start ahead of
         // long-lived flows.
-        self.clock = self.clock.max(state.upto);
+        self.clock = self.clock.max(state.virtual_time);
     }
 
     /// Removes all ready tasks, at shard shutdown.

@@ -40,19 +40,22 @@ impl Descriptor<'_> {
     }
 }
 
-/// Reads `len` bytes at `pos`, or up to the end of the file, calling `once` as often as needed.
+/// Reads `len` bytes at `pos`, or up to the end of the file, calling `read_once` as often as
+/// needed.
 pub(super) async fn read_all(
     pos: u64,
     len: usize,
-    once: impl AsyncFn(u64, usize) -> io::Result<Bytes>,
+    read_once: impl AsyncFn(u64, usize) -> io::Result<Bytes>,
 ) -> io::Result<Bytes> {
+    // First free the buffers that other threads have handed back to this shard.
     if let Some(free_list) = super::current_free_list() {
         free_list.free();
     }
-    let mut whole = once(pos, len).await?;
+
+    let mut whole = read_once(pos, len).await?;
     // A short read that ends on a block boundary is either the end of the file or a read that the kernel split.
     while (1..len).contains(&whole.len()) && whole.len().is_multiple_of(BLOCK_BYTES) {
-        let next = once(pos + whole.len() as u64, len - whole.len()).await?;
+        let next = read_once(pos + whole.len() as u64, len - whole.len()).await?;
         if next.is_empty() {
             break;
         }

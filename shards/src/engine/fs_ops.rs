@@ -18,12 +18,14 @@ pub(crate) async fn run_blocking<R: Send + 'static>(
 ) -> io::Result<R> {
     // A panic would end the thread, and every later call would hang.
     let guarded = move || catch_unwind(AssertUnwindSafe(call));
+
     let engine = context::with(|context| context.engine.clone());
     let called = match engine {
         EngineHandle::Glommio(shard) => shard.blocking().call(guarded).await?,
         EngineHandle::Native(shard) => shard.blocking().call(guarded).await?,
         EngineHandle::Sim(_) => unreachable!("a simulated disk has no thread"),
     };
+
     match called {
         Ok(result) => result,
         Err(payload) => Err(io::Error::other(panic_message(&*payload))),
@@ -50,6 +52,7 @@ pub(crate) async fn list(path: &Path) -> io::Result<Vec<Entry>> {
             let is_dir = entry.file_type()?.is_dir();
             entries.push(Entry { name, is_dir });
         }
+
         entries.sort_unstable();
         Ok(entries)
     })
@@ -91,12 +94,13 @@ pub(crate) async fn exists(path: &Path) -> io::Result<bool> {
 pub(crate) async fn identity(path: &Path) -> io::Result<u128> {
     let path = path.to_owned();
     run_blocking(move || {
-        let found = fs::metadata(path)?;
-        Ok(u128::from(found.dev()) << 64 | u128::from(found.ino()))
+        let metadata = fs::metadata(path)?;
+        Ok(u128::from(metadata.dev()) << 64 | u128::from(metadata.ino()))
     })
     .await
 }
 
+/// Returns the free bytes and the total bytes; see [`crate::dir::free_bytes`].
 pub(crate) async fn free_bytes(path: &Path) -> io::Result<(u64, u64)> {
     let path = path.to_owned();
     let quota = context::with(|context| context.tmpfs.get().cloned());
@@ -105,6 +109,7 @@ pub(crate) async fn free_bytes(path: &Path) -> io::Result<(u64, u64)> {
         // Block counts are in units of `f_frsize`. `f_bavail` excludes the space reserved for root.
         let free = stat.f_bavail.saturating_mul(stat.f_frsize);
         let total = stat.f_blocks.saturating_mul(stat.f_frsize);
+
         Ok(match quota {
             // A tmpfs without a size limit reports no blocks at all.
             Some(quota) if total == 0 => (quota.free_bytes(), quota.bytes_max),

@@ -2,18 +2,21 @@
 //!
 //! All use of glommio is in this module, except for its buffer types.
 //!
-//! glommio runs the tasks and performs the file and socket I/O. Timers, blocking calls, wakeups from
-//! other threads and sleeping are ours, because glommio's cost several times as many system calls:
-//! start at [`event_loop`]. `docs/decisions/glommio-engine.md` has the measurements.
+//! glommio runs the tasks and performs the file and socket I/O. This module has its own timers,
+//! blocking calls, wakeups from other threads and sleeping, because glommio's versions cost several
+//! times as many system calls. Start reading at [`event_loop`]. `docs/decisions/glommio-engine.md`
+//! has the measurements.
 //!
 //! Workarounds for glommio 0.9:
 //! - A panic ends the executor, so every spawn (in the facade) and the shard's thread catch panics.
 //! - `spawn_local` would run the task inside the call, so tasks are spawned into the queue instead.
-//! - Its wakers must not be dropped on other threads while the task's handle is being dropped, so tasks get our own
-//!   wakers ([`wake`]).
-//! - On exit it neither drops its tasks nor waits for in-flight I/O, so [`Shard::end`] does both.
-//! - If its preempt timer expires before the first task of an iteration, as when the thread is paused, it parks although
-//!   tasks are ready. So that timer never expires, and [`event_loop`] makes it poll for I/O while tasks are ready.
+//! - glommio's wakers must not be dropped on other threads while the task's handle is being
+//!   dropped, so tasks get our own wakers ([`wake`]).
+//! - On exit glommio neither drops its tasks nor waits for in-flight I/O, so [`Shard::end`] does
+//!   both.
+//! - If glommio's preempt timer expires before the first task of an iteration, as when the thread
+//!   is paused, glommio parks although tasks are ready. So the timer is set never to expire, and
+//!   [`event_loop`] makes glommio poll for I/O while tasks are ready.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -53,6 +56,9 @@ const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The maximum time that shard shutdown waits for in-flight file operations.
 const DRAIN_MAX: Duration = Duration::from_secs(2);
+
+/// The maximum number of times that shard shutdown cancels all tasks.
+const CANCEL_ROUNDS_MAX: usize = 64;
 
 /// A glommio shard's handle.
 #[derive(Clone)]
@@ -202,6 +208,9 @@ impl Shard {
             Rc::clone(&self.inner.clients).dispatch(),
         )
         .detach();
+
+        // Free the buffers that other threads have dropped, whenever enough of them have
+        // accumulated.
         let free_list = Arc::clone(&self.inner.free_list);
         self.spawn("home", async move {
             loop {
@@ -215,13 +224,14 @@ impl Shard {
 
     /// Drops every task's future and gives the kernel time to cancel their operations.
     async fn end(&self, driver: TaskHandle<()>) {
-        // Dropping a future may spawn another task. Give up after 64 rounds.
-        for _ in 0..64 {
+        // Cancel in rounds, because dropping a future may spawn another task.
+        for _ in 0..CANCEL_ROUNDS_MAX {
             if self.inner.tasks.cancel_all() == 0 {
                 break;
             }
             crate::task::yield_now().await;
         }
+
         self.drain_file_operations().await;
         self.inner.blocking.end();
 
@@ -246,8 +256,11 @@ impl Shard {
         self.inner.abandoned.get() == 0 && self.inner.in_flight.get() == 0
     }
 
-    /// Runs a file operation. On an embedded shard it gets its own task, which cannot be cancelled: an abandoned
-    /// operation leaks the executor, which is acceptable only if the process exits with its shards.
+    /// Runs a file operation, and tracks it as in flight.
+    ///
+    /// On an embedded shard the operation gets its own task, which cannot be cancelled. An
+    /// abandoned operation would leak the executor, which is acceptable only if the process exits
+    /// with its shards.
     async fn file_operation<T: 'static>(&self, operation: impl Future<Output = T> + 'static) -> T {
         let in_flight = self.in_flight();
         let operation = parker::noting_requests(operation);
@@ -256,6 +269,7 @@ impl Shard {
             in_flight.completed();
             return output;
         }
+
         let to_completion = async move {
             let output = operation.await;
             in_flight.completed();
@@ -303,8 +317,8 @@ impl Drop for InFlight {
     }
 }
 
-/// Converts an error of glommio. Its own conversion loses the error number, by which callers tell a
-/// lack of descriptors from a damaged disk.
+/// Converts a glommio error to an `io::Error`. glommio's own conversion loses the error number,
+/// which callers need to tell a lack of descriptors from a damaged disk.
 fn to_io_error(error: GlommioError<()>) -> io::Error {
     match error {
         GlommioError::EnhancedIoError { source, .. } => source,
@@ -312,6 +326,7 @@ fn to_io_error(error: GlommioError<()>) -> io::Error {
     }
 }
 
+/// A handle to a spawned task. Dropping it cancels the task.
 pub(crate) struct TaskHandle<T> {
     /// The glommio task. `None` only during `detach`.
     task: Option<glommio::Task<T>>,

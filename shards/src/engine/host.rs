@@ -59,12 +59,15 @@ pub(crate) fn random_u64() -> u64 {
     u64::from_ne_bytes(bytes)
 }
 
+/// Implements [`crate::fatal()`] for the non-simulated engines.
 pub(crate) fn fatal(reason: &str) -> ! {
+    // Embedded shards must not exit their host's process, so they unwind instead.
     if Embedded::current().is_some() {
         embedded::fail(|| reason.to_owned());
         tracing::error!(reason, "fatal error; stopping the embedded shards");
         embedded::unwind_if_failed();
     }
+
     if tracing::enabled!(tracing::Level::ERROR) {
         tracing::error!(reason, "fatal error; exiting");
     } else {

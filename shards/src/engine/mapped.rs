@@ -16,7 +16,7 @@ use super::fs_ops::run_blocking;
 
 /// statfs(2) magic numbers of the file systems that overwrite in place: tmpfs, ext4 and XFS. On others, a store to the
 /// mapping may need new space, and kills the process if there is none.
-const MAGICS: [u32; 3] = [0x0102_1994, 0xef53, 0x5846_5342];
+const IN_PLACE_FILE_SYSTEMS: [u32; 3] = [0x0102_1994, 0xef53, 0x5846_5342];
 
 /// Permissions of a staging file: owner only, because records may be confidential and the directory is shared by all
 /// users.
@@ -55,6 +55,7 @@ impl Mapped {
     }
 }
 
+/// Creates a staging file of `bytes` bytes and maps it.
 pub(crate) async fn create(path: &Path, bytes: usize) -> io::Result<Mapped> {
     let path = path.to_owned();
     run_blocking(move || {
@@ -80,18 +81,22 @@ pub(crate) fn probe(dir: &Path) -> io::Result<()> {
     require_in_place_writes(&file)
 }
 
+/// Fails with `Unsupported` unless the file is on one of the [`IN_PLACE_FILE_SYSTEMS`].
 fn require_in_place_writes(file: &fs::File) -> io::Result<()> {
     let magic = u32::try_from(fstatfs(file)?.f_type);
-    if magic.is_ok_and(|magic| MAGICS.contains(&magic)) {
+    if magic.is_ok_and(|magic| IN_PLACE_FILE_SYSTEMS.contains(&magic)) {
         return Ok(());
     }
-    let what = "its file system is not tmpfs, ext4 or XFS, so overwrites may need additional space";
-    Err(io::Error::new(io::ErrorKind::Unsupported, what))
+    let message =
+        "its file system is not tmpfs, ext4 or XFS, so overwrites may need additional space";
+    Err(io::Error::new(io::ErrorKind::Unsupported, message))
 }
 
+/// Allocates the first `bytes` bytes of the file, and maps them as shared memory.
 fn map(file: &fs::File, bytes: usize) -> io::Result<Mapped> {
     require_in_place_writes(file)?;
     fallocate(file, FallocateFlags::empty(), 0, bytes as u64)?;
+
     let access = ProtFlags::READ | ProtFlags::WRITE;
     // SAFETY: this creates a new mapping, at an address chosen by the kernel, of a fully allocated file.
     let data = unsafe { mmap(null_mut(), bytes, access, MapFlags::SHARED, file, 0)? };
@@ -99,6 +104,7 @@ fn map(file: &fs::File, bytes: usize) -> io::Result<Mapped> {
     Ok(Mapped { data, bytes })
 }
 
+/// See [`crate::staging::read`].
 pub(crate) async fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let path = path.to_owned();
     run_blocking(move || {
@@ -108,13 +114,16 @@ pub(crate) async fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
             .read(true)
             .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
         let file = options.open(&path)?;
-        let found = file.metadata()?;
-        let is_owner = found.uid() == rustix::process::geteuid().as_raw();
-        if !is_owner || !found.is_file() || found.len() > bytes_max {
+
+        // Any user can create files in the directory, so accept only a regular file of this user.
+        let metadata = file.metadata()?;
+        let is_owner = metadata.uid() == rustix::process::geteuid().as_raw();
+        if !is_owner || !metadata.is_file() || metadata.len() > bytes_max {
             tracing::warn!(path = %path.display(), "ignoring staging file with unexpected owner, type or size");
             return Err(io::ErrorKind::NotFound.into());
         }
-        let mut bytes = Vec::with_capacity(found.len() as usize);
+
+        let mut bytes = Vec::with_capacity(metadata.len() as usize);
         file.take(bytes_max).read_to_end(&mut bytes)?;
         Ok(bytes)
     })

@@ -44,30 +44,34 @@ pub(crate) fn check(needed_bytes: u64) -> Result<(), BootError> {
 /// Like [`ensure`], but calls `set` to try a new limit.
 fn ensure_with(
     needed_bytes: u64,
-    now: Rlimit,
+    limit: Rlimit,
     set: impl Fn(Rlimit) -> bool,
 ) -> Result<(), BootError> {
     // `None` means unlimited.
-    if now.current.is_none_or(|soft| soft >= needed_bytes) {
+    if limit.current.is_none_or(|soft| soft >= needed_bytes) {
         return Ok(());
     }
+
+    // Try to raise the soft limit to the hard limit, which needs no privilege.
     let to_hard = Rlimit {
-        current: now.maximum,
-        maximum: now.maximum,
+        current: limit.maximum,
+        maximum: limit.maximum,
     };
-    if now.maximum.is_none_or(|hard| hard >= needed_bytes) && set(to_hard) {
+    if limit.maximum.is_none_or(|hard| hard >= needed_bytes) && set(to_hard) {
         return Ok(());
     }
-    // Raising the hard limit requires CAP_SYS_RESOURCE.
+
+    // Try to raise the hard limit too, which requires CAP_SYS_RESOURCE.
     let above_hard = Rlimit {
         current: Some(needed_bytes),
-        maximum: now.maximum.map(|hard| hard.max(needed_bytes)),
+        maximum: limit.maximum.map(|hard| hard.max(needed_bytes)),
     };
     if set(above_hard) {
         return Ok(());
     }
+
     Err(BootError::LockedMemory {
-        hard_bytes: now.maximum.unwrap_or(u64::MAX),
+        hard_bytes: limit.maximum.unwrap_or(u64::MAX),
         needed_bytes,
     })
 }

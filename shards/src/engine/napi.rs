@@ -13,6 +13,7 @@ struct RingParams {
     other_fields: [u32; 3],
 }
 
+/// Converts the return value of a call that enables NAPI busy polling to a result.
 fn check(result: libc::c_long) -> io::Result<()> {
     if result >= 0 {
         return Ok(());

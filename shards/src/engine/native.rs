@@ -62,8 +62,8 @@ struct Inner {
     /// Tasks to wake after the next I/O poll.
     after_io_poll: RefCell<Vec<Waker>>,
     blocking: Rc<Blocking>,
-    /// The time until which socket sends and wakeups of other shards are deferred, so that the system call for the next
-    /// sleep also submits them. Set just after this shard wakes up.
+    /// The time until which socket sends and wakeups of other shards are deferred, so that the
+    /// system call for the next sleep also submits them. It is set just after this shard wakes up.
     defers_until_nanos: Cell<Option<u64>>,
     free_list: Arc<RemoteFreeList>,
     watch: StallDetector,
@@ -77,6 +77,7 @@ struct Inner {
 }
 
 impl Shard {
+    /// Spawns a task. `flow` is the address of the client that the task serves, if any.
     pub(crate) fn spawn<F: Future + 'static>(
         &self,
         name: &'static str,
@@ -84,18 +85,20 @@ impl Shard {
         future: F,
     ) -> TaskHandle<F::Output> {
         let inner = &self.inner;
+
+        // Register the task as live. Its waker does not exist yet, so the entry gets a placeholder.
         let id = inner.alive.borrow_mut().insert(Waker::noop().clone());
-        let join = |address| {
+        let flow = flow.map(|address| {
             inner
                 .queue
                 .with_local(|local| local.scheduler.join(address))
-        };
-        let flow = flow.map(join);
+        });
         let alive = TaskRegistration {
             inner: Rc::clone(inner),
             id,
             flow,
         };
+
         let queue = Arc::clone(&inner.queue);
         let meta = TaskMeta {
             name,
@@ -107,6 +110,8 @@ impl Shard {
             move |_| RegisteredTask { future, alive },
             RunQueue::schedule,
         );
+
+        // Replace the placeholder, and queue the task for its first poll.
         inner.alive.borrow_mut()[id] = runnable.waker();
         runnable.schedule();
         TaskHandle { task }
@@ -169,7 +174,7 @@ impl<F: Future> Future for RegisteredTask<F> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         // SAFETY: `future` is structurally pinned: nothing moves it out, and this type has no manual `Unpin` or `Drop`
         // impl.
-        unsafe { self.map_unchecked_mut(|living| &mut living.future) }.poll(cx)
+        unsafe { self.map_unchecked_mut(|task| &mut task.future) }.poll(cx)
     }
 }
 

@@ -18,6 +18,9 @@ const PROBE_NAME: &str = ".probe";
 /// The minimum kernel version that glommio supports.
 const KERNEL_MIN: (u32, u32) = (5, 8);
 
+/// The queue size of the ring that is created only to test io_uring.
+const PROBE_RING_ENTRIES: u32 = 8;
+
 /// Checks that this process can create the io_uring instances of `engine` for `shards` shards. Raises
 /// the locked memory limit if necessary, unless the shards are embedded.
 pub(crate) fn rings(engine: Engine, shards: usize, is_embedded: bool) -> Result<(), BootError> {
@@ -30,12 +33,13 @@ pub(crate) fn rings(engine: Engine, shards: usize, is_embedded: bool) -> Result<
 
     let mut params = io_uring_params::default();
     // SAFETY: `params` is valid and zeroed but for what the call sets; no memory is mapped.
-    let ring = unsafe { io_uring_setup(8, &mut params) };
+    let ring = unsafe { io_uring_setup(PROBE_RING_ENTRIES, &mut params) };
     match ring {
         Ok(ring) => drop::<OwnedFd>(ring),
         Err(errno) => return Err(startup_error(errno)),
     }
-    kernel_release(&release())
+
+    check_kernel_release(&release())
 }
 
 /// Determines why `io_uring_setup` failed with `errno`.
@@ -74,12 +78,14 @@ pub(super) fn version(release: &str) -> Option<(u32, u32)> {
     let mut numbers = release
         .split(|c: char| !c.is_ascii_digit())
         .map_while(|number| number.parse::<u32>().ok());
-    numbers.next().zip(numbers.next())
+    let major = numbers.next()?;
+    let minor = numbers.next()?;
+    Some((major, minor))
 }
 
 /// Returns an error for a kernel that is too old, on which glommio would terminate the process. An unparsable release
 /// is accepted.
-fn kernel_release(release: &str) -> Result<(), BootError> {
+fn check_kernel_release(release: &str) -> Result<(), BootError> {
     match version(release) {
         Some(version) if version < KERNEL_MIN => Err(BootError::KernelTooOld {
             release: release.to_owned(),
@@ -90,61 +96,54 @@ fn kernel_release(release: &str) -> Result<(), BootError> {
 
 /// Checks that files in `dir` can be opened for direct I/O. Leaves no files behind.
 pub(crate) fn direct_io(dir: &Path) -> Result<(), BootError> {
-    let report_failure = |source: io::Error| BootError::Directory {
-        dir: dir.to_owned(),
-        source,
-    };
-    let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::DIRECT;
-    let unnamed = rustix::fs::open(dir, flags | OFlags::TMPFILE, Mode::RUSR | Mode::WUSR);
-    match unnamed {
-        Ok(file) => {
-            drop(file);
-            Ok(())
-        }
-        Err(Errno::INVAL) => Err(no_direct_io(dir)),
+    let supports_direct_io = match try_open_unnamed(dir) {
+        Ok(()) => Ok(true),
+        Err(Errno::INVAL) => Ok(false),
         // The file system lacks O_TMPFILE (FUSE, NFS), so use a named file.
-        Err(Errno::OPNOTSUPP | Errno::ISDIR) => named_direct_io(dir).map_err(report_failure)?,
-        Err(errno) => Err(report_failure(errno.into())),
+        Err(Errno::OPNOTSUPP | Errno::ISDIR) => named_direct_io(dir),
+        Err(errno) => Err(errno.into()),
+    };
+
+    let dir = dir.to_owned();
+    match supports_direct_io {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(BootError::NoDirectIo { dir }),
+        Err(source) => Err(BootError::Directory { dir, source }),
     }
 }
 
 /// Returns whether `dir` supports direct I/O, using only an unnamed file. Fails with `Unsupported` without O_TMPFILE.
 pub(crate) fn unnamed_direct_io(dir: &Path) -> io::Result<bool> {
-    let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::DIRECT | OFlags::TMPFILE;
-    match rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR) {
-        Ok(file) => {
-            drop::<OwnedFd>(file);
-            Ok(true)
-        }
+    match try_open_unnamed(dir) {
+        Ok(()) => Ok(true),
         Err(Errno::INVAL) => Ok(false),
         Err(Errno::OPNOTSUPP | Errno::ISDIR) => Err(io::ErrorKind::Unsupported.into()),
         Err(errno) => Err(errno.into()),
     }
 }
 
-fn named_direct_io(dir: &Path) -> io::Result<Result<(), BootError>> {
+/// Opens an unnamed file in `dir` for direct I/O, and closes it again.
+fn try_open_unnamed(dir: &Path) -> rustix::io::Result<()> {
+    let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::DIRECT | OFlags::TMPFILE;
+    rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR).map(drop)
+}
+
+/// Returns whether `dir` supports direct I/O, using a named file that is removed again.
+fn named_direct_io(dir: &Path) -> io::Result<bool> {
     let path = dir.join(format!("{PROBE_NAME}-{}", std::process::id()));
     let plain = fs::OpenOptions::new()
         .write(true)
         .create_new(true)
         .open(&path)?;
     drop(plain);
-    let direct = rustix::fs::open(
-        &path,
-        OFlags::RDWR | OFlags::CLOEXEC | OFlags::DIRECT,
-        Mode::empty(),
-    );
+
+    let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::DIRECT;
+    let direct = rustix::fs::open(&path, flags, Mode::empty());
     fs::remove_file(&path)?;
     match direct {
-        Ok(_) => Ok(Ok(())),
-        Err(Errno::INVAL) => Ok(Err(no_direct_io(dir))),
+        Ok(_) => Ok(true),
+        Err(Errno::INVAL) => Ok(false),
         Err(errno) => Err(errno.into()),
-    }
-}
-
-fn no_direct_io(dir: &Path) -> BootError {
-    BootError::NoDirectIo {
-        dir: dir.to_owned(),
     }
 }
 
@@ -153,6 +152,7 @@ pub(crate) fn unnamed_file(dir: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::DIRECT;
     let mode = Mode::RUSR | Mode::WUSR;
     match rustix::fs::open(dir, flags | OFlags::TMPFILE, mode) {
+        // The file system lacks O_TMPFILE, so create a named file and unlink it.
         Err(Errno::OPNOTSUPP | Errno::ISDIR) => {
             let path = dir.join(format!("{PROBE_NAME}-{}", std::process::id()));
             let file = rustix::fs::open(&path, flags | OFlags::CREATE | OFlags::EXCL, mode)?;
@@ -169,11 +169,13 @@ mod tests {
 
     #[test]
     fn rejects_old_kernels_and_accepts_new_ones() {
-        let message = kernel_release("5.4.0-42-generic").unwrap_err().to_string();
+        let message = check_kernel_release("5.4.0-42-generic")
+            .unwrap_err()
+            .to_string();
         assert!(message.contains("5.4.0-42-generic"), "{message}");
-        assert!(kernel_release("4.19.1").is_err());
+        assert!(check_kernel_release("4.19.1").is_err());
         for release in ["5.8.0", "5.10.0-rc1+", "6.1", "10.0.0", "", "weird"] {
-            assert!(kernel_release(release).is_ok(), "{release}");
+            assert!(check_kernel_release(release).is_ok(), "{release}");
         }
     }
 }

@@ -1,9 +1,14 @@
 //! Fair scheduling of client tasks on an overloaded shard. Each client IP address is one flow.
 //!
-//! There are two [`FairQueue`]s. The *interactive* queue holds tasks that had run out of work at the end of their last poll.
-//! The *bulk* queue holds tasks that yielded with work left. The interactive queue has priority, but leaves a fifth of
-//! the time to the bulk queue. So request-response clients, however busy, rarely wait behind clients that send
-//! continuously, and the latter still make progress.
+//! The engine [pushes](FairScheduler::push) a task when it becomes ready,
+//! [pops](FairScheduler::pop) the next task to poll, and then [charges](FairScheduler::charge) the
+//! time of that poll to the task's flow.
+//!
+//! There are two [`FairQueue`]s. The *interactive* queue holds tasks that had run out of work at
+//! the end of their last poll. The *bulk* queue holds tasks that yielded with work left. The
+//! interactive queue has priority, but leaves a fifth of the time to the bulk queue. So
+//! request-response clients, however busy, rarely wait behind clients that send continuously, and
+//! continuous senders still make progress.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,9 +27,10 @@ pub(super) const DEBT_NANOS_MAX: Nanos = 20_000_000;
 /// The time slice for client tasks between two I/O polls.
 pub(super) const CLIENT_SLICE_NANOS: Nanos = 250_000;
 
-/// The time budgets for one poll of a client task. The first applies when no other client is waiting, and the second
-/// otherwise.
+/// The time budget for one poll of a client task while no other client is waiting.
 const POLL_MAX: Duration = Duration::from_micros(200);
+
+/// The time budget for one poll of a client task while other clients are waiting.
 const CONTENDED_POLL_MAX: Duration = Duration::from_micros(25);
 
 /// The ratio of interactive to bulk CPU time while both queues have tasks.
@@ -33,6 +39,7 @@ const INTERACTIVE_WEIGHT: Nanos = 4;
 /// The scheduler for ready client tasks of type `T`.
 pub(super) struct FairScheduler<T> {
     flows: Slab<Flow>,
+    /// The index in `flows` of each address.
     ids: BTreeMap<IpAddr, usize>,
     interactive: FairQueue<T>,
     bulk: FairQueue<T>,
@@ -48,6 +55,7 @@ struct Flow {
     tasks: usize,
 }
 
+/// The flow whose task is being polled, and the queue that the task came from.
 #[derive(Clone, Copy)]
 struct Served {
     flow: usize,
@@ -71,8 +79,8 @@ impl<T> FairScheduler<T> {
     /// Registers a task for `address`. Returns the flow id, which is valid until [`FairScheduler::leave`].
     pub(super) fn join(&mut self, address: IpAddr) -> usize {
         let flows = &mut self.flows;
-        let new = || flows.insert(Flow { address, tasks: 0 });
-        let id = *self.ids.entry(address).or_insert_with(new);
+        let insert_flow = || flows.insert(Flow { address, tasks: 0 });
+        let id = *self.ids.entry(address).or_insert_with(insert_flow);
         self.flows[id].tasks += 1;
         id
     }
@@ -109,9 +117,9 @@ impl<T> FairScheduler<T> {
         }
     }
 
-    /// Queues a ready task. `more` means that it yielded with work left, and selects the bulk queue.
-    pub(super) fn push(&mut self, id: usize, task: T, more: bool) {
-        if more {
+    /// Queues a ready task. A task that yielded with work left goes to the bulk queue.
+    pub(super) fn push(&mut self, id: usize, task: T, has_work_left: bool) {
+        if has_work_left {
             self.bulk.push(id, task)
         } else {
             self.interactive.push(id, task)
@@ -127,6 +135,7 @@ impl<T> FairScheduler<T> {
         } else {
             &mut self.bulk
         };
+
         let (flow, task) = queue.pop()?;
         self.served = Some(Served {
             flow,
@@ -138,15 +147,16 @@ impl<T> FairScheduler<T> {
     /// Calls [`FairScheduler::charge`] and then [`FairScheduler::pop`]. As a shortcut, if the flow being served is in
     /// the interactive queue and no other flow is waiting, returns that flow's next ready task without charging it.
     pub(super) fn pop_after(&mut self, elapsed: Nanos) -> Option<T> {
-        let only_flow = self
-            .served
-            .filter(|served| served.is_interactive && self.is_empty());
-        only_flow
-            .and_then(|served| self.interactive.pop_from_flow(served.flow))
-            .or_else(|| {
-                self.charge(elapsed);
-                self.pop()
-            })
+        if let Some(served) = self.served
+            && served.is_interactive
+            && self.is_empty()
+            && let Some(task) = self.interactive.pop_from_flow(served.flow)
+        {
+            return Some(task);
+        }
+
+        self.charge(elapsed);
+        self.pop()
     }
 
     /// Charges the most recently popped task's flow for a poll that took `elapsed`.
@@ -158,11 +168,15 @@ impl<T> FairScheduler<T> {
         else {
             return;
         };
+
         if is_interactive {
             self.interactive.charge(flow, elapsed);
             self.interactive_credit = self.interactive_credit.saturating_sub(elapsed);
         } else {
             self.bulk.charge(flow, elapsed);
+
+            // After a bulk poll, waiting interactive tasks may run for a multiple of that poll's
+            // time.
             if !self.interactive.is_empty() {
                 self.interactive_credit = elapsed
                     .saturating_mul(INTERACTIVE_WEIGHT)

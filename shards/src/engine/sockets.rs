@@ -41,8 +41,10 @@ pub(crate) fn tcp(addr: SocketAddr, flags: SocketFlags) -> io::Result<OwnedFd> {
     )?)
 }
 
-/// Creates a socket that listens on `addr`. SO_REUSEPORT is not set: with it, a second process on the same port would
-/// take half of the connections instead of failing.
+/// Creates a socket that listens on `addr`, and returns it with its local address.
+///
+/// SO_REUSEPORT is not set. With that option, a second process on the same port would take half of
+/// the connections instead of failing.
 pub(crate) fn listen(addr: SocketAddr, flags: SocketFlags) -> io::Result<(OwnedFd, SocketAddr)> {
     let socket = tcp(addr, flags)?;
     // A restart must not wait for the old connections' TIME_WAIT.
@@ -82,12 +84,12 @@ impl Descriptor<'_> {
         let fd = self.0.as_raw_fd();
         let value = (&raw mut info).cast();
         // SAFETY: the call writes at most `len` bytes to `info`.
-        match unsafe {
-            libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, value, &raw mut len)
-        } {
-            0 => Ok(Duration::from_millis(info.tcpi_last_data_recv.into())),
-            _ => Err(io::Error::last_os_error()),
+        let status =
+            unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, value, &raw mut len) };
+        if status != 0 {
+            return Err(io::Error::last_os_error());
         }
+        Ok(Duration::from_millis(info.tcpi_last_data_recv.into()))
     }
 
     /// Returns whether the peer has closed its side or the connection is broken. Earlier data may still be unread.

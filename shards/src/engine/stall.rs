@@ -1,8 +1,11 @@
 //! Times each task poll, and reports tasks that stall the shard's event loop.
 //!
-//! Every poll goes through here, so the common path reads the clock only once: each poll starts where the previous one
-//! ended. Reading the thread's CPU time needs a system call. It is sampled once per millisecond of activity, and after
-//! long polls to tell whether the thread was preempted.
+//! Every poll goes through [`StallDetector::watch`], so the common path reads the clock only once:
+//! each poll is taken to start where the previous poll ended.
+//!
+//! A poll may also be long because the kernel preempted the thread. The thread's CPU time tells the
+//! two cases apart, but reading it needs a system call. So the CPU time is sampled only once per
+//! millisecond of activity, and after long polls.
 //!
 //! Invariant: every poll longer than [`STALL_THRESHOLD`] is counted.
 
@@ -21,6 +24,9 @@ const STALL_THRESHOLD: Duration = Duration::from_millis(10);
 /// Further stalls are counted and reported in the next log line.
 const LOGS_PER_SECOND_MAX: u32 = 20;
 
+/// The length of the window in which [`LOGS_PER_SECOND_MAX`] applies.
+const LOG_WINDOW_NANOS: u64 = 1_000_000_000;
+
 /// The awake time between two samples of the thread's CPU time. A poll at least this long also triggers a sample, to
 /// detect preemption.
 const SAMPLE_INTERVAL_NANOS: u64 = 1_000_000;
@@ -32,7 +38,7 @@ const KERNEL_WORK_NANOS: u64 = 20_000;
 #[derive(Clone, Copy, Default)]
 struct CpuSample {
     at_nanos: u64,
-    ran_nanos: u64,
+    cpu_nanos: u64,
     /// Time since the sample that was not spent polling tasks.
     idle_nanos: u64,
     /// The part of `idle_nanos` during which the thread is assumed to have slept.
@@ -46,7 +52,7 @@ pub(crate) struct StallDetector {
     last_poll_end_nanos: Cell<u64>,
     sample: Cell<CpuSample>,
     /// The start of the current one-second log rate limit window.
-    second_nanos: Cell<Option<u64>>,
+    window_start_nanos: Cell<Option<u64>>,
     /// Stalls logged in the current window.
     logged: Cell<u32>,
     /// Stalls not logged since the last log line.
@@ -54,7 +60,7 @@ pub(crate) struct StallDetector {
     /// The accumulator for poll times. Set only on busy-polling shards.
     busy_time: Option<BusyTime>,
     /// Whether the current poll found nothing to do.
-    mark_idle_poll: Cell<bool>,
+    is_idle_poll: Cell<bool>,
 }
 
 impl StallDetector {
@@ -68,6 +74,8 @@ impl StallDetector {
 
     /// Marks the start of task polling after an I/O poll or a sleep. Returns the current time.
     pub(super) fn begin_polling(&self) -> u64 {
+        // Account for the time since the last poll ended. A shard that sleeps when idle is assumed
+        // to have slept for most of that time.
         let now = host::now_nanos();
         let idle = now.saturating_sub(self.last_poll_end_nanos.replace(now));
         let mut sample = self.sample.get();
@@ -76,6 +84,8 @@ impl StallDetector {
             sample.slept_nanos += idle.saturating_sub(KERNEL_WORK_NANOS);
         }
         self.sample.set(sample);
+
+        // The heartbeat goes by elapsed time, but the next sample goes by awake time.
         if now.saturating_sub(sample.at_nanos) >= SAMPLE_INTERVAL_NANOS {
             busy_time::beat();
         }
@@ -95,15 +105,16 @@ impl StallDetector {
         poll();
         let now = host::now_nanos();
         let elapsed = now.saturating_sub(self.last_poll_end_nanos.replace(now));
-        let ran = if elapsed < SAMPLE_INTERVAL_NANOS {
+        let cpu_time = if elapsed < SAMPLE_INTERVAL_NANOS {
             elapsed
         } else {
             self.handle_long_poll(name, now, elapsed)
         };
-        if !self.mark_idle_poll.take() {
+
+        if !self.is_idle_poll.take() {
             self.add_busy_time(elapsed);
         }
-        ran
+        cpu_time
     }
 
     /// Adds `nanos` to the shard's busy time.
@@ -115,47 +126,55 @@ impl StallDetector {
 
     /// Marks the current task poll as idle, so that it does not count as busy time.
     pub(super) fn mark_idle_poll(&self) {
-        self.mark_idle_poll.set(true);
+        self.is_idle_poll.set(true);
     }
 
     /// Samples the thread's CPU time. Returns how long the thread was preempted while polling tasks since the last
     /// sample.
     fn sample_cpu_time(&self, now: u64) -> u64 {
-        let ran_nanos = Clock::ThreadCpu.nanos();
+        let cpu_nanos = Clock::ThreadCpu.nanos();
         let sample = self.sample.replace(CpuSample {
             at_nanos: now,
-            ran_nanos,
+            cpu_nanos,
             ..CpuSample::default()
         });
-        let polled = now.saturating_sub(sample.at_nanos + sample.idle_nanos);
-        polled.saturating_sub(ran_nanos - sample.ran_nanos)
+
+        // The thread was preempted for the part of the polling time that it did not spend on a CPU.
+        let polling_nanos = now.saturating_sub(sample.at_nanos + sample.idle_nanos);
+        polling_nanos.saturating_sub(cpu_nanos - sample.cpu_nanos)
     }
 
+    /// Reports a long poll if it is a stall. Returns the poll's CPU time, which excludes preemption.
     #[cold]
     fn handle_long_poll(&self, name: &'static str, now: u64, elapsed: u64) -> u64 {
-        let ran = elapsed - self.sample_cpu_time(now).min(elapsed);
+        let preempted = self.sample_cpu_time(now).min(elapsed);
+        let cpu_time = elapsed - preempted;
         if Duration::from_nanos(elapsed) > STALL_THRESHOLD {
-            self.report_stall(name, now, elapsed, ran);
+            self.report_stall(name, now, elapsed, cpu_time);
         }
-        ran
+        cpu_time
     }
 
-    fn report_stall(&self, name: &'static str, now: u64, elapsed: u64, ran: u64) {
+    /// Counts a stall, and logs it unless the rate limit has been reached.
+    fn report_stall(&self, name: &'static str, now: u64, elapsed: u64, cpu_time: u64) {
         count(Counter::ReactorStalls);
-        let second = self.second_nanos.get();
-        if second.is_none_or(|began| now.saturating_sub(began) >= 1_000_000_000) {
-            self.second_nanos.set(Some(now));
+
+        let window_start = self.window_start_nanos.get();
+        if window_start.is_none_or(|start| now.saturating_sub(start) >= LOG_WINDOW_NANOS) {
+            self.window_start_nanos.set(Some(now));
             self.logged.set(0);
         }
         if self.logged.get() == LOGS_PER_SECOND_MAX {
-            return self.suppressed.set(self.suppressed.get() + 1);
+            self.suppressed.set(self.suppressed.get() + 1);
+            return;
         }
+
         self.logged.set(self.logged.get() + 1);
         tracing::warn!(
             task = name,
             shard = crate::context::shard().0,
             stall_ms = millis(elapsed),
-            cpu_ms = millis(ran),
+            cpu_ms = millis(cpu_time),
             suppressed = self.suppressed.take(),
             "task stalled the shard's event loop"
         );

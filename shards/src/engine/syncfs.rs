@@ -9,7 +9,7 @@ use super::fs_ops::run_blocking;
 use super::probe;
 
 /// statfs(2) magic numbers of ext4 and XFS. Some other file systems, such as FUSE, ignore syncfs.
-const MAGICS: [u32; 2] = [0xef53, 0x5846_5342];
+const SUPPORTED_FILE_SYSTEMS: [u32; 2] = [0xef53, 0x5846_5342];
 
 /// The first Linux version in which syncfs reports a failed journal commit.
 const KERNEL_MIN: (u32, u32) = (5, 17);
@@ -22,13 +22,17 @@ pub(crate) async fn try_sync(files: &[PathBuf]) -> io::Result<bool> {
     let files = files.to_vec();
     run_blocking(move || {
         let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-        let is_suitable = reports_errors(&probe::release()) && has_little_dirty_data(&meminfo);
-        let Some(first) = files.first().filter(|_| is_suitable) else {
+        if !reports_errors(&probe::release()) || !has_little_dirty_data(&meminfo) {
+            return Ok(false);
+        }
+        let Some(first) = files.first() else {
             return Ok(false);
         };
+
+        // All files must be on the same file system, and its type must be supported.
         let first = fs::File::open(first)?;
         let magic = u32::try_from(rustix::fs::fstatfs(&first)?.f_type);
-        if !magic.is_ok_and(|magic| MAGICS.contains(&magic)) {
+        if !magic.is_ok_and(|magic| SUPPORTED_FILE_SYSTEMS.contains(&magic)) {
             return Ok(false);
         }
         let device = first.metadata()?.dev();
@@ -37,6 +41,7 @@ pub(crate) async fn try_sync(files: &[PathBuf]) -> io::Result<bool> {
                 return Ok(false);
             }
         }
+
         rustix::fs::syncfs(&first)?;
         // Without a journal, ext4 writes some metadata after the device flush that syncfs issues.
         first.sync_all()?;
@@ -45,17 +50,25 @@ pub(crate) async fn try_sync(files: &[PathBuf]) -> io::Result<bool> {
     .await
 }
 
+/// Returns whether syncfs reports a failed journal commit on this kernel release.
 fn reports_errors(release: &str) -> bool {
     probe::version(release).is_some_and(|version| version >= KERNEL_MIN)
 }
 
+/// Returns whether dirty pages and pages under writeback, as listed in `/proc/meminfo`, total at
+/// most [`DIRTY_KIB_MAX`].
 fn has_little_dirty_data(meminfo: &str) -> bool {
     let kib = |name: &str| {
         let rest = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
         rest.split_whitespace().next()?.parse::<u64>().ok()
     };
-    let both = kib("Dirty:").zip(kib("Writeback:"));
-    both.is_some_and(|(dirty, writeback)| dirty.saturating_add(writeback) <= DIRTY_KIB_MAX)
+    let Some(dirty) = kib("Dirty:") else {
+        return false;
+    };
+    let Some(writeback) = kib("Writeback:") else {
+        return false;
+    };
+    dirty.saturating_add(writeback) <= DIRTY_KIB_MAX
 }
 
 #[cfg(test)]

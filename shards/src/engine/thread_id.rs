@@ -8,23 +8,24 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(crate) struct ShardThreadId(u64);
 
 thread_local! {
-    static MARK: Cell<u64> = const { Cell::new(0) };
+    /// This thread's id, or 0 if it has none yet.
+    static THREAD_ID: Cell<u64> = const { Cell::new(0) };
 }
 
 impl ShardThreadId {
     /// Returns this thread's id, which is assigned on first use.
     pub(crate) fn current() -> ShardThreadId {
         static NEXT: AtomicU64 = AtomicU64::new(1);
-        MARK.with(|mark| {
-            if mark.get() == 0 {
-                mark.set(NEXT.fetch_add(1, Ordering::Relaxed));
+        THREAD_ID.with(|id| {
+            if id.get() == 0 {
+                id.set(NEXT.fetch_add(1, Ordering::Relaxed));
             }
-            ShardThreadId(mark.get())
+            ShardThreadId(id.get())
         })
     }
 
     /// Returns whether the caller runs on the thread with this id.
     pub(crate) fn is_current(self) -> bool {
-        MARK.try_with(|mark| mark.get() == self.0).unwrap_or(false)
+        THREAD_ID.try_with(|id| id.get() == self.0).unwrap_or(false)
     }
 }

@@ -1,5 +1,10 @@
 //! Coordinated startup and exit of the shard threads.
 //!
+//! [`Running::start`] spawns one thread per shard. Each thread creates its executor, reports
+//! whether that worked, and waits at a barrier. Once all threads have reported, the barrier lets
+//! all of them run `main`, or makes all of them exit if any has failed. So `main` never runs on
+//! only some of the shards.
+//!
 //! The engine-specific part is a [`ThreadEngine`].
 
 use std::cell::Cell;
@@ -44,6 +49,7 @@ pub(crate) trait ThreadEngine: 'static {
 #[derive(Debug)]
 pub(crate) struct Running {
     threads: Vec<JoinHandle<()>>,
+    /// Receives each shard's result when its thread exits.
     ends: Receiver<Result<(), ShardPanicked>>,
     pub(crate) metrics: ShardMetrics,
     /// `None` unless the shards are embedded.
@@ -51,20 +57,25 @@ pub(crate) struct Running {
 }
 
 impl Running {
+    /// Starts a thread for each shard, and waits until all are ready. On error, all threads have
+    /// exited.
     pub(crate) fn start<E: ThreadEngine>(
         cfg: &RunConfig,
         main: &Main,
     ) -> Result<Running, BootError> {
         check(cfg)?;
         let prepared = Arc::new(E::prepare(cfg)?);
-        let gate = Arc::new(StartBarrier::default());
+
+        let barrier = Arc::new(StartBarrier::default());
         let (started_tx, started) = channel();
         let (end_tx, ends) = channel();
         let mut threads = Vec::with_capacity(cfg.cpus.len());
-        let mut rejected = None;
+        let mut first_error = None;
         let shard_count = u16::try_from(cfg.cpus.len()).expect("checked by `run`");
         let metrics = ShardMetrics::new(shard_count, cfg.poll);
         let embedded = cfg.is_embedded.then(Embedded::default);
+
+        // Spawn the threads, and stop at the first that cannot be spawned.
         for (index, &cpu) in cfg.cpus.iter().enumerate() {
             let id = ShardId(u16::try_from(index).expect("checked by `run`"));
             let shard = ShardThread {
@@ -77,8 +88,9 @@ impl Running {
                 poll: cfg.poll,
                 napi_busy_poll_us: cfg.napi_busy_poll_us,
                 started: StartReporter::new(id, started_tx.clone()),
-                gate: Arc::clone(&gate),
+                barrier: Arc::clone(&barrier),
             };
+
             let main = Arc::clone(main);
             let end = end_tx.clone();
             let prepared = Arc::clone(&prepared);
@@ -88,20 +100,23 @@ impl Running {
             match spawned {
                 Ok(thread) => threads.push(thread),
                 Err(error) => {
-                    rejected = Some(BootError::Thread(error));
+                    first_error = Some(BootError::Thread(error));
                     break;
                 }
             }
         }
+
+        // Wait for each thread's startup result.
         drop(started_tx);
         for _ in 0..threads.len() {
             // Every thread reports exactly once, even if it panics.
             if let Ok(Err(error)) = started.recv() {
-                rejected.get_or_insert(error);
+                first_error.get_or_insert(error);
             }
         }
-        let Some(error) = rejected else {
-            gate.decide(true);
+
+        let Some(error) = first_error else {
+            barrier.decide(true);
             return Ok(Running {
                 threads,
                 ends,
@@ -109,15 +124,19 @@ impl Running {
                 failure: embedded.map(|embedded| embedded.failure),
             });
         };
-        gate.decide(false);
+
+        // Startup has failed, so make all threads exit without running `main`.
+        barrier.decide(false);
         for thread in threads {
             drop(thread.join());
         }
         Err(error)
     }
 
+    /// See [`crate::Running::join`].
     pub(crate) fn join(self) -> Result<(), ShardPanicked> {
-        // Embedded shards all exit when one of them fails.
+        // Return at the first shard that panics, because the others may run forever. This is not
+        // needed for embedded shards, which all exit when one of them fails.
         if self.failure.is_none() {
             for _ in 0..self.threads.len() {
                 self.ends
@@ -125,11 +144,14 @@ impl Running {
                     .expect("every shard thread reports its exit")?;
             }
         }
+
         for thread in self.threads {
             drop(thread.join());
         }
-        let failed = self.failure.as_ref().and_then(Failure::get);
-        failed.cloned().map_or(Ok(()), Err)
+        match self.failure.as_ref().and_then(Failure::get) {
+            Some(panicked) => Err(panicked.clone()),
+            None => Ok(()),
+        }
     }
 }
 
@@ -150,6 +172,7 @@ fn check(cfg: &RunConfig) -> Result<(), BootError> {
 /// A barrier that holds the shards until all are ready or one has failed.
 #[derive(Default)]
 struct StartBarrier {
+    /// Whether the shards may run `main`, or `None` until that has been decided.
     proceed: Mutex<Option<bool>>,
     decided: Condvar,
 }
@@ -160,6 +183,7 @@ impl StartBarrier {
         self.decided.notify_all();
     }
 
+    /// Blocks until [`StartBarrier::decide`] has been called, and returns the decision.
     fn wait(&self) -> bool {
         let proceed = self.proceed.lock().unwrap_or_else(PoisonError::into_inner);
         let proceed = self
@@ -183,7 +207,7 @@ pub(crate) struct ShardThread {
     pub(crate) poll: PollMode,
     pub(crate) napi_busy_poll_us: Option<u32>,
     started: StartReporter,
-    gate: Arc<StartBarrier>,
+    barrier: Arc<StartBarrier>,
 }
 
 /// Reports a shard's startup result exactly once. Reports a failure if dropped before that.
@@ -198,10 +222,10 @@ impl StartReporter {
         StartReporter { shard, sender }
     }
 
-    fn report(&self, how: Result<(), BootError>) {
+    fn report(&self, result: Result<(), BootError>) {
         if let Some(sender) = self.sender.take() {
             // The receiver is gone if startup has already failed.
-            drop(sender.send(how));
+            drop(sender.send(result));
         }
     }
 }
@@ -228,7 +252,7 @@ impl ShardThread {
     /// must exit.
     pub(crate) fn wait_until_all_ready(&self) -> bool {
         self.started.report(Ok(()));
-        self.gate.wait()
+        self.barrier.wait()
     }
 
     /// Reports a startup failure. Has no effect once the shard has reported readiness.
@@ -249,21 +273,25 @@ impl ShardThread {
         main: &Main,
         end: &Sender<Result<(), ShardPanicked>>,
     ) {
-        let _keeps = crate::allocator::enable_thread_cache();
+        let _thread_cache = crate::allocator::enable_thread_cache();
         if let Some(embedded) = self.embedded.clone() {
             embedded.enter(self.id);
         }
         let busy_time = self.metrics.busy_time.clone();
         busy_time.begin(self.id);
-        let lived = catch_unwind(AssertUnwindSafe(|| E::run_shard(&self, prepared, main)));
-        let result = match lived {
+
+        let outcome = catch_unwind(AssertUnwindSafe(|| E::run_shard(&self, prepared, main)));
+        let result = match outcome {
             Ok(result) => result,
             Err(payload) => Err(panic_message(&*payload)),
         };
+
+        // The failure may have happened during startup. `report_failure` does nothing otherwise.
         if let Err(message) = &result {
             embedded::fail(|| message.clone());
             self.report_failure(self.startup_error(message.clone()));
         }
+
         let shard = self.id;
         busy_time.end(shard);
         // The receiver is gone if another shard failed first.

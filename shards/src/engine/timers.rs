@@ -1,7 +1,9 @@
 //! A shard's timer queue. The event loop sleeps until the earliest deadline.
 //!
-//! Most timers are timeouts that are cancelled before they fire, so cancelling only frees the slab entry. The stale
-//! heap entry is removed when it reaches the top, or when stale entries outnumber live timers.
+//! Each pending timer has a slab entry with its waker, and a heap entry with its deadline. Most
+//! timers are timeouts that are cancelled before they fire, so cancelling only frees the slab
+//! entry. The stale heap entry is removed when it reaches the top, or when stale entries outnumber
+//! live timers.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -24,7 +26,9 @@ const FAR_NANOS: u64 = 100_000_000;
 /// A handle to a pending timer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Timer {
+    /// The key of the timer's slab entry.
     index: usize,
+    /// A unique number, which tells this timer from a later one that reuses the slab entry.
     number: u64,
 }
 
@@ -44,12 +48,31 @@ impl Default for Timers {
     }
 }
 
+/// The pending timers and their order.
 #[derive(Default)]
 struct Deadlines {
+    /// The timers that have neither fired nor been cancelled.
     set: Slab<Entry>,
     /// A min-heap by deadline and then creation order. May contain cancelled timers.
-    order: BinaryHeap<Reverse<(u64, u64, usize)>>,
+    order: BinaryHeap<Reverse<Deadline>>,
     next_number: u64,
+}
+
+/// A heap entry. The order of the fields defines the order of the heap.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Deadline {
+    at_nanos: u64,
+    number: u64,
+    index: usize,
+}
+
+impl Deadline {
+    fn timer(self) -> Timer {
+        Timer {
+            index: self.index,
+            number: self.number,
+        }
+    }
 }
 
 struct Entry {
@@ -66,25 +89,22 @@ impl Deadlines {
         entry.is_some_and(|entry| entry.number == timer.number)
     }
 
-    fn first(&mut self) -> Option<(u64, Timer)> {
-        while let Some(Reverse((at, number, index))) = self.order.peek().copied() {
-            let timer = Timer { index, number };
-            if self.is_set(timer) {
-                return Some((at, timer));
+    /// Returns the earliest deadline of a live timer, after popping the stale entries above it.
+    fn first(&mut self) -> Option<Deadline> {
+        while let Some(&Reverse(deadline)) = self.order.peek() {
+            if self.is_set(deadline.timer()) {
+                return Some(deadline);
             }
             self.order.pop();
         }
         None
     }
 
+    /// Removes all stale heap entries if there are too many of them.
     fn sweep(&mut self) {
         if self.order.len() > 2 * self.set.len() + CANCELLED_SLACK {
             let mut order = std::mem::take(&mut self.order);
-            order.retain(|Reverse((_, number, index))| {
-                let number = *number;
-                let index = *index;
-                self.is_set(Timer { index, number })
-            });
+            order.retain(|Reverse(deadline)| self.is_set(deadline.timer()));
             self.order = order;
         }
     }
@@ -106,7 +126,11 @@ impl Timers {
         state.next_number += 1;
         let waker = waker.clone();
         let index = state.set.insert(Entry { number, waker });
-        state.order.push(Reverse((at_nanos, number, index)));
+        state.order.push(Reverse(Deadline {
+            at_nanos,
+            number,
+            index,
+        }));
         Timer { index, number }
     }
 
@@ -116,20 +140,26 @@ impl Timers {
         if !state.is_set(timer) {
             return false;
         }
-        let held = &mut state.set[timer.index].waker;
-        if !held.will_wake(waker) {
-            let old = std::mem::replace(held, waker.clone());
+
+        let current = &mut state.set[timer.index].waker;
+        if !current.will_wake(waker) {
+            let old = std::mem::replace(current, waker.clone());
+
+            // Release the borrow first, because dropping a waker can run arbitrary code.
             drop(state);
             drop(old);
         }
         true
     }
 
+    /// Cancels the timer, unless it has already fired.
     fn forget(&self, timer: Timer) {
         let mut state = self.state.borrow_mut();
         if state.is_set(timer) {
             let entry = state.set.remove(timer.index);
             state.sweep();
+
+            // Release the borrow before the entry's waker is dropped.
             drop(state);
             drop(entry);
         }
@@ -137,7 +167,10 @@ impl Timers {
 
     /// Returns the earliest deadline.
     fn next_nanos(&self) -> Option<u64> {
-        self.state.borrow_mut().first().map(|(at, _)| at)
+        self.state
+            .borrow_mut()
+            .first()
+            .map(|deadline| deadline.at_nanos)
     }
 
     /// Returns how long the shard may sleep, or `None` if no timer is set.
@@ -151,11 +184,15 @@ impl Timers {
         self.fired_nanos.set(now_nanos);
         loop {
             let mut state = self.state.borrow_mut();
-            let Some((_, timer)) = state.first().filter(|(at, _)| *at <= now_nanos) else {
+            let Some(deadline) = state.first() else {
                 return;
             };
+            if deadline.at_nanos > now_nanos {
+                return;
+            }
+
             state.order.pop();
-            let entry = state.set.remove(timer.index);
+            let entry = state.set.remove(deadline.index);
             drop(state);
             entry.waker.wake();
         }
@@ -182,11 +219,13 @@ impl Future for Sleep {
             }
             this.timer = None;
         }
+
         // Skip reading the clock if the deadline is far in the future.
         let ahead = this.at_nanos.saturating_sub(timers.fired_nanos.get());
         if ahead < FAR_NANOS && host::now_nanos() >= this.at_nanos {
             return Poll::Ready(());
         }
+
         this.timer = Some(timers.set(this.at_nanos, cx.waker()));
         Poll::Pending
     }

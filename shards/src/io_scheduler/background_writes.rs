@@ -1,10 +1,21 @@
 //! Schedules a device's background writes in small steps, with gaps for the WAL.
 //!
-//! A WAL write completes only after the device has also stored everything submitted before it, so a single background
-//! write of 1 MiB adds milliseconds to an acknowledgement, even far below the device's limits.
+//! A WAL write completes only after the device has also stored everything submitted before it, so a
+//! single background write of 1 MiB adds milliseconds to an acknowledgement, even far below the
+//! device's limits.
 //!
-//! A writer states the rate that it needs, and gets a step's size and the pause after it. The writers of all shards take
-//! turns, as far as their rates allow.
+//! A writer states the rate that it needs as a [`WriteDemand`], and gets a [`WriteStep`]: the size
+//! of its next write and the pause after that write. A higher rate first shortens the pause, and
+//! then enlarges the write. For a single writer on a fast device:
+//!
+//! | Demand | Write | Pause |
+//! |---|---|---|
+//! | up to 32 KiB/ms | 32 KiB | 1 ms |
+//! | 128 KiB/ms | 32 KiB | 0.25 ms |
+//! | 512 KiB/ms | 128 KiB | 0.25 ms |
+//! | urgent | 1 MiB | none |
+//!
+//! The writers of all shards take turns, as far as their rates allow.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -15,6 +26,7 @@ use super::cost::OPERATION_BYTES_MAX;
 use super::device::IoDevice;
 use crate::time::{Instant, now, sleep_until};
 
+/// The range of a step's size.
 pub(super) const STEP_BYTES_MIN: u64 = 32 << 10;
 const STEP_BYTES_MAX: u64 = 1 << 20;
 
@@ -24,11 +36,15 @@ const MERGED_STEP_BYTES: u64 = 128 << 10;
 /// The pause after the smallest step, during which the WAL has the device to itself.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// The most by which a high rate shortens a pause, and other writers lengthen it.
+/// The largest factor by which a high rate shortens a pause, and by which other writers lengthen
+/// it.
 const PAUSE_FACTOR_MAX: u32 = 4;
 
 /// The target time for writing out a backlog.
 const CATCH_UP_MS: u64 = 64;
+
+/// The factor by which a writer with a deadline exceeds the rate that would just meet the deadline.
+const DEADLINE_SPEEDUP: u64 = 4;
 
 /// The WAL headroom below which writes are urgent. A fast device fills this much in a few milliseconds.
 const HEADROOM_BYTES_MIN: u64 = 2 << 20;
@@ -36,7 +52,7 @@ const HEADROOM_BYTES_MIN: u64 = 2 << 20;
 /// How fast a background writer must proceed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteDemand {
-    /// `None` if there must be no pauses.
+    /// The rate that the writer needs, or `None` if there must be no pauses.
     bytes_per_ms: Option<u64>,
     step_bytes_min: u64,
 }
@@ -48,7 +64,8 @@ impl WriteDemand {
         step_bytes_min: STEP_BYTES_MAX,
     };
 
-    /// Moderate steps, without pauses. All shards zero a WAL file at startup, and the WAL queues behind one step of each.
+    /// Moderate steps, without pauses. At startup every shard zeroes a WAL file, and a WAL write
+    /// queues behind one step of each shard.
     pub const AT_STARTUP: Self = Self {
         bytes_per_ms: None,
         step_bytes_min: OPERATION_BYTES_MAX as u64,
@@ -56,19 +73,20 @@ impl WriteDemand {
 
     /// Returns the demand for `backlog` bytes, when `headroom` more bytes can be appended before appends block.
     pub fn for_backlog(backlog: u64, headroom: u64) -> Self {
-        Self::at(backlog / CATCH_UP_MS, headroom)
+        Self::at_rate(backlog / CATCH_UP_MS, headroom)
     }
 
-    /// Returns the demand for writing `left` bytes before appends, at `append_rate` bytes per millisecond, use up `headroom`
-    /// bytes. It aims for a quarter of that time, because the writes themselves take time too.
+    /// Returns the demand for writing `left` bytes before appends, at `append_rate` bytes per
+    /// millisecond, use up `headroom` bytes. The demand aims for a quarter of that time, because
+    /// the writes themselves take time too.
     pub fn for_deadline(left: u64, headroom: u64, append_rate: u64) -> Self {
-        Self::at(
-            left.saturating_mul(append_rate.saturating_mul(4)) / headroom.max(1),
-            headroom,
-        )
+        let scaled_append_rate = append_rate.saturating_mul(DEADLINE_SPEEDUP);
+        let bytes_per_ms = left.saturating_mul(scaled_append_rate) / headroom.max(1);
+        Self::at_rate(bytes_per_ms, headroom)
     }
 
-    fn at(bytes_per_ms: u64, headroom: u64) -> Self {
+    /// Returns the demand for `bytes_per_ms`, or an urgent demand if little headroom is left.
+    fn at_rate(bytes_per_ms: u64, headroom: u64) -> Self {
         if headroom < HEADROOM_BYTES_MIN {
             Self::URGENT
         } else {
@@ -79,7 +97,8 @@ impl WriteDemand {
         }
     }
 
-    /// Asks for larger steps at the same rate. That saves CPU time when small ones would not shorten any acknowledgement.
+    /// Asks for larger steps at the same rate. Larger steps save CPU time when small steps would
+    /// not shorten any acknowledgement.
     #[must_use]
     pub fn merged(self) -> Self {
         Self {
@@ -100,15 +119,16 @@ pub struct WriteStep {
     /// The size in bytes, a multiple of the block size.
     pub bytes: u64,
     device: Arc<IoDevice>,
-    /// The pause of a writer that is alone, and the longest one that still gives it its rate.
+    /// The pause of a writer that has the device to itself.
     pause_min: Duration,
+    /// The longest pause that still gives the writer its rate.
     pause_max: Duration,
 }
 
 impl WriteStep {
     /// Returns a step for a range of `range_bytes`. Higher rates first shorten the pause, and then enlarge the write.
     pub(super) fn new(device: Arc<IoDevice>, demand: WriteDemand, range_bytes: u64) -> Self {
-        let Some(rate) = demand.bytes_per_ms else {
+        let Some(bytes_per_ms) = demand.bytes_per_ms else {
             return Self {
                 bytes: demand.step_bytes_min,
                 device,
@@ -116,17 +136,23 @@ impl WriteStep {
                 pause_max: Duration::ZERO,
             };
         };
-        let per_ms = rate
+
+        // Reach the rate with more steps per millisecond, and beyond that with larger steps.
+        let steps_per_ms = bytes_per_ms
             .div_ceil(STEP_BYTES_MIN)
             .clamp(1, PAUSE_FACTOR_MAX.into());
-        let single = (rate / per_ms)
+        let single_step_bytes = (bytes_per_ms / steps_per_ms)
             .clamp(STEP_BYTES_MIN, STEP_BYTES_MAX)
             .next_power_of_two();
-        let suited = demand.step_bytes_min.max(device.step_bytes());
-        let merged = (range_bytes.min(suited) / single).max(1);
-        let bytes = single * merged;
-        let pause_min = PAUSE * merged as u32 / per_ms as u32;
-        let period = Duration::from_micros(1000 * bytes / rate.max(1));
+
+        // Merge several steps and their pauses if the writer or the device prefers larger writes.
+        let preferred_bytes = demand.step_bytes_min.max(device.step_bytes());
+        let merged_steps = (range_bytes.min(preferred_bytes) / single_step_bytes).max(1);
+        let bytes = single_step_bytes * merged_steps;
+        let pause_min = PAUSE * merged_steps as u32 / steps_per_ms as u32;
+
+        // Other writers may lengthen the pause up to the time that this step may take at the demanded rate.
+        let period = Duration::from_micros(1000 * bytes / bytes_per_ms.max(1));
         Self {
             bytes,
             device,
@@ -140,7 +166,9 @@ impl WriteStep {
         if self.pause_min.is_zero() {
             return;
         }
-        // Two shards may take the same turn, which is harmless.
+
+        // Take the device's next free turn, within the bounds of this writer's pause. Two shards
+        // may take the same turn, which is harmless.
         let next_turn = &self.device.next_turn.0;
         let ended = now();
         let turn = Instant::from_nanos(next_turn.load(Relaxed))

@@ -7,7 +7,8 @@ use super::FULL_SHARE;
 pub enum IoClass {
     /// WAL writes, which acknowledgements wait for. This class has no concurrency limit.
     Wal,
-    /// Writes of large appends directly to their segments, which acknowledgements also wait for. Storage limits them.
+    /// Writes of large appends directly to their segments, which acknowledgements also wait for.
+    /// The storage layer limits their concurrency.
     Bypass,
     /// Reads near the end of a log, for consumers that are caught up.
     TailRead,
@@ -68,7 +69,8 @@ impl IoClass {
         }
     }
 
-    /// Returns the class's weight in dividing what the WAL leaves of a limited device.
+    /// Returns the class's weight. On a device with a limit, the classes divide the capacity that
+    /// the WAL leaves unused in proportion to their weights.
     pub(super) const fn weight(self) -> u64 {
         match self {
             IoClass::Wal | IoClass::Bypass | IoClass::TailRead | IoClass::SegmentFlush => 4,
@@ -118,14 +120,14 @@ impl IoStats {
 
     /// Returns the counters summed over all classes.
     pub fn total(&self) -> ClassStats {
-        self.classes
-            .iter()
-            .fold(ClassStats::default(), |sum, class| ClassStats {
-                reads: sum.reads + class.reads,
-                writes: sum.writes + class.writes,
-                syncs: sum.syncs + class.syncs,
-                bytes_read: sum.bytes_read + class.bytes_read,
-                bytes_written: sum.bytes_written + class.bytes_written,
-            })
+        let mut total = ClassStats::default();
+        for class in &self.classes {
+            total.reads += class.reads;
+            total.writes += class.writes;
+            total.syncs += class.syncs;
+            total.bytes_read += class.bytes_read;
+            total.bytes_written += class.bytes_written;
+        }
+        total
     }
 }

@@ -1,11 +1,16 @@
 //! Schedules a device's cold reads (reads of old data) around its WAL writes.
 //!
-//! A device finishes its pending reads before a WAL write, and again before the fsync. So while any shard's WAL is active,
-//! the number of concurrent cold reads follows the latency of WAL writes. The limit starts at one, doubles after many
-//! writes that reads did not delay, and halves after each that they did.
+//! A device finishes its pending reads before a WAL write, and again before the fsync, so cold
+//! reads delay acknowledgements. Two rules limit that delay.
 //!
-//! A read also does not start while its own shard has a WAL write in flight. If no gap comes, it waits only as long as the
-//! previous read took, which at most halves the reader's throughput.
+//! First, while any shard's WAL is active, the number of concurrent cold reads (the *depth*)
+//! follows the latency of WAL writes. The depth starts at one. It doubles after many WAL writes
+//! that overlapped a read without being delayed, and it halves after each WAL write that was
+//! delayed. See [`ColdReadLimit`].
+//!
+//! Second, a read does not start while its own shard has a WAL write in flight. If no gap comes,
+//! the read waits only as long as the previous read took, which at most halves the reader's
+//! throughput. See [`ColdReadQueue::read`].
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -17,21 +22,29 @@ use crate::context::in_shard;
 use crate::sync::Notify;
 use crate::time::{Instant, now, poll_began, timeout};
 
-/// The WAL is idle after twice the longest recent interval between its writes, within these bounds.
+/// The WAL counts as idle once it has not been written for [`IDLE_INTERVALS`] times the longest
+/// recent interval between its writes. These constants bound that time.
 const IDLE_NANOS_MIN: u64 = 100_000_000;
 const IDLE_NANOS_MAX: u64 = 1_000_000_000;
+
+/// The number of intervals between WAL writes after which the WAL counts as idle.
+const IDLE_INTERVALS: u64 = 2;
+
+/// The latest WAL write contributes 1/`LATENCY_SMOOTHING` to the moving average of WAL write durations.
+const LATENCY_SMOOTHING: u64 = 8;
 
 /// The maximum time that a cold read waits for a gap between WAL writes, however slow the previous read was.
 const WAIT_MAX: Duration = Duration::from_millis(10);
 
-/// A WAL write beside a cold read counts as delayed if it takes this many times as long as usual.
+/// A WAL write that overlaps a cold read counts as delayed if it takes this many times as long as
+/// usual.
 const DELAY_FACTOR: u64 = 2;
 
-/// The consecutive undelayed WAL writes after which more concurrency is tried. Failed attempts then delay fewer than
-/// 1% of the writes.
+/// The number of consecutive undelayed WAL writes after which a higher depth is tried. Failed
+/// attempts then delay fewer than 1% of the writes.
 const PROBE_WRITES: u32 = 256;
 
-/// The most concurrent cold reads while the WAL is active.
+/// The maximum number of concurrent cold reads while the WAL is active.
 const DEPTH_MAX: u64 = 8;
 
 /// The granularity of [`ColdReadLimit::wal_idle_from_nanos`], so that WAL writes seldom write to its cache line.
@@ -41,29 +54,36 @@ const IDLE_STEP_NANOS: u64 = 10_000_000;
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(super) struct ColdReadLimit {
+    /// The time from which the WALs of all shards count as idle.
     wal_idle_from_nanos: AtomicU64,
     reads_in_flight: AtomicU32,
     last_read_ended_nanos: AtomicU64,
+    /// The base-2 logarithm of the limit.
     depth_log2: AtomicU32,
+    /// The number of undelayed WAL writes since the last adjustment.
     undelayed_writes: AtomicU32,
 }
 
 impl ColdReadLimit {
+    /// Returns whether a cold read has been in flight on any shard at some time since `began`.
     fn has_read_since(&self, began: Instant) -> bool {
         self.reads_in_flight.load(Relaxed) > 0
             || self.last_read_ended_nanos.load(Relaxed) > began.as_nanos()
     }
 
-    /// Adjusts the limit after a WAL write beside a cold read.
+    /// Adjusts the limit after a WAL write that overlapped a cold read.
     fn adjust(&self, was_delayed: bool) {
         let depth_log2 = self.depth_log2.load(Relaxed);
         let adjusted = if was_delayed {
             depth_log2.saturating_sub(1)
-        } else if self.undelayed_writes.fetch_add(1, Relaxed) + 1 >= PROBE_WRITES {
-            DEPTH_MAX.ilog2().min(depth_log2 + 1)
         } else {
-            return;
+            let undelayed_writes = self.undelayed_writes.fetch_add(1, Relaxed) + 1;
+            if undelayed_writes < PROBE_WRITES {
+                return;
+            }
+            DEPTH_MAX.ilog2().min(depth_log2 + 1)
         };
+
         self.depth_log2.store(adjusted, Relaxed);
         self.undelayed_writes.store(0, Relaxed);
     }
@@ -79,7 +99,9 @@ pub(super) struct ColdReadQueue {
     wal_interval_nanos: Cell<u64>,
     /// The moving average of a WAL write's duration without cold reads, or 0 if unknown.
     usual_wal_nanos: Cell<u64>,
+    /// Notified when the shard's last WAL write in flight ends.
     gap: Notify,
+    /// How long the shard's previous cold read took.
     read_duration: Cell<Duration>,
 }
 
@@ -103,23 +125,36 @@ impl ColdReadQueue {
 
     /// Returns how many cold reads may run concurrently on the device, or `None` if every WAL is idle.
     pub(super) fn depth_max(&self) -> Option<u64> {
-        let is_active = now().as_nanos() < self.limit.wal_idle_from_nanos.load(Relaxed);
-        is_active.then(|| 1 << self.limit.depth_log2.load(Relaxed))
+        let is_wal_idle = now().as_nanos() >= self.limit.wal_idle_from_nanos.load(Relaxed);
+        if is_wal_idle {
+            return None;
+        }
+        Some(1 << self.limit.depth_log2.load(Relaxed))
     }
 
     /// Records the start of a WAL write.
     pub(super) fn begin_wal_write(&self) -> InFlight<'_> {
         self.wal_writes_in_flight.update(|writes| writes + 1);
         let began = poll_began();
+
+        // Track the longest recent interval between WAL writes. A very long pause resets it.
         if let Some(previous) = self.last_wal_write_began.replace(Some(began)) {
             let interval = nanos_between(previous, began);
-            self.wal_interval_nanos.update(|longest| match interval {
-                ..IDLE_NANOS_MAX => longest.saturating_sub(interval).max(interval),
-                _ => 0,
-            });
+            let longest = if interval < IDLE_NANOS_MAX {
+                self.wal_interval_nanos
+                    .get()
+                    .saturating_sub(interval)
+                    .max(interval)
+            } else {
+                0
+            };
+            self.wal_interval_nanos.set(longest);
         }
-        let idle_from = began.as_nanos()
-            + (2 * self.wal_interval_nanos.get()).clamp(IDLE_NANOS_MIN, IDLE_NANOS_MAX);
+
+        // Tell all shards for how long the WAL counts as active.
+        let active_nanos =
+            (IDLE_INTERVALS * self.wal_interval_nanos.get()).clamp(IDLE_NANOS_MIN, IDLE_NANOS_MAX);
+        let idle_from = began.as_nanos() + active_nanos;
         let shared = &self.limit.wal_idle_from_nanos;
         if idle_from > shared.load(Relaxed) {
             shared.fetch_max(idle_from + IDLE_STEP_NANOS, Relaxed);
@@ -127,6 +162,7 @@ impl ColdReadQueue {
         InFlight::Wal(self, began)
     }
 
+    /// Records the end of a WAL write, and uses its duration to adjust the device's limit.
     fn end_wal_write(&self, began: Instant) {
         self.wal_writes_in_flight.update(|writes| writes - 1);
         if self.wal_writes_in_flight.get() == 0 {
@@ -135,14 +171,18 @@ impl ColdReadQueue {
         if !in_shard() {
             return;
         }
+
         let nanos = nanos_between(began, poll_began());
         let usual = self.usual_wal_nanos.get();
         let overlapped_read = self.limit.has_read_since(began);
-        // A fast write always counts, because a continuous reader leaves no others to correct a stale average.
+
+        // Average the writes that no read overlapped. A fast write always counts, because a continuous reader overlaps every write, and a stale average would never be corrected.
         if !overlapped_read || nanos < usual || usual == 0 {
-            let from = if usual == 0 { nanos } else { usual };
-            self.usual_wal_nanos.set(from - from / 8 + nanos / 8);
+            let average = if usual == 0 { nanos } else { usual };
+            self.usual_wal_nanos
+                .set(average - average / LATENCY_SMOOTHING + nanos / LATENCY_SMOOTHING);
         }
+
         if overlapped_read {
             self.limit.adjust(nanos > DELAY_FACTOR * usual);
         }
@@ -155,7 +195,10 @@ impl ColdReadQueue {
                 self.gap.notified().await;
             }
         };
-        let _found_one = timeout(self.read_duration.get().min(WAIT_MAX), gap).await;
+        let wait_max = self.read_duration.get().min(WAIT_MAX);
+        // The read starts whether or not a gap has come.
+        let _found_gap = timeout(wait_max, gap).await;
+
         self.limit.reads_in_flight.fetch_add(1, Relaxed);
         InFlight::Read(self, now())
     }

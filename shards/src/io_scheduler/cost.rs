@@ -5,6 +5,9 @@ use std::ops::{Index, IndexMut};
 /// The largest transfer that cloud volumes count as one operation.
 pub(crate) const OPERATION_BYTES_MAX: usize = 256 << 10;
 
+/// The rate of WAL writes at which an append waits about as long for the next write as a write takes on a cloud volume.
+const WAL_WRITES_PER_S_PER_SHARD: f64 = 750.0;
+
 /// Something of which a device provides a limited amount per second.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum IoResource {
@@ -84,10 +87,10 @@ impl<T> IndexMut<IoResource> for PerResource<T> {
 /// A device's operations and bytes per second, where known.
 pub type IoLimits = PerResource<Option<u64>>;
 
-/// Returns the most shards that suit a device with `iops`. Each shard writes its own WAL, and with 750 writes per second
-/// an append waits about as long for the next write as that takes on a cloud volume.
+/// Returns the largest number of shards that suits a device with `iops` operations per second. Each
+/// shard writes its own WAL, and should get about 750 writes per second.
 pub fn shards_for_iops(iops: u64) -> usize {
-    ((iops as f64 / 750.0).round() as usize).max(1)
+    ((iops as f64 / WAL_WRITES_PER_S_PER_SHARD).round() as usize).max(1)
 }
 
 /// The operations and bytes that a file operation takes from its device.
@@ -111,16 +114,20 @@ impl Operation {
 
     /// Returns the cost. Syncing the WAL costs nothing extra, because it overwrites allocated blocks.
     pub(super) fn cost(self, is_wal: bool) -> Cost {
-        let (len, syncs) = match self {
-            Operation::Read(len) | Operation::Write(len) => (len, false),
-            Operation::DurableWrite(len) => (len, true),
-            Operation::Sync => (0, true),
+        let len = match self {
+            Operation::Read(len) | Operation::Write(len) | Operation::DurableWrite(len) => len,
+            Operation::Sync => 0,
         };
-        let commits = u64::from(syncs && !is_wal);
-        Cost {
-            operations: len.div_ceil(OPERATION_BYTES_MAX) as u64
-                + commits * Self::JOURNAL_COMMIT.operations,
-            bytes: len as u64 + commits * Self::JOURNAL_COMMIT.bytes,
+        let mut cost = Cost {
+            operations: len.div_ceil(OPERATION_BYTES_MAX) as u64,
+            bytes: len as u64,
+        };
+
+        let syncs = matches!(self, Operation::DurableWrite(_) | Operation::Sync);
+        if syncs && !is_wal {
+            cost.operations += Self::JOURNAL_COMMIT.operations;
+            cost.bytes += Self::JOURNAL_COMMIT.bytes;
         }
+        cost
     }
 }

@@ -1,7 +1,14 @@
-//! The state of one device that all shards share: its budgets, and the measurements from which they are set.
+//! The state of one device that all shards share: its budgets, and the measurements from which they
+//! are set.
 //!
-//! Each shard counts its completions on its own cache lines. The first completion after a window's end sums them up and
-//! runs the estimator, so an idle broker does no work. No shard ever waits for another.
+//! Each shard counts its completions on its own cache lines ([`IoDevice::record_completion`]). Time
+//! is divided into *windows* of about 100 ms. The first completion after a window's end sums up the
+//! counts of all shards, passes them to the [`Estimator`], and sets the budgets to the estimator's
+//! rates. So an idle broker does no work, and no shard ever waits for another.
+//!
+//! An operation counts as *queued* if it took much longer than the fastest operation of its kind. A
+//! window counts as *saturated* if the device was busy for most of it and nearly all operations
+//! were queued.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -16,30 +23,55 @@ use super::rate_budget::RateBudget;
 use crate::ShardId;
 use crate::time::Instant;
 
+/// The minimum length of a measurement window.
 const WINDOW_NANOS: u64 = 100_000_000;
 
 /// The fewest reads and writes from which a window can tell that the device is saturated.
 const SAMPLES_MIN: u64 = 8;
 
-/// The latency beyond 1.5 times the lowest, and beyond the transfer at 1 GB/s, from which an operation counts as queued.
+/// The mean number of operations in flight, in tenths, from which the device counts as busy.
+const BUSY_DEPTH_TENTHS_MIN: u64 = 8;
+
+/// The percentage of queued operations from which a busy device counts as saturated.
+const SATURATED_QUEUED_PERCENT_MIN: u64 = 97;
+
+/// The latency that an operation may have without a queue, as a percentage of the [`Baseline`].
+const UNQUEUED_LATENCY_PERCENT_MAX: u64 = 150;
+
+/// The transfer time that an operation may take in addition, which corresponds to 1 GB/s.
+const TRANSFER_NANOS_PER_BYTE: u64 = 1;
+
+/// An operation counts as queued if it takes this much longer than the two allowances above.
 const QUEUED_NANOS_MIN: u64 = 400_000;
 
 /// The fraction of its limit from which a resource counts as used up.
 const EXHAUSTED_FROM: f64 = 0.85;
 
-/// Bandwidth stays scarce until less than this fraction has been used for [`SCARCE_NANOS`]. Twice as much then fits.
+/// The fraction of the bandwidth above which scarce bandwidth stays scarce. Below this fraction, twice the load fits.
 const SCARCE_ABOVE: f64 = 0.45;
+
+/// How long bandwidth counts as scarce after the last window that showed it to be scarce.
 const SCARCE_NANOS: u64 = 1_000_000_000;
+
+/// The transfer time of a modest device, which corresponds to 250 MB/s.
+const MODEST_NANOS_PER_BYTE: u64 = 4;
+
+/// The bandwidth that background writes must be able to reach within the device's IOPS limit.
+const STEP_TARGET_BYTES_PER_S: u64 = 500 << 20;
 
 /// One shard's completions in the current window.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Completions {
+    /// The total cost of the completed operations.
     cost: PerResource<AtomicU64>,
+    /// Whether an operation had to wait for the resource's budget.
     is_throttled: PerResource<AtomicBool>,
-    /// Reads and writes, those of them that were queued in the device, and their total latency.
+    /// The number of reads and writes.
     samples: AtomicU64,
+    /// The number of samples that were queued in the device.
     queued: AtomicU64,
+    /// The total latency of the samples.
     latency_nanos: AtomicU64,
 }
 
@@ -75,9 +107,11 @@ pub struct ResourceUsage {
     pub exhausted: Duration,
 }
 
+/// The state that is updated at the end of each window.
 #[derive(Debug, Default)]
 struct Estimation {
     estimator: Estimator,
+    /// See [`ResourceUsage::exhausted`].
     exhausted: PerResource<Duration>,
 }
 
@@ -87,6 +121,7 @@ pub struct IoDevice {
     pub(super) budgets: PerResource<RateBudget>,
     pub(super) next_turn: NextTurn,
     pub(super) cold_reads: Arc<ColdReadLimit>,
+    /// The counts of the current window, indexed by shard.
     completions: Box<[Completions]>,
     reads: Baseline,
     writes: Baseline,
@@ -126,26 +161,31 @@ impl IoDevice {
         }
     }
 
+    /// Sets the operator's limits, each of which is raised to the lowest supported limit if
+    /// necessary.
     pub(super) fn configure(&self, limits: IoLimits) {
         let mut estimation = self
             .estimation
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         estimation.estimator.configured =
-            IoLimits::from_fn(|of| Some(limits[of]?.max(of.limit_min())));
-        self.apply(&estimation.estimator);
+            IoLimits::from_fn(|resource| Some(limits[resource]?.max(resource.limit_min())));
+        self.set_budgets(&estimation.estimator);
     }
 
-    fn apply(&self, estimator: &Estimator) {
+    /// Sets each budget to the estimator's rate.
+    fn set_budgets(&self, estimator: &Estimator) {
         for resource in IoResource::ALL {
             self.budgets[resource].set_rate(estimator.rate(resource));
         }
     }
 
+    /// Returns whether either resource has a configured or estimated limit.
     pub(super) fn is_limited(&self) -> bool {
         self.budgets.operations.rate().is_some() || self.budgets.bytes.rate().is_some()
     }
 
+    /// See [`super::is_wal_bandwidth_scarce`]. Calls `now` only if the bandwidth has a limit.
     pub(super) fn is_bandwidth_scarce(&self, now: impl FnOnce() -> Instant) -> bool {
         self.budgets.bytes.rate().is_some()
             && now().as_nanos() < self.bandwidth_scarce_until_nanos.load(Relaxed)
@@ -154,14 +194,13 @@ impl IoDevice {
     /// Returns the best size for a background write that is in no hurry, from 32 to 256 KiB. Small writes delay the WAL
     /// least on a fast device. On a distant device, or one with few IOPS, they only waste operations.
     pub(super) fn step_bytes(&self) -> u64 {
-        // What a modest device transfers, at 250 MB/s, in the time that its fastest write takes.
-        let for_latency = self.writes.0.load(Relaxed) / 4;
-        // What lets the operations suffice for a modest bandwidth.
-        let for_iops = self
-            .budgets
-            .operations
-            .rate()
-            .map_or(0, |rate| (500 << 20) / rate);
+        // A write should transfer what a modest device could transfer during the fastest write so far.
+        let for_latency = self.writes.0.load(Relaxed) / MODEST_NANOS_PER_BYTE;
+
+        // A write should also be large enough that the IOPS limit does not restrict the bandwidth.
+        let iops = self.budgets.operations.rate();
+        let for_iops = iops.map_or(0, |iops| STEP_TARGET_BYTES_PER_S / iops);
+
         for_latency
             .max(for_iops)
             .next_power_of_two()
@@ -173,7 +212,8 @@ impl IoDevice {
         self.completions[usize::from(shard.0)].is_throttled[resource].store(true, Relaxed);
     }
 
-    /// Records an operation that the device had from `began` to `ended`.
+    /// Records an operation that was in the device from `began` to `ended`, and ends the window if
+    /// it is due.
     pub(super) fn record_completion(
         &self,
         shard: ShardId,
@@ -186,20 +226,26 @@ impl IoDevice {
         for resource in IoResource::ALL {
             completions.cost[resource].fetch_add(cost[resource], Relaxed);
         }
+
         let (baseline, len) = match operation {
             Operation::Read(len) => (&self.reads, len),
             Operation::Write(len) => (&self.writes, len),
             Operation::DurableWrite(len) => (&self.durable_writes, len),
-            // Its latency depends on what preceded it.
+            // A sync is no latency sample, because its latency depends on the writes before it.
             Operation::Sync => return,
         };
+
+        // Compare the latency with what the operation would have taken without a queue.
         let now = ended.as_nanos();
-        let nanos = ended.as_nanos().saturating_sub(began.as_nanos());
-        if nanos > baseline.record(nanos) * 3 / 2 + len as u64 + QUEUED_NANOS_MIN {
+        let nanos = now.saturating_sub(began.as_nanos());
+        let unqueued_nanos = baseline.record(nanos) * UNQUEUED_LATENCY_PERCENT_MAX / 100
+            + len as u64 * TRANSFER_NANOS_PER_BYTE;
+        if nanos > unqueued_nanos + QUEUED_NANOS_MIN {
             completions.queued.fetch_add(1, Relaxed);
         }
         completions.samples.fetch_add(1, Relaxed);
         completions.latency_nanos.fetch_add(nanos, Relaxed);
+
         if now >= self.window_began_nanos.load(Relaxed) + WINDOW_NANOS {
             self.end_window(now);
         }
@@ -209,46 +255,80 @@ impl IoDevice {
     fn take(&self, count: impl Fn(&Completions) -> &AtomicU64) -> u64 {
         self.completions
             .iter()
-            .map(|of| count(of).swap(0, Relaxed))
+            .map(|shard| count(shard).swap(0, Relaxed))
             .sum()
     }
 
+    /// Ends the current window at `now` (in nanoseconds), and updates the estimates and the budgets.
     #[cold]
     fn end_window(&self, now: u64) {
+        // Another shard may be ending the window, or may just have ended it.
         let Ok(mut estimation) = self.estimation.try_lock() else {
             return;
         };
-        let length = now.saturating_sub(self.window_began_nanos.load(Relaxed));
-        if length < WINDOW_NANOS {
+        let length_nanos = now.saturating_sub(self.window_began_nanos.load(Relaxed));
+        if length_nanos < WINDOW_NANOS {
             return;
         }
         self.window_began_nanos.store(now, Relaxed);
-        let samples = self.take(|of| &of.samples);
-        let queued = self.take(|of| &of.queued);
-        let latency_nanos = self.take(|of| &of.latency_nanos);
+
+        // Sum up and reset the counts of all shards.
+        let samples = self.take(|shard| &shard.samples);
+        let queued = self.take(|shard| &shard.queued);
+        let latency_nanos = self.take(|shard| &shard.latency_nanos);
+        let rates = PerResource::from_fn(|resource| {
+            self.take(|shard| &shard.cost[resource]) as f64 * 1e9 / length_nanos as f64
+        });
+        let is_throttled = PerResource::from_fn(|resource| self.take_is_throttled(resource));
+
         // By Little's law, the total latency over the window's length is the mean number of operations in flight.
-        let is_busy = samples >= SAMPLES_MIN && 10 * latency_nanos >= 8 * length;
+        let is_busy =
+            samples >= SAMPLES_MIN && 10 * latency_nanos >= BUSY_DEPTH_TENTHS_MIN * length_nanos;
         let window = Window {
-            rates: PerResource::from_fn(|resource| {
-                self.take(|of| &of.cost[resource]) as f64 * 1e9 / length as f64
-            }),
-            is_throttled: PerResource::from_fn(|resource| {
-                let flags = self.completions.iter().map(|of| &of.is_throttled[resource]);
-                flags.fold(false, |any, flag| flag.swap(false, Relaxed) | any)
-            }),
+            rates,
+            is_throttled,
             mean_latency: Duration::from_nanos(latency_nanos / samples.max(1)),
-            is_saturated: is_busy && 100 * queued >= 97 * samples,
+            is_saturated: is_busy && 100 * queued >= SATURATED_QUEUED_PERCENT_MIN * samples,
         };
+
         estimation.estimator.observe(&window);
-        tracing::trace!(?window, samples, queued, limits = ?IoLimits::from_fn(|of| estimation.estimator.rate(of)), "measured the disk");
-        self.apply(&estimation.estimator);
+        tracing::trace!(
+            ?window,
+            samples,
+            queued,
+            limits = ?IoLimits::from_fn(|resource| estimation.estimator.rate(resource)),
+            "measured the disk"
+        );
+        self.set_budgets(&estimation.estimator);
+        self.record_exhaustion(&mut estimation, &window, length_nanos, now);
+    }
+
+    /// Returns whether any shard has waited for the resource's budget, and resets their flags.
+    fn take_is_throttled(&self, resource: IoResource) -> bool {
+        let mut is_throttled = false;
+        for shard in &self.completions {
+            is_throttled |= shard.is_throttled[resource].swap(false, Relaxed);
+        }
+        is_throttled
+    }
+
+    /// Records which resources were used up in a window that ended at `now`, and whether bandwidth is scarce.
+    fn record_exhaustion(
+        &self,
+        estimation: &mut Estimation,
+        window: &Window,
+        length_nanos: u64,
+        now: u64,
+    ) {
         for resource in IoResource::ALL {
             let limit = estimation.estimator.limit(resource);
             let used = limit.map_or(0.0, |limit| window.rates[resource] / limit as f64);
             let is_exhausted = window.is_throttled[resource] && used >= EXHAUSTED_FROM;
             if is_exhausted {
-                estimation.exhausted[resource] += Duration::from_nanos(length);
+                estimation.exhausted[resource] += Duration::from_nanos(length_nanos);
             }
+
+            // Bandwidth becomes scarce when it is used up, and stays scarce until twice the load would fit.
             let stays_scarce =
                 used > SCARCE_ABOVE && self.is_bandwidth_scarce(|| Instant::from_nanos(now));
             if resource == IoResource::Bytes && (is_exhausted || stays_scarce) {

@@ -1,8 +1,12 @@
 //! Divides a class's limit on in-flight operations among the shards that are using the class.
 //!
-//! Idle shards take no part of the limit, so a shard that is busy alone is as fast as in a process with one shard.
-//! Shards never wait for each other. The limit is therefore exceeded while more shards are busy than it allows
-//! operations, and briefly when a shard becomes busy.
+//! Each shard has a semaphore with as many permits as the whole device allows operations. The more
+//! shards are busy, the more permits an operation takes. For example, with a limit of 16 and four
+//! busy shards, an operation takes four permits, so each shard has four operations in flight.
+//!
+//! Idle shards take no part of the limit, so a shard that is busy alone is as fast as in a process
+//! with one shard. Shards never wait for each other. The limit is therefore exceeded while more
+//! shards are busy than it allows operations, and briefly when a shard becomes busy.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -16,9 +20,10 @@ pub(crate) struct BusyShards(Arc<AtomicU64>);
 
 /// One shard's view of a class's limit.
 pub(super) struct DeviceLimit {
-    /// One permit per operation that the device allows. An operation takes more while fewer may run on this shard.
+    /// One permit per operation that the device allows. An operation takes several permits while
+    /// this shard has only a part of the limit.
     permits: Semaphore,
-    /// This shard's operations that are in flight or waiting.
+    /// The number of this shard's operations that are in flight or waiting.
     operations: Cell<u32>,
     busy_shards: BusyShards,
 }
@@ -46,14 +51,19 @@ impl DeviceLimit {
     /// Waits in FIFO order until this shard has fewer operations in flight than its part of the limit, which
     /// `depth_max` can lower. One operation is always allowed.
     pub(super) async fn acquire(&self, depth_max: Option<u64>) -> DeviceSlot<'_> {
-        if self.operations.replace(self.operations.get() + 1) == 0 {
+        // The shard counts as busy from its first operation on.
+        self.operations.update(|operations| operations + 1);
+        if self.operations.get() == 1 {
             self.busy_shards.0.fetch_add(1, Ordering::Relaxed);
         }
-        // Created before the wait, so that a cancelled wait is no longer counted.
+
+        // Create the slot before the wait, so that cancelling the wait undoes the counting.
         let mut slot = DeviceSlot {
             limit: self,
             permit: None,
         };
+
+        // Take so many permits that only `depth` operations fit on this shard.
         let total = self.permits.total();
         let limit = total.min(depth_max.unwrap_or(total));
         let depth = (limit / self.busy_shards.0.load(Ordering::Relaxed)).max(1);
@@ -66,7 +76,8 @@ impl Drop for DeviceSlot<'_> {
     fn drop(&mut self) {
         drop(self.permit.take());
         let limit = self.limit;
-        if limit.operations.replace(limit.operations.get() - 1) == 1 {
+        limit.operations.update(|operations| operations - 1);
+        if limit.operations.get() == 0 {
             limit.busy_shards.0.fetch_sub(1, Ordering::Relaxed);
         }
     }

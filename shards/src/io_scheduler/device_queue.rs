@@ -1,4 +1,9 @@
 //! One shard's queues for a device's budgets.
+//!
+//! [`DeviceQueue::acquire`] reserves an operation's cost in both of the device's
+//! [budgets](super::rate_budget), operations and bytes, and sleeps until both reservations are due.
+//! A WAL write knows its start time at once. Any other operation must check again after each sleep,
+//! because WAL writes postpone its reservations.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -21,13 +26,22 @@ pub(super) struct DeviceQueue {
     pub(super) device: Arc<IoDevice>,
     pub(super) shard: ShardId,
     pub(super) cold_reads: ColdReadQueue,
-    /// One permit per reservation that a class may hold. Reservations are served in order, so these are weights.
+    /// For each class, one permit per reservation that the class may hold at a time. Reservations
+    /// are served in order, so the numbers of permits act as the classes' weights.
     reservations: [Semaphore; IoClass::ALL.len()],
-    /// The start and the size of the reservation for the next WAL write.
-    next_wal_write: Cell<Option<(Instant, Cost)>>,
+    /// The reservation for the shard's next WAL write, if it has been made in advance.
+    next_wal_write: Cell<Option<WalReservation>>,
 }
 
-/// Reservations that are returned if their operation is cancelled while it waits.
+/// The device time that is reserved for a WAL write.
+#[derive(Clone, Copy)]
+pub(super) struct WalReservation {
+    /// The time at which the write may start.
+    pub(super) start: Instant,
+    cost: Cost,
+}
+
+/// A guard that cancels an operation's reservations if the operation is dropped while it waits.
 struct Pending<'a> {
     device: &'a IoDevice,
     reservations: PerResource<Option<Reservation>>,
@@ -54,12 +68,13 @@ impl DeviceQueue {
         }
     }
 
-    /// Returns the longer of the waits for both resources, which `nanos` computes from the current time.
-    fn longest_wait(&self, nanos: impl Fn(IoResource, i64) -> i64) -> Duration {
+    /// Returns the longer of the waits for the two resources, and records each resource that causes
+    /// a wait. `wait_nanos` computes a resource's wait from the current time in nanoseconds.
+    fn longest_wait(&self, wait_nanos: impl Fn(IoResource, i64) -> i64) -> Duration {
         let now = now().as_nanos().cast_signed();
         let mut longest = 0;
         for resource in IoResource::ALL {
-            let wait = nanos(resource, now);
+            let wait = wait_nanos(resource, now);
             if wait > 0 {
                 self.device.record_wait(self.shard, resource);
             }
@@ -68,60 +83,83 @@ impl DeviceQueue {
         Duration::from_nanos(longest.cast_unsigned())
     }
 
+    /// Reserves `cost` in the WAL's queues, and returns the time at which the reservation starts.
     fn reserve_for_wal(&self, cost: Cost) -> Instant {
-        now() + self.longest_wait(|of, now| self.device.budgets[of].reserve_for_wal(cost[of], now))
+        let budgets = &self.device.budgets;
+        now()
+            + self.longest_wait(|resource, now| {
+                budgets[resource].reserve_for_wal(cost[resource], now)
+            })
     }
 
-    /// Reserves the next WAL write, unless it is reserved already. Returns its start and the size of the reservation.
-    pub(super) fn reserve_wal_write(&self, cost: Cost) -> (Instant, Cost) {
-        let reserved = self
-            .next_wal_write
-            .get()
-            .unwrap_or_else(|| (self.reserve_for_wal(cost), cost));
-        self.next_wal_write.set(Some(reserved));
-        reserved
+    /// Returns the reservation for the next WAL write, and makes one of `cost` if there is none yet.
+    pub(super) fn reserve_wal_write(&self, cost: Cost) -> WalReservation {
+        if let Some(reservation) = self.next_wal_write.get() {
+            return reservation;
+        }
+
+        let start = self.reserve_for_wal(cost);
+        let reservation = WalReservation { start, cost };
+        self.next_wal_write.set(Some(reservation));
+        reservation
     }
 
     /// Waits until the device's budgets allow an operation, and takes its cost from them.
     pub(super) async fn acquire(&self, class: IoClass, cost: Cost) {
-        match class {
-            _ if cost == Cost::default() => {}
-            IoClass::Wal => self.acquire_for_wal(cost).await,
-            _ => self.acquire_behind_wal(class, cost).await,
+        if cost == Cost::default() {
+            return;
+        }
+        if class == IoClass::Wal {
+            self.acquire_for_wal(cost).await;
+        } else {
+            self.acquire_behind_wal(class, cost).await;
         }
     }
 
+    /// Waits for a WAL write's reservation, and then postpones all other operations by the write's cost.
     async fn acquire_for_wal(&self, cost: Cost) {
-        let (start, reserved) = self.reserve_wal_write(cost);
+        let reservation = self.reserve_wal_write(cost);
         self.next_wal_write.set(None);
-        // What the batch has gained since its reservation delays later writes instead.
-        self.reserve_for_wal(Cost::from_fn(|of| cost[of].saturating_sub(reserved[of])));
-        if start > now() {
-            sleep_until(start).await;
+
+        // The batch may have grown since its reservation. Reserve the difference too, but let it delay later writes instead of this write.
+        let growth =
+            Cost::from_fn(|resource| cost[resource].saturating_sub(reservation.cost[resource]));
+        self.reserve_for_wal(growth);
+
+        if reservation.start > now() {
+            sleep_until(reservation.start).await;
         }
         for resource in IoResource::ALL {
             self.device.budgets[resource].start_wal_write(cost[resource]);
         }
     }
 
+    /// Waits until an operation other than a WAL write may start.
     async fn acquire_behind_wal(&self, class: IoClass, cost: Cost) {
         let _permit = self.reservations[class.index()].acquire(1).await;
+
         let budgets = &self.device.budgets;
-        let at = now().as_nanos().cast_signed();
-        let reservations = PerResource::from_fn(|of| budgets[of].reserve(cost[of], at));
+        let now_nanos = now().as_nanos().cast_signed();
+        let reservations =
+            PerResource::from_fn(|resource| budgets[resource].reserve(cost[resource], now_nanos));
         let mut pending = Pending {
             device: &self.device,
             reservations,
         };
+
+        // Sleep until both reservations are due. WAL writes may postpone them during each sleep.
         loop {
-            let wait = self.longest_wait(|of, now| {
-                reservations[of].map_or(0, |reserved| budgets[of].wait_of(reserved, now))
+            let wait = self.longest_wait(|resource, now| {
+                reservations[resource]
+                    .map_or(0, |reserved| budgets[resource].wait_of(reserved, now))
             });
             if wait.is_zero() {
                 break;
             }
             sleep(wait.max(SLEEP_MIN)).await;
         }
+
+        // The reservations are now in use, so the guard must not cancel them.
         pending.reservations = PerResource::default();
     }
 }

@@ -1,7 +1,9 @@
 //! Paces the freeing of disk blocks.
 //!
-//! With the `discard` mount option, freeing blocks occupies the device, for up to a millisecond per MiB. Files are
-//! therefore truncated in steps that take about as long as a WAL write, during a quarter of the time.
+//! With the `discard` mount option, freeing blocks occupies the device, for up to a millisecond per
+//! MiB. Files are therefore truncated in steps ([`DiscardPacer::step`]). The size of a step adapts
+//! so that the step takes about as long as a WAL write, and a pause follows each step, so that all
+//! shards together free blocks during a quarter of the time.
 
 use std::cell::Cell;
 use std::io;
@@ -11,8 +13,12 @@ use super::device_limit::{BusyShards, DeviceLimit};
 use crate::buf::BLOCK_BYTES;
 use crate::time::{now, sleep};
 
+/// The range of a step's size.
 const STEP_BYTES_MIN: u64 = 128 << 10;
 const STEP_BYTES_MAX: u64 = 4 << 20;
+
+/// A step is at most 1/`STEP_GROWTH_DIVISOR` larger than the previous step.
+const STEP_GROWTH_DIVISOR: u64 = 4;
 
 /// The intended duration of a step.
 const STEP_DURATION: Duration = Duration::from_micros(250);
@@ -23,10 +29,11 @@ const PERIOD_FACTOR: u32 = 4;
 /// The longest pause, which matters after a step during which the disk stalled.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// The rate below which steps grow again, because they are slow whatever their size.
+/// The rate of freeing below which steps grow again, because such slow steps are slow whatever
+/// their size.
 const BYTES_PER_S_MIN: f64 = (64 << 20) as f64;
 
-/// One shard's pacing state. Its files take turns.
+/// One shard's pacing state. The shard's files take turns.
 pub(crate) struct DiscardPacer {
     limit: DeviceLimit,
     step_bytes: Cell<u64>,
@@ -40,7 +47,8 @@ impl DiscardPacer {
         }
     }
 
-    /// Calls `free` with the number of bytes to free, at most `bytes_max`, and then pauses. Returns that number.
+    /// Calls `free` with the number of bytes to free, at most `bytes_max`, and returns that number.
+    /// Pauses after the call unless `is_urgent`.
     pub(crate) async fn step(
         &self,
         bytes_max: u64,
@@ -49,23 +57,32 @@ impl DiscardPacer {
     ) -> io::Result<u64> {
         if is_urgent {
             let bytes = bytes_max.min(STEP_BYTES_MAX);
-            return free(bytes).await.map(|()| bytes);
+            free(bytes).await?;
+            return Ok(bytes);
         }
+
         let _slot = self.limit.acquire(None).await;
         let bytes = bytes_max.min(self.step_bytes.get());
         let began = now();
         free(bytes).await?;
         let took = began.elapsed();
         self.step_bytes.update(|step| next_step_bytes(step, took));
-        sleep((took * (PERIOD_FACTOR * self.limit.busy_shards() - 1)).min(PAUSE_MAX)).await;
+
+        // Pause for the rest of the period, which is longer the more shards are freeing blocks.
+        let period_in_steps = PERIOD_FACTOR * self.limit.busy_shards();
+        let pause = took * (period_in_steps - 1);
+        sleep(pause.min(PAUSE_MAX)).await;
         Ok(bytes)
     }
 }
 
+/// Returns the size of the next step, after a step of `bytes` that `took` this long.
 fn next_step_bytes(bytes: u64, took: Duration) -> u64 {
+    // Aim for `STEP_DURATION`, but free at least `BYTES_PER_S_MIN`.
     let for_latency = bytes as f64 * STEP_DURATION.div_duration_f64(took);
     let for_progress = BYTES_PER_S_MIN * (took * PERIOD_FACTOR).as_secs_f64();
-    let next = (for_latency.max(for_progress) as u64).min(bytes + bytes / 4);
+
+    let next = (for_latency.max(for_progress) as u64).min(bytes + bytes / STEP_GROWTH_DIVISOR);
     next.clamp(STEP_BYTES_MIN, STEP_BYTES_MAX)
         .next_multiple_of(BLOCK_BYTES as u64)
 }

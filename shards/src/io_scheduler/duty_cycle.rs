@@ -30,8 +30,10 @@ pub(super) struct DutyCycle {
 /// A guard for a throttled operation. Dropping it starts the pause.
 pub(crate) struct DutyCycleGuard<'a> {
     duty_cycle: &'a DutyCycle,
+    /// The class's share of the time when the operation began, in thousandths.
     share: u32,
     began: Instant,
+    /// The number of the class's operations in flight when this operation began, including itself.
     concurrency: u32,
 }
 
@@ -40,23 +42,25 @@ impl DutyCycle {
     /// as soon as the class is unthrottled.
     pub(super) async fn begin(&self, share: impl Fn() -> u32) -> Option<DutyCycleGuard<'_>> {
         loop {
-            let has = share();
-            if has >= FULL_SHARE {
+            let current_share = share();
+            if current_share >= FULL_SHARE {
                 return None;
             }
-            let left = self.paused_until.get().map(|until| until - now());
-            match left.filter(|left| !left.is_zero()) {
-                Some(left) => sleep(left.min(RECHECK_INTERVAL)).await,
-                None => {
-                    self.running.set(self.running.get() + 1);
-                    return Some(DutyCycleGuard {
-                        duty_cycle: self,
-                        share: has,
-                        began: now(),
-                        concurrency: self.running.get(),
-                    });
-                }
+
+            let pause_left = self
+                .paused_until
+                .get()
+                .map_or(Duration::ZERO, |until| until - now());
+            if pause_left.is_zero() {
+                self.running.set(self.running.get() + 1);
+                return Some(DutyCycleGuard {
+                    duty_cycle: self,
+                    share: current_share,
+                    began: now(),
+                    concurrency: self.running.get(),
+                });
             }
+            sleep(pause_left.min(RECHECK_INTERVAL)).await;
         }
     }
 }
@@ -71,23 +75,24 @@ impl Drop for DutyCycleGuard<'_> {
             // The shard has exited and its tasks are being dropped, so there is no clock.
             return;
         }
+
+        // Append this operation's pause to any pause that is already running.
         let ended = now();
-        let rest = pause_after(ended - self.began, self.share, concurrency);
-        let from = duty_cycle
+        let pause = pause_after(ended - self.began, self.share, concurrency);
+        let pause_start = duty_cycle
             .paused_until
             .get()
             .map_or(ended, |until| until.max(ended));
-        duty_cycle
-            .paused_until
-            .set(Some((from + rest).min(ended + TOTAL_PAUSE_MAX)));
+        let pause_end = (pause_start + pause).min(ended + TOTAL_PAUSE_MAX);
+        duty_cycle.paused_until.set(Some(pause_end));
     }
 }
 
 /// Returns the pause after an operation that took `elapsed`.
 fn pause_after(elapsed: Duration, share: u32, concurrency: u32) -> Duration {
     let share = share.clamp(1, FULL_SHARE);
-    let rest = elapsed * (FULL_SHARE - share) / share / concurrency.max(1);
-    rest.min(PAUSE_MAX)
+    let pause = elapsed * (FULL_SHARE - share) / share / concurrency.max(1);
+    pause.min(PAUSE_MAX)
 }
 
 #[cfg(test)]

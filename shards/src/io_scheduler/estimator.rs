@@ -1,13 +1,35 @@
-//! Estimates a device's limits from the operations that it completes. This module has no clock and does no I/O.
+//! Estimates a device's limits from the operations that it completes. This module has no clock and
+//! does no I/O: [`Estimator::observe`] takes the measurements of one [`Window`], and
+//! [`Estimator::rate`] returns the rate that the scheduler should allow.
 //!
-//! A device at its limit has a standing queue, so nearly every operation is slow, and it completes them at a constant
-//! rate. That rate is the estimate. Like a TCP sender, the estimator then keeps testing it:
+//! A device at its limit has a standing queue (it is *saturated*), so nearly every operation is
+//! slow, and the device completes operations at a constant rate. That rate is the estimate. Like a
+//! TCP sender, the estimator then keeps testing the estimate:
 //!
-//! - It first drains the queue at a lower rate. If that fails, the device is merely slow, and the estimate is dropped.
-//! - While operations wait for the limit, it is raised until the queue returns. The first probe follows at once, because
-//!   a slow episode that ends looks like a queue that has drained. Each confirmation makes probes rarer, because they
+//! ```text
+//!              saturated at a steady rate            the queue is gone
+//!   no limit ------------------------------> drain ---------------------> hold, then probe
+//!      ^                                     |   ^                            |    |
+//!      +--------- the queue stays -----------+   +------ saturated again -----+    |
+//!      +----------------------- the limit has doubled -----------------------------+
+//! ```
+//!
+//! - *Drain*: the device is used at a lower rate until its queue is gone. If the queue stays, the
+//!   device is merely slow, and the estimate is dropped.
+//! - *Hold, then probe*: while operations wait for the limit, the limit is raised until the queue
+//!   returns. The first probe follows the drain at once, because a slow episode that ends looks
+//!   like a queue that has drained. Each confirmation of the limit makes probes rarer, because they
 //!   cost tail latency.
-//! - A device that completes all that the limits allow is not at a limit of its own, however slow it is.
+//! - A device that completes all that the limits allow is not at a limit of its own, however slow
+//!   it is.
+//!
+//! # Example
+//!
+//! A volume allows 3,000 IOPS, and the broker wants more. Two saturated windows complete about
+//! 3,000 operations per second each, so that becomes the limit. The scheduler allows 2,100 (70%)
+//! until the queue is gone, and then 2,880 (96%). A probe raises the limit by 2%, then by 2.8%, and
+//! so on. The volume saturates at 3,000 again, which confirms the limit. After another drain, the
+//! next probe comes after 10 throttled windows, then after 80, and from then on after 300.
 
 use std::time::Duration;
 
@@ -19,22 +41,38 @@ const UTILIZATION: f64 = 0.96;
 /// The relative difference up to which a window confirms a known limit.
 const TOLERANCE: f64 = 0.04;
 
+/// The weight of a known limit, relative to a window that confirms it, when the two are averaged.
+const KNOWN_LIMIT_WEIGHT: f64 = 3.0;
+
 /// The fraction of the allowed rate from which the scheduler, and not the device, determines the rate.
 const PACED_FROM: f64 = 0.98;
 
-/// A new limit needs consecutive saturated windows whose rates differ by at most this much for each after the first. A
-/// shard that is short of CPU time also sees slow operations, but not at so constant a rate.
+/// The relative spread of rates that a run of saturated windows may have, for each window after the
+/// first, and still give a new limit. A shard that is short of CPU time also sees slow operations,
+/// but not at so constant a rate.
 const SPREAD_PER_WINDOW: f64 = 0.015;
 
-/// The most windows that are compared, and the fewest that lower a known limit.
+/// The maximum number of consecutive saturated windows that are compared.
 const RUN_WINDOWS_MAX: usize = 10;
+
+/// The minimum number of windows that give a first limit, or raise a known limit.
+const STEADY_WINDOWS_MIN: usize = 2;
+
+/// The minimum number of windows that lower a known limit.
 const LOWERING_WINDOWS_MIN: usize = 5;
 
-/// The fewest windows that give a limit although their rates are uneven.
+/// The minimum number of windows that give a limit although their rates are uneven.
 const UNEVEN_WINDOWS_MIN: usize = 8;
 
-/// The fraction of its highest rate from which the other resource may be the one that keeps a queue from draining.
+/// The [utilization](Estimator::utilization) from which a resource may be the one that has run out.
 const SUSPECT_FROM: f64 = 0.8;
+
+/// After a resource has been refuted, the other resource is blamed if its utilization exceeds this fraction of the refuted resource's utilization.
+const AFTER_REFUTATION_FRACTION: f64 = 0.5;
+
+/// A limit is doubtful, and is probed at once, if the other resource may have been the one that ran out. At saturation that resource must have been above the first fraction of its [`TYPICAL`] limit, and it must since have fallen below the second fraction of that rate.
+const DOUBT_TYPICAL_FRACTION_MIN: f64 = 0.5;
+const DOUBT_REMAINING_FRACTION_MAX: f64 = 0.25;
 
 /// A small cloud volume's limits. Until more is known, their ratio decides which resource has run out.
 const TYPICAL: PerResource<f64> = PerResource {
@@ -46,9 +84,15 @@ const TYPICAL: PerResource<f64> = PerResource {
 const BACKOFF_WINDOWS_MIN: u32 = 10;
 const BACKOFF_WINDOWS_MAX: u32 = 300;
 
-/// The first relative increase of a probe, and the factor by which each further one is larger.
+/// The factor by which each backoff is longer than the previous backoff.
+const BACKOFF_FACTOR: u32 = 8;
+
+/// The first relative increase of a probe, and the factor by which each further increase is larger.
 const PROBE_STEP: f64 = 0.02;
 const PROBE_ACCELERATION: f64 = 1.4;
+
+/// An estimate is dropped once a probe has raised the limit to this multiple of the measured rate.
+const PROBE_FACTOR_MAX: f64 = 2.0;
 
 /// The fraction of a new limit that is used until the device's queue is gone.
 const DRAIN_UTILIZATION: f64 = 0.7;
@@ -57,10 +101,10 @@ const DRAIN_UTILIZATION: f64 = 0.7;
 const DRAIN_ATTEMPTS: u32 = 4;
 const DRAIN_PROGRESS_MIN: Duration = Duration::from_millis(10);
 
-/// What happened during about 100 ms.
+/// The measurements of a device over about 100 ms.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Window {
-    /// Completions per second.
+    /// The operations and bytes completed per second.
     pub(super) rates: PerResource<f64>,
     /// Whether operations waited for the resource's limit.
     pub(super) is_throttled: PerResource<bool>,
@@ -74,19 +118,23 @@ pub(super) struct Window {
 struct Estimate {
     /// The rates at which the device was saturated.
     saturated_at: PerResource<f64>,
-    /// The limit in force, which exceeds the measured one during a probe.
+    /// The limit in force, which exceeds the measured rate during a probe.
     limit: f64,
+    /// The relative increase of `limit` in the next window of a probe.
     probe_step: f64,
-    /// The throttled windows that precede a probe, and how many of them are left.
+    /// The number of throttled windows that precede a probe.
     hold_windows: u32,
+    /// How many of the `hold_windows` are left.
     windows_left: u32,
 }
 
-/// The phase after a limit was measured.
+/// The phase after a limit has been measured, in which the resource is used less until the device's queue is gone.
 #[derive(Clone, Copy, Debug)]
 struct Drain {
     resource: IoResource,
+    /// The mean latency of the previous window.
     mean_latency: Duration,
+    /// The number of further windows without progress after which draining has failed.
     attempts_left: u32,
 }
 
@@ -96,16 +144,19 @@ pub(super) struct Estimator {
     /// Upper bounds from the operator.
     pub(super) configured: IoLimits,
     estimates: PerResource<Option<Estimate>>,
-    /// The highest rates of two windows in a row. A single one can include the device's burst credit.
+    /// The highest rates that two windows in a row have reached. A single window can include the
+    /// device's burst credit.
     peaks: PerResource<f64>,
+    /// The rates of the previous window.
     last_rates: PerResource<f64>,
     /// The rates of the latest consecutive saturated windows, newest first.
     run: Vec<PerResource<f64>>,
     drain: Option<Drain>,
     /// The resource whose limit did not drain the queue last time.
     refuted: Option<IoResource>,
-    /// The windows to ignore after limits did not help, and how many of them are left.
+    /// The number of windows that were last ignored because a limit did not drain the queue.
     backoff_windows: u32,
+    /// How many of the `backoff_windows` are left.
     ignored_windows_left: u32,
 }
 
@@ -127,65 +178,99 @@ impl Estimator {
         Some((limit as f64 * utilization) as u64)
     }
 
+    /// Returns the lower of the configured limit and the `value` of the estimate, as far as they exist.
     fn bounded(&self, resource: IoResource, value: impl Fn(Estimate) -> f64) -> Option<u64> {
         let estimated = self.estimates[resource].map(|estimate| value(estimate) as u64);
-        estimated.into_iter().chain(self.configured[resource]).min()
-    }
-
-    /// Updates the estimates.
-    pub(super) fn observe(&mut self, window: &Window) {
-        let last = std::mem::replace(&mut self.last_rates, window.rates);
-        self.peaks = PerResource::from_fn(|of| self.peaks[of].max(window.rates[of].min(last[of])));
-        let previous = std::mem::take(&mut self.run);
-        self.ignored_windows_left = self.ignored_windows_left.saturating_sub(1);
-        let is_evidence = window.is_saturated && self.ignored_windows_left == 0;
-        let suspect = self.suspect(window).filter(|_| is_evidence);
-        match (self.drain.take(), suspect) {
-            (Some(drain), _) if window.is_saturated => self.continue_drain(drain, window),
-            (Some(_), _) => (self.refuted, self.backoff_windows) = (None, 0),
-            (None, Some(resource)) => self.measure(resource, window, previous),
-            (None, None) => IoResource::ALL
-                .into_iter()
-                .for_each(|resource| self.probe(resource, window)),
+        match (estimated, self.configured[resource]) {
+            (Some(estimated), Some(configured)) => Some(estimated.min(configured)),
+            (estimated, configured) => estimated.or(configured),
         }
     }
 
-    /// Returns the resource that explains a saturated window. That is none whose rate the scheduler has kept constant.
-    fn suspect(&self, window: &Window) -> Option<IoResource> {
-        let is_paced = |of: IoResource| {
-            let is_reached = |allowed: u64| window.rates[of] >= PACED_FROM * allowed as f64;
-            window.is_throttled[of] && self.rate(of).is_some_and(is_reached)
-        };
-        let scarcest = self.scarcest(window.rates);
-        let used = self.utilization(window.rates);
-        let other = Some(scarcest.other()).filter(|other| used[*other] >= SUSPECT_FROM);
-        [scarcest]
-            .into_iter()
-            .chain(other)
-            .find(|of| !is_paced(*of))
+    /// Updates the estimates with the measurements of one window.
+    pub(super) fn observe(&mut self, window: &Window) {
+        let last_rates = std::mem::replace(&mut self.last_rates, window.rates);
+        for resource in IoResource::ALL {
+            let sustained = window.rates[resource].min(last_rates[resource]);
+            self.peaks[resource] = self.peaks[resource].max(sustained);
+        }
+        self.ignored_windows_left = self.ignored_windows_left.saturating_sub(1);
+
+        // The run of saturated windows ends here, unless `measure` continues it.
+        let run = std::mem::take(&mut self.run);
+
+        if let Some(drain) = self.drain.take() {
+            if window.is_saturated {
+                self.continue_drain(drain, window);
+            } else {
+                // The queue is gone, so the limit was right.
+                self.refuted = None;
+                self.backoff_windows = 0;
+            }
+            return;
+        }
+
+        // Measure the resource that has run out. If none has, try to raise the limits.
+        let is_evidence = window.is_saturated && self.ignored_windows_left == 0;
+        if is_evidence && let Some(resource) = self.suspect(window) {
+            self.measure(resource, window, run);
+        } else {
+            for resource in IoResource::ALL {
+                self.probe(resource, window);
+            }
+        }
     }
 
-    /// Sets a limit if a saturated window agrees with the known limit, or with the `run` of windows before it.
+    /// Returns the resource whose exhaustion explains a saturated window, if there is one.
+    fn suspect(&self, window: &Window) -> Option<IoResource> {
+        let scarcest = self.scarcest(window.rates);
+        if !self.is_paced(scarcest, window) {
+            return Some(scarcest);
+        }
+
+        let other = scarcest.other();
+        let is_nearly_used_up = self.utilization(window.rates)[other] >= SUSPECT_FROM;
+        if is_nearly_used_up && !self.is_paced(other, window) {
+            return Some(other);
+        }
+        None
+    }
+
+    /// Returns whether the scheduler, and not the device, determined the resource's rate in this window. Such a rate is constant, but says nothing about the device's limit.
+    fn is_paced(&self, resource: IoResource, window: &Window) -> bool {
+        let Some(allowed) = self.rate(resource) else {
+            return false;
+        };
+        window.is_throttled[resource] && window.rates[resource] >= PACED_FROM * allowed as f64
+    }
+
+    /// Sets a limit and starts a drain if a saturated window agrees with the known limit, or with the `run` of saturated windows before it. Otherwise the window only extends the run.
     fn measure(&mut self, resource: IoResource, window: &Window, mut run: Vec<PerResource<f64>>) {
-        let rate = window.rates[resource];
-        let known = self.estimates[resource];
         run.truncate(RUN_WINDOWS_MAX - 1);
         run.insert(0, window.rates);
-        let measured = match known.map(|known| (known.saturated_at[resource], known.hold_windows)) {
-            Some((limit, held)) if (rate - limit).abs() <= TOLERANCE * limit => {
-                Some(((3.0 * limit + rate) / 4.0, back_off(held)))
+
+        // One window confirms a known limit, and the next probe then comes later. A different limit needs a steady run, and is probed at once.
+        let rate = window.rates[resource];
+        let mut hold_windows = 0;
+        let measured = match self.estimates[resource] {
+            Some(known) => {
+                let known_limit = known.saturated_at[resource];
+                if (rate - known_limit).abs() <= TOLERANCE * known_limit {
+                    hold_windows = back_off(known.hold_windows);
+                    Some((KNOWN_LIMIT_WEIGHT * known_limit + rate) / (KNOWN_LIMIT_WEIGHT + 1.0))
+                } else if rate < known_limit {
+                    steady_rate(&run, resource, LOWERING_WINDOWS_MIN)
+                } else {
+                    steady_rate(&run, resource, STEADY_WINDOWS_MIN)
+                }
             }
-            Some((limit, _)) if rate < limit => {
-                steady_rate(&run, resource, LOWERING_WINDOWS_MIN).zip(Some(0))
-            }
-            _ => steady_rate(&run, resource, 2).zip(Some(0)),
+            None => steady_rate(&run, resource, STEADY_WINDOWS_MIN),
         };
-        let Some((limit, hold_windows)) =
-            measured.filter(|(limit, _)| *limit >= resource.limit_min() as f64)
-        else {
+        let Some(limit) = measured.filter(|limit| *limit >= resource.limit_min() as f64) else {
             self.run = run;
             return;
         };
+
         let mut saturated_at = window.rates;
         saturated_at[resource] = limit;
         self.estimates[resource] = Some(Estimate {
@@ -204,22 +289,32 @@ impl Estimator {
 
     /// Returns the rates as fractions of the most that the device is known to allow.
     fn utilization(&self, rates: PerResource<f64>) -> PerResource<f64> {
-        PerResource::from_fn(|of| match self.estimates[of] {
-            Some(estimate) => rates[of] / estimate.saturated_at[of],
-            None => rates[of] / self.peaks[of].max(TYPICAL[of]),
+        PerResource::from_fn(|resource| match self.estimates[resource] {
+            Some(estimate) => rates[resource] / estimate.saturated_at[resource],
+            None => rates[resource] / self.peaks[resource].max(TYPICAL[resource]),
         })
     }
 
     /// Returns the resource that is most likely to have run out at these rates.
     fn scarcest(&self, rates: PerResource<f64>) -> IoResource {
         let used = self.utilization(rates);
-        match self.refuted {
-            Some(refuted) if used[refuted.other()] > used[refuted] / 2.0 => refuted.other(),
-            _ if used.operations >= used.bytes => IoResource::Operations,
-            _ => IoResource::Bytes,
+
+        // If limiting one resource did not help, prefer the other unless it is used much less.
+        if let Some(refuted) = self.refuted
+            && used[refuted.other()] > used[refuted] * AFTER_REFUTATION_FRACTION
+        {
+            return refuted.other();
+        }
+
+        if used.operations >= used.bytes {
+            IoResource::Operations
+        } else {
+            IoResource::Bytes
         }
     }
 
+    /// Handles a window that is still saturated during a drain. The caller has taken `drain` out of
+    /// `self`, so the drain ends unless this function puts it back.
     fn continue_drain(&mut self, mut drain: Drain, window: &Window) {
         let used = self.utilization(window.rates);
         if self.refuted.is_none()
@@ -230,6 +325,8 @@ impl Estimator {
             self.refuted = Some(drain.resource);
             return;
         }
+
+        // Keep draining. A window in which the latency has hardly fallen uses up an attempt.
         if window.mean_latency + DRAIN_PROGRESS_MIN > drain.mean_latency {
             drain.attempts_left -= 1;
         }
@@ -238,6 +335,9 @@ impl Estimator {
             self.drain = Some(drain);
             return;
         }
+
+        // The queue stays, so the device is merely slow. Drop the estimate, and ignore saturation
+        // for a while.
         self.estimates[drain.resource] = None;
         self.refuted = Some(drain.resource);
         self.backoff_windows = back_off(self.backoff_windows);
@@ -246,47 +346,69 @@ impl Estimator {
 
     /// Raises a limit that has held operations back for long enough, and drops it once it is far exceeded.
     fn probe(&mut self, resource: IoResource, window: &Window) {
-        let throttled = self.estimates[resource]
-            .as_mut()
-            .filter(|_| window.is_throttled[resource]);
-        let Some(estimate) = throttled else { return };
-        // The other resource may have been the one that ran out, and it is now used much less.
+        if !window.is_throttled[resource] {
+            return;
+        }
+        let Some(estimate) = &mut self.estimates[resource] else {
+            return;
+        };
+
+        // Hold the limit for a while, unless it is doubtful: the other resource may have been the one that ran out, and is now used much less.
         let other = resource.other();
-        let is_doubtful = estimate.saturated_at[other] > TYPICAL[other] / 2.0
-            && window.rates[other] < estimate.saturated_at[other] / 4.0;
+        let other_at_saturation = estimate.saturated_at[other];
+        let is_doubtful = other_at_saturation > TYPICAL[other] * DOUBT_TYPICAL_FRACTION_MIN
+            && window.rates[other] < other_at_saturation * DOUBT_REMAINING_FRACTION_MAX;
         if estimate.windows_left > 0 && !is_doubtful {
             estimate.windows_left -= 1;
             return;
         }
+
+        // Raise the limit, by more in each window.
         estimate.windows_left = 0;
         estimate.limit *= 1.0 + estimate.probe_step;
         estimate.probe_step *= PROBE_ACCELERATION;
-        if estimate.limit > 2.0 * estimate.saturated_at[resource] {
+        if estimate.limit > PROBE_FACTOR_MAX * estimate.saturated_at[resource] {
             self.estimates[resource] = None;
         }
     }
 }
 
-/// Returns the mean rate of the first windows of `run`, at least `windows_min`, if they agree. Large operations make
-/// single windows uneven, so the two halves of a long run may agree instead.
+/// Returns the mean rate of the longest steady sequence of the newest windows in `run`, or `None` if there is no such sequence of at least `windows_min` windows.
 fn steady_rate(run: &[PerResource<f64>], resource: IoResource, windows_min: usize) -> Option<f64> {
-    let mean = |windows: &[PerResource<f64>]| {
-        windows.iter().map(|rates| rates[resource]).sum::<f64>() / windows.len() as f64
-    };
-    let count = (windows_min..=run.len()).rev().find(|&count| {
+    for count in (windows_min..=run.len()).rev() {
         let windows = &run[..count];
-        let rates = || windows.iter().map(|rates| rates[resource]);
-        let spread = rates().fold(0.0, f64::max) - rates().fold(f64::MAX, f64::min);
-        let (newer, older) = windows.split_at(count / 2);
-        spread <= mean(windows) * SPREAD_PER_WINDOW * (count - 1) as f64
-            || count >= UNEVEN_WINDOWS_MIN
-                && (mean(newer) - mean(older)).abs() <= mean(windows) * TOLERANCE
-    })?;
-    Some(mean(&run[..count]))
+        if is_steady(windows, resource) {
+            return Some(mean_rate(windows, resource));
+        }
+    }
+    None
 }
 
+/// Returns whether the windows agree on the resource's rate.
+fn is_steady(windows: &[PerResource<f64>], resource: IoResource) -> bool {
+    let mean = mean_rate(windows, resource);
+    let rates = windows.iter().map(|rates| rates[resource]);
+    let highest = rates.clone().fold(0.0, f64::max);
+    let lowest = rates.fold(f64::MAX, f64::min);
+    if highest - lowest <= mean * SPREAD_PER_WINDOW * (windows.len() - 1) as f64 {
+        return true;
+    }
+
+    // Large operations make single windows uneven, so the two halves of a long run may agree instead.
+    if windows.len() < UNEVEN_WINDOWS_MIN {
+        return false;
+    }
+    let (newer, older) = windows.split_at(windows.len() / 2);
+    (mean_rate(newer, resource) - mean_rate(older, resource)).abs() <= mean * TOLERANCE
+}
+
+fn mean_rate(windows: &[PerResource<f64>], resource: IoResource) -> f64 {
+    windows.iter().map(|rates| rates[resource]).sum::<f64>() / windows.len() as f64
+}
+
+/// Returns the length of the backoff that follows a backoff of `windows` windows.
 fn back_off(windows: u32) -> u32 {
-    (8 * windows).clamp(BACKOFF_WINDOWS_MIN, BACKOFF_WINDOWS_MAX)
+    (BACKOFF_FACTOR * windows).clamp(BACKOFF_WINDOWS_MIN, BACKOFF_WINDOWS_MAX)
 }
 
 #[cfg(test)]

@@ -1,14 +1,40 @@
-//! The I/O scheduler, which decides when a file operation may start. See docs/decisions/io-scheduler.md.
+//! The I/O scheduler, which decides when a file operation may start. See
+//! docs/decisions/io-scheduler.md.
 //!
-//! It is the same for all engines. An operation passes these steps:
+//! Acknowledgements wait for WAL writes, and a WAL write is slow if it queues inside the device
+//! behind other I/O. So the scheduler keeps the other I/O waiting in the broker, where the WAL can
+//! overtake it. The scheduler is the same for all engines. Every operation names its [`IoClass`],
+//! and [`IoScheduler::admit`] takes the operation through four stages:
 //!
-//! 1. Its class's limit on operations in flight (device_limit.rs).
-//! 2. Its class's fraction of the time, if [`set_background_share`] has lowered that (duty_cycle.rs).
-//! 3. If the device has a known IOPS or bandwidth limit, the budgets that all shards share (device_queue.rs).
-//! 4. For a cold read, a gap between WAL writes (cold_reads.rs).
+//! ```text
+//!   file operation
+//!         |
+//!   1. device_limit.rs   few enough operations of its class are in flight
+//!         |
+//!   2. duty_cycle.rs     its class is not pausing (only after set_background_share)
+//!         |
+//!   3. device_queue.rs   the IOPS and bandwidth budgets allow it  <-----------+
+//!         |              (only if the device has a known limit)               |
+//!   4. cold_reads.rs     a cold read has found a gap between WAL writes       | limits
+//!         |                                                                   |
+//!      the device ---> completion ---> device.rs ---> estimator.rs -----------+
+//!                                      (100 ms windows)
+//! ```
 //!
-//! Its completion is a sample for estimating those limits (device.rs). Long background work is divided into steps first
-//! (background_writes.rs, discard.rs).
+//! A WAL write can wait only in stage 3, where it has priority. Long background work is divided
+//! into small operations before it gets here (background_writes.rs, discard.rs).
+//!
+//! # Example
+//!
+//! Two shards read old data while no WAL is active, on a volume whose budget is 1,000 operations
+//! per second. The class allows 16 reads in flight, so each shard admits 8 (stage 1). Each read
+//! then reserves 1 ms of the budget that both shards share, so one read starts every millisecond
+//! (stage 3).
+//!
+//! Now a producer begins to write. Each WAL write goes ahead of the waiting reads, and postpones
+//! them by 1 ms. New reads are limited to one per shard until measurements show that more of them
+//! do not delay the WAL, and each read tries to start between two WAL writes of its shard (stage
+//! 4).
 
 mod background_writes;
 mod class;
@@ -47,12 +73,16 @@ use crate::{ShardId, context, dir};
 /// The background I/O share that means no throttling: all of the time, in thousandths.
 pub const FULL_SHARE: u32 = 1000;
 
-/// Limits the current shard's background I/O to `thousandths` of the time, subject to each class's minimum. With
-/// `is_freeing`, the classes needed to free WAL space are not throttled. Panics outside a shard.
-pub fn set_background_share(thousandths: u32, is_freeing: bool) {
+/// The largest write that is never split into pieces.
+const UNSPLIT_WRITE_BYTES_MAX: usize = 2 * OPERATION_BYTES_MAX;
+
+/// Limits the current shard's background I/O to `thousandths` of the time, subject to each class's
+/// minimum. While `is_freeing_wal` is set, the classes that are needed to free WAL space are not
+/// throttled. Panics outside a shard.
+pub fn set_background_share(thousandths: u32, is_freeing_wal: bool) {
     context::with(|context| {
         context.io.share.set(thousandths.clamp(1, FULL_SHARE));
-        context.io.is_freeing.set(is_freeing);
+        context.io.is_freeing_wal.set(is_freeing_wal);
     });
 }
 
@@ -74,29 +104,36 @@ pub async fn configure_devices(
     let context = context::current();
     let devices = &context.metrics.io_devices;
     devices.data.configure(limits);
+
     if let Some(wal_dir) = wal_dir
         && !dir::is_same_file_system(data_dir, wal_dir).await?
     {
         let device = devices
             .wal
             .get_or_init(|| Arc::new(IoDevice::new(context.shard_count)));
-        context.io.wal.get_or_init(|| {
-            (
-                wal_dir.to_owned(),
-                DeviceQueue::new(Arc::clone(device), context.id),
-            )
+        context.io.wal.get_or_init(|| WalVolume {
+            dir: wal_dir.to_owned(),
+            queue: DeviceQueue::new(Arc::clone(device), context.id),
         });
     }
     Ok(())
 }
 
-/// Reserves the current shard's next WAL write, which has `bytes` so far, unless it is reserved already. Returns when
-/// it may start, or `None` if it may start now. A batch that is built only then takes all appends that arrive meanwhile.
+/// Reserves device time for the current shard's next WAL write, which has `bytes` so far, unless
+/// that write has a reservation already. Returns the time at which the write may start, or `None`
+/// if it may start now.
+///
+/// If the caller builds the batch only at that time, the batch includes all appends that arrive
+/// meanwhile.
 pub fn reserve_wal_write(bytes: usize) -> Option<Instant> {
     context::with(|context| {
-        let queue =
-            Some(context.io.queue(Volume::Wal)).filter(|queue| queue.device.is_limited())?;
-        let (start, _) = queue.reserve_wal_write(Operation::Write(bytes).cost(true));
+        let queue = context.io.queue(Volume::Wal);
+        if !queue.device.is_limited() {
+            return None;
+        }
+
+        let cost = Operation::Write(bytes).cost(true);
+        let start = queue.reserve_wal_write(cost).start;
         (start > now()).then_some(start)
     })
 }
@@ -104,11 +141,8 @@ pub fn reserve_wal_write(bytes: usize) -> Option<Instant> {
 /// Returns whether the WAL's device lacks the bandwidth to write the current load twice.
 pub fn is_wal_bandwidth_scarce() -> bool {
     context::with(|context| {
-        context
-            .io
-            .queue(Volume::Wal)
-            .device
-            .is_bandwidth_scarce(poll_began)
+        let device = &context.io.queue(Volume::Wal).device;
+        device.is_bandwidth_scarce(poll_began)
     })
 }
 
@@ -118,7 +152,9 @@ pub struct IoDevices {
     data: Arc<IoDevice>,
     /// The WAL's device, if it has its own.
     wal: OnceLock<Arc<IoDevice>>,
+    /// For each class, the number of shards that are using it.
     busy_shards: [BusyShards; IoClass::ALL.len()],
+    /// The number of shards that are freeing disk blocks.
     discarding_shards: BusyShards,
 }
 
@@ -134,8 +170,9 @@ impl IoDevices {
 
     /// Returns the devices with their names: `data`, and `wal` if the WAL has its own.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, &IoDevice)> {
+        let data = ("data", &*self.data);
         let wal = self.wal.get().map(|device| ("wal", &**device));
-        [("data", &*self.data)].into_iter().chain(wal)
+        std::iter::once(data).chain(wal)
     }
 }
 
@@ -146,7 +183,7 @@ pub(crate) enum Volume {
     Wal,
 }
 
-/// A guard for an admitted operation. Dropping it lets the next one start.
+/// A guard for an admitted operation. Dropping it lets the next operation start.
 pub(crate) struct Admitted<'a> {
     queue: &'a DeviceQueue,
     operation: Operation,
@@ -158,7 +195,8 @@ pub(crate) struct Admitted<'a> {
 }
 
 impl Admitted<'_> {
-    /// Ends the operation. One that failed or was short says nothing about the device's speed.
+    /// Ends the operation, and records it as a sample of the device's speed if `is_complete`. An
+    /// operation that failed or was short says nothing about that speed.
     pub(crate) fn finish(self, is_complete: bool) {
         let DeviceQueue { device, shard, .. } = self.queue;
         if is_complete {
@@ -167,17 +205,25 @@ impl Admitted<'_> {
     }
 }
 
+/// The WAL's directory, when it is on a device of its own.
+struct WalVolume {
+    dir: PathBuf,
+    queue: DeviceQueue,
+}
+
 /// One shard's part of the scheduler, and its I/O counters.
 pub(crate) struct IoScheduler {
     data: DeviceQueue,
     /// The WAL's directory and device, if that is not the data directory's.
-    wal: OnceCell<(PathBuf, DeviceQueue)>,
+    wal: OnceCell<WalVolume>,
+    /// Each class's limit on operations in flight, if it has one.
     limits: [Option<DeviceLimit>; IoClass::ALL.len()],
     duty_cycles: [DutyCycle; IoClass::ALL.len()],
     pub(crate) discards: DiscardPacer,
     /// The fraction of time in which background I/O may run, in thousandths.
     share: Cell<u32>,
-    is_freeing: Cell<bool>,
+    /// See [`set_background_share`].
+    is_freeing_wal: Cell<bool>,
     stats: RefCell<IoStats>,
 }
 
@@ -187,44 +233,44 @@ impl IoScheduler {
             data: DeviceQueue::new(Arc::clone(&devices.data), shard),
             wal: OnceCell::new(),
             limits: IoClass::ALL.map(|class| {
-                let device = class.device_in_flight_max()?;
+                let in_flight_max = class.device_in_flight_max()?;
                 Some(DeviceLimit::new(
-                    device,
+                    in_flight_max,
                     devices.busy_shards[class.index()].clone(),
                 ))
             }),
             duty_cycles: Default::default(),
             discards: DiscardPacer::new(devices.discarding_shards.clone()),
             share: Cell::new(FULL_SHARE),
-            is_freeing: Cell::new(false),
+            is_freeing_wal: Cell::new(false),
             stats: RefCell::default(),
         }
     }
 
+    /// Returns the volume that holds `file`.
     pub(crate) fn volume_of(&self, file: &Path) -> Volume {
         match self.wal.get() {
-            Some((dir, _)) if file.parent() == Some(dir) => Volume::Wal,
+            Some(wal) if file.parent() == Some(&wal.dir) => Volume::Wal,
             _ => Volume::Data,
         }
     }
 
     fn queue(&self, volume: Volume) -> &DeviceQueue {
         match (volume, self.wal.get()) {
-            (Volume::Wal, Some((_, queue))) => queue,
+            (Volume::Wal, Some(wal)) => &wal.queue,
             _ => &self.data,
         }
     }
 
-    /// Returns whether a write must be split, because the WAL could not overtake it once it is in the device.
+    /// Returns whether a write must be split into pieces. That is the case for a large write on a
+    /// device with limited bandwidth, because the WAL could not overtake the write once the device
+    /// has it.
     pub(crate) fn must_split(&self, volume: Volume, class: IoClass, len: usize) -> bool {
-        len > 2 * OPERATION_BYTES_MAX
-            && class != IoClass::Wal
-            && self
-                .queue(volume)
-                .device
-                .budgets
-                .bytes
-                .exceeds_burst(len as u64)
+        if len <= UNSPLIT_WRITE_BYTES_MAX || class == IoClass::Wal {
+            return false;
+        }
+        let bandwidth = &self.queue(volume).device.budgets.bytes;
+        bandwidth.exceeds_burst(len as u64)
     }
 
     pub(crate) fn write_step(
@@ -236,7 +282,7 @@ impl IoScheduler {
         WriteStep::new(Arc::clone(&self.queue(volume).device), demand, range_bytes)
     }
 
-    /// Waits until an operation may start.
+    /// Waits until an operation may start. The stages are described in the module comment.
     pub(crate) async fn admit(
         &self,
         volume: Volume,
@@ -245,6 +291,9 @@ impl IoScheduler {
     ) -> Admitted<'_> {
         let queue = self.queue(volume);
         let cost = operation.cost(class == IoClass::Wal);
+
+        // Stage 1: wait for a slot within the class's limit. An active WAL lowers the limit for
+        // cold reads.
         let depth_max = match class {
             IoClass::ColdRead => queue.cold_reads.depth_max(),
             _ => None,
@@ -253,16 +302,23 @@ impl IoScheduler {
             Some(limit) => Some(limit.acquire(depth_max).await),
             None => None,
         };
+
+        // Stage 2: wait until the class's pause has ended.
         let duty_cycle = &self.duty_cycles[class.index()];
         let paced = duty_cycle.begin(|| self.share_of(class)).await;
+
+        // Stage 3: wait for the device's budgets.
         if queue.device.is_limited() {
             queue.acquire(class, cost).await;
         }
+
+        // Stage 4: a cold read waits for a gap between the writes that acknowledgements depend on.
         let in_flight = match class {
             IoClass::Wal | IoClass::Bypass => Some(queue.cold_reads.begin_wal_write()),
             IoClass::ColdRead => Some(queue.cold_reads.read().await),
             _ => None,
         };
+
         Admitted {
             queue,
             operation,
@@ -274,13 +330,15 @@ impl IoScheduler {
         }
     }
 
+    /// Returns the fraction of time in which the class may run, in thousandths.
     fn share_of(&self, class: IoClass) -> u32 {
-        if self.is_freeing.get() && class.frees_wal() {
+        if self.is_freeing_wal.get() && class.frees_wal() {
             return FULL_SHARE;
         }
         self.share.get().max(class.share_min())
     }
 
+    /// Applies `change` to the class's counters.
     pub(crate) fn count(&self, class: IoClass, change: impl FnOnce(&mut ClassStats)) {
         change(&mut self.stats.borrow_mut().classes[class.index()]);
     }

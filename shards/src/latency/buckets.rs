@@ -17,13 +17,26 @@ const PARTS: u64 = 1 << PARTS_BITS;
 /// Returns the bucket index of a duration.
 pub(super) fn bucket_of(nanos: u64) -> usize {
     let units = nanos >> UNIT_BITS;
+
+    // `shift` is the number of doublings above the linear range. Shifting by it keeps the top four
+    // bits of the value, which select the bucket within its power of two.
     let shift = (units | PARTS).ilog2() - PARTS_BITS;
     let bucket = u64::from(shift) * PARTS + (units >> shift);
     (bucket as usize).min(BUCKETS - 1)
 }
 
+/// Returns a bucket's inclusive lower bound in nanoseconds.
+pub(super) fn bucket_starts_at(bucket: usize) -> u64 {
+    if bucket == 0 {
+        0
+    } else {
+        bucket_ends_at(bucket - 1)
+    }
+}
+
 /// Returns a bucket's exclusive upper bound in nanoseconds. For the open-ended last bucket, returns the nominal bound.
 pub(super) fn bucket_ends_at(bucket: usize) -> u64 {
+    // Invert `bucket_of` for the next bucket, which starts where this bucket ends.
     let next = bucket as u64 + 1;
     let units = match (next / PARTS).checked_sub(1) {
         None => next,

@@ -15,7 +15,7 @@ mod tests;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use buckets::{BUCKETS, bucket_ends_at, bucket_of};
+use buckets::{BUCKETS, bucket_ends_at, bucket_of, bucket_starts_at};
 pub use packed::PackedSnapshot;
 pub use tailwater_shards_api::Stage;
 
@@ -69,12 +69,14 @@ impl StageTimes {
     }
 }
 
+/// The counters of one histogram, one per bucket.
 type Cells = [AtomicU64; BUCKETS];
 
 /// The histograms of one request kind on one shard.
 struct Kind {
-    /// The histogram of total latency and, for each of its buckets, the summed time per stage.
+    /// The histogram of total latency.
     totals: Cells,
+    /// For each bucket of `totals`, the summed time that its requests spent in each stage.
     stages_of_totals: [[AtomicU64; STAGES]; BUCKETS],
     /// One histogram per stage.
     stages: [Cells; STAGES],
@@ -105,6 +107,9 @@ impl Kind {
     fn record(&self, times: &StageTimes) {
         let bucket = bucket_of(times.total());
         add(&self.totals[bucket], 1);
+
+        // For each stage that the request went through, add its time to the breakdown of the
+        // total's bucket, and count it in the stage's own histogram.
         let sums = &self.stages_of_totals[bucket];
         Stage::each(
             #[inline(always)]
@@ -167,6 +172,9 @@ impl Latencies {
             let cells = cells.iter();
             cells.map(|cell| cell.load(Ordering::Relaxed)).collect()
         };
+
+        // A stage's total time is not stored, but is the sum of its times over all buckets of total
+        // latency.
         let stages_of_totals: Vec<_> = kind.stages_of_totals.iter().map(|row| read(row)).collect();
         let stage = |index: usize| Histogram {
             counts: read(&kind.stages[index]),
@@ -210,10 +218,7 @@ impl Histogram {
             .iter()
             .enumerate()
             .filter(|(_, count)| **count > 0);
-        nonempty.map(|(bucket, count)| {
-            let from = bucket.checked_sub(1).map_or(0, bucket_ends_at);
-            (from, bucket_ends_at(bucket), *count)
-        })
+        nonempty.map(|(bucket, count)| (bucket_starts_at(bucket), bucket_ends_at(bucket), *count))
     }
 
     fn merge(&mut self, other: &Histogram) {
@@ -222,6 +227,7 @@ impl Histogram {
     }
 }
 
+/// Adds each counter of `from` to the corresponding counter of `into`.
 fn merge(into: &mut [u64], from: &[u64]) {
     for (into, from) in into.iter_mut().zip(from) {
         *into = into.wrapping_add(*from);
@@ -231,8 +237,11 @@ fn merge(into: &mut [u64], from: &[u64]) {
 /// A point-in-time copy of one request kind's histograms.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Snapshot {
+    /// The number of requests in each bucket of total latency.
     totals: Vec<u64>,
+    /// For each bucket of `totals`, the summed time that its requests spent in each stage.
     stages_of_totals: Vec<Vec<u64>>,
+    /// One histogram per stage.
     stages: Vec<Histogram>,
 }
 
@@ -290,21 +299,18 @@ impl Snapshot {
         if count == 0 {
             return None;
         }
+
         // The one-based rank of the request at the percentile.
         let rank = (percent.clamp(0.0, 100.0) / 100.0 * count as f64).ceil();
         let rank = (rank as u64).clamp(1, count);
-        let mut passed = 0;
+
+        let mut cumulative = 0;
         for (bucket, requests) in self.totals.iter().enumerate() {
-            passed += requests;
-            if passed >= rank {
+            cumulative += requests;
+            if cumulative >= rank {
                 let sums = &self.stages_of_totals[bucket];
-                let below = if bucket == 0 {
-                    0
-                } else {
-                    bucket_ends_at(bucket - 1)
-                };
                 return Some(PercentileBucket {
-                    from_ns: below,
+                    from_ns: bucket_starts_at(bucket),
                     below_ns: bucket_ends_at(bucket),
                     requests: *requests,
                     stages_ns: std::array::from_fn(|stage| sums[stage] / requests),

@@ -1,4 +1,8 @@
 //! A compact encoding of latency snapshots, in which nearly all histogram values are zero.
+//!
+//! The snapshot's counters are visited in a fixed order. Each nonzero counter is stored as two
+//! varints: the number of zeros before it, and its value. For example, `0 0 5 0 7 0 0` is stored as
+//! `2 5 1 7`.
 
 use super::buckets::BUCKETS;
 use super::{Histogram, STAGES, Snapshot};
@@ -18,10 +22,10 @@ impl PackedSnapshot {
         let mut snapshot = Snapshot::empty();
         let mut rest = &*self.0;
         let mut cells = snapshot.cells_mut();
-        while let Some(zeros) = take(&mut rest) {
+        while let Some(zeros) = take_varint(&mut rest) {
             let zeros = usize::try_from(zeros).expect("a run is shorter than the snapshot");
             let cell = cells.nth(zeros).expect("a cell that was packed");
-            *cell = take(&mut rest).expect("a cell has a value");
+            *cell = take_varint(&mut rest).expect("a cell has a value");
         }
         drop(cells);
         snapshot
@@ -29,7 +33,7 @@ impl PackedSnapshot {
 }
 
 /// Appends `value` as an unsigned LEB128 varint.
-fn put(into: &mut Vec<u8>, mut value: u64) {
+fn put_varint(into: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         into.push(value as u8 | 0x80);
         value >>= 7;
@@ -37,7 +41,9 @@ fn put(into: &mut Vec<u8>, mut value: u64) {
     into.push(value as u8);
 }
 
-fn take(from: &mut &[u8]) -> Option<u64> {
+/// Reads an unsigned LEB128 varint from the front of `from`. Returns `None` at the end of the
+/// input.
+fn take_varint(from: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..).step_by(7) {
         let (byte, rest) = from.split_first()?;
@@ -64,9 +70,11 @@ impl Snapshot {
         }
     }
 
+    /// Returns all counters of the snapshot, in the order of the encoding.
     fn cells_mut(&mut self) -> impl Iterator<Item = &mut u64> {
         let stages = self.stages.iter_mut();
-        let stages = stages.flat_map(|of| of.counts.iter_mut().chain([&mut of.sum_ns]));
+        let stages =
+            stages.flat_map(|histogram| histogram.counts.iter_mut().chain([&mut histogram.sum_ns]));
         let of_totals = self.stages_of_totals.iter_mut().flatten();
         self.totals.iter_mut().chain(of_totals).chain(stages)
     }
@@ -90,8 +98,8 @@ impl Snapshot {
                 zeros += 1;
                 continue;
             }
-            put(&mut bytes, zeros);
-            put(&mut bytes, *cell);
+            put_varint(&mut bytes, zeros);
+            put_varint(&mut bytes, *cell);
             zeros = 0;
         }
         PackedSnapshot(bytes.into_boxed_slice())

@@ -19,12 +19,15 @@ pub fn mesh<Q: Send + 'static, A: Send + 'static>(
     capacity: usize,
 ) -> Vec<UnattachedMesh<Q, A>> {
     assert!(capacity > 0, "mesh capacity must be at least 1");
-    let end = |(index, links)| UnattachedMesh {
+    let endpoint = |(index, links)| UnattachedMesh {
         me: ShardId(index),
         links,
         capacity,
     };
-    (0..shards).zip(links(shards, capacity)).map(end).collect()
+    (0..shards)
+        .zip(links(shards, capacity))
+        .map(endpoint)
+        .collect()
 }
 
 /// One shard's mesh endpoint before it is attached. Dropping it removes that shard from the mesh.
@@ -48,6 +51,7 @@ impl<Q: Send + 'static, A: Send + 'static> UnattachedMesh<Q, A> {
             shard(),
             "a mesh endpoint must be attached on its own shard"
         );
+
         let endpoint = Rc::new(Endpoint::new(self.me, self.links, self.capacity));
         let drain = Drain::new(Rc::clone(&endpoint));
         Mesh::new(endpoint, spawn("mesh drain", drain))

@@ -50,6 +50,8 @@ impl BusyPoll {
             PollMode::Adaptive { spin } if !self.is_time_left(spin) => return false,
             PollMode::Adaptive { .. } | PollMode::Spin => {}
         }
+
+        // Stay ready. After every `POLLS_PER_IO_POLL` polls, let the engine poll for I/O first.
         self.polls += 1;
         if self.polls < POLLS_PER_IO_POLL {
             cx.waker().wake_by_ref();
@@ -63,6 +65,8 @@ impl BusyPoll {
         true
     }
 
+    /// Returns whether the task should keep polling, which it does for `spin` after the last
+    /// message.
     fn is_time_left(&mut self, spin: Duration) -> bool {
         if std::mem::take(&mut self.had_activity) {
             self.until = Some(now() + spin);

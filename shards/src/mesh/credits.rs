@@ -1,10 +1,15 @@
 //! Credit-based flow control for the requests from one shard to another.
 //!
-//! A credit reserves a slot in the request ring, the peer's capacity to handle the request, and a slot in the return
-//! ring for the reply. It is released when the reply arrives. So neither ring ever fills up, and replies never wait.
+//! A credit reserves a slot in the request ring, the peer's capacity to handle the request, and a
+//! slot in the return ring for the reply. The credit is released when the reply arrives. So neither
+//! ring ever fills up, and replies never wait.
 //!
-//! When no credit is free, senders wait in a FIFO queue. Its length is the number of sending tasks, which callers must
-//! limit. Some credits can be reserved for urgent requests, which also go to the front of the queue. The type is single-threaded and lives on the sending shard.
+//! When no credit is free, senders wait in a FIFO queue ([`Credits::take`]). Each waiter has a
+//! *ticket*, a number that determines its place in the queue. The queue's length is the number of
+//! sending tasks, which callers must limit. Some credits can be reserved for urgent requests, which
+//! also go to the front of the queue.
+//!
+//! The type is single-threaded and lives on the sending shard.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -12,19 +17,20 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-/// The first ticket of an ordinary waiter. Urgent waiters have lower ones.
+/// The first ticket of an ordinary waiter. Urgent waiters have lower tickets.
 const ORDINARY_TICKETS: u64 = 1 << 63;
 
 /// The credits for requests to one peer shard.
 pub(super) struct Credits {
     limit: usize,
     free: Cell<usize>,
-    /// The free credits that only urgent requests may take.
+    /// The number of free credits that only urgent requests may take.
     reserved: Cell<usize>,
     closed: Cell<bool>,
     /// Waiting senders, in ascending ticket order.
     queue: RefCell<VecDeque<Waiter>>,
     next_ticket: Cell<u64>,
+    /// The number of senders that have had to wait.
     waits: Cell<u64>,
 }
 
@@ -50,6 +56,7 @@ impl Credits {
         }
     }
 
+    /// Reserves `credits` for urgent requests.
     pub(super) fn reserve(&self, credits: usize) {
         assert!(credits < self.limit, "ordinary requests need a credit");
         self.reserved.set(credits);
@@ -64,8 +71,8 @@ impl Credits {
         true
     }
 
-    /// Waits for a credit. Waiters are served in the order of their first poll, urgent ones first. Without reserved
-    /// credits, no request is urgent.
+    /// Waits for a credit. Waiters are served in the order of their first poll, and urgent waiters
+    /// go first. If no credits are reserved, `is_urgent` has no effect.
     pub(super) fn take(&self, is_urgent: bool) -> Take<'_> {
         Take {
             credits: self,
@@ -88,9 +95,11 @@ impl Credits {
             .queue
             .borrow()
             .iter()
-            .map(|w| w.waker.clone())
+            .map(|waiter| waiter.waker.clone())
             .collect();
-        wakers.into_iter().for_each(Waker::wake);
+        for waker in wakers {
+            waker.wake();
+        }
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -103,7 +112,11 @@ impl Credits {
     }
 
     fn wake_first(&self) {
-        let first = self.queue.borrow().front().map(|w| w.waker.clone());
+        let first = self
+            .queue
+            .borrow()
+            .front()
+            .map(|waiter| waiter.waker.clone());
         if let Some(waker) = first {
             waker.wake();
         }
@@ -113,21 +126,24 @@ impl Credits {
         self.queue
             .borrow()
             .front()
-            .is_some_and(|w| w.ticket == ticket)
+            .is_some_and(|waiter| waiter.ticket == ticket)
     }
 
+    /// Removes a waiter from the queue.
     fn leave(&self, ticket: u64) {
         let mut queue = self.queue.borrow_mut();
-        if let Ok(index) = queue.binary_search_by_key(&ticket, |w| w.ticket) {
+        if let Ok(index) = queue.binary_search_by_key(&ticket, |waiter| waiter.ticket) {
             queue.remove(index);
         }
         drop(queue);
+
         // The new head of the queue may not have been woken for the free credits.
         if self.free.get() > 0 {
             self.wake_first();
         }
     }
 
+    /// Adds a waiter behind all others of its kind, and returns its ticket.
     fn enqueue(&self, waker: &Waker, is_urgent: bool) -> u64 {
         let ticket = self.next_ticket.replace(self.next_ticket.get() + 1);
         let ticket = if is_urgent {
@@ -135,6 +151,7 @@ impl Credits {
         } else {
             ticket + ORDINARY_TICKETS
         };
+
         let mut queue = self.queue.borrow_mut();
         let index = queue.partition_point(|waiter| waiter.ticket < ticket);
         let waker = waker.clone();
@@ -142,9 +159,10 @@ impl Credits {
         ticket
     }
 
+    /// Updates a waiter's waker.
     fn renew(&self, ticket: u64, waker: &Waker) {
         let mut queue = self.queue.borrow_mut();
-        let index = queue.binary_search_by_key(&ticket, |w| w.ticket);
+        let index = queue.binary_search_by_key(&ticket, |waiter| waiter.ticket);
         let index = index.expect("a waiter stays queued until it leaves");
         queue[index].waker.clone_from(waker);
     }
@@ -154,6 +172,7 @@ impl Credits {
 pub(super) struct Take<'a> {
     credits: &'a Credits,
     is_urgent: bool,
+    /// The place in the queue, while this future is waiting.
     ticket: Option<u64>,
 }
 
@@ -165,11 +184,16 @@ impl Future for Take<'_> {
         if credits.is_closed() {
             return Poll::Ready(Err(CreditsClosed));
         }
+
+        // On the first poll, take a credit at once if possible, and join the queue otherwise.
         let ticket = match self.ticket {
             None if credits.try_take() => return Poll::Ready(Ok(())),
             None => credits.enqueue(cx.waker(), self.is_urgent),
             Some(ticket) => ticket,
         };
+
+        // Only the head of the queue may take a credit, and an ordinary request must leave the
+        // reserved credits.
         let reserved = if self.is_urgent {
             0
         } else {
@@ -181,6 +205,8 @@ impl Future for Take<'_> {
             credits.leave(ticket);
             return Poll::Ready(Ok(()));
         }
+
+        // Keep waiting. Count the wait once, and update the waker on later polls.
         match self.ticket.replace(ticket) {
             None => credits.waits.set(credits.waits.get() + 1),
             Some(_) => credits.renew(ticket, cx.waker()),

@@ -1,7 +1,12 @@
 //! The task that drains a shard's inbound message rings, even while its outbound rings are full.
 //!
-//! It waits only for messages. A request that cannot be completed immediately continues in its own task, and every
-//! reply has a reserved slot. So two shards that fill each other's rings cannot deadlock.
+//! The task works in rounds. A round handles a limited number of messages from each *active* peer,
+//! which is a peer that has sent messages recently (see inbox.rs). After an empty round the task
+//! busy-polls or sleeps, and after much work it yields.
+//!
+//! The task waits only for messages. A request that cannot be completed immediately continues in
+//! its own task, and every reply has a reserved slot. So two shards that fill each other's rings
+//! cannot deadlock.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -57,7 +62,8 @@ impl<Q, A> Drain<Q, A> {
         handled
     }
 
-    /// Handles messages from `peer` for its share of [`POLL_MAX`], and at least one. Returns the number handled.
+    /// Handles messages from `peer` until its share of [`POLL_MAX`] has passed, but at least one
+    /// message if there is any. Returns the number handled.
     fn drain_peer(&self, peer: &Peer<Q, A>) -> usize {
         let until = now() + POLL_MAX / self.endpoint.inbox().active_count().max(1);
         let mut handled = 0;
@@ -68,6 +74,7 @@ impl<Q, A> Drain<Q, A> {
                 break;
             }
         }
+
         if peer.link.is_finished() {
             self.endpoint.disconnect(peer);
         }
@@ -102,16 +109,20 @@ impl<Q, A> Future for Drain<Q, A> {
         while !this.endpoint.is_closed() {
             // SAFETY: this shard's single drain task is the only sleeper on its wake cell.
             unsafe { this.endpoint.wake_cell().cancel_sleep() };
+
             let count = this.drain_round();
             handled += count;
             if count > 0 {
                 this.busy_poll.record_activity();
             } else if !this.endpoint.is_closed() && this.idle(cx) {
+                // There is no message, and `idle` has arranged for the next poll.
                 if handled == 0 {
                     task::mark_idle_poll();
                 }
                 return Poll::Pending;
             }
+
+            // Yield after much work, so that the shard's other tasks and I/O are not delayed.
             if handled >= POLL_MESSAGES || (count > 0 && now() - began >= POLL_MAX) {
                 task::wake_after_io(cx);
                 return Poll::Pending;

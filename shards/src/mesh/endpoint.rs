@@ -1,7 +1,19 @@
 //! A shard's mesh endpoint: the single-threaded state shared by its handles and its drain task.
 //!
-//! Invariants: every in-flight request to a peer holds one of that peer's credits. Nothing here is borrowed while a
-//! handler, a waker or a message's destructor runs, because each may reenter by sending.
+//! A request takes this path, where `Q` is the type of the request and `A` the type of the reply:
+//!
+//! ```text
+//!   sending shard                              receiving shard
+//!   send: takes a credit and a reply slot
+//!                   --- Request(slot, Q) --->  handle: runs the handler
+//!                   <--- Reply(slot, A) -----  push_reply
+//!   handle: releases the credit, and
+//!   completes the slot's PendingReply
+//! ```
+//!
+//! Invariants: every in-flight request to a peer holds one of that peer's credits. Nothing here is
+//! borrowed while a handler, a waker or a message's destructor runs, because each may reenter by
+//! sending.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -54,13 +66,21 @@ pub(super) struct Endpoint<Q, A> {
     replies: Rc<Replies<A>>,
     handler: RefCell<Option<Handler<Q, A>>>,
     /// Requests that arrived before a handler was set. Bounded by the peers' limits on in-flight requests.
-    early_requests: RefCell<VecDeque<(ShardId, ReplySlot, Q)>>,
+    early_requests: RefCell<VecDeque<EarlyRequest<Q>>>,
     messages_sent: Cell<u64>,
     wakes: Cell<u64>,
     ring_polls: Cell<u64>,
     closed: Cell<bool>,
 }
 
+/// A request that arrived before the handler was installed.
+struct EarlyRequest<Q> {
+    from: ShardId,
+    slot: ReplySlot,
+    request: Q,
+}
+
+/// The link to another shard, and the credits for requests to that shard.
 pub(super) struct Peer<Q, A> {
     pub(super) link: Link<Q, A>,
     credits: Credits,
@@ -118,9 +138,9 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
     }
 
     pub(super) fn reserve_credits(&self, credits: usize) {
-        self.peers
-            .iter()
-            .for_each(|peer| peer.credits.reserve(credits));
+        for peer in &self.peers {
+            peer.credits.reserve(credits);
+        }
     }
 
     pub(super) fn stats(&self) -> MeshStats {
@@ -149,56 +169,62 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         Some(&self.peers[usize::from(index)])
     }
 
-    /// Waits for a credit, then sends `q` to the handler on shard `to`.
+    /// Waits for a credit, then sends `request` to the handler on shard `to`.
     pub(super) async fn send(
         self: &Rc<Self>,
         to: ShardId,
-        q: Q,
+        request: Q,
         is_urgent: bool,
     ) -> PendingReply<A> {
         match self.peer(to) {
-            None => self.send_to_self(q),
+            None => self.send_to_self(request),
             Some(peer) => match peer.credits.take(is_urgent).await {
-                Ok(()) => self.send_with_credit(peer, q),
+                Ok(()) => self.send_with_credit(peer, request),
                 Err(_closed) => self.replies.closed(),
             },
         }
     }
 
-    pub(super) fn try_send(self: &Rc<Self>, to: ShardId, q: Q) -> Result<PendingReply<A>, Q> {
+    /// Sends the request without waiting, or returns it if no credit is available.
+    pub(super) fn try_send(self: &Rc<Self>, to: ShardId, request: Q) -> Result<PendingReply<A>, Q> {
         match self.peer(to) {
-            None => Ok(self.send_to_self(q)),
+            None => Ok(self.send_to_self(request)),
             Some(peer) if peer.credits.is_closed() => Ok(self.replies.closed()),
-            Some(peer) if peer.credits.try_take() => Ok(self.send_with_credit(peer, q)),
-            Some(_) => Err(q),
+            Some(peer) if peer.credits.try_take() => Ok(self.send_with_credit(peer, request)),
+            Some(_) => Err(request),
         }
     }
 
-    fn send_with_credit(&self, peer: &Peer<Q, A>, q: Q) -> PendingReply<A> {
+    /// Sends a request for which the caller has taken a credit.
+    fn send_with_credit(&self, peer: &Peer<Q, A>, request: Q) -> PendingReply<A> {
         let (slot, reply) = self.replies.expect(peer.link.peer);
-        self.push(peer, Message::Request(slot, q));
+        self.push(peer, Message::Request(slot, request));
         reply
     }
 
     /// Calls this shard's own handler directly, without a ring or a credit. The caller must limit the number of such
     /// requests.
-    fn send_to_self(self: &Rc<Self>, q: Q) -> PendingReply<A> {
+    fn send_to_self(self: &Rc<Self>, request: Q) -> PendingReply<A> {
         if self.is_closed() {
             return self.replies.closed();
         }
         let (slot, reply) = self.replies.expect(self.me);
-        self.handle_request(self.me, slot, q);
+        self.handle_request(self.me, slot, request);
         reply
     }
 
+    /// Puts a message into the peer's ring, or drops it if this endpoint is closed.
     fn push(&self, peer: &Peer<Q, A>, message: Message<Q, A>) {
         if self.is_closed() {
             return;
         }
+
         let woke = peer.link.push(message);
         count(Counter::MeshMessages);
         self.messages_sent.set(self.messages_sent.get() + 1);
-        self.wakes.set(self.wakes.get() + u64::from(woke));
+        if woke {
+            self.wakes.set(self.wakes.get() + 1);
+        }
     }
 
     /// Installs `handler`, after passing it the requests that arrived earlier.
@@ -207,24 +233,33 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
             self.handler.borrow().is_none(),
             "a shard may install only one mesh handler"
         );
+
         // Install the handler only afterwards, so that new requests queue behind the earlier ones.
         loop {
             let next = self.early_requests.borrow_mut().pop_front();
-            let Some((from, slot, q)) = next else { break };
-            self.run_handler(&handler, from, slot, q);
+            let Some(EarlyRequest {
+                from,
+                slot,
+                request,
+            }) = next
+            else {
+                break;
+            };
+            self.run_handler(&handler, from, slot, request);
         }
         if !self.is_closed() {
             *self.handler.borrow_mut() = Some(handler);
         }
     }
 
+    /// Handles a message that the drain task has read from `peer`.
     pub(super) fn handle(self: &Rc<Self>, peer: &Peer<Q, A>, message: Message<Q, A>) {
         let from = peer.link.peer;
         match message {
-            Message::Request(slot, q) => self.handle_request(from, slot, q),
-            Message::Reply(slot, a) => {
+            Message::Request(slot, request) => self.handle_request(from, slot, request),
+            Message::Reply(slot, reply) => {
                 peer.credits.release();
-                self.replies.arrive(from, slot, Ok(a));
+                self.replies.arrive(from, slot, Ok(reply));
             }
             Message::NoReply(slot) => {
                 peer.credits.release();
@@ -233,36 +268,52 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         }
     }
 
-    fn handle_request(self: &Rc<Self>, from: ShardId, slot: ReplySlot, q: Q) {
+    /// Runs the handler on a request, or queues the request if no handler is installed yet.
+    fn handle_request(self: &Rc<Self>, from: ShardId, slot: ReplySlot, request: Q) {
         let handler = self.handler.borrow().clone();
         match handler {
-            Some(handler) => self.run_handler(&handler, from, slot, q),
-            None => self.early_requests.borrow_mut().push_back((from, slot, q)),
+            Some(handler) => self.run_handler(&handler, from, slot, request),
+            None => self.early_requests.borrow_mut().push_back(EarlyRequest {
+                from,
+                slot,
+                request,
+            }),
         }
     }
 
-    fn run_handler(self: &Rc<Self>, handler: &Handler<Q, A>, from: ShardId, slot: ReplySlot, q: Q) {
+    /// Calls the handler, and sends its reply now or from a new task. Every request gets exactly
+    /// one reply or error.
+    fn run_handler(
+        self: &Rc<Self>,
+        handler: &Handler<Q, A>,
+        from: ShardId,
+        slot: ReplySlot,
+        request: Q,
+    ) {
         let guard = ReplyGuard {
             endpoint: Rc::clone(self),
             from,
             slot,
             replied: false,
         };
-        let result = catch_unwind(AssertUnwindSafe(|| match handler(from, q) {
-            MeshReply::Now(reply) => Ok(reply),
+
+        // Call the handler, and poll its future once, because many futures complete without waiting.
+        let result = catch_unwind(AssertUnwindSafe(|| match handler(from, request) {
+            MeshReply::Now(reply) => MeshReply::Now(reply),
             MeshReply::Later(mut future) => {
                 // A no-op waker is enough: a pending future is polled again immediately by its own task.
                 let mut cx = Context::from_waker(Waker::noop());
                 match future.as_mut().poll(&mut cx) {
-                    Poll::Ready(reply) => Ok(reply),
-                    Poll::Pending => Err(future),
+                    Poll::Ready(reply) => MeshReply::Now(reply),
+                    Poll::Pending => MeshReply::Later(future),
                 }
             }
         }));
+
         match result {
-            Ok(Ok(reply)) => guard.send_reply(reply),
-            Ok(Err(future)) => {
-                spawn(TASK_NAME, async move { guard.send_reply(future.await) }).detach()
+            Ok(MeshReply::Now(reply)) => guard.send_reply(reply),
+            Ok(MeshReply::Later(future)) => {
+                spawn(TASK_NAME, async move { guard.send_reply(future.await) }).detach();
             }
             // Log and count the panic. The guard's destructor sends the caller an error.
             Err(payload) => {
@@ -272,20 +323,21 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         }
     }
 
+    /// Sends the outcome of a request back to shard `to`.
     fn push_reply(&self, to: ShardId, slot: ReplySlot, reply: Result<A, MeshClosed>) {
         let Some(peer) = self.peer(to) else {
+            // The request came from this shard itself.
             if !self.is_closed() {
                 self.replies.arrive(to, slot, reply);
             }
             return;
         };
-        self.push(
-            peer,
-            match reply {
-                Ok(reply) => Message::Reply(slot, reply),
-                Err(MeshClosed) => Message::NoReply(slot),
-            },
-        );
+
+        let message = match reply {
+            Ok(reply) => Message::Reply(slot, reply),
+            Err(MeshClosed) => Message::NoReply(slot),
+        };
+        self.push(peer, message);
     }
 
     /// Handles a peer that has closed its endpoint: fails all waits for its replies and credits.
@@ -301,14 +353,19 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         if self.closed.replace(true) {
             return;
         }
+
         for peer in &self.peers {
             peer.link.close();
             self.disconnect(peer);
         }
         self.replies.fail_all(self.me);
+
+        // Drop the handler and the unhandled requests with nothing borrowed, because their destructors may send.
         let handler = self.handler.borrow_mut().take();
         let early_requests = std::mem::take(&mut *self.early_requests.borrow_mut());
-        drop((handler, early_requests));
+        drop(handler);
+        drop(early_requests);
+
         // SAFETY: the endpoint stays on its shard and is the only sleeper on this wake cell.
         let drain = unsafe { self.wake_cell().take_waker() };
         // Wake the drain task, so that it sees the close.

@@ -15,6 +15,7 @@ pub struct Mesh<Q: 'static, A: 'static> {
     pub(super) handle: Rc<Handle<Q, A>>,
 }
 
+/// The state that the clones of a [`Mesh`] share. Dropping it closes the endpoint.
 pub(super) struct Handle<Q: 'static, A: 'static> {
     endpoint: Rc<Endpoint<Q, A>>,
     _drain: Task<()>,
@@ -52,13 +53,13 @@ impl<Q: 'static, A: 'static> Mesh<Q, A> {
         }
     }
 
-    /// Sends `q` to shard `to` and returns once it is queued. Each in-flight request holds a flow-control credit; if
+    /// Sends `request` to shard `to` and returns once it is queued. Each in-flight request holds a flow-control credit; if
     /// none is free, senders wait for one in the order in which they were first polled. A request to this shard calls
     /// the handler directly and needs no credit.
     ///
     /// The reply is [`MeshClosed`] if the target has left the mesh. Panics if there is no such shard.
-    pub async fn send(&self, to: ShardId, q: Q) -> PendingReply<A> {
-        self.handle.endpoint.send(to, q, false).await
+    pub async fn send(&self, to: ShardId, request: Q) -> PendingReply<A> {
+        self.handle.endpoint.send(to, request, false).await
     }
 
     /// Like [`send`](Self::send), but if `is_urgent`, the request may use the [reserved](Self::reserve_credits) credits,
@@ -66,10 +67,10 @@ impl<Q: 'static, A: 'static> Mesh<Q, A> {
     pub fn send_with_urgency(
         &self,
         to: ShardId,
-        q: Q,
+        request: Q,
         is_urgent: bool,
     ) -> impl Future<Output = PendingReply<A>> {
-        self.handle.endpoint.send(to, q, is_urgent)
+        self.handle.endpoint.send(to, request, is_urgent)
     }
 
     /// Keeps `credits` of the credits for each other shard free for urgent requests.
@@ -80,14 +81,14 @@ impl<Q: 'static, A: 'static> Mesh<Q, A> {
         self.handle.endpoint.reserve_credits(credits);
     }
 
-    /// Like [`send`](Self::send), but returns `q` if no credit is free or other senders are waiting.
-    pub fn try_send(&self, to: ShardId, q: Q) -> Result<PendingReply<A>, Q> {
-        self.handle.endpoint.try_send(to, q)
+    /// Like [`send`](Self::send), but returns `request` if no credit is free or other senders are waiting.
+    pub fn try_send(&self, to: ShardId, request: Q) -> Result<PendingReply<A>, Q> {
+        self.handle.endpoint.try_send(to, request)
     }
 
-    /// Sends `q` to `to` and awaits the reply.
-    pub async fn call(&self, to: ShardId, q: Q) -> Result<A, MeshClosed> {
-        self.handle.endpoint.send(to, q, false).await.await
+    /// Sends `request` to `to` and awaits the reply.
+    pub async fn call(&self, to: ShardId, request: Q) -> Result<A, MeshClosed> {
+        self.handle.endpoint.send(to, request, false).await.await
     }
 
     /// Installs `handler`, which receives each request and its source shard. The handler and the first poll of its
@@ -96,7 +97,7 @@ impl<Q: 'static, A: 'static> Mesh<Q, A> {
     ///
     /// Requests that arrived earlier are handled now. Panics if called twice.
     pub fn serve(&self, handler: impl Fn(ShardId, Q) -> LocalBoxFuture<'static, A> + 'static) {
-        self.serve_replies(move |from, q| MeshReply::Later(handler(from, q)));
+        self.serve_replies(move |from, request| MeshReply::Later(handler(from, request)));
     }
 
     /// Like [`serve`](Self::serve), for handlers that can often reply immediately. [`MeshReply::Now`] does not allocate.

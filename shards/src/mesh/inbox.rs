@@ -58,8 +58,11 @@ impl Inbox {
         self.active.iter().enumerate().flat_map(|(index, word)| {
             let mut bits = word.load(Ordering::Relaxed);
             std::iter::from_fn(move || {
+                if bits == 0 {
+                    return None;
+                }
                 let lowest = bits.trailing_zeros() as usize;
-                bits &= bits.checked_sub(1)?;
+                bits &= bits - 1; // Clear the lowest set bit.
                 Some(ShardId((index * 64 + lowest) as u16))
             })
         })
@@ -71,6 +74,7 @@ impl Inbox {
         words.map(u64::count_ones).sum()
     }
 
+    /// Returns the word that holds the sender's bit, and the mask of that bit.
     fn bit_of(&self, sender: ShardId) -> (&AtomicU64, u64) {
         let word = &self.active[usize::from(sender.0 / 64)];
         (word, 1 << (sender.0 % 64))

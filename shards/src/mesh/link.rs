@@ -92,6 +92,9 @@ pub(super) fn links<Q, A>(shards: u16, requests: usize) -> Vec<Links<Q, A>> {
         links: Vec::new(),
     };
     let mut all: Vec<Links<Q, A>> = (0..shards).map(|_| unlinked()).collect();
+
+    // Give each pair one ring in each direction. This order of iteration leaves each shard's links
+    // in shard order.
     for high in 0..shards {
         for low in 0..high {
             let (low_out, high_in) = ring(requests * 2);

@@ -18,6 +18,7 @@ use std::task::{Context, Poll};
 use super::sync::{Arc, AtomicBool, AtomicU64, Ordering, fence};
 use super::wake_cell::WakeCell;
 
+/// The state that a set shares with its markers.
 struct Shared {
     /// Bytes marked and not yet subtracted by `reset_total`.
     total: AtomicU64,
@@ -87,6 +88,8 @@ impl ReadySet {
         // urgent flag.
         self.shared.urgent.swap(false, Ordering::AcqRel);
         self.taken.set(self.shared.total.load(Ordering::Acquire));
+
+        // Clear each nonzero word, and visit the bits that were set in it.
         for (index, word) in self.shared.words.iter().enumerate() {
             if word.load(Ordering::Relaxed) == 0 {
                 continue;
@@ -140,6 +143,7 @@ impl Drop for ReadySet {
     }
 }
 
+/// The future of [`ReadySet::wait`].
 struct Wait<'a> {
     set: &'a ReadySet,
 }
@@ -156,6 +160,8 @@ impl Future for Wait<'_> {
         }
         // SAFETY: the set is `!Send` and is the cell's only sleeper.
         unsafe { waiter.prepare_sleep(cx.waker()) };
+
+        // Check again, because a mark may have arrived before the waker was registered.
         if self.set.is_ready() {
             Poll::Ready(())
         } else {
@@ -177,14 +183,15 @@ impl ReadyMarker {
     /// woke it. Call this after publishing the data that the waiter will read.
     pub fn mark(&self, bytes: u64) -> bool {
         self.set_bit();
-        let total = self
-            .shared
-            .total
-            .fetch_add(bytes, Ordering::AcqRel)
-            .wrapping_add(bytes);
+        let previous_total = self.shared.total.fetch_add(bytes, Ordering::AcqRel);
+        let total = previous_total.wrapping_add(bytes);
+
+        // This fence pairs with the one in `prepare_sleep`; see wake_cell.rs.
         fence(Ordering::SeqCst);
-        total >= self.shared.needed.load(Ordering::Relaxed)
-            && self.shared.waiter.notify_after_fence()
+        if total < self.shared.needed.load(Ordering::Relaxed) {
+            return false;
+        }
+        self.shared.waiter.notify_after_fence()
     }
 
     /// Marks the slot and wakes the waiter regardless of the byte threshold. Used when the slot's partition has an

@@ -24,16 +24,13 @@ pub struct MeshClosed;
 pub(super) struct ReplySlot(u32);
 
 enum Entry<A> {
-    /// A free entry, with the next one in the free list.
+    /// A free entry, which links to the next entry of the free list.
     Free(Option<ReplySlot>),
-    Awaited {
-        from: ShardId,
-        waker: Option<Waker>,
-    },
+    /// The request has been sent to `from`, and its [`PendingReply`] is waiting.
+    Awaited { from: ShardId, waker: Option<Waker> },
     /// The receiver was dropped, but the reply has not arrived yet.
-    Forgotten {
-        from: ShardId,
-    },
+    Forgotten { from: ShardId },
+    /// The reply has arrived, and has not been taken yet.
     Arrived(Result<A, MeshClosed>),
 }
 
@@ -44,6 +41,7 @@ pub(super) struct Replies<A> {
 
 struct Table<A> {
     entries: Vec<Entry<A>>,
+    /// The head of the free list.
     free: Option<ReplySlot>,
 }
 
@@ -61,6 +59,7 @@ impl<A> Table<A> {
             self.free = next;
             return slot;
         }
+
         let slot =
             ReplySlot(u32::try_from(self.entries.len()).expect("the entry count fits in u32"));
         self.entries.push(entry);
@@ -89,13 +88,11 @@ impl<A> Replies<A> {
             .table
             .borrow_mut()
             .insert(Entry::Awaited { from, waker: None });
-        (
-            slot,
-            PendingReply {
-                replies: Rc::clone(self),
-                slot: Some(slot),
-            },
-        )
+        let pending = PendingReply {
+            replies: Rc::clone(self),
+            slot: Some(slot),
+        };
+        (slot, pending)
     }
 
     /// Returns a reply that has already failed with [`MeshClosed`].
@@ -110,8 +107,8 @@ impl<A> Replies<A> {
         }
     }
 
-    /// Delivers a reply or an error from `from`. Panics if the slot expects none from that shard, because each request
-    /// gets exactly one reply.
+    /// Delivers a reply or an error from `from`. Panics if the slot does not expect a reply from
+    /// that shard, because each request gets exactly one reply.
     pub(super) fn arrive(&self, from: ShardId, slot: ReplySlot, reply: Result<A, MeshClosed>) {
         let mut table = self.table.borrow_mut();
         let expected_from = match table.at(slot) {
@@ -123,6 +120,7 @@ impl<A> Replies<A> {
             Some(from),
             "reply without a matching request"
         );
+
         if matches!(table.at(slot), Entry::Forgotten { .. }) {
             table.remove(slot);
             // Drop the reply last, with nothing borrowed, because its destructor may send.
@@ -130,6 +128,7 @@ impl<A> Replies<A> {
             drop(reply);
             return;
         }
+
         let before = std::mem::replace(table.at(slot), Entry::Arrived(reply));
         drop(table);
         if let Entry::Awaited {
@@ -142,13 +141,15 @@ impl<A> Replies<A> {
 
     /// Fails all replies pending from `from`.
     pub(super) fn fail_all(&self, from: ShardId) {
+        // Borrow the table anew for each entry, because delivering an error runs wakers and
+        // destructors.
         let mut index = 0;
         loop {
             let slot = ReplySlot(index);
             let is_expected = match self.table.borrow().entries.get(index as usize) {
                 None => return,
-                Some(Entry::Awaited { from: by, .. } | Entry::Forgotten { from: by }) => {
-                    *by == from
+                Some(Entry::Awaited { from: sender, .. } | Entry::Forgotten { from: sender }) => {
+                    *sender == from
                 }
                 Some(Entry::Free(_) | Entry::Arrived(_)) => false,
             };
@@ -193,6 +194,7 @@ impl<A> Future for PendingReply<A> {
             }
             return Poll::Pending;
         }
+
         let Entry::Arrived(reply) = table.remove(slot) else {
             unreachable!("an awaited entry is awaited until its reply arrives")
         };
@@ -206,6 +208,8 @@ impl<A> Drop for PendingReply<A> {
     fn drop(&mut self) {
         let Some(slot) = self.slot.take() else { return };
         let mut table = self.replies.table.borrow_mut();
+
+        // If the reply has not arrived yet, keep the entry until it does.
         let before = if let Entry::Awaited { from, .. } = *table.at(slot) {
             std::mem::replace(table.at(slot), Entry::Forgotten { from })
         } else {

@@ -99,20 +99,24 @@ impl<T> Producer<T> {
         self.ring
             .slot(tail)
             .with_mut(|slot| unsafe { slot.write(MaybeUninit::new(item)) });
+
         let tail = tail.wrapping_add(1) & COUNT_MASK;
         self.tail.set(tail);
         self.ring.tail.store(tail << 1, Ordering::Release);
         Ok(())
     }
 
+    /// Returns whether the ring is full. Reloads the consumer's counter only if the last value seen
+    /// leaves no free slot.
     fn is_full(&self, tail: usize) -> bool {
-        let holds = |head: usize| tail.wrapping_sub(head) & COUNT_MASK == self.ring.slots.len();
-        if !holds(self.head_seen.get()) {
+        let is_full_at =
+            |head: usize| tail.wrapping_sub(head) & COUNT_MASK == self.ring.slots.len();
+        if !is_full_at(self.head_seen.get()) {
             return false;
         }
         // `Acquire`: the consumer's reads of the freed slots happen before we overwrite them.
         self.head_seen.set(self.ring.head.load(Ordering::Acquire));
-        holds(self.head_seen.get())
+        is_full_at(self.head_seen.get())
     }
 
     /// Closes the ring after the items already pushed. Does not wake the consumer.
@@ -141,6 +145,7 @@ impl<T> Consumer<T> {
         // SAFETY: `head` is within `head..tail`, so the slot is ours and holds an item. The item is moved out only
         // once, because `head` advances before the next access.
         let item = self.ring.slot(head).with(|slot| unsafe { slot.read() });
+
         let head = head.wrapping_add(1) & COUNT_MASK;
         self.head.set(head);
         self.ring.head.store(head, Ordering::Release);

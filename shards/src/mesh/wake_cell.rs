@@ -22,6 +22,7 @@ const AWAKE: usize = 0;
 const ASLEEP: usize = 1;
 /// One notifier is waking the sleeper and is reading the waker slot.
 const WAKING: usize = 2;
+
 /// A lock-free cell through which any thread can wake one sleeping task.
 pub(crate) struct WakeCell {
     state: AtomicUsize,
@@ -48,14 +49,18 @@ impl WakeCell {
     /// Like [`notify`](Self::notify), for a caller that has issued a `SeqCst` fence since publishing its work.
     pub(crate) fn notify_after_fence(&self) -> bool {
         // Load before the compare-exchange, so that the cache line stays shared while the sleeper is awake.
-        if self.state.load(Ordering::Relaxed) != ASLEEP
-            || self
-                .state
-                .compare_exchange(ASLEEP, WAKING, Ordering::Acquire, Ordering::Relaxed)
-                .is_err()
-        {
+        if self.state.load(Ordering::Relaxed) != ASLEEP {
             return false;
         }
+
+        // Of several notifiers, only the one that changes the state wakes the sleeper.
+        let claimed =
+            self.state
+                .compare_exchange(ASLEEP, WAKING, Ordering::Acquire, Ordering::Relaxed);
+        if claimed.is_err() {
+            return false;
+        }
+
         self.waker.with(|waker| {
             // SAFETY: no thread writes to the slot in state `WAKING`. The compare-exchange above acquired the writer's
             // `Release` store of `ASLEEP`.
@@ -86,6 +91,7 @@ impl WakeCell {
                 return;
             }
         }
+
         // SAFETY: in state `AWAKE`, the sleeper (our caller) has exclusive access to the slot.
         self.waker
             .with_mut(|slot| store(unsafe { &mut *slot }, waker));
@@ -126,6 +132,7 @@ impl WakeCell {
     }
 }
 
+/// Puts a clone of `waker` into `slot`, unless the slot already holds an equivalent waker.
 fn store(slot: &mut Option<Waker>, waker: &Waker) {
     if !slot.as_ref().is_some_and(|stored| stored.will_wake(waker)) {
         *slot = Some(waker.clone());

@@ -19,7 +19,8 @@ use crate::worker_pool::{Job, Priority, run_job, start_threads};
 /// Threads per lane. They mostly wait for the disk or the file server.
 const THREADS: usize = 8;
 
-/// The maximum number of queued and running requests in a lane. Further ones fail as unavailable.
+/// The maximum number of queued and running requests in a lane. Further requests fail as
+/// unavailable.
 const REQUESTS_MAX: usize = 4096;
 
 /// An [`ObjectStore`] that keeps each object in a file of the same name. Processes may share the directory.
@@ -39,9 +40,10 @@ struct StoreState {
     queues: [RequestQueue; Lane::ALL.len()],
 }
 
+/// The requests of one [`Lane`].
 #[derive(Debug, Default)]
 struct RequestQueue {
-    /// Each queued or running request holds one further reference.
+    /// Counts the requests: each queued or running request holds one further reference.
     requests: Arc<()>,
     jobs: OnceLock<Sender<Job>>,
 }
@@ -75,6 +77,7 @@ impl DirectoryStore {
                 let detail = format!("{REQUESTS_MAX} requests are waiting for the file system");
                 return Err(ObjectError::new(ObjectErrorKind::Unavailable, detail));
             }
+
             // The queue holds a weak reference, so that a put that times out frees its data at once.
             let operation = Arc::new(operation);
             let queued = Arc::downgrade(&operation);
@@ -89,12 +92,15 @@ impl DirectoryStore {
                     ObjectError::new(classify(&error), detail)
                 })
             };
+
             let submit = |job| {
-                let (name, priority) = match lane {
+                let (thread_name, priority) = match lane {
                     Lane::Journal | Lane::Takeover => ("remote-urgent", Priority::Inherited),
                     Lane::Bulk => ("remote-files", Priority::Low),
                 };
-                let start = || start_threads(name, THREADS, state.cpus, priority);
+
+                // The lane's threads start with its first request.
+                let start = || start_threads(thread_name, THREADS, state.cpus, priority);
                 let sent = queue.jobs.get_or_init(start).send(job);
                 sent.unwrap_or_else(|_| unreachable!("worker threads outlive their queue"));
             };

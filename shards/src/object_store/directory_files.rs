@@ -1,8 +1,9 @@
 //! The blocking file operations of a [`DirectoryStore`](super::DirectoryStore).
 //!
-//! A put writes and syncs a file, and only then gives it the object's name. Where possible, the file has no name until
-//! then (`O_TMPFILE`), so a crash leaves nothing behind. Otherwise, as on NFS and for overwrites, it is a locked
-//! temporary file in the root, and the first put of each store removes those that are no longer locked.
+//! A put writes and syncs a file, and only then gives the file the object's name. Where possible,
+//! the file has no name until then (`O_TMPFILE`), so a crash leaves nothing behind. Otherwise, as
+//! on NFS and for overwrites, the put uses a locked temporary file in the root. The first put of
+//! each store removes the temporary files that are no longer locked.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -21,7 +22,8 @@ use crate::engine::{FILE_MODE, host};
 /// The start of a temporary file's name. No object's name starts with a dot.
 const TEMPORARY_PREFIX: &str = ".upload-";
 
-/// The maximum attempts of a put to create its directory, which a concurrent delete removes again if it is still empty.
+/// The maximum number of attempts of a put to create its directory and link its file. A concurrent
+/// delete removes the directory again if it is still empty.
 const LINK_ATTEMPTS: usize = 16;
 
 /// A directory tree of objects. All names and prefixes passed to it have been validated.
@@ -47,8 +49,12 @@ impl ObjectFiles {
             .map_err(hide(ErrorKind::NotFound))
     }
 
+    /// Writes the data to a new file, and then gives that file the object's name.
     fn write(&self, name: &str, data: &[Bytes], mode: PutMode) -> io::Result<()> {
         self.prepare().map_err(hide(ErrorKind::AlreadyExists))?;
+
+        // Prefer a file without a name. It can only be linked, so it cannot replace an existing
+        // object.
         if mode == PutMode::Create
             && let Some((file, source)) = self.create_unnamed()
         {
@@ -58,13 +64,17 @@ impl ObjectFiles {
                 Ok(rustix::fs::linkat(CWD, &source, CWD, target, follow)?)
             });
         }
+
+        // Otherwise use a temporary file, whose lock shows that its writer is alive.
         let source = self.path(&format!("{TEMPORARY_PREFIX}{:016x}", host::random_u64()));
         let file = File::options()
             .write(true)
             .create_new(true)
             .mode(FILE_MODE)
             .open(&source)?;
-        // On a file system without locks, `prepare` cannot lock the file either, and leaves it alone.
+
+        // A failure to lock is ignored. On a file system without locks, `prepare` cannot lock the
+        // file either, and leaves it alone.
         let _locked = file.lock();
         let result = write_synced(&file, data).and_then(|()| {
             self.publish(name, |target| match mode {
@@ -72,6 +82,7 @@ impl ObjectFiles {
                 PutMode::Overwrite => fs::rename(&source, target),
             })
         });
+
         drop(file);
         let _removed = fs::remove_file(&source);
         result
@@ -82,13 +93,16 @@ impl ObjectFiles {
         if self.is_prepared.load(Ordering::Acquire) {
             return Ok(());
         }
+
+        // Create the root, and sync the parent of each directory that had to be created.
         let root = std::path::absolute(&self.root)?;
         let missing = root.ancestors().take_while(|path| !path.exists()).count();
         fs::create_dir_all(&root)?;
-        root.ancestors()
-            .skip(1)
-            .take(missing)
-            .try_for_each(sync_directory)?;
+        for parent in root.ancestors().skip(1).take(missing) {
+            sync_directory(parent)?;
+        }
+
+        // A temporary file that can be locked has no writer.
         for entry in fs::read_dir(&root)? {
             let entry = entry?;
             if entry
@@ -98,10 +112,12 @@ impl ObjectFiles {
                 && let Ok(file) = File::options().write(true).open(entry.path())
                 && file.try_lock().is_ok()
             {
-                // If its writer was just about to lock it, that put fails without any effect.
+                // If the file's writer was just about to lock it, that put fails without any
+                // effect.
                 unless_missing(fs::remove_file(entry.path()))?;
             }
         }
+
         self.is_prepared.store(true, Ordering::Release);
         Ok(())
     }
@@ -116,19 +132,36 @@ impl ObjectFiles {
 
     /// Creates the directories of `name`, calls `link` with its path, and makes the result durable.
     fn publish(&self, name: &str, link: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
-        let attempt = || {
-            for directory in self.directories_of(name) {
-                match fs::create_dir(directory) {
-                    Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-                    _ => {}
+        let mut linked = Err(ErrorKind::NotFound.into());
+        for _ in 0..LINK_ATTEMPTS {
+            match self.link_in_directories(name, &link) {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                result => {
+                    linked = result;
+                    break;
                 }
             }
-            link(&self.path(name))
-        };
-        let linked = (0..LINK_ATTEMPTS).find_map(|_| unless_missing(attempt()).transpose());
+        }
+
         // Sync every level, and also after a conflict: whoever created an entry may not have synced it yet.
         self.sync_path_to(name)?;
-        linked.unwrap_or(Err(ErrorKind::NotFound.into()))
+        linked
+    }
+
+    /// Creates the directories of `name` and calls `link` with its path. Fails with `NotFound` if a concurrent delete removes one of the directories.
+    fn link_in_directories(
+        &self,
+        name: &str,
+        link: &impl Fn(&Path) -> io::Result<()>,
+    ) -> io::Result<()> {
+        for directory in self.directories_of(name) {
+            if let Err(error) = fs::create_dir(directory)
+                && error.kind() != ErrorKind::AlreadyExists
+            {
+                return Err(error);
+            }
+        }
+        link(&self.path(name))
     }
 
     /// Returns the directories between the root and `name`, outermost first.
@@ -137,6 +170,7 @@ impl ObjectFiles {
             .map(move |(end, _)| self.path(&name[..end]))
     }
 
+    /// Syncs the directories that lead to `name`, from the innermost to the root.
     fn sync_path_to(&self, name: &str) -> io::Result<()> {
         for directory in self.directories_of(name).rev() {
             unless_missing(sync_directory(&directory))?;
@@ -157,12 +191,23 @@ impl ObjectFiles {
     /// Deletes an object, and the directories that this leaves empty.
     pub(super) fn delete(&self, name: &str) -> io::Result<()> {
         unless_missing(fs::remove_file(self.path(name)))?;
-        let mut directories = self.directories_of(name).rev();
-        let remaining = directories.find(|path| unless_missing(fs::remove_dir(path)).is_err());
-        unless_missing(sync_directory(remaining.as_ref().unwrap_or(&self.root))).map(drop)
+
+        // Remove the directories from the innermost outwards, until one is not empty.
+        let mut remaining = self.root.clone();
+        for directory in self.directories_of(name).rev() {
+            if unless_missing(fs::remove_dir(&directory)).is_err() {
+                remaining = directory;
+                break;
+            }
+        }
+
+        // The innermost directory that remains has lost an entry.
+        unless_missing(sync_directory(&remaining))?;
+        Ok(())
     }
 
     pub(super) fn list(&self, prefix: &str, after: &str) -> io::Result<ObjectPage> {
+        // One extra object shows whether there is a next page.
         let objects = self.walk(prefix, after, PAGE_OBJECTS_MAX + 1)?;
         Ok(ObjectPage::from_sorted(objects))
     }
@@ -177,6 +222,7 @@ impl ObjectFiles {
                 directories.push(directory.to_owned());
             }
         }
+
         if directories.len() > DIRECTORIES_MAX {
             return Err(io::Error::other("too many directories"));
         }
@@ -187,6 +233,9 @@ impl ObjectFiles {
     /// Returns the first `limit` objects below `prefix` whose names sort after `after`.
     fn walk(&self, prefix: &str, after: &str, limit: usize) -> io::Result<Vec<ObjectInfo>> {
         let mut objects = Vec::new();
+
+        // Visit the tree depth first. `entries` sorts in descending order, so the stack yields
+        // ascending names.
         let mut stack = self.entries(prefix, after)?;
         while objects.len() < limit
             && let Some(name) = stack.pop()
@@ -201,20 +250,23 @@ impl ObjectFiles {
         Ok(objects)
     }
 
-    /// Returns the full names of the entries in one directory that are, or may contain, objects after `after`, in
-    /// descending order. Those of directories end in a slash.
+    /// Returns the full names of the entries in the directory `prefix`, in descending order. Only
+    /// objects that sort after `after`, and directories that may contain such objects, are
+    /// included. The names of directories end in a slash.
     fn entries(&self, prefix: &str, after: &str) -> io::Result<Vec<String>> {
+        let Some(entries) = unless_missing(fs::read_dir(self.path(prefix)))? else {
+            return Ok(Vec::new());
+        };
+
         let mut names = Vec::new();
-        for entry in unless_missing(fs::read_dir(self.path(prefix)))?
-            .into_iter()
-            .flatten()
-        {
+        for entry in entries {
             let entry = entry?;
             let mut name = format!("{prefix}{}", entry.file_name().to_string_lossy());
             // The root of an ext4 file system has a directory that only the superuser can read.
             if check_name(&name).is_err() || name == "lost+found" {
                 continue;
             }
+
             let is_directory = unless_missing(entry.file_type())?.is_some_and(|kind| kind.is_dir());
             if is_directory {
                 name.push('/');
@@ -229,7 +281,9 @@ impl ObjectFiles {
 }
 
 fn write_synced(mut file: &File, data: &[Bytes]) -> io::Result<()> {
-    data.iter().try_for_each(|part| file.write_all(part))?;
+    for part in data {
+        file.write_all(part)?;
+    }
     file.sync_all()
 }
 
@@ -237,6 +291,7 @@ fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
+/// Turns a `NotFound` error into `None`.
 fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -244,7 +299,8 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Returns a function that turns errors of `kind` into generic ones, because they do not refer to the object.
+/// Returns a function that turns errors of `kind` into generic errors. It is used where that kind
+/// would wrongly seem to refer to the object.
 fn hide(kind: ErrorKind) -> impl Fn(io::Error) -> io::Error {
     move |error| {
         if error.kind() == kind {

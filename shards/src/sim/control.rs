@@ -125,6 +125,7 @@ impl Simulation {
         }
     }
 
+    /// Fails the test because `what` did not happen, and lists the live tasks.
     fn fail_waiting_for(&self, what: &str) -> ! {
         let alive = self.shared.ready().alive();
         self.fail(&format!(
@@ -135,12 +136,8 @@ impl Simulation {
 
     /// Returns why the process exited, or `None` while it is running.
     pub fn exit_reason(&self, process: Process) -> Option<ProcessExit> {
-        self.shared.world(|world| {
-            world
-                .processes
-                .get(&process.id())
-                .and_then(|p| p.exit.clone())
-        })
+        self.shared
+            .world(|world| world.processes.get(&process.id())?.exit.clone())
     }
 
     /// Returns whether the process is still running.
@@ -206,12 +203,15 @@ impl Simulation {
     /// within a second.
     pub fn power_on(&mut self, machine: &Machine) {
         self.shared.world(|world| {
-            if !std::mem::replace(&mut world.machine(machine.id()).has_power, true) {
+            let had_power = std::mem::replace(&mut world.machine(machine.id()).has_power, true);
+            if !had_power {
                 world.net_power_returns(machine.id());
             }
         });
     }
 
+    /// Ends all processes of a machine and applies a power loss to its disk. Unless `stays_off`,
+    /// the power returns at once.
     pub(super) fn lose_power(&mut self, machine: MachineId, stays_off: bool) {
         let mut processes = self.live_processes();
         // Mark all processes as dead before dropping any of their futures.
@@ -224,6 +224,7 @@ impl Simulation {
             }
             world.disk_loses_power(machine);
         });
+
         for process in processes {
             self.end(process, ProcessExit::PowerCut);
         }

@@ -41,11 +41,25 @@ pub(crate) struct TaskMeta {
 
 pub(crate) type TaskHandle<T> = async_task::Task<T, TaskMeta>;
 
+/// The tasks of one shard.
 #[derive(Default)]
 struct ShardQueue {
-    ready: BTreeMap<(u64, u64), Runnable<TaskMeta>>,
-    /// A waker for each live task, used to drop them all when the process exits.
-    alive: BTreeMap<u64, (&'static str, Waker)>,
+    ready: BTreeMap<QueuePosition, Runnable<TaskMeta>>,
+    /// The live tasks by id, used to drop them all when the process exits.
+    alive: BTreeMap<u64, LiveTask>,
+}
+
+/// A ready task's place in its queue. The order of the fields defines the order of the queue.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct QueuePosition {
+    /// The arrival number plus a random delay, which lets later tasks overtake.
+    rank: u64,
+    arrival: u64,
+}
+
+struct LiveTask {
+    name: &'static str,
+    waker: Waker,
 }
 
 /// The ready tasks of all shards.
@@ -56,7 +70,7 @@ pub(crate) struct Ready {
     paused: BTreeSet<ShardKey>,
     rng: Rng,
     next_task: u64,
-    next_position: u64,
+    next_arrival: u64,
 }
 
 impl Ready {
@@ -67,23 +81,29 @@ impl Ready {
             paused: BTreeSet::new(),
             rng,
             next_task: 0,
-            next_position: 0,
+            next_arrival: 0,
         }
     }
 
+    /// Queues a ready task. A task that `yielded` gets the longest delay, so that it overtakes no other task.
     fn push(&mut self, key: ShardKey, runnable: Runnable<TaskMeta>, yielded: bool) {
-        let position = self.next_position;
-        self.next_position += 1;
-        let later = if yielded {
+        let arrival = self.next_arrival;
+        self.next_arrival += 1;
+        let delay = if yielded {
             OVERTAKEN_MAX
         } else {
             self.rng.range(0..OVERTAKEN_MAX + 1)
+        };
+        let position = QueuePosition {
+            rank: arrival + delay,
+            arrival,
         };
         self.queues
             .entry(key)
             .or_default()
             .ready
-            .insert((position + later, position), runnable);
+            .insert(position, runnable);
+
         if !self.paused.contains(&key)
             && let Err(at) = self.runnable.binary_search(&key)
         {
@@ -116,7 +136,7 @@ impl Ready {
             .is_some()
     }
 
-    /// Picks the next task to run.
+    /// Picks a random shard that has a ready task, and takes that shard's first task.
     pub(crate) fn next(&mut self) -> Option<(ShardKey, Runnable<TaskMeta>)> {
         let nth = match self.runnable.len() {
             0 => return None,
@@ -124,6 +144,7 @@ impl Ready {
             waiting => self.rng.index(waiting),
         };
         let key = self.runnable[nth];
+
         let queue = self.queues.get_mut(&key).expect("the shard has a queue");
         let (_, runnable) = queue.ready.pop_first().expect("not empty");
         if queue.ready.is_empty() {
@@ -142,27 +163,26 @@ impl Ready {
 
     /// Returns the wakers of all live tasks on a shard.
     pub(crate) fn wakers(&self, key: ShardKey) -> Vec<Waker> {
-        let queue = self.queues.get(&key);
+        let Some(queue) = self.queues.get(&key) else {
+            return Vec::new();
+        };
         queue
-            .map(|queue| {
-                queue
-                    .alive
-                    .values()
-                    .map(|(_, waker)| waker.clone())
-                    .collect()
-            })
-            .unwrap_or_default()
+            .alive
+            .values()
+            .map(|task| task.waker.clone())
+            .collect()
     }
 
     /// Takes the ready tasks of a shard, to drop them.
     pub(crate) fn take_ready(&mut self, key: ShardKey) -> Vec<Runnable<TaskMeta>> {
         self.runnable.retain(|other| *other != key);
-        let queue = self.queues.get_mut(&key);
-        queue
-            .map(|queue| std::mem::take(&mut queue.ready).into_values().collect())
-            .unwrap_or_default()
+        let Some(queue) = self.queues.get_mut(&key) else {
+            return Vec::new();
+        };
+        std::mem::take(&mut queue.ready).into_values().collect()
     }
 
+    /// Removes a shard whose tasks have all been dropped.
     pub(crate) fn forget_shard(&mut self, key: ShardKey) {
         let queue = self.queues.remove(&key);
         assert!(queue.is_none_or(|queue| queue.ready.is_empty() && queue.alive.is_empty()));
@@ -170,14 +190,13 @@ impl Ready {
 
     /// Returns the names of all live tasks, for failure messages.
     pub(crate) fn alive(&self) -> Vec<String> {
-        let of_shard = |(key, queue): (&ShardKey, &ShardQueue)| {
-            let ShardKey { process, shard } = *key;
-            let names = queue.alive.values().map(|(name, _)| *name);
-            names
-                .map(|name| format!("{name} (process {process}, shard {shard})"))
-                .collect::<Vec<_>>()
-        };
-        self.queues.iter().flat_map(of_shard).collect()
+        let mut names = Vec::new();
+        for (ShardKey { process, shard }, queue) in &self.queues {
+            for LiveTask { name, .. } in queue.alive.values() {
+                names.push(format!("{name} (process {process}, shard {shard})"));
+            }
+        }
+        names
     }
 }
 
@@ -190,14 +209,15 @@ struct Registered {
 
 impl Drop for Registered {
     fn drop(&mut self) {
-        let waker = {
+        // Drop the entry's waker only after releasing the lock.
+        let entry = {
             let mut ready = self.shared.ready();
             ready
                 .queues
                 .get_mut(&self.key)
                 .and_then(|queue| queue.alive.remove(&self.id))
         };
-        drop(waker);
+        drop(entry);
     }
 }
 
@@ -222,9 +242,13 @@ where
         key,
         id,
     };
-    let to = Arc::clone(shared);
+
+    // A task that wakes itself while it runs has yielded.
+    let scheduler = Arc::clone(shared);
     let schedule = WithInfo(move |runnable: Runnable<TaskMeta>, info: ScheduleInfo| {
-        to.ready().push(key, runnable, info.woken_while_running);
+        scheduler
+            .ready()
+            .push(key, runnable, info.woken_while_running);
     });
     let with_registration = move |_: &TaskMeta| async move {
         let _registered = registered;
@@ -233,6 +257,7 @@ where
     let (runnable, task) = Builder::new()
         .metadata(TaskMeta { id, name })
         .spawn_local(with_registration, schedule);
+
     let waker = runnable.waker();
     shared
         .ready()
@@ -240,7 +265,7 @@ where
         .entry(key)
         .or_default()
         .alive
-        .insert(id, (name, waker));
+        .insert(id, LiveTask { name, waker });
     runnable.schedule();
     task
 }

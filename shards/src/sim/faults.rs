@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 
-use super::disk::IoKind;
+use super::disk::{FileImage, IoKind};
 use super::machine::MachineId;
 use super::world::Shared;
 use super::{VolumeLimits, VolumeModel};
@@ -50,6 +50,7 @@ impl Matching {
     }
 }
 
+/// A fault that applies to some of the matching operations.
 #[derive(Debug)]
 struct Rule {
     matching: Matching,
@@ -67,11 +68,22 @@ pub(crate) struct Effect {
     pub(crate) delay: Duration,
 }
 
+impl Effect {
+    fn error(errno: i32) -> Effect {
+        Effect {
+            errno: Some(Errno::from_raw_os_error(errno)),
+            delay: Duration::ZERO,
+        }
+    }
+}
+
 /// The active fault rules.
 #[derive(Debug, Default)]
 pub(crate) struct FaultRules {
     rules: Vec<Rule>,
+    /// See [`Faults::fake_syncs`].
     pub(crate) fake_syncs: bool,
+    /// See [`Faults::durable_write_covers_itself_only`].
     pub(crate) durable_write_covers_itself_only: bool,
 }
 
@@ -122,56 +134,25 @@ impl Faults {
     /// Fails the `nth` matching operation from now, counted from 0, with `errno`. A failed write may have written a
     /// prefix. Data covered by a failed sync can never be made durable.
     pub fn fail(&self, matching: Matching, nth: u64, errno: i32) {
-        let errno = Some(Errno::from_raw_os_error(errno));
-        self.add(
-            matching,
-            nth,
-            1,
-            Effect {
-                errno,
-                ..Effect::default()
-            },
-        );
+        self.add(matching, nth, 1, Effect::error(errno));
     }
 
     /// Returns whether an injected error has yet to hit an operation.
     pub fn errors_left(&self) -> bool {
-        let is_error = |rule: &Rule| rule.effect.errno.is_some();
         self.shared.world(|world| {
-            world
-                .machine(self.machine)
-                .faults
-                .rules
-                .iter()
-                .any(is_error)
+            let rules = &world.machine(self.machine).faults.rules;
+            rules.iter().any(|rule| rule.effect.errno.is_some())
         })
     }
 
     /// Fails all matching operations from now on.
     pub fn fail_all(&self, matching: Matching, errno: i32) {
-        let errno = Some(Errno::from_raw_os_error(errno));
-        self.add(
-            matching,
-            0,
-            u64::MAX,
-            Effect {
-                errno,
-                ..Effect::default()
-            },
-        );
+        self.add(matching, 0, u64::MAX, Effect::error(errno));
     }
 
     /// Delays each of the next `times` matching operations by `delay`.
     pub fn slow(&self, matching: Matching, times: u64, delay: Duration) {
-        self.add(
-            matching,
-            0,
-            times,
-            Effect {
-                delay,
-                ..Effect::default()
-            },
-        );
+        self.add(matching, 0, times, Effect { errno: None, delay });
     }
 
     /// Stalls the disk for `length`: no operation completes, including those already in flight.
@@ -210,51 +191,35 @@ impl Faults {
             .world(|world| world.machine(self.machine).disk.set_capacity(total));
     }
 
+    /// Calls `change` on the file at `path`, or fails with `NotFound`.
+    fn with_file<R>(&self, path: &Path, change: impl FnOnce(&mut FileImage) -> R) -> io::Result<R> {
+        let result = self
+            .shared
+            .world(|world| world.machine(self.machine).disk.inspect(path, change));
+        result.ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
     /// Flips the `mask` bits of the byte at `offset`, in both the visible and the durable contents.
     pub fn corrupt(&self, path: &Path, offset: u64, mask: u8) -> io::Result<()> {
-        let found = self.shared.world(|world| {
-            world
-                .machine(self.machine)
-                .disk
-                .inspect(path, |file| file.corrupt(offset, mask))
-        });
-        match found {
-            Some(true) => Ok(()),
-            Some(false) => Err(io::Error::new(
-                io::ErrorKind::UnexpectedEof,
-                "offset is beyond the end of the file",
-            )),
-            None => Err(io::ErrorKind::NotFound.into()),
+        let is_within_file = self.with_file(path, |file| file.corrupt(offset, mask))?;
+        if !is_within_file {
+            return Err(beyond_end_of_file());
         }
+        Ok(())
     }
 
     /// Makes reads of the 4 KiB block at `offset` fail with EIO until it is rewritten.
     pub fn unreadable(&self, path: &Path, offset: u64) -> io::Result<()> {
-        let found = self.shared.world(|world| {
-            world
-                .machine(self.machine)
-                .disk
-                .inspect(path, |file| file.make_unreadable(offset))
-        });
-        found.ok_or_else(|| io::ErrorKind::NotFound.into())
+        self.with_file(path, |file| file.make_unreadable(offset))
     }
 
     /// Makes the 4 KiB block at `offset` readable again, with `bytes` (at most one block) padded with zeros.
     pub fn restore(&self, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let found = self.shared.world(|world| {
-            world
-                .machine(self.machine)
-                .disk
-                .inspect(path, |file| file.restore(offset, bytes))
-        });
-        match found {
-            Some(true) => Ok(()),
-            Some(false) => Err(io::Error::new(
-                io::ErrorKind::UnexpectedEof,
-                "offset is beyond the end of the file",
-            )),
-            None => Err(io::ErrorKind::NotFound.into()),
+        let is_within_file = self.with_file(path, |file| file.restore(offset, bytes))?;
+        if !is_within_file {
+            return Err(beyond_end_of_file());
         }
+        Ok(())
     }
 
     /// Injects a fault: syncs report success without making anything durable. A durability test that still passes with
@@ -274,4 +239,11 @@ impl Faults {
                 .durable_write_covers_itself_only = only
         });
     }
+}
+
+fn beyond_end_of_file() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::UnexpectedEof,
+        "offset is beyond the end of the file",
+    )
 }

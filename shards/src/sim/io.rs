@@ -1,8 +1,12 @@
 //! In-flight disk operations: when each takes effect, and what happens to it if its process exits.
 //!
-//! An operation takes effect at its completion, never earlier. If its process is killed, it completes later (possibly
-//! after a restart) or never. Until then it keeps its descriptor open, and so holds the flock. On a power loss it may
-//! take effect and then be torn like any unsynced change.
+//! [`World::io_submit`] draws a latency and schedules a completion event. When the event fires,
+//! [`World::io_completes`] performs the operation on the disk and wakes its task. So an operation
+//! takes effect at its completion, never earlier.
+//!
+//! An operation whose process is killed is *orphaned*. It completes later (possibly after a
+//! restart) or never. Until then it keeps its descriptor open, and so holds the flock. On a power
+//! loss an operation may take effect and then be torn like any unsynced change.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -16,12 +20,16 @@ use super::VolumeModel;
 use super::disk::{BLOCK_BYTES, IoKind, Op, Output, error};
 use super::machine::MachineId;
 use super::rng::Rng;
-use super::world::{CLIENTS, Event, ProcessId, Shared, World};
+use super::trace::TraceKind;
+use super::world::{CLIENTS, Event, EventKey, ProcessId, Shared, World};
 use rustix::io::Errno;
 
 /// The maximum time that a killed process's operations stay in flight. Less than the 5 s that startup waits for the
 /// directory lock.
 const ORPHAN_DELAY_MAX: Duration = Duration::from_secs(4);
+
+/// The transfer rate of the simulated disk, which corresponds to 2 GB/s.
+const BYTES_PER_NANO: u64 = 2;
 
 /// The point in an operation at which an injected crash happens.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,6 +49,7 @@ pub enum CutKind {
     PowerCut,
 }
 
+/// A crash that is scheduled for the disk-modifying operation number `nth`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CutPlan {
     pub(crate) nth: u64,
@@ -66,11 +75,13 @@ pub struct IoCounts {
     pub reads: u64,
 }
 
+/// An operation that has been submitted and has not taken effect yet.
 #[derive(Debug)]
 struct InFlight {
     op: Op,
     process: ProcessId,
-    event: (u64, u64),
+    /// The completion event.
+    event: EventKey,
     waker: Option<Waker>,
     /// The injected error, if any.
     fault: Option<Errno>,
@@ -97,10 +108,11 @@ pub(crate) struct IoState {
     /// Whether the disk is stalled, so that no operation takes effect.
     is_stalled: bool,
     /// The key of the event that ends the stall.
-    stall_end: Option<(u64, u64)>,
+    stall_end: Option<EventKey>,
 }
 
 impl IoState {
+    /// Returns whether the disk is stalled, and if so marks the operation as held.
     fn hold_if_stalled(&mut self, id: u64) -> bool {
         if self.is_stalled
             && let Some(in_flight) = self.in_flight.get_mut(&id)
@@ -111,6 +123,7 @@ impl IoState {
     }
 }
 
+/// Returns whether the operation meets the alignment rules of direct I/O.
 fn is_aligned(op: &Op) -> bool {
     let block = BLOCK_BYTES as u64;
     match op {
@@ -131,7 +144,10 @@ fn latency(op: &Op, rng: &mut Rng) -> Duration {
         IoKind::RemoveDirAll | IoKind::CreateDirs => rng.range(50..400),
         _ => rng.range(5..60),
     };
-    let transfer_ns = op.bytes() as u64 / 2;
+    let transfer_ns = op.bytes() as u64 / BYTES_PER_NANO;
+
+    // One operation in 200 takes milliseconds longer, and nine in 200 take up to a millisecond
+    // longer.
     let tail_us = match rng.range(0..200) {
         0 => rng.range(1_000..8_000),
         1..10 => rng.range(100..1_000),
@@ -141,10 +157,12 @@ fn latency(op: &Op, rng: &mut Rng) -> Duration {
 }
 
 impl World {
-    /// Submits an operation and schedules its completion event.
+    /// Submits an operation, schedules its completion event, and returns its id.
     pub(crate) fn io_submit(&mut self, machine: MachineId, process: ProcessId, op: Op) -> u64 {
         let id = self.machine(machine).ios.next;
         self.machine(machine).ios.next += 1;
+
+        // The operations of an exited process, which come from its destructors, never complete.
         if !self.is_alive(process) {
             return id;
         }
@@ -155,6 +173,7 @@ impl World {
                 .insert(id, Err(error(Errno::INVAL)));
             return id;
         }
+
         if let Some(fd) = op.fd() {
             self.machine(machine).disk.begin(fd);
         }
@@ -162,6 +181,7 @@ impl World {
         id
     }
 
+    /// Puts an operation in flight, with a random latency and any injected faults.
     fn io_start(
         &mut self,
         machine: MachineId,
@@ -171,16 +191,19 @@ impl World {
         waker: Option<Waker>,
     ) {
         let now = self.now();
-        self.trace.step(2, now, id);
+        self.trace.step(TraceKind::IoStart, now, id);
         self.trace.word(op.kind() as u64);
+
+        // The latency is the disk's own, plus injected delays, plus any wait for the volume's limits.
         let path = self.machine(machine).disk.path_of(&op);
         let effect = self.machine(machine).faults.effect(op.kind(), &path);
         let mut delay = latency(&op, &mut self.rng.disk) + effect.delay;
-        if let (Some(volume), IoKind::Read | IoKind::Write) =
-            (&mut self.machine(machine).ios.volume, op.kind())
+        if matches!(op.kind(), IoKind::Read | IoKind::Write)
+            && let Some(volume) = &mut self.machine(machine).ios.volume
         {
             delay += volume.transfer(now, op.bytes());
         }
+
         let event = self.after(delay, Event::Io(machine, id));
         let nth = self.io_count(machine, process, &op);
         let in_flight = InFlight {
@@ -198,10 +221,13 @@ impl World {
         self.io_cut_if_planned(machine, process, nth, CutMoment::Submitted);
     }
 
+    /// Counts a submitted operation. Returns its number among the operations that modify the disk,
+    /// if it is one of them.
     fn io_count(&mut self, machine: MachineId, process: ProcessId, op: &Op) -> Option<u64> {
         if process == CLIENTS {
             return None;
         }
+
         let counts = &mut self.machine(machine).ios.counts;
         counts.submitted += 1;
         match op.kind() {
@@ -210,12 +236,15 @@ impl World {
             IoKind::Read => counts.reads += 1,
             _ => {}
         }
-        op.changes_the_disk().then(|| {
-            counts.changes += 1;
-            counts.changes
-        })
+
+        if !op.changes_the_disk() {
+            return None;
+        }
+        counts.changes += 1;
+        Some(counts.changes)
     }
 
+    /// Makes the scheduled crash due if it is planned for operation number `nth` at this `moment`.
     fn io_cut_if_planned(
         &mut self,
         machine: MachineId,
@@ -223,8 +252,8 @@ impl World {
         nth: Option<u64>,
         moment: CutMoment,
     ) {
-        if let (Some(nth), Some(plan)) = (nth, self.machine(machine).ios.plan)
-            && plan.nth == nth
+        if let Some(plan) = self.machine(machine).ios.plan
+            && nth == Some(plan.nth)
             && plan.moment == moment
         {
             self.machine(machine).ios.plan = None;
@@ -237,6 +266,7 @@ impl World {
         if self.machine(machine).ios.hold_if_stalled(id) {
             return;
         }
+
         let in_flight = self
             .machine(machine)
             .ios
@@ -254,32 +284,34 @@ impl World {
             ..
         } = in_flight;
         let now = self.now();
-        self.trace.step(3, now, id);
+        self.trace.step(TraceKind::IoCompletion, now, id);
+
+        // An orphaned operation takes effect, but no task is left to receive its result.
         if orphaned {
             self.io_perform_orphaned(machine, &op);
             self.io_release(machine, &op);
             return;
         }
+
         if process != CLIENTS {
             self.machine(machine).ios.counts.completed += 1;
         }
         let result = self.io_perform(machine, &op, process, fault);
         self.io_trace(&op, &result);
-        if let (
-            Op::Write {
-                fd,
-                then_sync: true,
-                ..
-            },
-            Ok(_),
-        ) = (&op, &result)
+
+        // A successful durable write continues as a sync with the same id, unless a crash comes in between.
+        if let Op::Write {
+            fd,
+            then_sync: true,
+            ..
+        } = op
+            && result.is_ok()
         {
             let covers = self.machine(machine).disk.seq();
             let only = self
                 .machine(machine)
                 .faults
                 .durable_write_covers_itself_only;
-            let fd = *fd;
             self.io_cut_if_planned(machine, process, nth, CutMoment::Completed);
             if self.cut.is_none() {
                 self.io_start(machine, id, process, Op::Sync { fd, covers, only }, waker);
@@ -291,6 +323,7 @@ impl World {
             }
             return;
         }
+
         self.io_release(machine, &op);
         self.io_cut_if_planned(machine, process, nth, CutMoment::Completed);
         if forgotten {
@@ -303,6 +336,7 @@ impl World {
         }
     }
 
+    /// Performs an operation on the disk, or fails it with the injected `fault`.
     fn io_perform(
         &mut self,
         machine: MachineId,
@@ -310,45 +344,46 @@ impl World {
         process: ProcessId,
         fault: Option<Errno>,
     ) -> io::Result<Output> {
-        match (op, fault) {
-            (Op::Sync { fd, covers, .. }, Some(errno)) => {
-                self.machine(machine).disk.abandon(*fd, *covers);
-                Err(error(errno))
-            }
-            (
-                Op::Write {
-                    fd,
-                    pos,
-                    data,
-                    then_sync,
-                },
-                Some(errno),
-            ) => {
+        if let Some(errno) = fault {
+            self.io_apply_failure(machine, op, process);
+            return Err(error(errno));
+        }
+
+        let state = self.machine(machine);
+        if state.faults.fake_syncs && matches!(op, Op::Sync { .. } | Op::SyncDir { .. }) {
+            return Ok(Output::Done);
+        }
+        state.disk.perform(op, process)
+    }
+
+    /// Applies the effects that an operation has although it fails with an injected error.
+    fn io_apply_failure(&mut self, machine: MachineId, op: &Op, process: ProcessId) {
+        match op {
+            Op::Sync { fd, covers, .. } => self.machine(machine).disk.abandon(*fd, *covers),
+            Op::Write {
+                fd,
+                pos,
+                data,
+                then_sync,
+            } => {
                 // Simulate a partial write: some leading blocks may reach the disk before the injected error.
                 let blocks = data.len() / BLOCK_BYTES;
                 let written = self.rng.disk.index(blocks + 1) * BLOCK_BYTES;
                 if written > 0 {
-                    let data = data.slice(..written);
                     let part = Op::Write {
                         fd: *fd,
                         pos: *pos,
-                        data,
+                        data: data.slice(..written),
                         then_sync: *then_sync,
                     };
                     drop(self.machine(machine).disk.perform(&part, process));
                 }
-                Err(error(errno))
             }
-            (_, Some(errno)) => Err(error(errno)),
-            (Op::Sync { .. } | Op::SyncDir { .. }, None)
-                if self.machine(machine).faults.fake_syncs =>
-            {
-                Ok(Output::Done)
-            }
-            (op, None) => self.machine(machine).disk.perform(op, process),
+            _ => {}
         }
     }
 
+    /// Adds an operation's data and outcome to the trace.
     fn io_trace(&mut self, op: &Op, result: &io::Result<Output>) {
         if let Op::Write { pos, data, .. } = op {
             self.trace.word(*pos);
@@ -387,6 +422,7 @@ impl World {
         if let Some(end) = end {
             self.cancel(end);
         }
+
         for (id, operation) in in_flight.iter_mut().filter(|(_, io)| io.held) {
             let delay = latency(&operation.op, &mut self.rng.disk);
             operation.event = self.after(delay, Event::Io(machine, *id));
@@ -395,6 +431,7 @@ impl World {
         self.machine(machine).ios.in_flight = in_flight;
     }
 
+    /// Releases the operation's reference to its descriptor.
     fn io_release(&mut self, machine: MachineId, op: &Op) {
         if let Some(fd) = op.fd() {
             self.machine(machine).disk.end(fd);
@@ -429,6 +466,7 @@ impl World {
         }
     }
 
+    /// Discards a result that no task will take, and closes the descriptor if it is one.
     fn io_discard(&mut self, machine: MachineId, result: io::Result<Output>) {
         if let Ok(Output::Fd(fd)) = result {
             self.machine(machine).disk.close(fd);
@@ -444,6 +482,7 @@ impl World {
             .filter(|(_, io)| is_owned(io))
             .map(|(id, _)| *id)
             .collect();
+
         for id in ids {
             let mut in_flight = self
                 .machine(machine)
@@ -455,6 +494,8 @@ impl World {
             in_flight.waker = None;
             in_flight.orphaned = true;
             in_flight.held = false;
+
+            // An operation that modifies the disk takes effect with a probability of one half.
             let is_applied = in_flight.op.changes_the_disk() && self.rng.disk.coin();
             if is_applied && in_flight.op.fd().is_none() {
                 // A directory operation is a synchronous system call, so it finishes before the process releases its
@@ -469,17 +510,18 @@ impl World {
                 self.io_release(machine, &in_flight.op);
             }
         }
+
         self.machine(machine).disk.close_all(process);
     }
 
     /// Applies a random subset of the in-flight operations in random order, just before a power loss.
     pub(crate) fn io_power_cut(&mut self, machine: MachineId) {
-        let mut left: Vec<InFlight> = std::mem::take(&mut self.machine(machine).ios.in_flight)
+        let mut remaining: Vec<InFlight> = std::mem::take(&mut self.machine(machine).ios.in_flight)
             .into_values()
             .collect();
-        while !left.is_empty() {
-            let at = self.rng.disk.index(left.len());
-            let in_flight = left.swap_remove(at);
+        while !remaining.is_empty() {
+            let at = self.rng.disk.index(remaining.len());
+            let in_flight = remaining.swap_remove(at);
             self.cancel(in_flight.event);
             if in_flight.op.changes_the_disk() && self.rng.disk.coin() {
                 self.io_perform_orphaned(machine, &in_flight.op);

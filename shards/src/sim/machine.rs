@@ -55,6 +55,7 @@ pub(crate) struct MachineState {
     pub(crate) faults: FaultRules,
     /// The staging memory regions, by path. They survive a process kill.
     pub(crate) staging: BTreeMap<PathBuf, Memory>,
+    /// How far the wall clock is ahead of the true time.
     pub(crate) wall_offset_ms: i64,
     pub(crate) has_power: bool,
     pub(crate) has_lost_power: bool,
@@ -175,7 +176,8 @@ impl Machine {
                 *id == CLIENTS || process.machine != self.id || process.exit.is_some()
             });
             assert!(is_idle, "a process is running on {}", self.id);
-            // Removes the operations that killed processes left in flight.
+
+            // Remove the operations that killed processes left in flight.
             world.io_power_cut(self.id);
             let state = world.machine(self.id);
             state.disk.replace_with(Disk::new());

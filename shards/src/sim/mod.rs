@@ -22,7 +22,8 @@
 //! use tailwater_shards::{sim::Simulation, sleep};
 //!
 //! let mut sim = Simulation::new(7);
-//! let (a, b) = (sim.add_machine(), sim.add_machine());
+//! let a = sim.add_machine();
+//! let b = sim.add_machine();
 //! let process = sim.boot_on(&a, 1, |_shard| sleep(Duration::from_secs(3600)));
 //! sim.network().partition(a.party(), b.party());
 //! sim.power_off(&b);

@@ -74,12 +74,26 @@ struct StoreState {
     simulation: Weak<Shared>,
 }
 
+/// A put or a delete that has been sent and has not taken effect yet.
 struct PendingWrite {
     name: String,
-    /// `None` for a delete.
-    put: Option<(Bytes, PutMode)>,
+    /// The object to store, or `None` for a delete.
+    put: Option<Put>,
     /// Set if a create-only put finds an object.
     conflict: Arc<OnceLock<ObjectErrorKind>>,
+}
+
+struct Put {
+    data: Bytes,
+    mode: PutMode,
+}
+
+impl PendingWrite {
+    fn is_create_only(&self) -> bool {
+        self.put
+            .as_ref()
+            .is_some_and(|put| put.mode == PutMode::Create)
+    }
 }
 
 /// The randomly drawn course of one request.
@@ -158,7 +172,8 @@ impl SimObjectStore {
         state
     }
 
-    /// Sends a get or a listing, for which `read` returns `None` if there is no such object.
+    /// Sends a get or a listing. `counter` selects the count to increment, and `read` computes the
+    /// result, or returns `None` if there is no such object.
     fn read<T: 'static>(
         &self,
         name: Result<String, ObjectError>,
@@ -170,6 +185,7 @@ impl SimObjectStore {
             let name = name?;
             *counter(&mut store.state().requests) += 1;
             let plan = store.state().plan();
+
             sleep_until(plan.effect_at).await;
             let result = match plan.error {
                 Some(kind) => Err(kind),
@@ -180,7 +196,8 @@ impl SimObjectStore {
         })
     }
 
-    fn write(&self, name: &str, put: Option<(Bytes, PutMode)>) -> ObjectFuture<()> {
+    /// Sends a put, or a delete if `put` is `None`.
+    fn write(&self, name: &str, put: Option<Put>) -> ObjectFuture<()> {
         let store = self.clone();
         let name = name.to_owned();
         Box::pin(async move {
@@ -191,32 +208,37 @@ impl SimObjectStore {
                 put,
                 conflict: Arc::clone(&conflict),
             });
+
             sleep_until(plan.response_at).await;
             store.state().apply_until(plan.response_at);
-            let error = plan.error.or(conflict.get().copied());
-            error.map_or(Ok(()), |kind| Err(ObjectError::new(kind, name)))
+            match plan.error.or(conflict.get().copied()) {
+                Some(kind) => Err(ObjectError::new(kind, name)),
+                None => Ok(()),
+            }
         })
     }
 }
 
 impl StoreState {
+    /// Draws the times of a new request, and whether it fails without any effect.
     fn plan(&mut self) -> RequestPlan {
         self.simulation = Arc::downgrade(&Shard::current().shared);
+
         let mut rng = Rng::new(random_u64(), 0);
         let Range { start, end } = self.latency.clone().unwrap_or(DEFAULT_LATENCY);
         let latency = start + up_to(&mut rng, end.saturating_sub(start));
         let fails = rng.chance(self.faults.fail_before_per_1000);
+        let random_error = fails.then_some(ObjectErrorKind::Unavailable);
+
         RequestPlan {
             effect_at: now() + up_to(&mut rng, latency),
             response_at: now() + latency,
-            error: self
-                .faults
-                .fail_all
-                .or(fails.then_some(ObjectErrorKind::Unavailable)),
+            error: self.faults.fail_all.or(random_error),
             rng,
         }
     }
 
+    /// Plans a put or a delete, and queues it unless it fails without any effect.
     fn submit(&mut self, write: PendingWrite) -> RequestPlan {
         let mut plan = self.plan();
         if write.put.is_some() {
@@ -228,26 +250,32 @@ impl StoreState {
         if plan.error.is_some() {
             return plan;
         }
+
+        // The write takes effect, but it may report a failure, and it may take effect only after
+        // the response.
         if plan.rng.chance(self.faults.late_per_1000) {
             plan.effect_at = plan.response_at + up_to(&mut plan.rng, self.faults.late_max);
             plan.error = Some(ObjectErrorKind::Unavailable);
         } else if plan.rng.chance(self.faults.fail_after_per_1000) {
-            plan.error = Some(match write.put {
-                Some((_, PutMode::Create)) if plan.rng.coin() => ObjectErrorKind::AlreadyExists,
-                _ => ObjectErrorKind::Unavailable,
-            });
+            if write.is_create_only() && plan.rng.coin() {
+                plan.error = Some(ObjectErrorKind::AlreadyExists);
+            } else {
+                plan.error = Some(ObjectErrorKind::Unavailable);
+            }
         }
+
         let order = self.requests.puts + self.requests.deletes;
         self.pending.insert((plan.effect_at, order), write);
         plan
     }
 
+    /// Applies the pending writes that are due at `time`, in order.
     fn apply_until(&mut self, time: Instant) {
         while let Some(first) = self.pending.first_entry()
             && first.key().0 <= time
         {
             let write = first.remove();
-            if matches!(write.put, Some((_, PutMode::Create)))
+            if write.is_create_only()
                 && !self.faults.ignores_create_only
                 && self.objects.contains_key(&write.name)
             {
@@ -255,13 +283,16 @@ impl StoreState {
                     .conflict
                     .get_or_init(|| ObjectErrorKind::AlreadyExists);
             } else {
-                self.set(&write.name, write.put.map(|(data, _)| data));
+                self.set(&write.name, write.put.map(|put| put.data));
             }
         }
     }
 
+    /// Stores an object, or deletes it if `data` is `None`. Returns the previous contents.
     fn set(&mut self, name: &str, data: Option<Bytes>) -> Option<Bytes> {
-        self.version += u64::from(self.objects.get(name) != data.as_ref());
+        if self.objects.get(name) != data.as_ref() {
+            self.version += 1;
+        }
         match data {
             Some(data) => self.objects.insert(name.to_owned(), data),
             None => self.objects.remove(name),
@@ -279,7 +310,8 @@ impl StoreState {
 impl ObjectStore for SimObjectStore {
     fn put(&self, name: &str, data: Vec<Bytes>, mode: PutMode) -> ObjectFuture<()> {
         // The copy keeps the store from holding on to the caller's buffers.
-        self.write(name, Some((data.concat().into(), mode)))
+        let data = data.concat().into();
+        self.write(name, Some(Put { data, mode }))
     }
 
     fn get(&self, name: &str, range: Range<u64>) -> ObjectFuture<Bytes> {
@@ -310,10 +342,12 @@ impl ObjectStore for SimObjectStore {
 
     fn list_directories(&self, directory: &str) -> ObjectFuture<Vec<String>> {
         let read = |state: &StoreState, prefix: &str| {
-            let directories: BTreeSet<_> = state
-                .below(prefix, "")
-                .filter_map(|(name, _)| Some(name[prefix.len()..].split_once('/')?.0))
-                .collect();
+            let mut directories = BTreeSet::new();
+            for (name, _) in state.below(prefix, "") {
+                if let Some((directory, _rest)) = name[prefix.len()..].split_once('/') {
+                    directories.insert(directory);
+                }
+            }
             Some(directories.into_iter().map(str::to_owned).collect())
         };
         self.read(

@@ -11,6 +11,7 @@ pub(crate) struct Rng {
     state: [u64; 4],
 }
 
+/// Advances a SplitMix64 generator and returns its next number.
 fn split_mix(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut z = *state;

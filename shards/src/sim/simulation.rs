@@ -1,4 +1,9 @@
 //! The simulation's main loop and process lifecycle.
+//!
+//! The loop is a sequence of [steps](Simulation::step). A step either polls one ready task or fires
+//! one event, such as a timer or a disk completion. Polls take no virtual time, so the clock moves
+//! to the next event only when no task is ready. After each step, the loop applies any injected
+//! crash and ends the processes whose `main` has returned.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +19,7 @@ use super::engine::Shard;
 use super::executor::{self, ShardKey};
 use super::io::CutKind;
 use super::machine::{Machine, MachineId};
+use super::trace::TraceKind;
 use super::world::{CLIENTS, ProcessExit, ProcessId, ProcessState, Shared};
 use crate::ShardId;
 use crate::context::{self, ShardContext};
@@ -23,9 +29,15 @@ use crate::metrics::ShardMetrics;
 use crate::task::{CatchPanic, TaskPanicked, panic_message};
 use crate::time::Instant;
 
-/// Number of consecutive polls without an event after which the clock advances by 1 µs. This lets a loop that checks
-/// the clock and yields terminate.
+/// Number of consecutive polls without an event after which the clock advances by [`BUSY_LOOP_ADVANCE_NANOS`]. This lets a loop that checks the clock and yields terminate.
 const POLLS_PER_INSTANT_MAX: u32 = 1000;
+const BUSY_LOOP_ADVANCE_NANOS: u64 = 1000;
+
+/// The shard on which all client tasks run.
+const CLIENT_SHARD: ShardKey = ShardKey {
+    process: CLIENTS,
+    shard: 0,
+};
 
 /// A handle to one run of a simulated process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -63,8 +75,14 @@ pub struct Step {
     pub kind: StepKind,
 }
 
-/// The results of finished `main` tasks, queued for the simulation loop.
-type EndedMains = Rc<RefCell<Vec<(ShardKey, Result<(), TaskPanicked>)>>>;
+/// The result of a shard's `main` task.
+struct EndedMain {
+    key: ShardKey,
+    result: Result<(), TaskPanicked>,
+}
+
+/// The finished `main` tasks, queued for the simulation loop.
+type EndedMains = Rc<RefCell<Vec<EndedMain>>>;
 
 type OnStep = Box<dyn FnMut(&Step)>;
 
@@ -91,10 +109,6 @@ impl Simulation {
     /// Creates a machine with an empty disk. `seed` determines everything that happens on it.
     pub fn new(seed: u64) -> Simulation {
         let shared = Shared::new(seed);
-        let key = ShardKey {
-            process: CLIENTS,
-            shard: 0,
-        };
         let mut simulation = Simulation {
             shared,
             contexts: BTreeMap::new(),
@@ -106,7 +120,7 @@ impl Simulation {
             panics_expected: false,
             panics: 0,
         };
-        simulation.add_shard(key, 1, ShardMetrics::new(1, crate::PollMode::Park));
+        simulation.add_shard(CLIENT_SHARD, 1, ShardMetrics::new(1, crate::PollMode::Park));
         simulation
     }
 
@@ -163,16 +177,14 @@ impl Simulation {
         assert!(shards > 0, "a process has at least one shard");
         let process = self.next_process;
         self.next_process += 1;
-        self.shared.world(|world| {
-            world.processes.insert(
-                process,
-                ProcessState {
-                    machine,
-                    exit: None,
-                },
-            )
-        });
+        let state = ProcessState {
+            machine,
+            exit: None,
+        };
+        self.shared
+            .world(|world| world.processes.insert(process, state));
         self.mains.insert(process, (0..shards).collect());
+
         let metrics = ShardMetrics::new(shards, crate::PollMode::Park);
         for shard in 0..shards {
             let key = ShardKey { process, shard };
@@ -189,7 +201,7 @@ impl Simulation {
         let ended = Rc::clone(&self.ended_mains);
         let body = async move {
             let result = body.await;
-            ended.borrow_mut().push((key, result));
+            ended.borrow_mut().push(EndedMain { key, result });
         };
         executor::spawn(&self.shared, key, "main", body).detach();
     }
@@ -201,15 +213,11 @@ impl Simulation {
     {
         let output = Rc::new(RefCell::new(None));
         let slot = Rc::clone(&output);
-        let key = ShardKey {
-            process: CLIENTS,
-            shard: 0,
-        };
         let body: LocalBoxFuture<'static, ()> = Box::pin(async move {
             let value = future.await;
             *slot.borrow_mut() = Some(value);
         });
-        executor::spawn(&self.shared, key, name, body).detach();
+        executor::spawn(&self.shared, CLIENT_SHARD, name, body).detach();
         ClientTask { name, output }
     }
 
@@ -235,20 +243,22 @@ impl Simulation {
 
     /// Makes one step, if there is anything to do up to the virtual time `horizon`.
     pub(super) fn step(&mut self, horizon: u64) -> bool {
-        let (now, next) = self
-            .shared
-            .world(|world| (world.now(), world.next_event_at()));
-        let is_due = next.is_some_and(|at| at <= now);
+        let now = self.shared.world(|world| world.now());
+        let next_event_at = self.shared.world(|world| world.next_event_at());
+        let is_event_due = next_event_at.is_some_and(|at| at <= now);
         let has_ready = self.shared.ready().has_ready();
-        let kind = if is_due && (!has_ready || self.shared.ready().coin()) {
+
+        // Choose at random between an event that is due and a ready task. With neither, jump to the next event.
+        let kind = if is_event_due && (!has_ready || self.shared.ready().coin()) {
             self.event()
         } else if has_ready {
             self.poll()
-        } else if next.is_some_and(|at| at <= horizon) {
+        } else if next_event_at.is_some_and(|at| at <= horizon) {
             self.event()
         } else {
             return false;
         };
+
         self.finish_step();
         if let Some(check) = &mut self.on_step {
             let at = Instant::from_nanos(self.shared.world(|world| world.now()));
@@ -257,40 +267,48 @@ impl Simulation {
         true
     }
 
+    /// Fires the next event.
     fn event(&mut self) -> StepKind {
         self.polls_this_instant = 0;
         self.shared.world(|world| world.next_event());
         StepKind::Event
     }
 
+    /// Polls one ready task in its shard's context.
     fn poll(&mut self) -> StepKind {
         let (key, runnable) = self.shared.ready().next().expect("there is a ready task");
         let task = *runnable.metadata();
+
+        // Trace the poll, and advance the clock if tasks have kept each other busy for long.
         self.polls_this_instant += 1;
         let subject = (u64::from(key.process) << 48) | (u64::from(key.shard) << 32) | task.id;
-        let moves_on = self.polls_this_instant > POLLS_PER_INSTANT_MAX;
+        let advances_clock = self.polls_this_instant > POLLS_PER_INSTANT_MAX;
         self.shared.world(|world| {
             let now = world.now();
-            world.trace.step(1, now, subject);
-            if moves_on {
-                world.advance_to(now + 1000);
+            world.trace.step(TraceKind::TaskPoll, now, subject);
+            if advances_clock {
+                world.advance_to(now + BUSY_LOOP_ADVANCE_NANOS);
             }
         });
-        if moves_on {
+        if advances_clock {
             self.polls_this_instant = 0;
         }
+
         let context = Rc::clone(self.contexts.get(&key).expect("a live shard has a context"));
         let caught_before = context.caught_panics.get();
         let polled = {
             let _entered = context::enter(Rc::clone(&context));
             catch_unwind(AssertUnwindSafe(|| runnable.run()))
         };
+
+        // A panic has either unwound to here, or the task's `CatchPanic` has caught and counted it.
         if let Err(payload) = polled {
             self.task_unwound(key, task.name, &*payload);
         }
         if context.caught_panics.get() > caught_before {
             self.count_panic(key, task.name, "(see the panic message above)");
         }
+
         let process = (key.process != CLIENTS).then_some(Process(key.process));
         StepKind::Polled {
             process,
@@ -309,15 +327,20 @@ impl Simulation {
         let Some(ends) = payload.downcast_ref::<ProcessEnds>() else {
             self.fail_on_panic(key, task, &panic_message(payload));
         };
+
+        // An injected crash has stopped the task. `finish_step` applies the crash.
         if self.shared.world(|world| world.cut.is_some()) {
             return;
         }
+
+        // Otherwise the task has called `fatal`.
         if key.process == CLIENTS {
             self.fail_on_panic(key, task, &format!("fatal: {}", ends.reason));
         }
         self.end(key.process, ProcessExit::Fatal(ends.reason.clone()));
     }
 
+    /// Counts a caught panic, or fails the test if the panic is not expected.
     fn count_panic(&mut self, key: ShardKey, task: &'static str, message: &str) {
         if key.process == CLIENTS || !self.panics_expected {
             self.fail_on_panic(key, task, message);
@@ -358,20 +381,23 @@ impl Simulation {
                 }
             }
         }
+
         let ended = std::mem::take(&mut *self.ended_mains.borrow_mut());
-        for (key, result) in ended {
+        for EndedMain { key, result } in ended {
             self.main_ended(key, result);
         }
     }
 
+    /// Handles the end of a shard's `main`. The process exits when the last `main` returns, or when
+    /// any panics.
     fn main_ended(&mut self, key: ShardKey, result: Result<(), TaskPanicked>) {
-        let Some(left) = self.mains.get_mut(&key.process) else {
+        let Some(running_shards) = self.mains.get_mut(&key.process) else {
             return;
         };
         match result {
             Ok(()) => {
-                left.remove(&key.shard);
-                if left.is_empty() {
+                running_shards.remove(&key.shard);
+                if running_shards.is_empty() {
                     self.end(key.process, ProcessExit::Returned);
                 } else {
                     self.drop_tasks(key);
@@ -395,7 +421,7 @@ impl Simulation {
         }
     }
 
-    /// Returns the shards of a process, or none if it has exited.
+    /// Returns the shards of a process. The list is empty if the process has exited.
     pub(super) fn shards_of(&self, process: ProcessId) -> Vec<ShardKey> {
         let contexts = self.contexts.range(ShardKey::all_of(process));
         contexts.map(|(key, _)| *key).collect()
@@ -412,6 +438,8 @@ impl Simulation {
         };
         let _entered = context::enter(Rc::clone(context));
         loop {
+            // Waking a task puts it into the ready queue, and dropping it from there drops its
+            // future.
             let wakers = self.shared.ready().wakers(key);
             for waker in wakers {
                 waker.wake();
@@ -423,7 +451,9 @@ impl Simulation {
             for runnable in ready {
                 // No task is left to report a destructor's panic to, so only count it.
                 let dropped = catch_unwind(AssertUnwindSafe(move || drop(runnable)));
-                self.panics += u64::from(dropped.is_err());
+                if dropped.is_err() {
+                    self.panics += 1;
+                }
             }
         }
         self.shared.ready().forget_shard(key);
@@ -438,10 +468,7 @@ impl Drop for Simulation {
         for process in self.live_processes() {
             self.end(process, ProcessExit::Killed);
         }
-        self.drop_tasks(ShardKey {
-            process: CLIENTS,
-            shard: 0,
-        });
+        self.drop_tasks(CLIENT_SHARD);
     }
 }
 

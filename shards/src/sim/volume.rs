@@ -31,7 +31,9 @@ impl VolumeLimits {
 #[derive(Debug)]
 pub struct VolumeModel {
     limits: VolumeLimits,
+    /// The time until which the queued operations use up the IOPS limit.
     operations_done_nanos: u64,
+    /// The time until which the queued operations use up the bandwidth limit.
     bytes_done_nanos: u64,
 }
 
@@ -47,17 +49,26 @@ impl VolumeModel {
 
     /// Queues a read or write, and returns its latency.
     pub fn transfer(&mut self, now_nanos: u64, bytes: usize) -> Duration {
-        let wait = |done: &mut u64, units: usize, rate: u64| {
-            *done = now_nanos.saturating_sub(BURST_NANOS).max(*done)
-                + units as u64 * 1_000_000_000 / rate;
-            Duration::from_nanos(done.saturating_sub(now_nanos))
-        };
-        let for_iops = wait(
+        let operations = bytes.div_ceil(OPERATION_BYTES_MAX);
+        let for_iops = enqueue(
             &mut self.operations_done_nanos,
-            bytes.div_ceil(OPERATION_BYTES_MAX),
+            now_nanos,
+            operations,
             self.limits.iops,
         );
-        let for_bandwidth = wait(&mut self.bytes_done_nanos, bytes, self.limits.bytes_per_s);
+        let for_bandwidth = enqueue(
+            &mut self.bytes_done_nanos,
+            now_nanos,
+            bytes,
+            self.limits.bytes_per_s,
+        );
         for_iops.max(for_bandwidth) + self.limits.latency
     }
+}
+
+/// Appends `units` to a queue that serves `units_per_s` and is busy until `done_nanos`. Returns the time from now until they are served.
+fn enqueue(done_nanos: &mut u64, now_nanos: u64, units: usize, units_per_s: u64) -> Duration {
+    let start_nanos = now_nanos.saturating_sub(BURST_NANOS).max(*done_nanos);
+    *done_nanos = start_nanos + units as u64 * 1_000_000_000 / units_per_s;
+    Duration::from_nanos(done_nanos.saturating_sub(now_nanos))
 }

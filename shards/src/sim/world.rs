@@ -1,8 +1,12 @@
 //! All simulation state except the tasks: clock, events, machines, network and processes.
 //!
-//! The state is an `Arc<Shared>` with mutexes because wakers and accepted sockets must be `Send`. There is only one
-//! thread, so the mutexes are never contended. No outside code runs while the world is locked; wakers are collected and
-//! woken afterwards. The ready queues have their own mutex, so that a waker can be used while the world is locked.
+//! Everything that takes time is an [`Event`] in one queue. [`World::next_event`] moves the virtual
+//! clock to the earliest event and fires it. All times are in nanoseconds.
+//!
+//! The state is an `Arc<Shared>` with mutexes because wakers and accepted sockets must be `Send`.
+//! There is only one thread, so the mutexes are never contended. No outside code runs while the
+//! world is locked; wakers are collected and woken afterwards. The ready queues have their own
+//! mutex, so that a waker can be used while the world is locked.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,7 +18,7 @@ use super::io::CutKind;
 use super::machine::{MachineId, MachineState};
 use super::net::Net;
 use super::rng::Rng;
-use super::trace::Trace;
+use super::trace::{Trace, TraceKind};
 
 /// The id of one run of a process, counted from 1. Id 0 is the pseudo process of client tasks.
 pub(crate) type ProcessId = u32;
@@ -25,9 +29,24 @@ pub(crate) const CLIENTS: ProcessId = 0;
 /// The wall clock's initial value: 2026-01-01T00:00:00Z.
 const WALL_CLOCK_START_MS: i64 = 1_767_225_600_000;
 
+/// The numbers of the random streams that are derived from the seed.
+const SCHEDULER_STREAM: u64 = 0;
+const DISK_STREAM: u64 = 1;
+const NET_STREAM: u64 = 2;
+const PROGRAMS_STREAM: u64 = 3;
+
+/// The place of an event in the queue, with which the event can be cancelled. The order of the fields defines the order of the queue.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct EventKey {
+    at: u64,
+    /// The number of events that were scheduled before this one.
+    number: u64,
+}
+
 /// A scheduled simulation event.
 #[derive(Debug)]
 pub(crate) enum Event {
+    /// The timer with this id fires.
     Timer(u64),
     /// The disk operation with this id takes effect.
     Io(MachineId, u64),
@@ -57,12 +76,14 @@ pub(crate) struct ProcessState {
     pub(crate) exit: Option<ProcessExit>,
 }
 
+/// The simulated clock, events, machines and network.
 pub(crate) struct World {
     clock: u64,
-    events: BTreeMap<(u64, u64), Event>,
+    events: BTreeMap<EventKey, Event>,
     next_event: u64,
     timers: BTreeMap<u64, Timer>,
     next_timer: u64,
+    /// The tasks to wake once the world is unlocked.
     to_wake: Vec<Waker>,
     pub(crate) processes: BTreeMap<ProcessId, ProcessState>,
     pub(crate) machines: Vec<MachineState>,
@@ -82,7 +103,7 @@ pub(crate) struct Streams {
 }
 
 struct Timer {
-    at: (u64, u64),
+    event: EventKey,
     waker: Waker,
 }
 
@@ -101,9 +122,9 @@ impl World {
             net: Net::default(),
             trace: Trace::default(),
             rng: Streams {
-                disk: Rng::new(seed, 1),
-                net: Rng::new(seed, 2),
-                programs: Rng::new(seed, 3),
+                disk: Rng::new(seed, DISK_STREAM),
+                net: Rng::new(seed, NET_STREAM),
+                programs: Rng::new(seed, PROGRAMS_STREAM),
             },
         }
     }
@@ -135,24 +156,28 @@ impl World {
     }
 
     /// Schedules `event` after `delay`. Events at the same instant fire in scheduling order.
-    pub(crate) fn after(&mut self, delay: Duration, event: Event) -> (u64, u64) {
+    pub(crate) fn after(&mut self, delay: Duration, event: Event) -> EventKey {
         let nanos = u64::try_from(delay.as_nanos()).unwrap_or(u64::MAX);
         self.at(self.clock.saturating_add(nanos), event)
     }
 
-    pub(crate) fn at(&mut self, at: u64, event: Event) -> (u64, u64) {
-        let key = (at.max(self.clock), self.next_event);
+    /// Schedules `event` at the time `at`, or now if that time has passed.
+    pub(crate) fn at(&mut self, at: u64, event: Event) -> EventKey {
+        let key = EventKey {
+            at: at.max(self.clock),
+            number: self.next_event,
+        };
         self.next_event += 1;
         self.events.insert(key, event);
         key
     }
 
-    pub(crate) fn cancel(&mut self, key: (u64, u64)) {
+    pub(crate) fn cancel(&mut self, key: EventKey) {
         self.events.remove(&key);
     }
 
     pub(crate) fn next_event_at(&self) -> Option<u64> {
-        self.events.first_key_value().map(|(key, _)| key.0)
+        self.events.first_key_value().map(|(key, _)| key.at)
     }
 
     /// Returns whether any event other than a timer is pending.
@@ -165,10 +190,11 @@ impl World {
         let Some((key, event)) = self.events.pop_first() else {
             return false;
         };
-        self.advance_to(key.0);
+        self.advance_to(key.at);
+
         match event {
             Event::Timer(id) => {
-                self.trace.step(4, self.clock, id);
+                self.trace.step(TraceKind::Timer, self.clock, id);
                 if let Some(timer) = self.timers.remove(&id) {
                     self.wake(timer.waker);
                 }
@@ -180,6 +206,7 @@ impl World {
         true
     }
 
+    /// Wakes a task once the world is unlocked.
     pub(crate) fn wake(&mut self, waker: Waker) {
         self.to_wake.push(waker);
     }
@@ -193,8 +220,8 @@ impl World {
     pub(crate) fn add_timer(&mut self, at: u64, waker: Waker) -> u64 {
         let id = self.next_timer;
         self.next_timer += 1;
-        let at = self.at(at, Event::Timer(id));
-        self.timers.insert(id, Timer { at, waker });
+        let event = self.at(at, Event::Timer(id));
+        self.timers.insert(id, Timer { event, waker });
         id
     }
 
@@ -211,7 +238,7 @@ impl World {
 
     pub(crate) fn remove_timer(&mut self, id: u64) {
         if let Some(timer) = self.timers.remove(&id) {
-            self.cancel(timer.at);
+            self.cancel(timer.event);
         }
     }
 
@@ -226,7 +253,9 @@ impl World {
         if state.exit.is_some() {
             return;
         }
-        self.trace.step(5, self.clock, u64::from(process));
+
+        self.trace
+            .step(TraceKind::ProcessExit, self.clock, u64::from(process));
         state.exit = Some(exit);
         self.io_process_ends(process);
         self.net_process_ends(process, power_fails);
@@ -239,10 +268,12 @@ impl World {
         let rng = &mut self.rng.disk;
         state.disk.cut(rng);
         state.staging.retain(|_, memory| memory.survives_cut(rng));
-        self.trace.step(6, self.clock, state.disk.used_bytes());
+        self.trace
+            .step(TraceKind::PowerLoss, self.clock, state.disk.used_bytes());
     }
 }
 
+/// The state that the simulation shares with its shards, wakers and handles.
 pub(crate) struct Shared {
     pub(crate) seed: u64,
     world: Mutex<World>,
@@ -254,7 +285,7 @@ impl Shared {
         Arc::new(Shared {
             seed,
             world: Mutex::new(World::new(seed)),
-            ready: Mutex::new(Ready::new(Rng::new(seed, 0))),
+            ready: Mutex::new(Ready::new(Rng::new(seed, SCHEDULER_STREAM))),
         })
     }
 

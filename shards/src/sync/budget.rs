@@ -42,10 +42,13 @@ impl Budget {
     /// until it completes or is dropped.
     pub async fn take(&self, pool: usize, bytes: u64) -> Permit {
         let mut waiting = pin!(self.inner.pools[pool].acquire(bytes));
+
+        // Poll once, which either takes the permit or joins the queue.
         let first = std::future::poll_fn(|cx| Poll::Ready(waiting.as_mut().poll(cx)));
         if let Poll::Ready(permit) = first.await {
             return permit;
         }
+
         // Notify only after queueing, so that watchers see this waiter.
         self.inner.waited_for.notify_all();
         waiting.await

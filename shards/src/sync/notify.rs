@@ -23,8 +23,10 @@ pub struct Notify {
 
 #[derive(Default)]
 struct WaitList {
+    /// Whether a `notify_one` has found no waiter.
     permit: bool,
-    /// The slab keeps its allocation while there are no waiters.
+    /// The state of each [`Notified`] future. The slab keeps its allocation while there are no
+    /// waiters.
     waiters: Slab<Waiter>,
     /// The waiters that have not been woken, oldest first.
     queue: VecDeque<usize>,
@@ -36,6 +38,7 @@ struct Waiter {
     waker: Option<Waker>,
 }
 
+/// Whether a waiter has been notified, and by which method.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 enum Woken {
     #[default]
@@ -50,8 +53,9 @@ impl Notify {
         Notify::default()
     }
 
-    /// Waits for the next notification. The waiter is registered by this call, not by the first poll, so check the
-    /// condition between the two.
+    /// Waits for the next notification. The waiter is registered by this call, not by the first
+    /// poll. So a caller that checks its condition after this call, and then awaits the future,
+    /// misses no notification.
     pub fn notified(&self) -> Notified<'_> {
         let mut state = self.state.borrow_mut();
         let mut waiter = Waiter::default();
@@ -85,8 +89,8 @@ impl Notify {
 
     /// Wakes all current waiters.
     pub fn notify_all(&self) {
-        let mut left = self.waiters();
-        while left > 0 {
+        // Take one waiter at a time, so that nothing is borrowed while a waker runs.
+        for _ in 0..self.waiters() {
             let waker = {
                 let mut state = self.state.borrow_mut();
                 let Some(id) = state.queue.pop_front() else {
@@ -97,7 +101,6 @@ impl Notify {
             if let Some(waker) = waker {
                 waker.wake();
             }
-            left -= 1;
         }
     }
 
@@ -108,6 +111,7 @@ impl Notify {
 }
 
 impl WaitList {
+    /// Marks a waiter as notified, and returns its waker for the caller to wake.
     fn wake(&mut self, id: usize, how: Woken) -> Option<Waker> {
         let waiter = &mut self.waiters[id];
         waiter.woken = how;
@@ -146,6 +150,8 @@ impl Future for Notified<'_> {
             self.id = DONE;
             return Poll::Ready(());
         }
+
+        // Store the waker, and drop the previous waker only after releasing the borrow.
         let old = match &waiter.waker {
             Some(held) if held.will_wake(cx.waker()) => None,
             _ => waiter.waker.replace(cx.waker().clone()),
@@ -166,6 +172,8 @@ impl Drop for Notified<'_> {
             state.queue.retain(|id| *id != self.id);
             state.waiters.remove(self.id)
         };
+
+        // Pass on a notification that this waiter has not consumed.
         if waiter.woken == Woken::ByOne {
             self.notify.notify_one();
         }

@@ -27,12 +27,14 @@ struct Inner {
     smallest_first: bool,
     total: Cell<u64>,
     free: Cell<u64>,
+    /// The waiting requests, oldest first.
     waiters: RefCell<VecDeque<Rc<Waiter>>>,
 }
 
+/// A request that waits for permits.
 struct Waiter {
     wanted: u64,
-    /// Permits granted to newer requests while this one was the oldest.
+    /// The permits granted to newer requests while this request was the oldest.
     passed: Cell<u64>,
     granted: Cell<bool>,
     waker: RefCell<Option<Waker>>,
@@ -44,9 +46,10 @@ impl Semaphore {
         Semaphore::with(permits, false)
     }
 
-    /// Creates a semaphore with `permits` permits that serves the smallest request first, and is FIFO within each
-    /// power-of-two size class. The oldest waiter goes next once eight times its size has been granted to newer ones.
-    /// So no request starves, and large requests get at least a ninth of the throughput.
+    /// Creates a semaphore with `permits` permits that serves the smallest request first, and is
+    /// FIFO within each power-of-two size class. The oldest waiter goes next once eight times its
+    /// size has been granted to newer waiters. So no request starves, and large requests get at
+    /// least a ninth of the throughput.
     pub fn smallest_first(permits: u64) -> Semaphore {
         Semaphore::with(permits, true)
     }
@@ -119,34 +122,32 @@ impl Inner {
 
     /// Grants free permits to waiters in priority order.
     fn grant(&self) {
-        loop {
-            let waker = {
-                let mut waiters = self.waiters.borrow_mut();
-                let Some(index) = self.next(&waiters) else {
-                    return;
-                };
-                let next = &waiters[index];
-                if next.wanted > self.free.get() {
-                    return;
-                }
-                self.free.set(self.free.get() - next.wanted);
-                next.granted.set(true);
-                if index > 0 {
-                    let oldest = &waiters[0];
-                    oldest.passed.set(oldest.passed.get() + next.wanted);
-                }
-                let waker = next.waker.take();
-                waiters.remove(index);
-                waker
-            };
-            if let Some(waker) = waker {
+        while let Some(waiter) = self.grant_next() {
+            // Nothing is borrowed while the waker runs.
+            if let Some(waker) = waiter.waker.take() {
                 waker.wake();
             }
         }
     }
-}
 
-impl Inner {
+    /// Grants permits to the next waiter and removes it from the queue. Returns `None` if there is no waiter, or if its request does not fit.
+    fn grant_next(&self) -> Option<Rc<Waiter>> {
+        let mut waiters = self.waiters.borrow_mut();
+        let index = self.next(&waiters)?;
+        let next = &waiters[index];
+        if next.wanted > self.free.get() {
+            return None;
+        }
+
+        self.free.set(self.free.get() - next.wanted);
+        next.granted.set(true);
+        if index > 0 {
+            let oldest = &waiters[0];
+            oldest.passed.set(oldest.passed.get() + next.wanted);
+        }
+        waiters.remove(index)
+    }
+
     /// Returns the index of the waiter to serve next.
     fn next(&self, waiters: &VecDeque<Rc<Waiter>>) -> Option<usize> {
         let oldest = waiters.front()?;
@@ -154,7 +155,9 @@ impl Inner {
         if !self.smallest_first || was_passed {
             return Some(0);
         }
-        // On ties `min_by_key` returns the first, which is the oldest.
+
+        // Choose the smallest size class. On ties `min_by_key` returns the first waiter, which is
+        // the oldest.
         let class = |(_, waiter): &(usize, &Rc<Waiter>)| waiter.wanted.checked_ilog2();
         let smallest = waiters.iter().enumerate().min_by_key(class);
         smallest.map(|(index, _)| index)
@@ -179,40 +182,49 @@ pub struct Acquire {
     waiter: Option<Rc<Waiter>>,
 }
 
+impl Acquire {
+    /// Joins the queue. The returned waiter may have been granted its permits already.
+    fn enqueue(&self) -> Rc<Waiter> {
+        let waiter = Rc::new(Waiter {
+            wanted: self.wanted,
+            passed: Cell::new(0),
+            granted: Cell::new(false),
+            waker: RefCell::default(),
+        });
+        self.inner
+            .waiters
+            .borrow_mut()
+            .push_back(Rc::clone(&waiter));
+
+        // In smallest-first mode, the new request may overtake the waiting requests.
+        self.inner.grant();
+        waiter
+    }
+}
+
 impl Future for Acquire {
     type Output = Permit;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Permit> {
-        if let Some(waiter) = &self.waiter {
-            if !waiter.granted.get() {
-                waiter.waker.replace(Some(cx.waker().clone()));
-                return Poll::Pending;
-            }
-            self.waiter = None;
-        } else {
+        // On the first poll, take the permits at once if possible, and join the queue otherwise.
+        if self.waiter.is_none() {
             let free = self.inner.free.get();
-            if free < self.wanted || !self.inner.waiters.borrow().is_empty() {
-                let waiter = Rc::new(Waiter {
-                    wanted: self.wanted,
-                    passed: Cell::new(0),
-                    granted: Cell::new(false),
-                    waker: RefCell::default(),
-                });
-                self.inner
-                    .waiters
-                    .borrow_mut()
-                    .push_back(Rc::clone(&waiter));
-                // In smallest-first mode, the new request may overtake the waiting ones.
-                self.inner.grant();
-                if !waiter.granted.get() {
-                    waiter.waker.replace(Some(cx.waker().clone()));
-                    self.waiter = Some(waiter);
-                    return Poll::Pending;
-                }
-            } else {
+            if free >= self.wanted && self.inner.waiters.borrow().is_empty() {
                 self.inner.free.set(free - self.wanted);
+            } else {
+                self.waiter = Some(self.enqueue());
             }
         }
+
+        if let Some(waiter) = &self.waiter
+            && !waiter.granted.get()
+        {
+            waiter.waker.replace(Some(cx.waker().clone()));
+            return Poll::Pending;
+        }
+
+        // The permits now belong to the `Permit`, so dropping this future must not release them.
+        self.waiter = None;
         Poll::Ready(Permit {
             inner: Rc::clone(&self.inner),
             count: self.wanted,
@@ -229,7 +241,7 @@ impl Drop for Acquire {
             self.inner.release(waiter.wanted);
         } else {
             let mut waiters = self.inner.waiters.borrow_mut();
-            waiters.retain(|w| !Rc::ptr_eq(w, &waiter));
+            waiters.retain(|other| !Rc::ptr_eq(other, &waiter));
             drop(waiters);
             // The requests behind this one may fit now.
             self.inner.grant();
@@ -252,9 +264,9 @@ impl Permit {
 
     /// Releases all but `keep` permits.
     pub fn shrink_to(&mut self, keep: u64) {
-        let back = self.count.saturating_sub(keep);
-        self.count -= back;
-        self.inner.release(back);
+        let released = self.count.saturating_sub(keep);
+        self.count -= released;
+        self.inner.release(released);
     }
 }
 

@@ -68,10 +68,11 @@ impl ThreadEngine for Glommio {
         let (executor, shard) = match make_shard(thread, &prepared.usable_cpus) {
             Ok(made) => made,
             Err(error) => {
-                thread.report_failure(match error.raw_os_error() {
+                let error = match error.raw_os_error() {
                     Some(libc::ENOMEM) => BootError::LockedMemoryUsedUp,
                     _ => thread.startup_error(error.to_string()),
-                });
+                };
+                thread.report_failure(error);
                 return Ok(());
             }
         };
@@ -80,6 +81,8 @@ impl ThreadEngine for Glommio {
         // Leak the executor on a panic, because the kernel may still write to its buffers.
         let executor = std::mem::ManuallyDrop::new(executor);
         let result = executor.run(run(thread, shard.clone(), prepared, main));
+
+        // Drop the executor only if no file operation can still use its buffers.
         if result.is_ok() && shard.kernel_is_done() {
             drop(std::mem::ManuallyDrop::into_inner(executor));
         }
@@ -126,6 +129,7 @@ async fn run(
         return Ok(());
     }
     drop(prepared);
+
     // This blocks the executor, which has nothing else to do yet.
     if !thread.wait_until_all_ready() {
         return Ok(());

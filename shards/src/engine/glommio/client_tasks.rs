@@ -1,7 +1,16 @@
 //! Fair scheduling of client tasks, which glommio itself would run in FIFO order.
 //!
-//! A woken task runs at once until client tasks have used up their time slice. It then queues in the [`FairScheduler`]
-//! instead. A dispatcher task lets glommio poll for I/O, and gives the next slice to queued tasks, one at a time.
+//! Each client task is wrapped in a [`ClientTask`]. A woken task runs at once until client tasks
+//! have used up their time slice. From then on, a woken task queues in the [`FairScheduler`]
+//! instead. A dispatcher task lets glommio poll for I/O, and gives the next slice to the queued
+//! tasks, one at a time.
+//!
+//! ```text
+//!          woken, but must wait            the dispatcher picks the task
+//!   Idle ------------------------> Queued -------------------------------> Dispatched
+//!    ^                                                                         |
+//!    +---------------------------- the task is polled -------------------------+
+//! ```
 
 use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
@@ -10,7 +19,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use crate::counters::{Counter, count_many};
+use crate::counters::{Counter, count};
 use crate::engine::host;
 use crate::engine::scheduler::{CLIENT_SLICE_NANOS, FairScheduler, Nanos};
 use crate::sync::Notify;
@@ -20,13 +29,13 @@ use crate::yield_now;
 #[derive(Default)]
 pub(super) struct ClientTasks {
     scheduler: RefCell<FairScheduler<QueuedTask>>,
-    /// The tasks that are queued or dispatched.
+    /// The number of tasks that are queued or dispatched.
     queued: Cell<usize>,
     /// The used part of the time slice.
     spent: Cell<Nanos>,
     /// How long the latest poll of a client task took.
     last_poll_nanos: Cell<Nanos>,
-    /// Wakes the dispatcher when a task queues, or when the dispatched one has run.
+    /// Wakes the dispatcher when a task queues, or when the dispatched task has run.
     changed: Notify,
     /// How long the running task was queued.
     delay: Cell<Nanos>,
@@ -36,12 +45,17 @@ pub(super) struct ClientTasks {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TaskState {
+    /// The task is not in the scheduler.
     Idle,
+    /// The task waits in the scheduler for its turn.
     Queued,
+    /// The dispatcher has woken the task, and waits until the task has been polled.
     Dispatched,
+    /// The task's future has been dropped.
     Dropped,
 }
 
+/// The scheduler's entry for a [`ClientTask`].
 struct QueuedTask {
     state: Rc<Cell<TaskState>>,
     flow: usize,
@@ -55,6 +69,7 @@ pub(super) struct ClientTask<F> {
     flow: usize,
     state: Rc<Cell<TaskState>>,
     queued_at: Nanos,
+    /// Whether the task's last poll yielded with work left.
     has_yielded: bool,
 }
 
@@ -83,12 +98,23 @@ impl ClientTasks {
         self.spent.set(0);
     }
 
+    /// Adds a woken task to the scheduler, and wakes the dispatcher.
+    fn enqueue(&self, task: QueuedTask, has_work_left: bool) {
+        self.scheduler
+            .borrow_mut()
+            .push(task.flow, task, has_work_left);
+        self.queued.update(|count| count + 1);
+        self.changed.notify_one();
+    }
+
     /// Runs the dispatcher. Never completes.
     pub(super) async fn dispatch(self: Rc<Self>) {
         loop {
             while self.queued.get() == 0 {
                 self.changed.notified().await;
             }
+
+            // Let glommio poll for I/O, which starts a new time slice.
             yield_now().await;
             while self.queued.get() > 0 && self.spent.get() < CLIENT_SLICE_NANOS {
                 self.dispatch_next().await;
@@ -96,9 +122,11 @@ impl ClientTasks {
         }
     }
 
+    /// Lets the next queued task run one poll, and charges its flow for the time.
     async fn dispatch_next(&self) {
         let task = self.scheduler.borrow_mut().pop().expect("a task is queued");
         self.last_poll_nanos.set(0);
+
         if task.state.get() == TaskState::Dropped {
             self.scheduler.borrow_mut().leave(task.flow);
         } else {
@@ -108,6 +136,7 @@ impl ClientTasks {
                 self.changed.notified().await;
             }
         }
+
         self.scheduler
             .borrow_mut()
             .charge(self.last_poll_nanos.get());
@@ -122,44 +151,44 @@ impl<F: Future + Unpin> Future for ClientTask<F> {
         let this = self.get_mut();
         let tasks = &*this.tasks;
         let began = host::now_nanos();
+
         match this.state.get() {
-            TaskState::Idle
-                if tasks.queued.get() == 0 && tasks.spent.get() < CLIENT_SLICE_NANOS => {}
             TaskState::Idle => {
-                let task = QueuedTask {
-                    state: Rc::clone(&this.state),
-                    flow: this.flow,
-                    waker: cx.waker().clone(),
-                };
-                tasks
-                    .scheduler
-                    .borrow_mut()
-                    .push(this.flow, task, this.has_yielded);
-                tasks.queued.update(|count| count + 1);
-                tasks.changed.notify_one();
-                this.state.set(TaskState::Queued);
-                this.queued_at = began;
-                return Poll::Pending;
+                // Run at once unless other tasks are waiting or the time slice is used up.
+                if tasks.queued.get() > 0 || tasks.spent.get() >= CLIENT_SLICE_NANOS {
+                    tasks.enqueue(
+                        QueuedTask {
+                            state: Rc::clone(&this.state),
+                            flow: this.flow,
+                            waker: cx.waker().clone(),
+                        },
+                        this.has_yielded,
+                    );
+                    this.state.set(TaskState::Queued);
+                    this.queued_at = began;
+                    return Poll::Pending;
+                }
             }
             TaskState::Dispatched => {
                 this.state.set(TaskState::Idle);
                 tasks.delay.set(began - this.queued_at);
-                count_many(
-                    Counter::SchedulerDelays,
-                    u64::from(tasks.delay.get() > CLIENT_SLICE_NANOS),
-                );
+                if tasks.delay.get() > CLIENT_SLICE_NANOS {
+                    count(Counter::SchedulerDelays);
+                }
                 tasks.changed.notify_one();
             }
             TaskState::Queued | TaskState::Dropped => return Poll::Pending,
         }
+
+        // Poll the future, and note whether it yields with work left.
         tasks.has_yielded.set(false);
         let polled = Pin::new(&mut this.future).poll(cx);
         this.has_yielded = tasks.has_yielded.get();
         tasks.delay.set(0);
-        tasks.last_poll_nanos.set(host::now_nanos() - began);
-        tasks
-            .spent
-            .update(|spent| spent + tasks.last_poll_nanos.get());
+
+        let elapsed = host::now_nanos() - began;
+        tasks.last_poll_nanos.set(elapsed);
+        tasks.spent.update(|spent| spent + elapsed);
         polled
     }
 }

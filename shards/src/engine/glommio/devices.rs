@@ -79,14 +79,15 @@ fn is_read_only(error: &io::Error) -> bool {
 
 /// Checks that glommio can read the limits of `device` from the sysfs at `sysfs`.
 ///
-/// glommio takes the device with minor number 0 for the whole disk. With the dynamic numbers of
-/// major 259, that can be a partition of another disk, and a partition has no limits.
+/// glommio assumes that the device with minor number 0 is the whole disk. With the dynamic numbers
+/// of major 259, that device can be a partition of another disk, and a partition has no limits.
 pub(super) fn check_sysfs(sysfs: &Path, device: Dev) -> io::Result<()> {
     let disk = sysfs.join(format!("dev/block/{}:0", rustix::fs::major(device)));
     // glommio uses defaults for a device that sysfs does not list.
     if !disk.try_exists()? {
         return Ok(());
     }
+
     for needed in ["queue/rotational", "queue/write_cache", "slaves"] {
         let path = disk.join(needed);
         if !path.try_exists()? {

@@ -106,7 +106,7 @@ impl EventLoop {
         self.after_io_poll.take();
     }
 
-    /// Runs the hook.
+    /// Runs the hook: sleeps unless there is work, and then wakes the driver.
     fn park_and_wake_driver(&self, shard: &Shard) {
         let Some(driver) = self.driver.take() else {
             return;
@@ -116,8 +116,8 @@ impl EventLoop {
             shard.yield_to_io_workers()
         });
 
-        // Tasks that glommio has already queued run before the driver. Do not charge the sleep
-        // to them.
+        // Restart the poll clock, so that the sleep is not charged to the tasks that glommio has
+        // already queued. Those tasks run before the driver.
         self.stall_detector.begin_polling();
         driver.wake();
     }

@@ -17,6 +17,7 @@ use crate::buf::remote_free::{BufferOwner, Payload};
 use crate::engine::files::{Descriptor, check_full_write, read_all};
 use crate::engine::{FILE_MODE, host};
 
+/// A file that is open for direct I/O through glommio.
 #[derive(Clone)]
 pub(crate) struct File {
     file: Rc<DmaFile>,
@@ -73,7 +74,8 @@ impl File {
         })
     }
 
-    /// Runs a read or a write.
+    /// Runs a read or a write, and keeps the shard awake meanwhile if glommio may have to poll the
+    /// device.
     async fn transfer<T: 'static>(&self, operation: impl Future<Output = T> + 'static) -> T {
         let parker = &self.shard.inner.event_loop.parker;
         let _awake = self.completions.stay_awake_if_polled(parker);
@@ -156,6 +158,7 @@ struct ReadBytes {
 unsafe impl Send for ReadBytes {}
 
 impl ReadBytes {
+    /// Wraps a read's buffer in [`Bytes`] that may be dropped on any thread.
     fn share(result: ReadResult) -> Bytes {
         if result.is_empty() {
             return Bytes::new();

@@ -50,7 +50,9 @@ pub(crate) struct Listener {
 #[derive(Default)]
 struct AcceptedQueue {
     queue: RefCell<VecDeque<io::Result<Accepted>>>,
+    /// Notified when the acceptor task adds an entry.
     filled: Notify,
+    /// Notified when a caller of `accept` takes an entry.
     emptied: Notify,
 }
 
@@ -58,9 +60,11 @@ impl Listener {
     pub(crate) fn bind(addr: SocketAddr) -> io::Result<Listener> {
         // glommio's own bind is not used, because it sets SO_REUSEPORT.
         let (socket, local) = sockets::listen(addr, SocketFlags::empty())?;
+
         let duplicate = socket.try_clone()?;
         // SAFETY: the descriptor is a listening TCP socket, and its ownership is transferred here.
         let listener = unsafe { TcpListener::from_raw_fd(duplicate.into_raw_fd()) };
+
         let accepted = Rc::new(AcceptedQueue::default());
         let acceptor = accept_all(Rc::new(listener), Rc::clone(&accepted));
         Ok(Listener {
@@ -102,13 +106,16 @@ async fn accept_all(listener: Rc<TcpListener>, accepted: Rc<AcceptedQueue>) {
         while accepted.queue.borrow().len() >= ACCEPTED_MAX {
             accepted.emptied.notified().await;
         }
+
         let accept = accept_one(Rc::clone(&listener));
-        // The process of an embedded shard continues, so even the last accept must close its socket.
+        // On an embedded shard, run the accept to completion like a file operation. The process
+        // outlives the shard, so even the last accept must close its socket.
         let next = if shard.inner.is_embedded {
             shard.file_operation(accept).await
         } else {
             parker::noting_requests(accept).await
         };
+
         let failed = next.is_err();
         accepted.queue.borrow_mut().push_back(next);
         accepted.filled.notify_one();
@@ -119,6 +126,7 @@ async fn accept_all(listener: Rc<TcpListener>, accepted: Rc<AcceptedQueue>) {
     }
 }
 
+/// Accepts a connection, and returns a duplicate of its descriptor that belongs to no executor.
 async fn accept_one(listener: Rc<TcpListener>) -> io::Result<Accepted> {
     let accepted = listener.shared_accept().await.map_err(to_io_error)?;
     // glommio's accepted socket neither closes on drop nor exposes its descriptor until it is bound to an executor.
@@ -167,11 +175,8 @@ impl Stream {
     }
 
     pub(crate) async fn connect(addr: SocketAddr) -> io::Result<Stream> {
-        let stream = Stream::new(
-            parker::noting_requests(TcpStream::connect(addr))
-                .await
-                .map_err(to_io_error)?,
-        );
+        let connecting = parker::noting_requests(TcpStream::connect(addr));
+        let stream = Stream::new(connecting.await.map_err(to_io_error)?);
         sockopt::set_tcp_nodelay(stream.descriptor().0, true)?;
         Ok(stream)
     }
@@ -198,6 +203,7 @@ impl Stream {
         cx: &mut Context<'_>,
         bufs: &[impl Deref<Target = [u8]>],
     ) -> Poll<io::Result<usize>> {
+        // Try to send directly. glommio is needed only to wait while the socket buffer is full.
         let sent = self.descriptor().send(bufs);
         if sent != Err(Errno::AGAIN) {
             return Poll::Ready(Ok(sent?));
@@ -206,7 +212,8 @@ impl Stream {
             return Poll::Ready(Ok(0));
         };
 
-        // glommio takes a peer's FIN for writability. Waiting for that would keep the shard busy.
+        // Retry on a timer if the peer has closed its side. glommio mistakes the peer's FIN for
+        // writability, so waiting through glommio would keep the shard busy.
         if self.descriptor().peer_has_closed()? {
             let mut timer = crate::time::sleep_until(crate::now() + HALF_CLOSED_RETRY_INTERVAL);
             if Pin::new(&mut timer).poll(cx).is_ready() {
@@ -216,8 +223,8 @@ impl Stream {
             return Poll::Pending;
         }
 
-        // A pending write only waits for writability and sends nothing until polled again, so the next call may pass
-        // different buffers.
+        // Let glommio wait for buffer space. A pending write sends nothing until it is polled
+        // again, so the next call may pass different buffers.
         let piece = &piece[..piece.len().min(WAITING_PIECE_BYTES)];
         parker::note_request();
         Pin::new(&mut *self.stream.borrow_mut()).poll_write(cx, piece)

@@ -34,7 +34,7 @@ use crate::engine::timers::Timers;
 use crate::engine::wake_signal::WakeSignal;
 use crate::engine::{epoll_wait, host};
 
-/// The requests that one iteration is certain to submit.
+/// The number of requests that one iteration is certain to submit.
 ///
 /// glommio submits at most one ring of entries per iteration and keeps the rest queued, so after a
 /// burst the shard must iterate again instead of sleeping. A noted request has at most two entries.
@@ -133,8 +133,8 @@ impl Parker {
         StayAwake(self)
     }
 
-    /// Returns when there may be work. Busy-polls first if the poll mode says so, and calls
-    /// `between_polls` meanwhile. Returns at once if `has_yielded_tasks`.
+    /// Blocks until there may be work, or returns at once if `has_yielded_tasks`. If the poll mode
+    /// asks for it, busy-polls before sleeping, and calls `between_polls` in each round.
     pub(super) fn park(&self, timers: &Timers, has_yielded_tasks: bool, between_polls: impl Fn()) {
         // glommio has just submitted one iteration's worth of its queue.
         let unsubmitted = QUEUED_REQUESTS.get().saturating_sub(REQUESTS_PER_ITERATION);
@@ -149,6 +149,8 @@ impl Parker {
             PollMode::Adaptive { spin } => spin,
             PollMode::Spin => Duration::MAX,
         };
+
+        // Busy-poll for wakeups from other threads, due timers and completions.
         let began_nanos = host::now_nanos();
         while Duration::from_nanos(host::now_nanos() - began_nanos) < spin {
             if self.signal.has_work()
@@ -159,6 +161,7 @@ impl Parker {
             }
             between_polls();
         }
+
         self.sleep(timers);
     }
 

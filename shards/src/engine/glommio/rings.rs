@@ -17,13 +17,14 @@ pub(super) const RING_DEPTH: usize = 128;
 /// The rings of one executor: the main ring, the latency ring and the ring for polled I/O.
 const RINGS_PER_EXECUTOR: usize = 3;
 
-/// The attempts to create an executor while no other code in the process creates a ring.
+/// The maximum number of attempts to create an executor. An attempt fails if other code in the
+/// process creates a ring at the same time.
 const ATTEMPTS_MAX: usize = 16;
 
 /// Makes shards create their executors one at a time.
 static CREATING: Mutex<()> = Mutex::new(());
 
-/// An open ring. The inode tells it from a closed ring that had the same descriptor.
+/// An open ring. The inode distinguishes it from a closed ring that had the same descriptor.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Ring {
     descriptor: RawFd,
@@ -45,8 +46,8 @@ impl ExecutorWithRings {
             let executor = make()?;
             let after = open_rings()?;
 
-            // With more new rings than an executor has, some belong to the host program or to
-            // another engine, and there is no telling which.
+            // Retry if there are more new rings than an executor has. Some of them then belong to
+            // the host program or to another engine, and it is not known which.
             let descriptors: Vec<RawFd> = after
                 .difference(&before)
                 .map(|ring| ring.descriptor)

@@ -1,13 +1,14 @@
 //! Wakers that may be cloned, woken and dropped on any thread.
 //!
-//! glommio's wakers are not safe for this: one dropped on another thread accesses its task after releasing its
-//! reference, and a task supports at most 32,767 of them. So each task's future gets our own waker, which wraps
-//! glommio's and uses it only on the owning thread. A wakeup from another thread goes into the shard's inbox, a
-//! lock-free channel, and the event loop passes it on.
+//! glommio's wakers are not safe for this. A glommio waker that is dropped on another thread
+//! accesses its task after releasing its reference, and a task supports at most 32,767 wakers. So
+//! [`WithWaker`] polls each task's future with our own waker, a [`TaskWaker`], which wraps
+//! glommio's waker and uses it only on the owning thread. A wakeup from another thread goes into
+//! the shard's inbox, a lock-free channel, and the event loop passes it on to glommio.
 //!
 //! Invariants:
-//! - A [`TaskWaker`]'s inner waker is accessed only on the owning thread, and is dropped before the future that stored
-//!   it.
+//! - A [`TaskWaker`]'s inner waker is accessed only on the owning thread, and is dropped before the
+//!   future that stored it.
 //! - A remote wakeup stays in the inbox until the event loop has seen it.
 
 use std::cell::{RefCell, UnsafeCell};
@@ -55,11 +56,12 @@ pub(super) struct TaskWaker {
     remote_queue: Arc<RemoteWakeQueue>,
     /// Whether this waker is in the inbox.
     queued: AtomicBool,
-    state: UnsafeCell<Wakes>,
+    state: UnsafeCell<WakerState>,
 }
 
+/// The part of a [`TaskWaker`] that only the owning thread accesses.
 #[derive(Default)]
-struct Wakes {
+struct WakerState {
     /// glommio's waker. Set from the first poll until the task's future is dropped.
     inner: Option<Waker>,
     /// Set at shard shutdown, to drop the future at its next poll.
@@ -79,7 +81,7 @@ impl TaskWaker {
     }
 
     /// Runs `f` on the state. `f` must not wake, poll or drop anything that would reenter this function.
-    fn with_state<R>(&self, f: impl FnOnce(&mut Wakes) -> R) -> R {
+    fn with_state<R>(&self, f: impl FnOnce(&mut WakerState) -> R) -> R {
         assert!(
             self.is_owner_thread(),
             "task state must be accessed on its owning thread"
@@ -126,8 +128,9 @@ pub(super) struct Tasks {
 struct Table {
     /// The receiving side of the inbox. `None` after shutdown.
     inbox: Option<mpsc::Receiver<Arc<TaskWaker>>>,
-    /// The tasks that shutdown cancels.
+    /// The tasks that shutdown cancels. A slot is `None` once its task has ended.
     live: Vec<Option<Arc<TaskWaker>>>,
+    /// The indexes of the empty slots in `live`.
     free: Vec<usize>,
 }
 
@@ -182,6 +185,7 @@ impl Tasks {
         self.table.borrow_mut().inbox = None;
     }
 
+    /// Adds a task to the table, and returns the index of its slot.
     fn add(&self, task: &Arc<TaskWaker>) -> usize {
         let mut table = self.table.borrow_mut();
         let task = Some(Arc::clone(task));
@@ -244,10 +248,14 @@ impl<F> WithWaker<F> {
             queued: AtomicBool::new(false),
             state: UnsafeCell::default(),
         });
+        let index = match on_shutdown {
+            OnShutdown::Cancel => Some(tasks.add(&task)),
+            OnShutdown::Finish => None,
+        };
         let registration = Registration {
             waker: Waker::from(Arc::clone(&task)),
             tasks: tasks.clone(),
-            index: (on_shutdown == OnShutdown::Cancel).then(|| tasks.add(&task)),
+            index,
             task,
         };
         WithWaker {
@@ -267,6 +275,7 @@ impl<F: Future> Future for WithWaker<F> {
         let this = unsafe { self.get_unchecked_mut() };
         // SAFETY: `this.future` is a structurally pinned field of the pinned `self`.
         let mut slot = unsafe { Pin::new_unchecked(&mut this.future) };
+
         parker::note_task_polled();
         let Some(registration) = &this.registration else {
             // Shutdown has cancelled the task.
@@ -280,6 +289,8 @@ impl<F: Future> Future for WithWaker<F> {
             _ => state.inner.replace(cx.waker().clone()),
         });
         drop(replaced);
+
+        // Drop the future if shutdown has asked for that.
         if task.with_state(|state| state.cancelled) {
             slot.set(None);
             this.registration = None;
@@ -291,6 +302,9 @@ impl<F: Future> Future for WithWaker<F> {
         if event_loop.defer_if_poll_budget_spent(cx) {
             return Poll::Pending;
         }
+
+        // Poll the future with the thread-safe waker, and release the registration once it has
+        // finished.
         let future = slot
             .as_mut()
             .as_pin_mut()

@@ -40,15 +40,22 @@ pub(crate) enum Epoll {}
 /// Host information shared by all shards.
 pub(crate) struct Prepared {
     /// The CPUs available to the process.
-    usable: Vec<usize>,
+    usable_cpus: Vec<usize>,
 }
 
 impl Prepared {
     fn for_current_thread() -> Result<Prepared, BootError> {
         Ok(Prepared {
-            usable: usable_cpus().map_err(BootError::Cpus)?,
+            usable_cpus: usable_cpus().map_err(BootError::Cpus)?,
         })
     }
+}
+
+/// A newly created I/O backend.
+struct Backend {
+    kernel: Kernel,
+    /// Whether the file I/O workers run on the shard's CPU.
+    shares_with_workers: bool,
 }
 
 impl ThreadEngine for Uring {
@@ -62,14 +69,19 @@ impl ThreadEngine for Uring {
 
     fn run_shard(thread: &ShardThread, prepared: Arc<Prepared>, main: &Main) -> Result<(), String> {
         let shard = Shard::for_current_thread(thread, &prepared, |queue| {
-            let uring = make_ring().map_err(|rejected| rejected.error)?;
-            if let Some(us) = thread.napi_busy_poll_us {
-                napi::enable_for_ring(uring.as_raw_fd(), us)?;
+            let uring = make_ring().map_err(|failure| failure.error)?;
+            if let Some(busy_poll_us) = thread.napi_busy_poll_us {
+                napi::enable_for_ring(uring.as_raw_fd(), busy_poll_us)?;
             }
-            let shares = thread.poll != PollMode::Park
+
+            let shares_with_workers = thread.poll != PollMode::Park
                 && thread.cpu.is_some_and(|cpu| bind_workers(&uring, cpu));
-            Ok((Kernel::Uring(Ring::new(uring, Arc::clone(queue))), shares))
+            Ok(Backend {
+                kernel: Kernel::Uring(Ring::new(uring, Arc::clone(queue))),
+                shares_with_workers,
+            })
         });
+
         let shard = shard.map_err(|error| match error.raw_os_error() {
             Some(libc::ENOMEM) => BootError::LockedMemoryUsedUp,
             _ => thread.startup_error(error.to_string()),
@@ -88,18 +100,22 @@ impl ThreadEngine for Epoll {
     fn run_shard(thread: &ShardThread, prepared: Arc<Prepared>, main: &Main) -> Result<(), String> {
         // A busy-polling shard sleeps to let its disk threads run, so bind them to that shard's CPU, as `bind_workers`
         // does for io_uring's workers.
-        let shares = thread.poll != PollMode::Park && thread.cpu.is_some();
-        let cpus = if shares {
+        let shares_with_workers = thread.poll != PollMode::Park && thread.cpu.is_some();
+        let cpus = if shares_with_workers {
             cpu_set(thread.cpu)
         } else {
-            cpu_set(prepared.usable.iter().copied())
+            cpu_set(prepared.usable_cpus.iter().copied())
         };
+
         let shard = Shard::for_current_thread(thread, &prepared, |queue| {
             let epoll = epoll::Epoll::new(Arc::clone(queue), cpus)?;
-            if let Some(us) = thread.napi_busy_poll_us {
-                epoll.enable_napi(us)?;
+            if let Some(busy_poll_us) = thread.napi_busy_poll_us {
+                epoll.enable_napi(busy_poll_us)?;
             }
-            Ok((Kernel::Epoll(epoll), shares))
+            Ok(Backend {
+                kernel: Kernel::Epoll(epoll),
+                shares_with_workers,
+            })
         });
         let shard = shard.map_err(|error| thread.startup_error(error.to_string()));
         run_shard(thread, shard, main)
@@ -119,33 +135,43 @@ fn run_shard(
             return Ok(());
         }
     };
+
     let context = thread.context(EngineHandle::Native(shard.clone()));
     // If the event loop panics, leak the shard, because the kernel may still write to its buffers.
-    let kept = ManuallyDrop::new(shard.clone());
+    let leak_guard = ManuallyDrop::new(shard.clone());
     let _entered = context::enter(context);
     if !thread.wait_until_all_ready() {
-        drop(ManuallyDrop::into_inner(kept));
+        drop(ManuallyDrop::into_inner(leak_guard));
         return Ok(());
     }
+
     let result = shard.run(thread.id, main);
+
+    // Release the shard only if all of its operations have completed.
     if shard.end() {
-        drop(ManuallyDrop::into_inner(kept));
+        drop(ManuallyDrop::into_inner(leak_guard));
     }
     result
 }
 
 impl Shard {
-    /// Pins the calling thread if configured, and creates its shard. `kernel` creates the I/O backend and returns
-    /// whether the file I/O workers share the shard's CPU.
+    /// Pins the calling thread if configured, and creates its shard. `make_kernel` creates the I/O
+    /// backend.
     fn for_current_thread(
         thread: &ShardThread,
         prepared: &Prepared,
-        kernel: impl FnOnce(&Arc<RunQueue>) -> io::Result<(Kernel, bool)>,
+        make_kernel: impl FnOnce(&Arc<RunQueue>) -> io::Result<Backend>,
     ) -> io::Result<Shard> {
         host::begin();
-        thread.cpu.map_or(Ok(()), pin)?;
+        if let Some(cpu) = thread.cpu {
+            pin(cpu)?;
+        }
+
         let queue = RunQueue::for_current_thread()?;
-        let (kernel, shares_with_workers) = kernel(&queue)?;
+        let Backend {
+            kernel,
+            shares_with_workers,
+        } = make_kernel(&queue)?;
         Ok(Shard {
             inner: Rc::new(Inner {
                 queue,
@@ -154,7 +180,7 @@ impl Shard {
                 timers: Rc::default(),
                 after_io_poll: RefCell::default(),
                 defers_until_nanos: Cell::new(None),
-                blocking: Rc::new(Blocking::new(cpu_set(prepared.usable.iter().copied()))),
+                blocking: Rc::new(Blocking::new(cpu_set(prepared.usable_cpus.iter().copied()))),
                 free_list: RemoteFreeList::for_current_thread(),
                 watch: StallDetector::new(thread.metrics.busy_time.poll_accounting()),
                 scheduling_delay_nanos: Cell::new(0),
@@ -167,6 +193,8 @@ impl Shard {
 
     /// Runs `main` to completion.
     fn run(&self, id: ShardId, main: &Main) -> Result<(), String> {
+        // Free the buffers that other threads have dropped, whenever enough of them have
+        // accumulated.
         let free_list = Arc::clone(self.free_list());
         self.spawn("home", None, async move {
             loop {
@@ -175,6 +203,7 @@ impl Shard {
             }
         })
         .detach();
+
         let ended = Rc::new(Cell::new(None));
         let result_slot = Rc::clone(&ended);
         let main = Arc::clone(main);
@@ -185,11 +214,13 @@ impl Shard {
             async move { result_slot.set(Some(main.await)) },
         )
         .detach();
+
+        // Run the event loop until the main task has stored its result.
         let is_over = || {
             let result = ended.take();
-            let is_some = result.is_some();
+            let has_ended = result.is_some();
             ended.set(result);
-            is_some
+            has_ended
         };
         self.run_until(is_over);
         ended.take().expect("the loop runs until main has a result")
@@ -219,15 +250,17 @@ struct RingSetupError {
 /// Creates an io_uring for this thread only. Completion work runs when the thread calls `io_uring_enter`, or on any
 /// kernel entry before Linux 6.1.
 fn make_ring() -> Result<IoUring, RingSetupError> {
-    let einval = |error: &io::Error| error.raw_os_error() == Some(libc::EINVAL);
+    let is_einval = |error: &io::Error| error.raw_os_error() == Some(libc::EINVAL);
     let mut builder = IoUring::builder();
     builder.setup_cqsize(COMPLETIONS);
     builder.setup_submit_all();
     builder.setup_taskrun_flag();
+
+    // Prefer deferred completion work, which kernels before Linux 6.1 reject with EINVAL.
     let mut deferred = builder.clone();
     deferred.setup_single_issuer().setup_defer_taskrun();
     match deferred.build(SUBMISSIONS) {
-        Err(error) if einval(&error) => {}
+        Err(error) if is_einval(&error) => {}
         made => {
             return made.map_err(|error| RingSetupError {
                 missing: None,
@@ -235,9 +268,11 @@ fn make_ring() -> Result<IoUring, RingSetupError> {
             });
         }
     }
+
+    // Fall back to cooperative completion work.
     builder.setup_coop_taskrun();
     builder.build(SUBMISSIONS).map_err(|error| RingSetupError {
-        missing: einval(&error).then_some("IORING_SETUP_COOP_TASKRUN"),
+        missing: is_einval(&error).then_some("IORING_SETUP_COOP_TASKRUN"),
         error,
     })
 }
@@ -248,25 +283,29 @@ pub(crate) fn probe_ring() -> Result<(), BootError> {
         missing,
         release: probe::release(),
     };
+
     let uring = match make_ring() {
         Ok(uring) => uring,
         Err(RingSetupError {
             missing: Some(missing),
             ..
         }) => return Err(lacks(missing)),
-        Err(rejected) => {
-            return Err(match rejected.error.raw_os_error() {
+        Err(failure) => {
+            return Err(match failure.error.raw_os_error() {
                 Some(libc::ENOMEM) => BootError::LockedMemoryUsedUp,
-                _ => BootError::IoUringFails(rejected.error),
+                _ => BootError::IoUringFails(failure.error),
             });
         }
     };
+
+    // Check the features, and then the opcodes.
     if !uring.params().is_feature_ext_arg() {
         return Err(lacks("IORING_FEAT_EXT_ARG"));
     }
     if !uring.params().is_feature_nodrop() {
         return Err(lacks("IORING_FEAT_NODROP"));
     }
+
     let mut probe = Probe::new();
     let probed = uring.submitter().register_probe(&mut probe);
     probed.map_err(BootError::IoUringFails)?;
@@ -281,6 +320,7 @@ pub(crate) fn probe_ring() -> Result<(), BootError> {
     if let Some((_, missing)) = needed.iter().find(|(code, _)| !probe.is_supported(*code)) {
         return Err(lacks(missing));
     }
+
     try_ring(uring).map_err(BootError::IoUringFails)
 }
 

@@ -38,18 +38,29 @@ const POLLS_BEFORE_CLIENTS_MIN: usize = 8;
 /// The shard polls for I/O once this many sends are queued. Sending them takes about [`CLIENT_SLICE_NANOS`].
 const SENDS_MAX: usize = 32;
 
-/// How long after waking a shard defers its socket sends and its wakeups of other shards, plus the rest of the current
-/// task poll. A shard that sleeps when idle usually sleeps again within this time, and the system call for that sleep
-/// then submits them.
+/// How long after waking a shard defers its socket sends and its wakeups of other shards. The
+/// deferral ends with the task poll during which this time passes.
+///
+/// A shard that sleeps when idle usually sleeps again within this time, and the system call for
+/// that sleep then submits the deferred operations too.
 const DEFER_NANOS_MAX: u64 = 50_000;
 
 /// Number of busy-poll iterations between two clock reads.
 const POLLS_PER_CLOCK_READ: u32 = 16;
 
+/// The maximum number of times that shard shutdown cancels all tasks.
+const CANCEL_ROUNDS_MAX: usize = 64;
+
+/// The latest idle gap contributes 1/`GAP_SMOOTHING` to the moving average.
+const GAP_SMOOTHING: u64 = 8;
+
+/// An idle gap counts as at most this multiple of the busy-polling time.
+const GAP_SPINS_MAX: u64 = 4;
+
 /// The traffic statistics that drive adaptive busy-polling.
 #[derive(Default)]
 pub(super) struct AdaptiveSpin {
-    /// The moving average of recent idle gaps, in nanoseconds. The latest gap has weight 1/8.
+    /// The moving average of recent idle gaps, in nanoseconds.
     usual_gap_nanos: Cell<u64>,
 }
 
@@ -68,10 +79,12 @@ impl AdaptiveSpin {
     /// Records an idle gap that has just ended.
     pub(super) fn record_gap(&self, gap_nanos: u64, spin: Duration) {
         // Cap the gap. One long pause predicts little, and a few short gaps should outweigh it.
-        let most = u64::try_from(spin.as_nanos()).unwrap_or(u64::MAX / 16);
-        let gap = gap_nanos.min(most.saturating_mul(4));
+        let spin_nanos = u64::try_from(spin.as_nanos()).unwrap_or(u64::MAX / 16);
+        let gap = gap_nanos.min(spin_nanos.saturating_mul(GAP_SPINS_MAX));
+
         let mean = self.usual_gap_nanos.get();
-        self.usual_gap_nanos.set(mean - mean / 8 + gap / 8);
+        self.usual_gap_nanos
+            .set(mean - mean / GAP_SMOOTHING + gap / GAP_SMOOTHING);
     }
 }
 
@@ -81,17 +94,20 @@ impl Shard {
         self.inner.watch.begin_polling();
         loop {
             self.run_internal_tasks();
+
             // Check before idling, because no further event may arrive to end the sleep.
             if is_over() {
                 self.inner.defers_until_nanos.set(None);
                 return;
             }
+
             self.inner.queue.drain_inbox();
             if self.inner.queue.is_empty() && self.inner.after_io_poll.borrow().is_empty() {
                 self.idle();
             } else {
                 self.poll_io();
             }
+
             self.run_client_tasks();
         }
     }
@@ -104,8 +120,8 @@ impl Shard {
         };
         match &context.engine {
             EngineHandle::Native(Shard { inner }) if inner.defers_until_nanos.get().is_some() => {
-                // Leave the target's sleep flag set, so that a third shard can still wake the target without waiting
-                // for this task poll to end.
+                // Leave the target's sleep flag set, so that a third shard can still wake the
+                // target without waiting for this task poll to end.
                 if other.signal.is_sleeping() {
                     drop(inner.operations.begin(Op::WakeShard(Arc::clone(other))));
                 }
@@ -115,6 +131,7 @@ impl Shard {
         }
     }
 
+    /// Runs step 1 of an iteration: polls the internal tasks.
     fn run_internal_tasks(&self) {
         let queue = &self.inner.queue;
         let polls_min = if queue.with_local(|local| local.scheduler.is_empty()) {
@@ -122,37 +139,52 @@ impl Shard {
         } else {
             POLLS_BEFORE_CLIENTS_MIN
         };
+
         for _ in 0..queue.len().max(polls_min) {
             let Some(runnable) = queue.pop() else { break };
             self.poll_task(runnable);
         }
     }
 
+    /// Runs step 3 of an iteration: polls client tasks in fair order until their time slice ends.
     fn run_client_tasks(&self) {
         let queue = &self.inner.queue;
-        let mut left = CLIENT_SLICE_NANOS;
-        let mut late = 0;
+        let mut slice_left_nanos = CLIENT_SLICE_NANOS;
+        let mut late_tasks = 0;
+
         let mut next = queue.with_local(|local| local.scheduler.pop());
         while let Some(runnable) = next {
-            let ready = runnable.metadata().ready_nanos.load(Ordering::Relaxed);
-            let delay = self.inner.watch.last_poll_end_nanos().saturating_sub(ready);
+            // Measure how long the task has waited. The task can read that through `scheduling_delay`.
+            let ready_nanos = runnable.metadata().ready_nanos.load(Ordering::Relaxed);
+            let delay = self
+                .inner
+                .watch
+                .last_poll_end_nanos()
+                .saturating_sub(ready_nanos);
             self.inner.scheduling_delay_nanos.set(delay);
-            late += u64::from(delay > CLIENT_SLICE_NANOS);
+            if delay > CLIENT_SLICE_NANOS {
+                late_tasks += 1;
+            }
+
             let elapsed = self.poll_task(runnable);
             self.inner.scheduling_delay_nanos.set(0);
+
+            // Charge the poll to its flow. Continue unless the slice is used up or many sends are waiting to be submitted.
             let now = self.inner.watch.last_poll_end_nanos();
-            left = left.saturating_sub(elapsed);
-            let has_more = left > 0 && self.inner.operations.kernel().sends() < SENDS_MAX;
+            slice_left_nanos = slice_left_nanos.saturating_sub(elapsed);
+            let may_continue =
+                slice_left_nanos > 0 && self.inner.operations.kernel().sends() < SENDS_MAX;
             next = queue.with_local(|local| {
                 local.now_nanos = now;
-                if has_more {
+                if may_continue {
                     return local.scheduler.pop_after(elapsed);
                 }
                 local.scheduler.charge(elapsed);
                 None
             });
         }
-        count_many(Counter::SchedulerDelays, late);
+
+        count_many(Counter::SchedulerDelays, late_tasks);
     }
 
     /// See [`crate::poll_max`].
@@ -167,10 +199,10 @@ impl Shard {
         let name = runnable.metadata().name;
         let inner = &self.inner;
         let elapsed = inner.watch.watch(name, || _ = runnable.run());
-        if inner
-            .defers_until_nanos
-            .get()
-            .is_some_and(|until| inner.watch.last_poll_end_nanos() > until)
+
+        // Submit the deferred sends if the shard has stayed awake for longer than `DEFER_NANOS_MAX`.
+        if let Some(until) = inner.defers_until_nanos.get()
+            && inner.watch.last_poll_end_nanos() > until
         {
             inner.defers_until_nanos.set(None);
             if inner.operations.kernel().sends() > 0 {
@@ -187,14 +219,18 @@ impl Shard {
         let kernel = inner.operations.kernel();
         let sends = kernel.sends();
         let began = inner.watch.last_poll_end_nanos();
-        let may_wait = inner.defers_until_nanos.get().is_some()
+
+        // Skip the system call if it would only submit sends that are being deferred.
+        let may_defer = inner.defers_until_nanos.get().is_some()
             && kernel
                 .ring_for_sockets()
                 .is_some_and(|ring| ring.has_only_sends());
-        if !may_wait && kernel.needs_syscall() {
+        if !may_defer && kernel.needs_syscall() {
             kernel.enter_without_waiting();
         }
         self.process_completions();
+
+        // Time spent on sending counts as busy time.
         if sends > 0 {
             inner
                 .watch
@@ -209,6 +245,8 @@ impl Shard {
         let now = inner.watch.begin_polling();
         inner.queue.with_local(|local| local.now_nanos = now);
         inner.timers.fire(now);
+
+        // Wake the tasks that yielded. The flag puts client tasks into the scheduler's bulk queue.
         if inner.after_io_poll.borrow().is_empty() {
             return;
         }
@@ -219,6 +257,7 @@ impl Shard {
             waker.wake();
         }
         set_yielded(false);
+
         if inner.after_io_poll.borrow().is_empty() {
             // Reuse the allocation.
             inner.after_io_poll.replace(woken);
@@ -252,8 +291,9 @@ impl Shard {
         }
     }
 
-    /// Returns false while an I/O worker bound to this CPU may need to run. It would wait milliseconds behind a
-    /// spinning thread, even one that yields.
+    /// Returns whether the shard may busy-poll. It may not while an I/O worker that is bound to
+    /// this CPU may need to run, because the worker would wait milliseconds behind a spinning
+    /// thread, even if that thread yields.
     pub(super) fn may_busy_poll_at(&self, now_nanos: u64) -> bool {
         !(self.inner.shares_with_workers && self.inner.operations.need_worker(now_nanos))
     }
@@ -269,6 +309,8 @@ impl Shard {
                 kernel.enter_without_waiting();
             }
             inner.operations.reap();
+
+            // Everything that needs the clock is checked only in some iterations.
             if polls % POLLS_PER_CLOCK_READ == 0 {
                 let now = host::now_nanos();
                 inner.timers.fire(now);
@@ -277,6 +319,7 @@ impl Shard {
                     return false;
                 }
             }
+
             if self.has_ready_tasks() {
                 inner.watch.begin_polling();
                 return true;
@@ -291,22 +334,27 @@ impl Shard {
         let inner = &self.inner;
         let timeout = inner.timers.time_to_next();
         if timeout == Some(Duration::ZERO) {
-            return self.poll_io();
+            self.poll_io();
+            return;
         }
-        let kernel = inner.operations.kernel();
+
         // Once the sleep flag is set, other threads that publish work wake the shard. Recheck for work that arrived
         // before that.
+        let kernel = inner.operations.kernel();
         if !inner.queue.signal.prepare_sleep() || kernel.has_completions() {
             inner.queue.signal.cancel_sleep();
-            return self.poll_io();
+            self.poll_io();
+            return;
         }
+
         kernel.enter_and_wait(timeout);
         inner.queue.signal.cancel_sleep();
         self.process_completions();
+
+        // Start to defer sends; see `DEFER_NANOS_MAX`.
         if inner.poll == PollMode::Park && kernel.ring_for_sockets().is_some() {
-            inner
-                .defers_until_nanos
-                .set(Some(inner.watch.last_poll_end_nanos() + DEFER_NANOS_MAX));
+            let until = inner.watch.last_poll_end_nanos() + DEFER_NANOS_MAX;
+            inner.defers_until_nanos.set(Some(until));
         }
     }
 
@@ -314,8 +362,8 @@ impl Shard {
     /// the caller must leak the memory that the kernel may write to.
     pub(super) fn end(&self) -> bool {
         let inner = &self.inner;
-        // Dropping a future may spawn another task. Give up after 64 rounds.
-        for _ in 0..64 {
+        // Cancel in rounds, because dropping a future may spawn another task.
+        for _ in 0..CANCEL_ROUNDS_MAX {
             let wakers: Vec<_> = {
                 let alive = inner.alive.borrow();
                 alive.iter().map(|(_, waker)| waker.clone()).collect()
@@ -323,15 +371,21 @@ impl Shard {
             if wakers.is_empty() {
                 break;
             }
-            wakers.iter().for_each(std::task::Waker::wake_by_ref);
+
+            // Wake every live task, which puts its runnable into one of the queues.
+            for waker in &wakers {
+                waker.wake_by_ref();
+            }
             drop(wakers);
             inner.queue.drain_inbox();
+
             // Dropping a runnable drops its future and everything that the future holds.
             while let Some(runnable) = inner.queue.pop() {
                 drop(runnable);
             }
             drop(inner.queue.with_local(|local| local.scheduler.drain()));
         }
+
         let is_done = self.drain();
         inner.blocking.end();
         for runnable in inner.queue.close() {
@@ -353,11 +407,13 @@ impl Shard {
             if inner.operations.is_idle() {
                 return true;
             }
-            let past = Duration::from_nanos(host::now_nanos().saturating_sub(began));
-            let left = DRAIN_MAX.saturating_sub(past);
+
+            let elapsed = Duration::from_nanos(host::now_nanos().saturating_sub(began));
+            let left = DRAIN_MAX.saturating_sub(elapsed);
             if left.is_zero() {
                 return false;
             }
+
             // Ignore tasks woken by other threads: during shutdown they must not keep the shard from sleeping.
             let _is_inbox_empty = inner.queue.signal.prepare_sleep();
             if !kernel.has_completions() {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::Shard;
 use super::op::Op;
-use super::operations::{OpTable, to_io_result};
+use super::operations::{FinishedOp, OpTable, to_io_result};
 use crate::buf::{DmaBuf, SharedBuf};
 use crate::engine::blocking::Blocking;
 use crate::engine::files::{Descriptor, check_full_write, read_all};
@@ -21,6 +21,7 @@ use crate::engine::{fs_ops, host};
 /// The maximum number of attempts for an operation that fails with EINTR or EAGAIN. After that, the error is returned.
 const ATTEMPTS_MAX: u32 = 16;
 
+/// A file that is open for direct I/O on the native executor.
 #[derive(Clone)]
 pub(crate) struct File {
     file: Rc<OpenFile>,
@@ -51,15 +52,15 @@ impl Drop for OpenFile {
 }
 
 /// Runs an operation, retrying on EINTR and EAGAIN.
-async fn run(operations: &Rc<OpTable>, mut op: Op) -> (i32, Op) {
-    let mut tries = 0;
+async fn run(operations: &Rc<OpTable>, mut op: Op) -> FinishedOp {
+    let mut attempts = 0;
     loop {
-        let result;
-        (result, op) = operations.begin(op).end().await;
-        tries += 1;
-        if tries == ATTEMPTS_MAX || !is_retryable(result) {
-            return (result, op);
+        let finished = operations.begin(op).end().await;
+        attempts += 1;
+        if attempts == ATTEMPTS_MAX || !is_retryable(finished.result) {
+            return finished;
         }
+        op = finished.op;
     }
 }
 
@@ -80,12 +81,14 @@ impl File {
         let is_on_tmpfs = crate::context::with(|context| context.tmpfs.get().is_some());
         let direct = if is_on_tmpfs { 0 } else { libc::O_DIRECT };
         let flags = access | create | direct | libc::O_CLOEXEC;
+
         let operations = Rc::clone(&shard.inner.operations);
         let blocking = Rc::clone(&shard.inner.blocking);
-        let (result, _op) = run(&operations, Op::Open { path, flags }).await;
+        let FinishedOp { result, op: _op } = run(&operations, Op::Open { path, flags }).await;
         to_io_result(result)?;
         // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
         let fd = unsafe { OwnedFd::from_raw_fd(result) };
+
         let file = Rc::new(OpenFile {
             fd: Cell::new(Some(fd)),
             number: result,
@@ -106,19 +109,21 @@ impl File {
             buf: buf.clone(),
             bytes: io_len(buf.len())?,
         };
-        let (result, _op) = run(&self.operations, op).await;
+        let FinishedOp { result, op: _op } = run(&self.operations, op).await;
         check_full_write(to_io_result(result)?, pos, buf)
     }
 
     pub(crate) async fn sync(&self) -> io::Result<()> {
         let file = Rc::clone(&self.file);
-        let (result, _op) = run(&self.operations, Op::Sync { file }).await;
+        let FinishedOp { result, op: _op } = run(&self.operations, Op::Sync { file }).await;
         to_io_result(result).map(drop)
     }
 
-    /// Writes and syncs, and calls `written` with the time at which the write completed. With io_uring the two are
-    /// separate operations. If they were linked, the sync could run before the write when the kernel accepts the first
-    /// entry but has no memory for the second: see docs/decisions/uring-engine.md.
+    /// Writes and syncs, and calls `written` with the time at which the write completed.
+    ///
+    /// With io_uring the write and the sync are separate operations. If they were linked, the sync
+    /// could run before the write when the kernel accepts the first entry but has no memory for the
+    /// second: see docs/decisions/uring-engine.md.
     pub(crate) async fn write_durable(
         &self,
         pos: u64,
@@ -130,6 +135,7 @@ impl File {
             written(host::now_nanos());
             return self.sync().await;
         }
+
         let op = Op::WriteAndSync {
             file: Rc::clone(&self.file),
             at: pos,
@@ -137,8 +143,9 @@ impl File {
             bytes: io_len(buf.len())?,
             written_nanos: Box::default(),
         };
-        let (result, op) = run(&self.operations, op).await;
+        let FinishedOp { result, op } = run(&self.operations, op).await;
         check_full_write(to_io_result(result)?, pos, buf)?;
+
         let Op::WriteAndSync { written_nanos, .. } = op else {
             unreachable!("a completed operation returns the same variant");
         };
@@ -157,11 +164,12 @@ impl File {
             buffer: glommio::allocate_dma_buffer_global(len),
             bytes: io_len(len)?,
         };
-        let (result, op) = run(&self.operations, op).await;
+        let FinishedOp { result, op } = run(&self.operations, op).await;
         let read = to_io_result(result)?;
         let Op::Read { buffer, .. } = op else {
             unreachable!("a completed operation returns the same variant");
         };
+
         // The kernel has initialized the first `read` bytes.
         Ok(DmaBuf::filled(buffer, read).map_or_else(Bytes::new, |buf| buf.freeze().bytes()))
     }

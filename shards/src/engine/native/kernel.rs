@@ -19,6 +19,7 @@ use uring::Ring;
 
 /// A completion event of an operation.
 pub(super) struct Completion {
+    /// The id of the operation, as passed to [`Kernel::begin`].
     pub(super) number: u64,
     /// A byte count, a descriptor or an event mask, or a negated errno.
     pub(super) result: i32,
@@ -32,6 +33,7 @@ pub(super) enum Kernel {
     Epoll(Epoll),
 }
 
+/// Evaluates `$call` with `$kernel` bound to the backend.
 macro_rules! dispatch {
     ($self:expr, $kernel:ident => $call:expr) => {
         match $self {
@@ -96,6 +98,7 @@ impl Kernel {
         dispatch!(self, kernel => kernel.has_completions())
     }
 
+    /// Submits queued operations and checks for completions, without blocking.
     pub(super) fn enter_without_waiting(&self) {
         dispatch!(self, kernel => kernel.enter_without_waiting());
     }

@@ -1,10 +1,14 @@
-//! TCP sockets on the native executor. With io_uring, small messages are batched through the ring, many per system
-//! call. All other data uses non-blocking system calls and readiness polling.
+//! TCP sockets on the native executor.
+//!
+//! With io_uring, small messages are batched through the ring, many per system call ([`in_ring`]).
+//! All other data uses non-blocking system calls and readiness polling. A stream remembers whether
+//! its last read emptied the socket, and then waits for new data instead of making a system call
+//! that would find none.
 //!
 //! The kernel never holds a caller's buffer, so dropping a future loses no data.
 //!
-//! Invariants: a receive is submitted only after a read has found no data, so a connection that does not read leaves
-//! its bytes in the socket. A send completes before further bytes are sent.
+//! Invariants: a receive is submitted only after a read has found no data, so a connection that
+//! does not read leaves its bytes in the socket. A send completes before further bytes are sent.
 
 mod in_ring;
 
@@ -40,11 +44,13 @@ struct Socket {
 }
 
 impl Socket {
+    /// Starts a one-shot poll for `events`.
     fn wait(&self, events: u32) -> InFlightOp {
         let socket = Rc::clone(&self.fd);
         self.operations.begin(Op::Wait { socket, events })
     }
 
+    /// Starts a multishot poll for `events`.
     fn watch(&self, events: u32) -> InFlightOp {
         let socket = Rc::clone(&self.fd);
         self.operations.begin(Op::Watch { socket, events })
@@ -52,20 +58,23 @@ impl Socket {
 
     /// Waits until the socket is ready for `events`. A socket error is reported by the caller's next system call.
     async fn until(&self, events: u32) -> io::Result<()> {
-        let (result, _op) = self.wait(events).end().await;
-        to_io_result(result).map(drop)
+        let finished = self.wait(events).end().await;
+        to_io_result(finished.result).map(drop)
     }
 }
 
-/// A wait for the socket to become writable. The stream owns the wait, so a later future can continue one that a
-/// dropped future started. It uses a multishot poll because io_uring also reports the peer's FIN, which does not mean
-/// writable and would complete every new one-shot poll immediately.
+/// A wait for the socket to become writable.
+///
+/// The stream owns the wait, so a later future can continue a wait that a dropped future started.
+/// The wait is a multishot poll because io_uring also reports the peer's FIN. A FIN does not mean
+/// that the socket is writable, but it would complete every new one-shot poll immediately.
 #[derive(Default)]
-struct Wait {
+struct WritableWait {
     operation: RefCell<Option<InFlightOp>>,
 }
 
-impl Wait {
+impl WritableWait {
+    /// Starts or continues the wait, and returns `Ready` once the socket is writable or has failed.
     fn poll(&self, socket: &Socket, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut operation = self.operation.borrow_mut();
         let watching = operation.get_or_insert_with(|| socket.watch(WRITABLE));
@@ -73,22 +82,25 @@ impl Wait {
             match ready!(watching.poll_event(cx)) {
                 OpEvent::Events(events) if events & WRITABLE_OR_ERROR == 0 => {}
                 OpEvent::Events(_) => break Ok(()),
-                OpEvent::End(result, _op) => break to_io_result(result).map(drop),
+                OpEvent::End(finished) => break to_io_result(finished.result).map(drop),
             }
         };
         *operation = None;
         Poll::Ready(result)
     }
 
+    /// Sends at least one byte of `bufs` with a system call, waiting for buffer space as needed.
     fn poll_send(
         &self,
         socket: &Socket,
         cx: &mut Context<'_>,
         bufs: &[impl Deref<Target = [u8]>],
     ) -> Poll<io::Result<usize>> {
+        // Finish a wait that an earlier call started.
         if self.operation.borrow().is_some() {
             ready!(self.poll(socket, cx))?;
         }
+
         loop {
             match Descriptor(socket.fd.as_fd()).send(bufs) {
                 Err(Errno::AGAIN) => ready!(self.poll(socket, cx))?,
@@ -129,11 +141,15 @@ impl Arrivals {
         let Some(in_ring) = &stream.in_ring else {
             return self.poll_watch(&stream.socket, cx);
         };
+
+        // A receive that did not fill its buffer has emptied the socket. After an empty or a full
+        // receive, the caller must ask the socket itself.
         self.received = ready!(in_ring.poll_receive(cx))?;
         self.is_drained = (1..SMALL_BYTES_MAX).contains(&self.received.len());
         Poll::Ready(Ok(()))
     }
 
+    /// Waits for the multishot poll to report data or the end of the stream.
     #[inline(never)]
     fn poll_watch(&mut self, socket: &Socket, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let watch = self
@@ -141,9 +157,9 @@ impl Arrivals {
             .get_or_insert_with(|| socket.watch(READABLE | PEER_CLOSED));
         match ready!(watch.poll_event(cx)) {
             OpEvent::Events(events) => self.has_ended = events & ENDED != 0,
-            OpEvent::End(result, _op) => {
+            OpEvent::End(finished) => {
                 self.watch = None;
-                to_io_result(result)?;
+                to_io_result(finished.result)?;
             }
         }
         self.is_drained = false;
@@ -209,7 +225,8 @@ impl Accepted {
 pub(crate) struct Stream {
     socket: Socket,
     arrivals: RefCell<Arrivals>,
-    writes: Wait,
+    writes: WritableWait,
+    /// The state for sends and receives through io_uring, if the backend supports them.
     in_ring: Option<Rc<RingSocket>>,
     /// Whether the last write was large, so that the socket buffer may be full.
     was_large: Cell<bool>,
@@ -222,7 +239,7 @@ impl Stream {
             in_ring: RingSocket::of(&socket),
             socket,
             arrivals: RefCell::default(),
-            writes: Wait::default(),
+            writes: WritableWait::default(),
             was_large: Cell::new(false),
         })
     }
@@ -235,7 +252,11 @@ impl Stream {
             Ok(()) | Err(Errno::INPROGRESS | Errno::INTR) => {}
             Err(errno) => return Err(errno.into()),
         }
+
         let socket = Socket { fd, operations };
+
+        // The socket becomes writable when the connection attempt has ended, whether or not it
+        // succeeded.
         socket.until(WRITABLE).await?;
         sockopt::socket_error(&socket.fd)??;
         Stream::new(socket)
@@ -244,9 +265,12 @@ impl Stream {
     pub(crate) fn poll_received(&self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
         let mut arrivals = self.arrivals.borrow_mut();
         ready!(arrivals.poll(self, cx))?;
-        Poll::Ready(Ok(arrivals
-            .is_drained
-            .then(|| std::mem::take(&mut arrivals.received))))
+
+        // Hand over the received bytes only if they are all that has arrived.
+        if !arrivals.is_drained {
+            return Poll::Ready(Ok(None));
+        }
+        Poll::Ready(Ok(Some(std::mem::take(&mut arrivals.received))))
     }
 
     pub(crate) fn poll_read(
@@ -257,9 +281,12 @@ impl Stream {
         if buf.is_empty() {
             return Poll::Ready(Ok(0));
         }
+
         let arrivals = &mut *self.arrivals.borrow_mut();
         loop {
             ready!(arrivals.poll(self, cx))?;
+
+            // First return the bytes that io_uring has already received.
             let taken = arrivals.received.len().min(buf.len());
             let (front, rest) = buf.split_at_mut(taken);
             front.copy_from_slice(&arrivals.received[..taken]);
@@ -267,6 +294,9 @@ impl Stream {
             if rest.is_empty() || arrivals.is_drained {
                 return Poll::Ready(Ok(taken));
             }
+
+            // Fill the rest of `buf` from the socket. A short read means that the socket is now
+            // empty.
             match rustix::net::recv(&self.socket.fd, &mut *rest, RecvFlags::DONTWAIT) {
                 Ok((count, _)) => {
                     arrivals.is_drained = count < rest.len() && !arrivals.has_ended;
@@ -290,12 +320,15 @@ impl Stream {
         let arrivals = &mut *self.arrivals.borrow_mut();
         loop {
             ready!(arrivals.poll(self, cx))?;
+
+            // First return the bytes that io_uring has already received.
             if !arrivals.received.is_empty() {
                 let taken = arrivals.received.len().min(bytes_max);
                 buf.extend_from_slice(&arrivals.received[..taken]);
                 arrivals.received = arrivals.received[taken..].to_vec();
                 return Poll::Ready(Ok(taken));
             }
+
             match self.descriptor().try_append(buf, bytes_max) {
                 Ok(count) => {
                     arrivals.is_drained = count < bytes_max && !arrivals.has_ended;
@@ -323,6 +356,8 @@ impl Stream {
     ) -> Poll<io::Result<usize>> {
         if let Some(in_ring) = &self.in_ring {
             ready!(in_ring.poll_flush(cx))?;
+
+            // Queue a small write in the ring, unless the socket buffer may be full.
             let count = bufs.iter().map(|buf| buf.len()).sum();
             let may_be_full = self.was_large.replace(count > SMALL_BYTES_MAX)
                 || self.writes.operation.borrow().is_some();
@@ -331,6 +366,7 @@ impl Stream {
                 return Poll::Ready(Ok(count));
             }
         }
+
         self.writes.poll_send(&self.socket, cx, bufs)
     }
 
@@ -339,6 +375,7 @@ impl Stream {
     }
 
     pub(crate) fn shutdown(&self) -> io::Result<()> {
+        // Submit a queued send first, because it would fail after the shutdown.
         if let Some(in_ring) = &self.in_ring {
             in_ring.submit_now();
         }

@@ -1,12 +1,16 @@
 //! The table of in-flight I/O operations, and the handles that wait for them.
 //!
-//! A [`Op`] describes an operation, and the [`Kernel`] submits it and reports its completions.
+//! [`OpTable::begin`] stores an [`Op`] in a slab, submits it to the [`Kernel`], and returns an
+//! [`InFlightOp`] handle. The event loop calls [`OpTable::reap`], which stores each completion in
+//! its entry and wakes the task. The task then takes the result and the `Op` back through its
+//! handle.
 //!
 //! Invariants:
-//! - An operation's resources (buffer, path, descriptor) are owned by its slab entry. The entry is removed only after
-//!   the final completion has been read, even if the future was dropped. Socket sends and receives through io_uring
-//!   have no entry; their `RingSocket` owns the resources.
-//! - An operation's id includes a generation, so a late event never reaches the slot's next occupant.
+//! - An operation's resources (buffer, path, descriptor) are owned by its slab entry. The entry is
+//!   removed only after the final completion has been read, even if the future was dropped. Socket
+//!   sends and receives through io_uring have no entry; their `RingSocket` owns the resources.
+//! - An operation's id (its `number`) has a generation in the upper 32 bits and the slab index in
+//!   the lower 32 bits, so a late event never reaches the slot's next occupant.
 //! - Nothing here is borrowed while a waker or a destructor runs, because either may reenter.
 //!
 //! Limits: one entry per waiting future or socket.
@@ -21,18 +25,19 @@ use slab::Slab;
 use super::kernel::{Completion, Kernel};
 use super::op::Op;
 
-/// If no in-flight file operation completes for this long, one has probably been handed to a kernel worker thread,
-/// because an idle device would have completed it sooner.
+/// The time without any completion after which an in-flight file operation has probably been handed
+/// to a kernel worker thread. An idle device would have completed the operation sooner.
 const WORKER_SUSPECT_NANOS: u64 = 300_000;
 
 /// Counts of in-flight file operations.
 #[derive(Default)]
 struct InFlightFileOps {
     all: Cell<usize>,
+    /// The number of operations that always run on a worker thread.
     for_workers: Cell<usize>,
-    /// When `need_worker` first ran after the last file operation completed. Used to measure how long none has
-    /// completed.
-    moved_nanos: Cell<Option<u64>>,
+    /// The start of the current period without completions: when `need_worker` first ran after the
+    /// last file operation completed.
+    quiet_since_nanos: Cell<Option<u64>>,
 }
 
 impl InFlightFileOps {
@@ -41,33 +46,39 @@ impl InFlightFileOps {
             return;
         }
         self.all.set(self.all.get() + 1);
-        let by_worker = usize::from(kernel.runs_on_worker(op));
-        self.for_workers.set(self.for_workers.get() + by_worker);
+        if kernel.runs_on_worker(op) {
+            self.for_workers.set(self.for_workers.get() + 1);
+        }
     }
 
     fn on_complete(&self, op: &Op, kernel: &Kernel) {
         if !op.is_file_op() {
             return;
         }
-        self.moved_nanos.set(None);
+        self.quiet_since_nanos.set(None);
         self.all.set(self.all.get() - 1);
-        let by_worker = usize::from(kernel.runs_on_worker(op));
-        self.for_workers.set(self.for_workers.get() - by_worker);
+        if kernel.runs_on_worker(op) {
+            self.for_workers.set(self.for_workers.get() - 1);
+        }
     }
 
     fn need_worker(&self, now_nanos: u64) -> bool {
         if self.all.get() == 0 {
             return false;
         }
-        let moved = self.moved_nanos.get().unwrap_or(now_nanos);
-        self.moved_nanos.set(Some(moved));
-        self.for_workers.get() > 0 || now_nanos > moved + WORKER_SUSPECT_NANOS
+        let quiet_since = self.quiet_since_nanos.get().unwrap_or(now_nanos);
+        self.quiet_since_nanos.set(Some(quiet_since));
+        self.for_workers.get() > 0 || now_nanos > quiet_since + WORKER_SUSPECT_NANOS
     }
 }
 
 enum OpState {
-    /// The operation is in flight. Holds the waker and any multishot events that have not been taken yet.
-    Pending(Option<Waker>, i32),
+    /// The operation is in flight.
+    Pending {
+        waker: Option<Waker>,
+        /// The poll(2) event bits of a multishot operation that have not been taken yet.
+        events: i32,
+    },
     /// The operation is in flight, but its future was dropped.
     Abandoned,
     /// The operation is complete, with a result that has not been taken yet.
@@ -129,18 +140,24 @@ impl OpTable {
     /// Submits an operation.
     pub(super) fn begin(self: &Rc<Self>, op: Op) -> InFlightOp {
         self.files.on_submit(&op, &self.kernel);
+
         let generation = self.next_generation.get();
         // Ids with the top bit set are reserved for the io_uring backend.
         self.next_generation.set((generation + 1) & (u32::MAX >> 1));
-        let state = OpState::Pending(None, 0);
+
+        let state = OpState::Pending {
+            waker: None,
+            events: 0,
+        };
         let mut entries = self.entries.borrow_mut();
         let index = entries.insert(Entry {
             generation,
             state,
             op,
         });
-        let low = u32::try_from(index).expect("the operation count fits in u32");
-        let number = u64::from(generation) << 32 | u64::from(low);
+
+        let slot = u32::try_from(index).expect("the operation count fits in u32");
+        let number = u64::from(generation) << 32 | u64::from(slot);
         self.kernel.begin(number, &mut entries[index].op);
         InFlightOp {
             operations: Rc::clone(self),
@@ -167,11 +184,12 @@ impl OpTable {
     fn deliver_events(&self, number: u64, result: i32) {
         let mut entries = self.entries.borrow_mut();
         let entry = entries.get_mut(index_of(number));
-        let entry = entry.filter(|entry| is(entry, number));
+        let entry = entry.filter(|entry| entry.has_generation_of(number));
         let entry = entry.expect("an in-flight operation has an entry");
+
         let waker = match &mut entry.state {
-            OpState::Pending(waker, reported) => {
-                *reported |= result;
+            OpState::Pending { waker, events } => {
+                *events |= result;
                 waker.take()
             }
             OpState::Abandoned => None,
@@ -183,14 +201,19 @@ impl OpTable {
         }
     }
 
+    /// Stores an operation's final result and wakes its task, or cleans up if the future was
+    /// dropped.
     fn complete(&self, number: u64, result: i32) {
         let index = index_of(number);
         let mut entries = self.entries.borrow_mut();
-        let entry = entries.get_mut(index).filter(|entry| is(entry, number));
+        let entry = entries
+            .get_mut(index)
+            .filter(|entry| entry.has_generation_of(number));
         let entry = entry.expect("an operation is completed once");
         self.files.on_complete(&entry.op, &self.kernel);
+
         match std::mem::replace(&mut entry.state, OpState::Done(result)) {
-            OpState::Pending(waker, _) => {
+            OpState::Pending { waker, .. } => {
                 drop(entries);
                 if let Some(waker) = waker {
                     waker.wake();
@@ -206,12 +229,16 @@ impl OpTable {
     }
 }
 
+/// Returns the slab index in an operation's id.
 fn index_of(number: u64) -> usize {
     (number & u64::from(u32::MAX)) as usize
 }
 
-fn is(entry: &Entry, number: u64) -> bool {
-    u64::from(entry.generation) == number >> 32
+impl Entry {
+    /// Returns whether the operation id `number` has this entry's generation.
+    fn has_generation_of(&self, number: u64) -> bool {
+        u64::from(self.generation) == number >> 32
+    }
 }
 
 /// A handle to a submitted operation. If it is dropped early, the table keeps the operation's resources until it
@@ -219,6 +246,7 @@ fn is(entry: &Entry, number: u64) -> bool {
 pub(super) struct InFlightOp {
     operations: Rc<OpTable>,
     number: u64,
+    /// Whether the final result has been taken, which removes the table entry.
     is_taken: bool,
 }
 
@@ -226,8 +254,16 @@ pub(super) struct InFlightOp {
 pub(super) enum OpEvent {
     /// The poll(2) event bits accumulated since the last event.
     Events(i32),
-    /// The operation has finished with this result and produces no more events.
-    End(i32, Op),
+    /// The operation has finished and produces no more events.
+    End(FinishedOp),
+}
+
+/// The outcome of an operation.
+pub(super) struct FinishedOp {
+    /// A byte count, a descriptor or an event mask, or a negated errno.
+    pub(super) result: i32,
+    /// The operation, which gives its resources back to the caller.
+    pub(super) op: Op,
 }
 
 impl InFlightOp {
@@ -240,31 +276,35 @@ impl InFlightOp {
         match &mut entries[index].state {
             &mut OpState::Done(result) => {
                 self.is_taken = true;
-                Poll::Ready(OpEvent::End(result, entries.remove(index).op))
+                let op = entries.remove(index).op;
+                Poll::Ready(OpEvent::End(FinishedOp { result, op }))
             }
-            OpState::Pending(Some(waker), 0) if waker.will_wake(cx.waker()) => Poll::Pending,
-            OpState::Pending(waker, 0) => {
+            OpState::Pending {
+                waker: Some(waker),
+                events: 0,
+            } if waker.will_wake(cx.waker()) => Poll::Pending,
+            OpState::Pending { waker, events: 0 } => {
                 let old = waker.replace(cx.waker().clone());
                 drop(entries);
                 drop(old);
                 Poll::Pending
             }
-            OpState::Pending(_, reported) => Poll::Ready(OpEvent::Events(std::mem::take(reported))),
+            OpState::Pending { events, .. } => Poll::Ready(OpEvent::Events(std::mem::take(events))),
             OpState::Abandoned => unreachable!("an abandoned operation has no handle"),
         }
     }
 
     /// Polls a one-shot operation for its result and its resources.
     #[inline]
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<(i32, Op)> {
-        self.poll_event(cx).map(|reported| match reported {
-            OpEvent::End(result, op) => (result, op),
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<FinishedOp> {
+        self.poll_event(cx).map(|event| match event {
+            OpEvent::End(finished) => finished,
             OpEvent::Events(_) => unreachable!("only multishot operations produce events"),
         })
     }
 
     /// Waits for a one-shot operation's result and its resources.
-    pub(super) async fn end(mut self) -> (i32, Op) {
+    pub(super) async fn end(mut self) -> FinishedOp {
         std::future::poll_fn(|cx| self.poll(cx)).await
     }
 }
@@ -274,6 +314,7 @@ impl Drop for InFlightOp {
         if self.is_taken {
             return;
         }
+
         let index = index_of(self.number);
         let mut entries = self.operations.entries.borrow_mut();
         let entry = &mut entries[index];
@@ -283,7 +324,7 @@ impl Drop for InFlightOp {
                 drop(entries);
                 entry.op.forget(result);
             }
-            OpState::Pending(waker, _) => {
+            OpState::Pending { waker, .. } => {
                 // The operation still completes, whether or not it is cancelled.
                 self.operations.kernel.abandon(self.number, &entry.op);
                 drop(entries);

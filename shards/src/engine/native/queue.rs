@@ -38,6 +38,7 @@ pub(super) struct RunQueue {
     pub(super) signal: WakeSignal,
 }
 
+/// The part of a [`RunQueue`] that only the owning thread accesses.
 #[derive(Default)]
 pub(super) struct Local {
     /// Ready internal tasks.
@@ -54,7 +55,8 @@ impl Local {
     fn push(&mut self, runnable: Runnable) {
         let meta = runnable.metadata();
         let Some(flow) = meta.flow else {
-            return self.ready.push_back(runnable);
+            self.ready.push_back(runnable);
+            return;
         };
         meta.ready_nanos.store(self.now_nanos, Ordering::Relaxed);
         self.scheduler.push(flow, runnable, self.yielded);
@@ -103,9 +105,11 @@ impl RunQueue {
         if !queue.owner_thread.is_current() {
             return Arc::clone(queue).post(runnable);
         }
+
         // SAFETY: the task keeps its queue alive, and no other thread can free the task while it is queued here.
         let queue = unsafe { &*Arc::as_ptr(queue) };
         queue.with_local(|local| {
+            // A task that is woken after shutdown is leaked.
             if local.is_closed {
                 std::mem::forget(runnable)
             } else {
@@ -114,6 +118,7 @@ impl RunQueue {
         });
     }
 
+    /// Schedules a task from another thread: adds it to the inbox, and wakes the shard.
     fn post(self: Arc<Self>, runnable: Runnable) {
         match self.lock().as_mut() {
             // Leak the task. Dropping it here would drop its future on the wrong thread.
@@ -123,6 +128,7 @@ impl RunQueue {
                 self.signal.publish_work();
             }
         }
+
         if !super::Shard::try_defer_wake(&self) {
             self.signal.wake();
         }
@@ -158,12 +164,12 @@ impl RunQueue {
     /// Closes the queue and returns the ready tasks for the caller to drop.
     pub(super) fn close(&self) -> Vec<Runnable> {
         let remote = self.lock().take();
-        let mut left: Vec<_> = self.with_local(|local| {
+        let mut runnables: Vec<_> = self.with_local(|local| {
             local.is_closed = true;
             local.ready.drain(..).collect()
         });
-        left.extend(self.with_local(|local| local.scheduler.drain()));
-        left.extend(remote.into_iter().flatten());
-        left
+        runnables.extend(self.with_local(|local| local.scheduler.drain()));
+        runnables.extend(remote.into_iter().flatten());
+        runnables
     }
 }

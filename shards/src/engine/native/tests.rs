@@ -13,7 +13,7 @@ use futures_util::poll;
 use super::Shard;
 use super::event_loop::AdaptiveSpin;
 use super::op::Op;
-use super::operations::{InFlightOp, OpEvent};
+use super::operations::{FinishedOp, InFlightOp, OpEvent};
 use crate::engine::EngineHandle;
 use crate::{DmaBuf, Engine, File, IoClass, OpenOptions, RunConfig};
 use crate::{context, run, spawn, usable_cpus, yield_now};
@@ -237,7 +237,7 @@ fn backlog_is_submitted_before_sleeping() {
                 .collect();
             let (near, far) = std::os::unix::net::UnixStream::pair().unwrap();
             drop(far);
-            let (result, _) = wait_for(&Rc::new(OwnedFd::from(near)), libc::POLLIN)
+            let FinishedOp { result, .. } = wait_for(&Rc::new(OwnedFd::from(near)), libc::POLLIN)
                 .end()
                 .await;
             assert!(result > 0);

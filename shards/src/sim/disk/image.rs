@@ -51,11 +51,14 @@ impl Block {
     }
 }
 
+/// A change of a file's contents or length.
 #[derive(Clone, Debug)]
 enum Change {
     Write {
+        /// The index of the first block.
         first: u64,
         blocks: Vec<Block>,
+        /// The file's new length, if the write extends the file.
         grows_to: Option<u64>,
     },
     Truncate {
@@ -63,6 +66,7 @@ enum Change {
     },
 }
 
+/// A change that is visible but not durable.
 #[derive(Clone, Debug)]
 struct Unsynced {
     seq: u64,
@@ -72,6 +76,7 @@ struct Unsynced {
     change: Change,
 }
 
+/// A durable block, with the sequence number of the change that wrote it.
 #[derive(Clone, Debug)]
 struct Durable {
     block: Block,
@@ -81,11 +86,16 @@ struct Durable {
 /// The visible and the durable contents of one file.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FileImage {
+    /// The visible blocks, by index.
     view: BTreeMap<u64, Block>,
+    /// The visible length.
     view_bytes: u64,
+    /// The durable blocks, by index.
     durable: BTreeMap<u64, Durable>,
+    /// The durable length, and the sequence number of the change that set it.
     durable_bytes: u64,
     durable_bytes_seq: u64,
+    /// The changes that are not durable yet, oldest first.
     unsynced: Vec<Unsynced>,
     /// Torn, unreadable blocks, with the data that they hold if they become readable again.
     weak: BTreeMap<u64, Block>,
@@ -98,8 +108,11 @@ pub(crate) struct FileImage {
 #[derive(Clone, Copy)]
 enum CrashOutcome {
     Lost,
+    /// The change does not reach the disk.
     Kept,
+    /// Each block of a write is kept or lost as a whole.
     TornByBlock,
+    /// Each sector of a write is kept or lost as a whole.
     TornBySector,
 }
 
@@ -142,6 +155,8 @@ impl FileImage {
         if pos >= end {
             return Some(Vec::new());
         }
+
+        // Start with zeros, which is what holes read as, and copy the blocks that exist.
         let wanted = usize::try_from(end - pos).expect("bounded by len");
         let mut out = vec![0; wanted];
         let first = pos / BLOCK_BYTES as u64;
@@ -160,11 +175,13 @@ impl FileImage {
     /// Applies a completed write of whole blocks.
     pub(crate) fn write(&mut self, seq: u64, pos: u64, data: &[u8]) {
         self.allocated_blocks += self.missing_bytes(pos, data.len() as u64) / BLOCK_BYTES as u64;
+
         let first = pos / BLOCK_BYTES as u64;
         let blocks: Vec<Block> = data.chunks_exact(BLOCK_BYTES).map(Block::new).collect();
         for (index, block) in (first..).zip(&blocks) {
             self.view.insert(index, block.clone());
         }
+
         let end = pos + data.len() as u64;
         let grows_to = (end > self.view_bytes).then_some(end);
         self.view_bytes = self.view_bytes.max(end);
@@ -178,17 +195,23 @@ impl FileImage {
         );
     }
 
+    /// Sets the file's length. Shrinking frees the blocks beyond the new end.
     pub(crate) fn truncate(&mut self, seq: u64, bytes: u64) {
         let kept = bytes.div_ceil(BLOCK_BYTES as u64);
         if bytes < self.view_bytes {
             self.view.split_off(&kept);
             zero_tail(&mut self.view, bytes, |block| block, |block| block);
-            self.reserved_blocks = self.reserved_blocks.min(kept);
-            let beyond = self.view.range(self.reserved_blocks..).count() as u64;
-            self.allocated_blocks = self.reserved_blocks + beyond;
+            self.release_space_beyond(kept);
         }
         self.view_bytes = bytes;
         self.push(seq, Change::Truncate { bytes });
+    }
+
+    /// Recomputes the allocated space after the visible contents have been cut to `blocks` blocks.
+    fn release_space_beyond(&mut self, blocks: u64) {
+        self.reserved_blocks = self.reserved_blocks.min(blocks);
+        let unreserved = self.view.range(self.reserved_blocks..).count() as u64;
+        self.allocated_blocks = self.reserved_blocks + unreserved;
     }
 
     /// Allocates space up to `bytes` without changing the file's length.
@@ -200,6 +223,7 @@ impl FileImage {
         }
     }
 
+    /// Records a change as unsynced.
     fn push(&mut self, seq: u64, change: Change) {
         debug_assert!(
             self.unsynced.last().is_none_or(|last| last.seq < seq),
@@ -243,6 +267,7 @@ impl FileImage {
         }
     }
 
+    /// Applies a change to the durable contents.
     fn persist(&mut self, unsynced: &Unsynced) {
         let seq = unsynced.seq;
         match &unsynced.change {
@@ -262,6 +287,7 @@ impl FileImage {
         }
     }
 
+    /// Makes a block durable, unless a newer change has already written it.
     fn persist_block(&mut self, index: u64, block: Block, seq: u64) {
         if self
             .durable
@@ -272,11 +298,15 @@ impl FileImage {
         }
     }
 
-    fn persist_size(&mut self, bytes: u64, seq: u64, shrinks: bool) {
+    /// Makes a length durable, unless a newer change has already set it. Only a truncation may
+    /// shorten the file.
+    fn persist_size(&mut self, bytes: u64, seq: u64, is_truncation: bool) {
         if seq < self.durable_bytes_seq {
             return;
         }
-        if shrinks && bytes < self.durable_bytes {
+
+        // Drop the blocks beyond the new end, except those that a newer change has written.
+        if is_truncation && bytes < self.durable_bytes {
             let beyond = bytes.div_ceil(BLOCK_BYTES as u64);
             self.durable
                 .retain(|index, durable| *index < beyond || durable.seq > seq);
@@ -284,7 +314,8 @@ impl FileImage {
             zero_tail(&mut self.durable, bytes, |durable| &durable.block, wrap);
             self.durable_bytes = bytes;
         }
-        self.durable_bytes = if shrinks {
+
+        self.durable_bytes = if is_truncation {
             bytes
         } else {
             self.durable_bytes.max(bytes)
@@ -295,36 +326,31 @@ impl FileImage {
     /// Returns the contiguous ranges of durable blocks that no later unsynced change touches. Holes and zero blocks end
     /// a range.
     pub(crate) fn durable_extents(&self) -> Vec<Vec<u8>> {
+        // An unsynced truncation may remove everything beyond its length.
         let mut end = self.durable_bytes.div_ceil(BLOCK_BYTES as u64);
-        let mut unsynced_ranges: Vec<(u64, u64, u64)> = Vec::new();
         for unsynced in &self.unsynced {
-            let seq = unsynced.seq;
-            match &unsynced.change {
-                Change::Write { first, blocks, .. } => {
-                    unsynced_ranges.push((*first, *first + blocks.len() as u64, seq));
-                }
-                Change::Truncate { bytes } if seq >= self.durable_bytes_seq => {
-                    end = end.min(bytes / BLOCK_BYTES as u64);
-                }
-                Change::Truncate { .. } => {}
+            if let Change::Truncate { bytes } = unsynced.change
+                && unsynced.seq >= self.durable_bytes_seq
+            {
+                end = end.min(bytes / BLOCK_BYTES as u64);
             }
         }
+
+        // Join adjacent data blocks into runs.
         let mut runs: Vec<Vec<u8>> = Vec::new();
-        let mut next = None;
-        for (index, durable) in self.durable.range(..end) {
-            let touched = unsynced_ranges
-                .iter()
-                .any(|(from, upto, seq)| (*from..*upto).contains(index) && *seq > durable.seq);
+        let mut next_index = None;
+        for (&index, durable) in self.durable.range(..end) {
             let Block::Data(bytes) = &durable.block else {
                 continue;
             };
-            if touched {
+            if self.has_unsynced_write(index, durable.seq) {
                 continue;
             }
-            if next != Some(*index) {
+
+            if next_index != Some(index) {
                 runs.push(Vec::new());
             }
-            next = Some(index + 1);
+            next_index = Some(index + 1);
             if let Some(run) = runs.last_mut() {
                 run.extend_from_slice(bytes);
             }
@@ -332,10 +358,21 @@ impl FileImage {
         runs
     }
 
+    /// Returns whether an unsynced write that is newer than the change `seq` covers the block at `index`.
+    fn has_unsynced_write(&self, index: u64, seq: u64) -> bool {
+        self.unsynced.iter().any(|unsynced| match &unsynced.change {
+            Change::Write { first, blocks, .. } => {
+                unsynced.seq > seq && (*first..*first + blocks.len() as u64).contains(&index)
+            }
+            Change::Truncate { .. } => false,
+        })
+    }
+
     /// Applies a power loss. Each unsynced change gets a random outcome, and the resulting durable contents become the
     /// visible ones.
     pub(crate) fn cut(&mut self, rng: &mut Rng) {
         self.recover_weak_blocks(rng);
+
         for unsynced in std::mem::take(&mut self.unsynced) {
             let outcome = CrashOutcome::draw(rng);
             match unsynced.change {
@@ -358,6 +395,8 @@ impl FileImage {
                 }
             }
         }
+
+        // Only the durable contents remain, up to the durable length.
         let blocks = self.durable_bytes.div_ceil(BLOCK_BYTES as u64);
         self.durable.split_off(&blocks);
         self.view_bytes = self.durable_bytes;
@@ -366,11 +405,10 @@ impl FileImage {
             .iter()
             .map(|(at, durable)| (*at, durable.block.clone()))
             .collect();
-        self.reserved_blocks = self.reserved_blocks.min(blocks);
-        let beyond = self.view.range(self.reserved_blocks..).count() as u64;
-        self.allocated_blocks = self.reserved_blocks + beyond;
+        self.release_space_beyond(blocks);
     }
 
+    /// Applies the `outcome` of a power loss to one block of an unsynced write.
     fn cut_block(
         &mut self,
         index: u64,
@@ -392,6 +430,7 @@ impl FileImage {
                 if old.is_some_and(|durable| durable.seq > seq) {
                     return;
                 }
+
                 let torn = tear(old.map(|durable| &durable.block), &block, rng);
                 if matches!(torn, Block::Unreadable) {
                     self.weak.insert(index, block);
@@ -418,6 +457,8 @@ impl FileImage {
         }
     }
 
+    /// Applies a power loss to a write that extended the file to `bytes`. The new length is lost,
+    /// kept in part, or kept.
     fn cut_growth(&mut self, bytes: u64, seq: u64, rng: &mut Rng) {
         let old = self.durable_bytes;
         match rng.range(0..5) {
@@ -437,13 +478,16 @@ impl FileImage {
         if offset >= self.view_bytes {
             return false;
         }
+
         let index = offset / BLOCK_BYTES as u64;
         let at = usize::try_from(offset % BLOCK_BYTES as u64).expect("below a block");
+
         let flip = |block: Option<&Block>| {
             let mut bytes = Block::to_bytes(block)?;
             bytes[at] ^= mask;
             Some(Block::new(&bytes))
         };
+
         if let Some(block) = flip(self.view.get(&index)) {
             self.view.insert(index, block);
         }
@@ -469,10 +513,12 @@ impl FileImage {
         if offset >= self.view_bytes {
             return false;
         }
+
         let index = offset / BLOCK_BYTES as u64;
         let mut whole = vec![0; BLOCK_BYTES];
         whole[..bytes.len()].copy_from_slice(bytes);
         let block = Block::new(&whole);
+
         if let Some(durable) = self.durable.get_mut(&index) {
             durable.block = block.clone();
         }
@@ -488,10 +534,13 @@ impl FileImage {
 /// Simulates a torn write: returns `old` with random sectors replaced from `new`. The result is sometimes unreadable,
 /// as torn blocks are on some disks.
 fn tear(old: Option<&Block>, new: &Block, rng: &mut Rng) -> Block {
-    let (Some(mut bytes), Some(new_bytes)) = (Block::to_bytes(old), Block::to_bytes(Some(new)))
-    else {
+    let Some(mut bytes) = Block::to_bytes(old) else {
         return Block::Unreadable;
     };
+    let Some(new_bytes) = Block::to_bytes(Some(new)) else {
+        return Block::Unreadable;
+    };
+
     let sectors = BLOCK_BYTES / SECTOR_BYTES;
     let mut kept = 0;
     for sector in 0..sectors {
@@ -501,13 +550,17 @@ fn tear(old: Option<&Block>, new: &Block, rng: &mut Rng) -> Block {
             bytes[range.clone()].copy_from_slice(&new_bytes[range]);
         }
     }
-    if kept != 0 && kept != sectors && rng.chance(UNREADABLE_OF_1000) {
+
+    let is_torn = kept != 0 && kept != sectors;
+    if is_torn && rng.chance(UNREADABLE_OF_1000) {
         return Block::Unreadable;
     }
     Block::new(&bytes)
 }
 
-/// Zeroes the rest of the last block after a shrinking truncation, so that it reads as zeros if the file grows again.
+/// Zeroes the rest of the last block after a shrinking truncation to `bytes`, so that it reads as
+/// zeros if the file grows again. `block_of` and `wrap` convert between the map's values and
+/// blocks.
 fn zero_tail<T>(
     map: &mut BTreeMap<u64, T>,
     bytes: u64,

@@ -1,6 +1,13 @@
-//! The simulated disk: files, directories, descriptors and locks, and the effect of each operation on them.
+//! The simulated disk: files, directories, descriptors and locks, and the effect of each operation
+//! on them.
 //!
-//! Every operation here is instantaneous. `crate::sim::io` decides when, and whether, an operation is performed.
+//! [`Disk::perform`] applies an operation instantaneously. `crate::sim::io` decides when, and
+//! whether, an operation is performed.
+//!
+//! The contents of each file (image.rs) and the directory tree (namespace.rs) exist in a visible
+//! and a durable version. Every change gets a sequence number, and a sync makes the changes durable
+//! up to the number at its submission. A *cut* is a power loss: [`Disk::cut`] keeps, loses or tears
+//! each change that is not durable.
 
 mod image;
 mod namespace;
@@ -13,14 +20,14 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use rustix::io::Errno;
 
-pub(crate) use self::image::BLOCK_BYTES;
-use self::image::FileImage;
+pub(crate) use self::image::{BLOCK_BYTES, FileImage};
 pub(crate) use self::namespace::error;
 use self::namespace::{Ino, Namespace, ROOT};
 pub use self::op::IoKind;
 pub(crate) use self::op::{Fd, Op, Output};
 use super::rng::Rng;
 use super::world::ProcessId;
+use crate::dir::Entry;
 
 /// Number of unlinks between two garbage collections of unreachable files. With more files than this, the file count is
 /// used instead, which keeps the amortized cost low.
@@ -29,6 +36,16 @@ const GARBAGE_MAX: usize = 64;
 /// The pseudo process that performs the operations left in flight by a dead process.
 const ORPHANED: ProcessId = ProcessId::MAX;
 
+/// The capacity of a new disk.
+const DEFAULT_CAPACITY_BYTES: u64 = 1 << 40;
+
+/// The first descriptor number, after those of the standard streams.
+const FIRST_FD: Fd = 3;
+
+/// An interrupted recursive removal removes fewer entries than this.
+const INTERRUPTED_REMOVALS_LIMIT: u64 = 8;
+
+/// An open file description.
 #[derive(Clone, Debug)]
 struct Descriptor {
     ino: Ino,
@@ -44,6 +61,7 @@ struct Descriptor {
 #[derive(Clone, Debug, Default)]
 struct File {
     image: FileImage,
+    /// Whether a directory entry refers to the file.
     named: bool,
     descriptors: u32,
 }
@@ -73,6 +91,7 @@ pub(crate) struct Disk {
     seq: u64,
     capacity_bytes: u64,
     used_bytes: u64,
+    /// The number of unlinks since the last garbage collection.
     garbage: usize,
 }
 
@@ -84,9 +103,9 @@ impl Disk {
             descriptors: BTreeMap::new(),
             locks: BTreeMap::new(),
             next_ino: ROOT + 1,
-            next_fd: 3,
+            next_fd: FIRST_FD,
             seq: 0,
-            capacity_bytes: 1 << 40,
+            capacity_bytes: DEFAULT_CAPACITY_BYTES,
             used_bytes: 0,
             garbage: 0,
         }
@@ -119,13 +138,13 @@ impl Disk {
     /// Returns the path and length of every file, sorted by path.
     pub(crate) fn files(&self) -> Vec<(PathBuf, u64)> {
         let mut found = Vec::new();
-        let mut open = vec![(PathBuf::from("/"), ROOT)];
-        while let Some((path, ino)) = open.pop() {
+        let mut pending = vec![(PathBuf::from("/"), ROOT)];
+        while let Some((path, ino)) = pending.pop() {
             match self.files.get(&ino) {
                 Some(file) => found.push((path, file.image.bytes())),
                 None => {
                     let children = self.names.list(ino).into_iter().flatten();
-                    open.extend(children.map(|(name, child)| (path.join(name), child)));
+                    pending.extend(children.map(|(name, child)| (path.join(name), child)));
                 }
             }
         }
@@ -147,14 +166,12 @@ impl Disk {
 
     /// Returns an operation's path, or the path with which its descriptor was opened.
     pub(crate) fn path_of(&self, op: &Op) -> PathBuf {
-        match (op.path(), op.fd()) {
-            (Some(path), _) => path.to_owned(),
-            (None, Some(fd)) => self
-                .descriptors
-                .get(&fd)
-                .map(|d| d.path.clone())
-                .unwrap_or_default(),
-            (None, None) => PathBuf::new(),
+        if let Some(path) = op.path() {
+            return path.to_owned();
+        }
+        match op.fd().and_then(|fd| self.descriptors.get(&fd)) {
+            Some(descriptor) => descriptor.path.clone(),
+            None => PathBuf::new(),
         }
     }
 
@@ -202,21 +219,25 @@ impl Disk {
                 Ok(Output::Done)
             }
             Op::Exists { path } => Ok(Output::Flag(self.names.resolve(path).is_ok())),
-            Op::Free { .. } => Ok(Output::Space(self.free(), self.capacity_bytes)),
+            Op::Free { .. } => Ok(Output::Space {
+                free_bytes: self.free(),
+                total_bytes: self.capacity_bytes,
+            }),
         }
     }
 
     /// Performs an operation whose process has died. A recursive removal may complete only in part.
     pub(crate) fn perform_orphaned(&mut self, op: &Op, rng: &mut Rng) {
-        let ended = match op {
+        let result = match op {
             Op::RemoveDirAll { path } => {
-                let names_max = usize::try_from(rng.range(0..8)).expect("small");
+                let names_max =
+                    usize::try_from(rng.range(0..INTERRUPTED_REMOVALS_LIMIT)).expect("small");
                 self.remove_dir_all(path, names_max)
             }
             other => self.perform(other, ORPHANED),
         };
         // No process is left to receive the descriptor.
-        if let Ok(Output::Fd(fd)) = ended {
+        if let Ok(Output::Fd(fd)) = result {
             self.close(fd);
         }
     }
@@ -229,29 +250,21 @@ impl Disk {
         owner: ProcessId,
     ) -> io::Result<Output> {
         let (dir, name) = self.names.parent(path)?;
-        let ino = match (self.names.resolve(path), create_new) {
-            (Ok(_), true) => return Err(error(Errno::EXIST)),
-            (Ok(ino), false) if self.names.is_dir(ino) => return Err(error(Errno::ISDIR)),
-            (Ok(ino), false) => ino,
-            (Err(_), true) => {
-                let ino = self.new_ino();
-                let seq = self.next_seq();
-                self.names.link(seq, dir, &name, ino, false);
-                self.files.insert(
-                    ino,
-                    File {
-                        named: true,
-                        ..File::default()
-                    },
-                );
-                ino
+        let ino = if create_new {
+            if self.has(path) {
+                return Err(error(Errno::EXIST));
             }
-            (Err(missing), false) => return Err(missing),
+            self.create_file(dir, &name)
+        } else {
+            let ino = self.names.resolve(path)?;
+            if self.names.is_dir(ino) {
+                return Err(error(Errno::ISDIR));
+            }
+            ino
         };
-        self.files
-            .get_mut(&ino)
-            .expect("found or made above")
-            .descriptors += 1;
+
+        let file = self.files.get_mut(&ino).expect("found or made above");
+        file.descriptors += 1;
         let fd = self.next_fd;
         self.next_fd += 1;
         let path = path.to_owned();
@@ -269,6 +282,21 @@ impl Disk {
         Ok(Output::Fd(fd))
     }
 
+    /// Creates an empty file under a free name in `dir`.
+    fn create_file(&mut self, dir: Ino, name: &str) -> Ino {
+        let ino = self.new_ino();
+        let seq = self.next_seq();
+        self.names.link(seq, dir, name, ino, false);
+        self.files.insert(
+            ino,
+            File {
+                named: true,
+                ..File::default()
+            },
+        );
+        ino
+    }
+
     fn new_ino(&mut self) -> Ino {
         let ino = self.next_ino;
         self.next_ino += 1;
@@ -280,22 +308,23 @@ impl Disk {
             .descriptors
             .get(&fd)
             .ok_or_else(|| error(Errno::BADF))?;
-        Ok(&mut self
+        let file = self
             .files
             .get_mut(&descriptor.ino)
-            .expect("an open file is kept")
-            .image)
+            .expect("an open file is kept");
+        Ok(&mut file.image)
     }
 
     /// Applies one numbered change to a file and accounts for the space it takes or frees.
     fn change(&mut self, fd: Fd, apply: impl FnOnce(&mut FileImage, u64)) -> io::Result<()> {
-        if !self
+        let is_writable = self
             .descriptors
             .get(&fd)
-            .is_some_and(|descriptor| descriptor.write)
-        {
+            .is_some_and(|descriptor| descriptor.write);
+        if !is_writable {
             return Err(error(Errno::BADF));
         }
+
         let seq = self.next_seq();
         let file = self.file(fd)?;
         let before = file.allocated_bytes();
@@ -323,14 +352,14 @@ impl Disk {
     }
 
     fn create_all(&mut self, path: &Path) -> io::Result<Output> {
-        let mut so_far = PathBuf::new();
+        let mut prefix = PathBuf::new();
         for component in path.components() {
-            so_far.push(component);
-            match self.names.resolve(&so_far) {
+            prefix.push(component);
+            match self.names.resolve(&prefix) {
                 Ok(ino) if self.names.is_dir(ino) => {}
                 Ok(_) => return Err(error(Errno::NOTDIR)),
                 Err(_) => {
-                    let (dir, name) = self.names.parent(&so_far)?;
+                    let (dir, name) = self.names.parent(&prefix)?;
                     let ino = self.new_ino();
                     let seq = self.next_seq();
                     self.names.link(seq, dir, &name, ino, true);
@@ -342,12 +371,12 @@ impl Disk {
 
     fn list(&self, path: &Path) -> io::Result<Output> {
         let dir = self.names.resolve(path)?;
-        let entries = self.names.list(dir)?.into_iter();
-        Ok(Output::Entries(
-            entries
-                .map(|(name, ino)| (name, self.names.is_dir(ino)))
-                .collect(),
-        ))
+        let mut entries = Vec::new();
+        for (name, ino) in self.names.list(dir)? {
+            let is_dir = self.names.is_dir(ino);
+            entries.push(Entry { name, is_dir });
+        }
+        Ok(Output::Entries(entries))
     }
 
     fn rename(&mut self, from: &Path, to: &Path) -> io::Result<Output> {
@@ -384,16 +413,19 @@ impl Disk {
         if !self.names.is_dir(top) {
             return Err(error(Errno::NOTDIR));
         }
-        let mut leaves_first = Vec::new();
-        let mut open = vec![(dir, name, top)];
-        while let Some((parent, name, ino)) = open.pop() {
+
+        // List the tree with each directory before its children.
+        let mut parents_first = Vec::new();
+        let mut pending = vec![(dir, name, top)];
+        while let Some((parent, name, ino)) = pending.pop() {
             if self.names.is_dir(ino) {
                 let children = self.names.list(ino)?.into_iter();
-                open.extend(children.map(|(name, child)| (ino, name, child)));
+                pending.extend(children.map(|(name, child)| (ino, name, child)));
             }
-            leaves_first.push((parent, name));
+            parents_first.push((parent, name));
         }
-        for (parent, name) in leaves_first.into_iter().rev().take(names_max) {
+
+        for (parent, name) in parents_first.into_iter().rev().take(names_max) {
             let seq = self.next_seq();
             let ino = self.names.unlink(seq, parent, &name)?;
             self.on_unlinked(ino);
@@ -417,6 +449,7 @@ impl Disk {
         }
     }
 
+    /// Records that an in-flight operation on `fd` has ended.
     pub(crate) fn end(&mut self, fd: Fd) {
         if let Some(descriptor) = self.descriptors.get_mut(&fd) {
             descriptor.in_flight -= 1;
@@ -443,11 +476,13 @@ impl Disk {
         }
     }
 
+    /// Removes a closed descriptor, and releases its lock, once it has no operation in flight.
     fn close_if_unused(&mut self, fd: Fd) {
         let ino = match self.descriptors.get(&fd) {
             Some(descriptor) if descriptor.closed && descriptor.in_flight == 0 => descriptor.ino,
             _ => return,
         };
+
         self.descriptors.remove(&fd);
         if self.locks.get(&ino) == Some(&fd) {
             self.locks.remove(&ino);
@@ -455,6 +490,7 @@ impl Disk {
         self.update(ino, |file| file.descriptors -= 1);
     }
 
+    /// Records that an inode has lost its name, and collects garbage if that is due.
     fn on_unlinked(&mut self, ino: Ino) {
         self.update(ino, |file| file.named = false);
         self.garbage += 1;
@@ -472,6 +508,7 @@ impl Disk {
         }
     }
 
+    /// Drops the files and directories that are not open and that no power loss could bring back.
     fn collect_garbage(&mut self) {
         let mut kept = self.names.reachable();
         kept.extend(self.descriptors.values().map(|descriptor| descriptor.ino));
@@ -484,6 +521,7 @@ impl Disk {
     pub(crate) fn cut(&mut self, rng: &mut Rng) {
         self.descriptors.clear();
         self.locks.clear();
+
         self.names.cut(rng);
         let named = self.names.named();
         for (ino, file) in &mut self.files {
@@ -491,6 +529,7 @@ impl Disk {
             file.descriptors = 0;
             file.named = named.contains(ino);
         }
+
         self.collect_garbage();
         self.used_bytes = self.files.values().map(File::used_bytes).sum();
     }

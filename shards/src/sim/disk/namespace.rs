@@ -21,43 +21,63 @@ pub(crate) const ROOT: Ino = 1;
 
 #[derive(Clone, Debug, Default)]
 struct Directory {
+    /// The entries that programs see.
     view: BTreeMap<String, Ino>,
+    /// The entries that survive any power loss, unless an unsynced change affects them.
     durable: BTreeMap<String, Ino>,
 }
 
+/// A name in a directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct EntryName {
+    dir: Ino,
+    name: String,
+}
+
+impl EntryName {
+    fn new(dir: Ino, name: &str) -> EntryName {
+        EntryName {
+            dir,
+            name: name.to_owned(),
+        }
+    }
+}
+
+/// A change of the directory entries that refer to the inode `ino`.
 #[derive(Clone, Debug)]
 enum Change {
     Link {
-        dir: Ino,
-        name: String,
+        entry: EntryName,
         ino: Ino,
     },
     Unlink {
-        dir: Ino,
-        name: String,
+        entry: EntryName,
         ino: Ino,
     },
     Rename {
-        from: (Ino, String),
-        to: (Ino, String),
+        from: EntryName,
+        to: EntryName,
         ino: Ino,
     },
 }
 
 impl Change {
+    /// Returns the entries that this change affects.
+    fn entries(&self) -> Vec<&EntryName> {
+        match self {
+            Change::Link { entry, .. } | Change::Unlink { entry, .. } => vec![entry],
+            Change::Rename { from, to, .. } => vec![from, to],
+        }
+    }
+
     /// Returns the names that this change affects in `dir`.
     fn names_in(&self, dir: Ino) -> Vec<&str> {
-        let all = match self {
-            Change::Link { dir, name, .. } | Change::Unlink { dir, name, .. } => {
-                vec![(*dir, name)]
-            }
-            Change::Rename { from, to, .. } => vec![(from.0, &from.1), (to.0, &to.1)],
-        };
-        let in_dir = all.into_iter().filter(|(entry_dir, _)| *entry_dir == dir);
-        in_dir.map(|(_, name)| name.as_str()).collect()
+        let in_dir = self.entries().into_iter().filter(|entry| entry.dir == dir);
+        in_dir.map(|entry| entry.name.as_str()).collect()
     }
 }
 
+/// A change that is visible but not durable.
 #[derive(Clone, Debug)]
 struct Unsynced {
     change: Change,
@@ -69,6 +89,7 @@ struct Unsynced {
 #[derive(Clone, Debug)]
 pub(crate) struct Namespace {
     dirs: BTreeMap<Ino, Directory>,
+    /// The unsynced changes, by sequence number.
     unsynced: BTreeMap<u64, Unsynced>,
     /// The unsynced changes that need each directory's sync.
     by_dir: BTreeMap<Ino, BTreeSet<u64>>,
@@ -152,23 +173,24 @@ impl Namespace {
     /// Returns the files whose entire path would survive any power loss.
     pub(crate) fn durable_files(&self) -> Vec<Ino> {
         let mut files = Vec::new();
-        let mut open = vec![ROOT];
-        while let Some(dir) = open.pop() {
-            let Some(directory) = self.dirs.get(&dir) else {
-                files.push(dir);
+        let mut pending = vec![ROOT];
+        while let Some(ino) = pending.pop() {
+            let Some(directory) = self.dirs.get(&ino) else {
+                files.push(ino);
                 continue;
             };
-            let pending = self.by_dir.get(&dir).into_iter().flatten();
-            let unsynced_names: BTreeSet<&str> = pending
+
+            // Follow only the durable entries that no unsynced change affects.
+            let unsynced_seqs = self.by_dir.get(&ino).into_iter().flatten();
+            let unsynced_names: BTreeSet<&str> = unsynced_seqs
                 .filter_map(|seq| self.unsynced.get(seq))
-                .flat_map(|unsynced| unsynced.change.names_in(dir))
+                .flat_map(|unsynced| unsynced.change.names_in(ino))
                 .collect();
-            let durable_entries = directory.durable.iter();
-            open.extend(
-                durable_entries
-                    .filter(|(name, _)| !unsynced_names.contains(name.as_str()))
-                    .map(|(_, ino)| *ino),
-            );
+            for (name, child) in &directory.durable {
+                if !unsynced_names.contains(name.as_str()) {
+                    pending.push(*child);
+                }
+            }
         }
         files
     }
@@ -177,11 +199,9 @@ impl Namespace {
         &mut self.dirs.get_mut(&dir).expect("resolved just before").view
     }
 
+    /// Records a change as unsynced, until all directories that it affects have been synced.
     fn push(&mut self, seq: u64, change: Change) {
-        let needs = match &change {
-            Change::Link { dir, .. } | Change::Unlink { dir, .. } => BTreeSet::from([*dir]),
-            Change::Rename { from, to, .. } => BTreeSet::from([from.0, to.0]),
-        };
+        let needs: BTreeSet<Ino> = change.entries().iter().map(|entry| entry.dir).collect();
         for dir in &needs {
             self.by_dir.entry(*dir).or_default().insert(seq);
         }
@@ -195,56 +215,52 @@ impl Namespace {
         if is_dir {
             self.dirs.insert(ino, Directory::default());
         }
-        self.push(
-            seq,
-            Change::Link {
-                dir,
-                name: name.to_owned(),
-                ino,
-            },
-        );
+        let entry = EntryName::new(dir, name);
+        self.push(seq, Change::Link { entry, ino });
     }
 
     /// Removes a directory entry.
     pub(crate) fn unlink(&mut self, seq: u64, dir: Ino, name: &str) -> io::Result<Ino> {
         let ino = self.child(dir, name)?;
         self.view(dir).remove(name);
-        self.push(
-            seq,
-            Change::Unlink {
-                dir,
-                name: name.to_owned(),
-                ino,
-            },
-        );
+        let entry = EntryName::new(dir, name);
+        self.push(seq, Change::Unlink { entry, ino });
         Ok(ino)
     }
 
     /// Renames an entry. Returns the inode that it replaced, if any.
     pub(crate) fn rename(&mut self, seq: u64, from: &Path, to: &Path) -> io::Result<Option<Ino>> {
-        let from = self.parent(from)?;
-        let to = self.parent(to)?;
-        let ino = self.child(from.0, &from.1)?;
+        let from = self.entry_name(from)?;
+        let to = self.entry_name(to)?;
+        let ino = self.child(from.dir, &from.name)?;
         if from == to {
             return Ok(None);
         }
-        let replaced = self
-            .dirs
-            .get(&to.0)
-            .and_then(|dir| dir.view.get(&to.1))
-            .copied();
+
+        let replaced = self.child(to.dir, &to.name).ok();
         if let Some(replaced) = replaced {
-            match (self.is_dir(ino), self.dirs.get(&replaced)) {
-                (false, Some(_)) => return Err(error(Errno::ISDIR)),
-                (true, None) => return Err(error(Errno::NOTDIR)),
-                (true, Some(dir)) if !dir.view.is_empty() => return Err(error(Errno::NOTEMPTY)),
-                _ => {}
-            }
+            self.check_replaceable(replaced, ino)?;
         }
-        self.view(from.0).remove(&from.1);
-        self.view(to.0).insert(to.1.clone(), ino);
+
+        self.view(from.dir).remove(&from.name);
+        self.view(to.dir).insert(to.name.clone(), ino);
         self.push(seq, Change::Rename { from, to, ino });
         Ok(replaced)
+    }
+
+    fn entry_name(&self, path: &Path) -> io::Result<EntryName> {
+        let (dir, name) = self.parent(path)?;
+        Ok(EntryName { dir, name })
+    }
+
+    /// Checks the rules of rename(2): a file may replace a file, and a directory may replace an empty directory.
+    fn check_replaceable(&self, replaced: Ino, replacement: Ino) -> io::Result<()> {
+        match self.dirs.get(&replaced) {
+            None if self.is_dir(replacement) => Err(error(Errno::NOTDIR)),
+            Some(_) if !self.is_dir(replacement) => Err(error(Errno::ISDIR)),
+            Some(dir) if !dir.view.is_empty() => Err(error(Errno::NOTEMPTY)),
+            _ => Ok(()),
+        }
     }
 
     /// Makes the changes to `dir` up to and including `covered` durable. Earlier changes to the same name become
@@ -253,24 +269,32 @@ impl Namespace {
         let Some(dir_changes) = self.by_dir.get_mut(&dir) else {
             return;
         };
-        let later = dir_changes.split_off(&(covered + 1));
-        let seqs = std::mem::replace(dir_changes, later);
-        let mut durable: BTreeMap<String, u64> = BTreeMap::new();
-        for seq in &seqs {
+        let later_seqs = dir_changes.split_off(&(covered + 1));
+        let covered_seqs = std::mem::replace(dir_changes, later_seqs);
+
+        // For each name, find the last change that needs no other directory's sync any more.
+        let mut last_durable: BTreeMap<String, u64> = BTreeMap::new();
+        for seq in &covered_seqs {
             let unsynced = self.unsynced.get_mut(seq).expect("indexed");
             unsynced.needs.remove(&dir);
             if unsynced.needs.is_empty() {
-                let names = unsynced.change.names_in(dir);
-                durable.extend(names.into_iter().map(|name| (name.to_owned(), *seq)));
+                for name in unsynced.change.names_in(dir) {
+                    last_durable.insert(name.to_owned(), *seq);
+                }
             }
         }
-        for seq in seqs {
+
+        // Persist those changes and all earlier changes of the same names, in order.
+        for seq in covered_seqs {
             let unsynced = self.unsynced.get(&seq).expect("indexed");
-            let overtaken = |name: &str| durable.get(name).is_some_and(|last| *last >= seq);
-            if unsynced.change.names_in(dir).into_iter().any(overtaken) {
+            let is_durable = |name: &str| last_durable.get(name).is_some_and(|last| *last >= seq);
+            if unsynced.change.names_in(dir).into_iter().any(is_durable) {
                 let unsynced = self.unsynced.remove(&seq).expect("looked at above");
-                for other in &unsynced.needs {
-                    self.by_dir.get_mut(other).expect("indexed").remove(&seq);
+                for other_dir in &unsynced.needs {
+                    self.by_dir
+                        .get_mut(other_dir)
+                        .expect("indexed")
+                        .remove(&seq);
                 }
                 self.persist(&unsynced.change);
             }
@@ -286,6 +310,7 @@ impl Namespace {
                 self.persist(&unsynced.change);
             }
         }
+
         for dir in self.dirs.values_mut() {
             dir.view = dir.durable.clone();
         }
@@ -293,35 +318,30 @@ impl Namespace {
         self.dirs.retain(|ino, _| reachable.contains(ino));
     }
 
+    /// Applies a change to the durable tree.
     fn persist(&mut self, change: &Change) {
         match change {
-            Change::Link { dir, name, ino } => self.persist_name(*dir, name, Some(*ino)),
-            Change::Unlink { dir, name, ino } => self.persist_removal(*dir, name, *ino),
+            Change::Link { entry, ino } => self.persist_link(entry, *ino),
+            Change::Unlink { entry, ino } => self.persist_removal(entry, *ino),
             Change::Rename { from, to, ino } => {
-                self.persist_removal(from.0, &from.1, *ino);
-                self.persist_name(to.0, &to.1, Some(*ino));
+                self.persist_removal(from, *ino);
+                self.persist_link(to, *ino);
             }
         }
     }
 
-    fn persist_name(&mut self, dir: Ino, name: &str, ino: Option<Ino>) {
-        let Some(dir) = self.dirs.get_mut(&dir) else {
-            return;
-        };
-        match ino {
-            Some(ino) => dir.durable.insert(name.to_owned(), ino),
-            None => dir.durable.remove(name),
-        };
+    fn persist_link(&mut self, entry: &EntryName, ino: Ino) {
+        if let Some(dir) = self.dirs.get_mut(&entry.dir) {
+            dir.durable.insert(entry.name.clone(), ino);
+        }
     }
 
-    fn persist_removal(&mut self, dir: Ino, name: &str, ino: Ino) {
-        let durable = self
-            .dirs
-            .get(&dir)
-            .and_then(|dir| dir.durable.get(name))
-            .copied();
-        if durable == Some(ino) {
-            self.persist_name(dir, name, None);
+    /// Removes a durable entry, unless it refers to another inode than `ino`.
+    fn persist_removal(&mut self, entry: &EntryName, ino: Ino) {
+        if let Some(dir) = self.dirs.get_mut(&entry.dir)
+            && dir.durable.get(&entry.name) == Some(&ino)
+        {
+            dir.durable.remove(&entry.name);
         }
     }
 
@@ -334,14 +354,16 @@ impl Namespace {
             | Change::Rename { ino, .. }) = unsynced.change;
             reached.insert(ino);
         }
-        let mut open: Vec<Ino> = reached.iter().copied().collect();
-        while let Some(ino) = open.pop() {
+
+        // Add everything below those inodes, in both the visible and the durable tree.
+        let mut pending: Vec<Ino> = reached.iter().copied().collect();
+        while let Some(ino) = pending.pop() {
             let Some(dir) = self.dirs.get(&ino) else {
                 continue;
             };
             for child in dir.view.values().chain(dir.durable.values()) {
                 if reached.insert(*child) {
-                    open.push(*child);
+                    pending.push(*child);
                 }
             }
         }

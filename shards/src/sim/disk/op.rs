@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
+use crate::dir::Entry;
+
 /// A file descriptor number, never reused on a machine.
 pub(crate) type Fd = u64;
 
@@ -121,10 +123,8 @@ pub(crate) enum Output {
     Bytes(Bytes),
     Number(u64),
     Flag(bool),
-    /// Directory entries, each with a flag that is true for directories.
-    Entries(Vec<(String, bool)>),
-    /// Free and total bytes.
-    Space(u64, u64),
+    Entries(Vec<Entry>),
+    Space { free_bytes: u64, total_bytes: u64 },
 }
 
 impl Op {

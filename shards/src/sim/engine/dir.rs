@@ -15,7 +15,8 @@ fn unexpected(output: &Output) -> ! {
     unreachable!("unexpected result type for this disk operation: {output:?}")
 }
 
-async fn done(op: Op) -> io::Result<()> {
+/// Submits an operation that has no output, and waits for it.
+async fn run(op: Op) -> io::Result<()> {
     match Shard::current().submit(op).await? {
         Output::Done => Ok(()),
         other => unexpected(&other),
@@ -23,29 +24,24 @@ async fn done(op: Op) -> io::Result<()> {
 }
 
 pub(crate) async fn create_all(path: &Path) -> io::Result<()> {
-    done(Op::CreateAll {
+    run(Op::CreateAll {
         path: path.to_owned(),
     })
     .await
 }
 
 pub(crate) async fn list(path: &Path) -> io::Result<Vec<Entry>> {
-    match Shard::current()
-        .submit(Op::List {
-            path: path.to_owned(),
-        })
-        .await?
-    {
-        Output::Entries(entries) => Ok(entries
-            .into_iter()
-            .map(|(name, is_dir)| Entry { name, is_dir })
-            .collect()),
+    let op = Op::List {
+        path: path.to_owned(),
+    };
+    match Shard::current().submit(op).await? {
+        Output::Entries(entries) => Ok(entries),
         other => unexpected(&other),
     }
 }
 
 pub(crate) async fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    done(Op::Rename {
+    run(Op::Rename {
         from: from.to_owned(),
         to: to.to_owned(),
     })
@@ -53,21 +49,21 @@ pub(crate) async fn rename(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 pub(crate) async fn remove_file(path: &Path) -> io::Result<()> {
-    done(Op::RemoveFile {
+    run(Op::RemoveFile {
         path: path.to_owned(),
     })
     .await
 }
 
 pub(crate) async fn remove_dir(path: &Path) -> io::Result<()> {
-    done(Op::RemoveDir {
+    run(Op::RemoveDir {
         path: path.to_owned(),
     })
     .await
 }
 
 pub(crate) async fn remove_dir_all(path: &Path) -> io::Result<()> {
-    done(Op::RemoveDirAll {
+    run(Op::RemoveDirAll {
         path: path.to_owned(),
     })
     .await
@@ -75,7 +71,7 @@ pub(crate) async fn remove_dir_all(path: &Path) -> io::Result<()> {
 
 pub(crate) async fn sync(path: &Path) -> io::Result<()> {
     let covers = Shard::current().on_machine(|machine| machine.disk.seq());
-    done(Op::SyncDir {
+    run(Op::SyncDir {
         path: path.to_owned(),
         covers,
     })
@@ -97,18 +93,17 @@ pub(crate) async fn sync_files(files: &[PathBuf]) -> io::Result<()> {
 }
 
 pub(crate) async fn exists(path: &Path) -> io::Result<bool> {
-    match Shard::current()
-        .submit(Op::Exists {
-            path: path.to_owned(),
-        })
-        .await?
-    {
+    let op = Op::Exists {
+        path: path.to_owned(),
+    };
+    match Shard::current().submit(op).await? {
         Output::Flag(exists) => Ok(exists),
         other => unexpected(&other),
     }
 }
 
-/// Returns an id of the machine, because files on a simulated disk are never copied.
+/// Returns an id that depends only on the machine. That is enough because files on a simulated disk
+/// are never copied.
 pub(crate) async fn identity(path: &Path) -> io::Result<u128> {
     if exists(path).await? {
         Ok(1 + Shard::current().machine.index() as u128)
@@ -118,13 +113,14 @@ pub(crate) async fn identity(path: &Path) -> io::Result<u128> {
 }
 
 pub(crate) async fn free_bytes(path: &Path) -> io::Result<(u64, u64)> {
-    match Shard::current()
-        .submit(Op::Free {
-            path: path.to_owned(),
-        })
-        .await?
-    {
-        Output::Space(free, total) => Ok((free, total)),
+    let op = Op::Free {
+        path: path.to_owned(),
+    };
+    match Shard::current().submit(op).await? {
+        Output::Space {
+            free_bytes,
+            total_bytes,
+        } => Ok((free_bytes, total_bytes)),
         other => unexpected(&other),
     }
 }

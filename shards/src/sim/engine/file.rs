@@ -51,7 +51,8 @@ impl File {
         self.descriptor.shard.submit(op).await
     }
 
-    async fn done(&self, op: Op) -> io::Result<()> {
+    /// Submits an operation that has no output, and waits for it.
+    async fn run(&self, op: Op) -> io::Result<()> {
         match self.submit(op).await? {
             Output::Done => Ok(()),
             other => unexpected(&other),
@@ -71,7 +72,7 @@ impl File {
 
     pub(crate) async fn write(&self, pos: u64, buf: &SharedBuf) -> io::Result<()> {
         let fd = self.descriptor.fd;
-        self.done(Op::Write {
+        self.run(Op::Write {
             fd,
             pos,
             data: buf.bytes(),
@@ -85,7 +86,7 @@ impl File {
             .descriptor
             .shard
             .on_machine(|machine| machine.disk.seq());
-        self.done(Op::Sync {
+        self.run(Op::Sync {
             fd: self.descriptor.fd,
             covers,
             only: false,
@@ -100,44 +101,36 @@ impl File {
         written: impl FnOnce(u64),
     ) -> io::Result<()> {
         let fd = self.descriptor.fd;
-        self.done(Op::Write {
+        let data = buf.bytes();
+        self.run(Op::Write {
             fd,
             pos,
-            data: buf.bytes(),
+            data,
             then_sync: true,
         })
-        .await
-        .inspect(|()| written(self.descriptor.shard.now_nanos()))
+        .await?;
+        written(self.descriptor.shard.now_nanos());
+        Ok(())
     }
 
     pub(crate) async fn read(&self, pos: u64, len: usize) -> io::Result<Bytes> {
-        match self
-            .submit(Op::Read {
-                fd: self.descriptor.fd,
-                pos,
-                len,
-            })
-            .await?
-        {
+        let fd = self.descriptor.fd;
+        match self.submit(Op::Read { fd, pos, len }).await? {
             Output::Bytes(bytes) => Ok(bytes),
             other => unexpected(&other),
         }
     }
 
     pub(crate) async fn size(&self) -> io::Result<u64> {
-        match self
-            .submit(Op::Size {
-                fd: self.descriptor.fd,
-            })
-            .await?
-        {
+        let fd = self.descriptor.fd;
+        match self.submit(Op::Size { fd }).await? {
             Output::Number(bytes) => Ok(bytes),
             other => unexpected(&other),
         }
     }
 
     pub(crate) async fn truncate(&self, len: u64) -> io::Result<()> {
-        self.done(Op::Truncate {
+        self.run(Op::Truncate {
             fd: self.descriptor.fd,
             bytes: len,
         })
@@ -145,7 +138,7 @@ impl File {
     }
 
     pub(crate) async fn preallocate(&self, len: u64) -> io::Result<()> {
-        self.done(Op::Preallocate {
+        self.run(Op::Preallocate {
             fd: self.descriptor.fd,
             bytes: len,
         })

@@ -85,12 +85,11 @@ impl Shard {
 
     /// Submits a disk operation.
     pub(super) fn submit(&self, op: Op) -> IoFuture {
-        let (id, is_cut) = self.shared.world(|world| {
-            let id = world.io_submit(self.machine, self.process(), op);
-            (id, world.cut.is_some())
-        });
+        let id = self
+            .shared
+            .world(|world| world.io_submit(self.machine, self.process(), op));
         let future = IoFuture::new(Arc::clone(&self.shared), self.machine, id);
-        if is_cut {
+        if self.shared.world(|world| world.cut.is_some()) {
             // The scheduled crash is at this operation, so the rest of the poll must not run.
             ProcessEnds::unwind("crash injected at a disk operation");
         }
@@ -117,6 +116,8 @@ impl Future for Sleep {
                 }
                 return Poll::Ready(());
             }
+
+            // Keep the pending timer if there is one, and set a new timer otherwise.
             match *timer {
                 Some(id) if world.update_timer(id, cx.waker()) => {}
                 _ => *timer = Some(world.add_timer(*at, cx.waker().clone())),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use super::Shard;
-use crate::sim::net::{ConnId, Side};
+use crate::sim::net::{ACCEPTING, CONNECTING, ConnId, Side};
 use crate::sim::world::Shared;
 
 pub(crate) struct Listener {
@@ -42,7 +42,7 @@ impl Listener {
             socket: Socket {
                 shared: Arc::clone(&self.shared),
                 conn,
-                side: 1,
+                side: ACCEPTING,
             },
         })
     }
@@ -126,18 +126,21 @@ impl Stream {
             shared: Arc::clone(&shard.shared),
             conn: Some(conn),
         };
+
         let connected = |cx: &mut Context<'_>| {
             shard
                 .shared
                 .world(|world| world.net_connected(conn, cx.waker()))
         };
         poll_fn(connected).await?;
+
+        // The attempt has succeeded, so the guard must not abort it.
         connecting.conn = None;
         Ok(Stream {
             socket: Socket {
                 shared: Arc::clone(&shard.shared),
                 conn,
-                side: 0,
+                side: CONNECTING,
             },
         })
     }
@@ -162,11 +165,13 @@ impl Stream {
         bufs: &[impl Deref<Target = [u8]>],
     ) -> Poll<io::Result<usize>> {
         let Socket { shared, conn, side } = &self.socket;
-        let mut filled = bufs.iter().filter(|buf| !buf.is_empty());
-        let Some(first) = filled.next() else {
+
+        // Write only from the first non-empty buffer. The caller must handle a short write anyway.
+        let mut non_empty = bufs.iter().filter(|buf| !buf.is_empty());
+        let Some(first) = non_empty.next() else {
             return Poll::Ready(Ok(0));
         };
-        let is_last = filled.next().is_none();
+        let is_last = non_empty.next().is_none();
         shared.world(|world| world.net_write(*conn, *side, cx.waker(), first, is_last))
     }
 
@@ -198,13 +203,11 @@ impl Stream {
 
 /// Resolves a name that [`Network::set_host`](crate::sim::Network::set_host) has defined.
 pub(crate) async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-    let (ip, delay) = Shard::current()
-        .shared
-        .world(|world| (world.net.hosts.get(host).copied(), world.net.lookup_delay));
+    let shared = Shard::current().shared;
+    let ip = shared.world(|world| world.net.hosts.get(host).copied());
+    let delay = shared.world(|world| world.net.lookup_delay);
 
     crate::sleep(delay).await;
-    Ok(vec![SocketAddr::new(
-        ip.ok_or(io::ErrorKind::NotFound)?,
-        port,
-    )])
+    let ip = ip.ok_or(io::ErrorKind::NotFound)?;
+    Ok(vec![SocketAddr::new(ip, port)])
 }

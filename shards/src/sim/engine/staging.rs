@@ -7,9 +7,11 @@ use std::path::{Path, PathBuf};
 
 use super::Shard;
 use crate::sim::rng::Rng;
+use crate::sim::trace::TraceKind;
 
 const PAGE_BYTES: usize = 4096;
 
+/// The contents of a staging memory region.
 pub(crate) struct Memory {
     bytes: Vec<u8>,
     /// For disk-backed memory, the contents of each page before its last write.
@@ -20,9 +22,10 @@ impl Memory {
     fn write(&mut self, at: usize, from: &[u8]) {
         let end = at + from.len();
         if let Some(before) = &mut self.before {
-            let pages = at / PAGE_BYTES * PAGE_BYTES..end.next_multiple_of(PAGE_BYTES);
-            let pages = pages.start..pages.end.min(self.bytes.len());
-            before[pages.clone()].copy_from_slice(&self.bytes[pages]);
+            // Save the pages that the write touches.
+            let pages_start = at / PAGE_BYTES * PAGE_BYTES;
+            let pages_end = end.next_multiple_of(PAGE_BYTES).min(self.bytes.len());
+            before[pages_start..pages_end].copy_from_slice(&self.bytes[pages_start..pages_end]);
         }
         self.bytes[at..end].copy_from_slice(from);
     }
@@ -42,6 +45,7 @@ impl Memory {
     }
 }
 
+/// A process's handle to a staging memory region.
 pub(crate) struct Staged {
     shard: Shard,
     path: PathBuf,
@@ -51,7 +55,7 @@ impl Staged {
     pub(crate) fn write(&self, at: usize, from: &[u8]) {
         self.shard.shared.world(|world| {
             let now = world.now();
-            world.trace.step(11, now, at as u64);
+            world.trace.step(TraceKind::StagingWrite, now, at as u64);
             // Once the staging file is unlinked, the process may still write to it, but no other process can see the
             // data.
             if let Some(memory) = world
@@ -65,39 +69,38 @@ impl Staged {
     }
 }
 
-fn world<R>(act: impl FnOnce(&mut BTreeMap<PathBuf, Memory>) -> R) -> R {
+/// Runs `act` on the staging memory regions of the current machine.
+fn with_regions<R>(act: impl FnOnce(&mut BTreeMap<PathBuf, Memory>) -> R) -> R {
     Shard::current().on_machine(|machine| act(&mut machine.staging))
 }
 
 pub(crate) fn create(path: &Path, bytes: usize) -> io::Result<Staged> {
     let shard = Shard::current();
-    let is_new = shard.on_machine(|machine| {
-        let is_new = !machine.staging.contains_key(path);
-        if is_new {
-            let on_disk = path.parent().is_some_and(|dir| machine.disk.has(dir));
-            let memory = Memory {
-                bytes: vec![0; bytes],
-                before: on_disk.then(|| vec![0; bytes]),
-            };
-            machine.staging.insert(path.to_owned(), memory);
+    shard.on_machine(|machine| {
+        if machine.staging.contains_key(path) {
+            return Err(io::ErrorKind::AlreadyExists);
         }
-        is_new
-    });
+
+        let on_disk = path.parent().is_some_and(|dir| machine.disk.has(dir));
+        let memory = Memory {
+            bytes: vec![0; bytes],
+            before: on_disk.then(|| vec![0; bytes]),
+        };
+        machine.staging.insert(path.to_owned(), memory);
+        Ok(())
+    })?;
+
     let path = path.to_owned();
-    if is_new {
-        Ok(Staged { shard, path })
-    } else {
-        Err(io::ErrorKind::AlreadyExists.into())
-    }
+    Ok(Staged { shard, path })
 }
 
 pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
-    let read = world(|staging| staging.get(path).map(|memory| memory.bytes.clone()));
+    let read = with_regions(|staging| staging.get(path).map(|memory| memory.bytes.clone()));
     read.ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
-    let removed = world(|staging| staging.remove(path));
+    let removed = with_regions(|staging| staging.remove(path));
     removed
         .map(drop)
         .ok_or_else(|| io::ErrorKind::NotFound.into())

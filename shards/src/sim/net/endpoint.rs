@@ -12,6 +12,7 @@ use crate::sim::rng::Rng;
 use crate::sim::simulation::Process;
 use crate::sim::world::ProcessId;
 
+/// A TCP segment.
 #[derive(Clone, Debug)]
 pub(super) enum Segment {
     Data(Bytes),
@@ -28,18 +29,21 @@ impl Segment {
     }
 }
 
+/// One endpoint of a connection.
 #[derive(Debug)]
 pub(super) struct SocketEnd {
     pub(super) process: ProcessId,
     /// The endpoint's machine, or `None` for a client task.
     pub(super) machine: Option<MachineId>,
     pub(super) addr: SocketAddr,
+    /// The segments that this endpoint has sent and that are still in flight, oldest first.
     out: VecDeque<Segment>,
     pub(super) out_bytes: usize,
     /// The arrival time of the last segment sent. Later segments never arrive earlier.
     last_arrival: u64,
     /// Number of deliveries that came due while a network partition blocked this direction.
     pub(super) held: u32,
+    /// The bytes that have arrived and have not been read yet.
     inbox: VecDeque<Bytes>,
     pub(super) inbox_bytes: usize,
     pub(super) fin_received: bool,
@@ -124,7 +128,9 @@ impl SocketEnd {
         self.out_bytes = self.out.iter().map(Segment::bytes).sum();
     }
 
-    /// Receives a segment. Returns true if the sender must be reset because this endpoint is closed.
+    /// Receives a segment. Returns true if the sender must be reset because this endpoint is
+    /// closed. If the segment is a reset, `keeps_unread` says whether the bytes in the inbox stay
+    /// readable.
     pub(super) fn receive(&mut self, segment: Segment, keeps_unread: bool) -> bool {
         match segment {
             Segment::Data(_) if self.without_power || self.reset => false,
@@ -171,10 +177,9 @@ impl SocketEnd {
     }
 
     pub(super) fn take_wakers(&mut self) -> Vec<Waker> {
-        self.read_waker
-            .take()
-            .into_iter()
-            .chain(self.write_waker.take())
-            .collect()
+        let mut wakers = Vec::new();
+        wakers.extend(self.read_waker.take());
+        wakers.extend(self.write_waker.take());
+        wakers
     }
 }

@@ -1,4 +1,9 @@
 //! Simulated listening sockets and connection setup.
+//!
+//! A connection attempt (an *opening*) takes three steps. [`World::net_connect`] creates both
+//! endpoints and sends the attempt. After a delay, [`World::net_opening_arrives`] puts the
+//! connection into a listener's backlog or refuses it. After another delay,
+//! [`World::net_opening_ends`] gives the result to the connecting task.
 
 use std::collections::VecDeque;
 use std::io;
@@ -9,7 +14,10 @@ use std::time::Duration;
 use rustix::io::Errno;
 
 use super::endpoint::{Segment, SocketEnd};
-use super::{Conn, ConnId, Net, NetEvent, Opening, Party};
+use super::{
+    ACCEPTING, CONNECTING, Conn, ConnId, FIRST_EPHEMERAL_PORT, NO_PROCESS, Net, NetEvent, Opening,
+    Party,
+};
 use crate::sim::disk::error;
 use crate::sim::machine::MachineId;
 use crate::sim::simulation::Process;
@@ -21,6 +29,7 @@ const SYN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time after which a connection attempt without a response fails.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A listening socket.
 #[derive(Debug)]
 pub(super) struct Listening {
     pub(super) process: ProcessId,
@@ -33,20 +42,28 @@ pub(super) struct Listening {
 impl Net {
     fn next_port(&mut self) -> u16 {
         let port = self.next_port;
-        self.next_port = port.checked_add(1).unwrap_or(49152);
+        self.next_port = port.checked_add(1).unwrap_or(FIRST_EPHEMERAL_PORT);
         port
     }
 
+    /// Returns whether a listener on `machine` prevents binding `addr`.
     fn conflicts(&self, machine: MachineId, addr: SocketAddr) -> bool {
-        let mut local = self.listeners.values().filter(|l| l.machine == machine);
+        let mut local = self
+            .listeners
+            .values()
+            .filter(|listening| listening.machine == machine);
         local.any(|listening| {
             let either_any = listening.addr.ip().is_unspecified() || addr.ip().is_unspecified();
             listening.addr.port() == addr.port() && (either_any || listening.addr.ip() == addr.ip())
         })
     }
 
+    /// Returns the listener on `machine` that accepts connections to `addr`.
     fn listener_at(&mut self, machine: MachineId, addr: SocketAddr) -> Option<&mut Listening> {
-        let mut local = self.listeners.values_mut().filter(|l| l.machine == machine);
+        let mut local = self
+            .listeners
+            .values_mut()
+            .filter(|listening| listening.machine == machine);
         local.find(|listening| {
             listening.addr == addr
                 || (listening.addr.port() == addr.port() && listening.addr.ip().is_unspecified())
@@ -64,21 +81,26 @@ impl World {
         owner.unwrap_or(MachineId::FIRST)
     }
 
+    /// Creates a listener, and returns its id.
     pub(crate) fn net_listen(&mut self, process: ProcessId, addr: SocketAddr) -> io::Result<u64> {
         let machine = self.machine_of(process);
         if self.route(machine, addr.ip()) != machine {
             return Err(error(Errno::ADDRNOTAVAIL));
         }
+
+        // For port 0, try ports until a free one is found.
         let mut addr = addr;
-        while addr.port() == 0 || self.net.conflicts(machine, addr) {
-            if addr.port() != 0 {
-                return Err(error(Errno::ADDRINUSE));
+        if addr.port() == 0 {
+            loop {
+                addr = SocketAddr::new(addr.ip(), self.net.next_port());
+                if !self.net.conflicts(machine, addr) {
+                    break;
+                }
             }
-            let with_port = SocketAddr::new(addr.ip(), self.net.next_port());
-            if !self.net.conflicts(machine, with_port) {
-                addr = with_port;
-            }
+        } else if self.net.conflicts(machine, addr) {
+            return Err(error(Errno::ADDRINUSE));
         }
+
         let id = self.net.next_listener;
         self.net.next_listener += 1;
         let listening = Listening {
@@ -107,9 +129,9 @@ impl World {
             return;
         };
         for conn in listening.backlog {
-            self.net_send(conn, 1, Segment::Reset);
+            self.net_send(conn, ACCEPTING, Segment::Reset);
             if let Some(state) = self.net.conns.get_mut(&conn) {
-                state.ends[1].closed = true;
+                state.ends[ACCEPTING].closed = true;
             }
             self.net.forget_if_closed(conn);
         }
@@ -132,6 +154,8 @@ impl World {
     pub(crate) fn net_connect(&mut self, process: ProcessId, to: SocketAddr) -> ConnId {
         let id = self.net.next_conn;
         self.net.next_conn += 1;
+
+        // Determine the source address. Client tasks belong to no machine.
         let machine = self.machine_of(process);
         let destination = self.route(machine, to.ip());
         let source = (process != CLIENTS).then_some(machine);
@@ -140,12 +164,15 @@ impl World {
             Some(machine) if machine == destination => to.ip(),
             Some(machine) => machine.ip(),
         };
-        self.machine(machine).traffic.connects += u64::from(source.is_some());
+        if source.is_some() {
+            self.machine(machine).traffic.connects += 1;
+        }
         let from = SocketAddr::new(source_ip, self.net.next_port());
+
         // The other endpoint's process is set when the attempt reaches a listener.
         let ends = [
             SocketEnd::new(process, source, from),
-            SocketEnd::new(ProcessId::MAX, Some(destination), to),
+            SocketEnd::new(NO_PROCESS, Some(destination), to),
         ];
         let timeout = self.after(OPEN_TIMEOUT, Event::Net(NetEvent::OpenTimeout { conn: id }));
         self.net.conns.insert(
@@ -160,18 +187,21 @@ impl World {
         id
     }
 
+    /// Sends a connection attempt to its destination.
     pub(super) fn net_send_opening(&mut self, conn: ConnId) {
-        let delay = self.net.delay(conn, 0, &mut self.rng.net);
+        let delay = self.net.delay(conn, CONNECTING, &mut self.rng.net);
         self.after(delay, Event::Net(NetEvent::Open { conn }));
     }
 
-    /// Retries the attempts to connect to unreachable machines. Those that are still unreachable will be held again.
+    /// Retries the attempts to connect to unreachable machines. An attempt whose machine is still
+    /// unreachable is held again.
     pub(super) fn net_retry_unreachable(&mut self) {
         for conn in std::mem::take(&mut self.net.unreachable_openings) {
             self.net_send_opening(conn);
         }
     }
 
+    /// Handles a connection attempt that reaches its destination.
     pub(super) fn net_opening_arrives(&mut self, conn: ConnId) {
         let Some(state) = self.net.conns.get(&conn) else {
             return;
@@ -179,16 +209,22 @@ impl World {
         if !matches!(state.opening, Opening::Waiting(_)) {
             return;
         }
-        let from = state.ends[0].parties();
-        let to = state.ends[1].addr;
-        let machine = state.ends[1].machine.expect("the destination is a machine");
+
+        // Hold the attempt while the machine is unreachable.
+        let from = state.ends[CONNECTING].parties();
+        let to = state.ends[ACCEPTING].addr;
+        let machine = state.ends[ACCEPTING]
+            .machine
+            .expect("the destination is a machine");
         let host = [Party::Machine(machine); 2];
         let is_split = self.net.is_split(from, host) || self.net.is_split(host, from);
         if is_split || self.net.is_firewalled(from, host) || !self.machine(machine).has_power {
             self.net.unreachable_openings.insert(conn);
             return;
         }
-        let delay = self.net.delay(conn, 1, &mut self.rng.net);
+
+        // Refuse the attempt if nothing listens at the address.
+        let delay = self.net.delay(conn, ACCEPTING, &mut self.rng.net);
         let Some(listening) = self.net.listener_at(machine, to) else {
             self.after(
                 delay,
@@ -199,6 +235,8 @@ impl World {
             );
             return;
         };
+
+        // Hold the attempt while a partition separates it from the listener's process.
         let process = listening.process;
         let listener = match process {
             CLIENTS => [Party::Clients; 2],
@@ -208,14 +246,18 @@ impl World {
             self.net.held_openings.push(conn);
             return;
         }
+
+        // If the backlog is full, the attempt is repeated later.
         let listening = self.net.listener_at(machine, to).expect("found above");
         if listening.backlog.len() >= BACKLOG_MAX {
             self.after(SYN_RETRY_DELAY, Event::Net(NetEvent::Open { conn }));
             return;
         }
+
+        // Establish the connection, and wake the task that accepts it.
         listening.backlog.push_back(conn);
         let waker = listening.waker.take();
-        let end = &mut self.net.conns.get_mut(&conn).expect("found above").ends[1];
+        let end = &mut self.net.conns.get_mut(&conn).expect("found above").ends[ACCEPTING];
         end.process = process;
         end.machine = (process != CLIENTS).then_some(machine);
         if let Some(waker) = waker {
@@ -230,6 +272,8 @@ impl World {
         );
     }
 
+    /// Ends a connection attempt, with an error if `errno` is given. Does nothing if the attempt
+    /// has already ended.
     pub(super) fn net_opening_ends(&mut self, conn: ConnId, errno: Option<Errno>) {
         let Some(state) = self.net.conns.get_mut(&conn) else {
             return;
@@ -245,6 +289,7 @@ impl World {
         }
     }
 
+    /// Polls for the result of a connection attempt.
     pub(crate) fn net_connected(&mut self, conn: ConnId, waker: &Waker) -> Poll<io::Result<()>> {
         let Some(state) = self.net.conns.get_mut(&conn) else {
             return Poll::Pending;
@@ -264,14 +309,14 @@ impl World {
         let Some(state) = self.net.conns.get(&conn) else {
             return;
         };
-        let never_arrived = state.ends[1].process == ProcessId::MAX;
+        let never_arrived = state.ends[ACCEPTING].process == NO_PROCESS;
         let timeout = state.timeout;
         self.cancel(timeout);
         if never_arrived {
             self.net.conns.remove(&conn);
             self.net.unreachable_openings.remove(&conn);
         } else {
-            self.net_close(conn, 0);
+            self.net_close(conn, CONNECTING);
         }
     }
 }

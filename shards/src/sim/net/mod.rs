@@ -26,10 +26,27 @@ use self::listen::Listening;
 use super::disk::error;
 use super::machine::MachineId;
 use super::rng::Rng;
-use super::world::{Event, ProcessId, World};
+use super::trace::TraceKind;
+use super::world::{Event, EventKey, ProcessId, World};
 
 /// The bytes that one direction of a connection buffers before its writer blocks.
 const BUFFERED_BYTES_MAX: usize = 256 * 1024;
+
+/// The first port that is assigned automatically.
+const FIRST_EPHEMERAL_PORT: u16 = 49152;
+
+/// The range of a segment's delay, unless a test sets another.
+const DEFAULT_DELAY_US: Range<u64> = 10..150;
+
+/// The probability, in thousandths, that a segment has an additional delay from [`TAIL_DELAY_US`].
+const TAIL_DELAY_OF_1000: u64 = 10;
+const TAIL_DELAY_US: Range<u64> = 500..20_000;
+
+/// The time until a peer's connection is reset after a brief power loss.
+const RESET_AFTER_POWER_CUT_MS: Range<u64> = 1_000..10_000;
+
+/// The time until a peer's connection is reset after a machine has been powered on again.
+const RESET_AFTER_POWER_ON_MS: Range<u64> = 0..1_000;
 
 /// The network traffic of one machine's processes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -47,8 +64,17 @@ pub struct Traffic {
 /// A connection id.
 pub(crate) type ConnId = u64;
 
-/// One side of a connection: 0 for the connecting side, 1 for the accepting side.
+/// One side of a connection: [`CONNECTING`] or [`ACCEPTING`]. The opposite side is `1 - side`.
 pub(crate) type Side = usize;
+
+/// The side that has opened the connection.
+pub(crate) const CONNECTING: Side = 0;
+
+/// The side that has accepted the connection.
+pub(crate) const ACCEPTING: Side = 1;
+
+/// The process of an accepting side that the connection attempt has not reached yet.
+const NO_PROCESS: ProcessId = ProcessId::MAX;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum NetEvent {
@@ -66,10 +92,11 @@ pub(crate) enum NetEvent {
 
 #[derive(Debug)]
 struct Conn {
+    /// The two endpoints, indexed by [`Side`].
     ends: [SocketEnd; 2],
     opening: Opening,
     /// The key of the connect timeout event.
-    timeout: (u64, u64),
+    timeout: EventKey,
 }
 
 /// The state of a connection attempt.
@@ -80,6 +107,7 @@ enum Opening {
     Failed(Errno),
 }
 
+/// The state of the simulated network.
 #[derive(Debug)]
 pub(crate) struct Net {
     conns: BTreeMap<ConnId, Conn>,
@@ -111,12 +139,12 @@ impl Default for Net {
             listeners: BTreeMap::new(),
             next_conn: 0,
             next_listener: 0,
-            next_port: 49152,
+            next_port: FIRST_EPHEMERAL_PORT,
             splits: BTreeSet::new(),
             firewall: BTreeSet::new(),
             held_openings: Vec::new(),
             unreachable_openings: BTreeSet::new(),
-            delay_us: 10..150,
+            delay_us: DEFAULT_DELAY_US,
             link_delay_us: BTreeMap::new(),
             hosts: [("localhost".to_owned(), Ipv4Addr::LOCALHOST.into())].into(),
             lookup_delay: Duration::ZERO,
@@ -126,6 +154,7 @@ impl Default for Net {
     }
 }
 
+/// Returns whether `pairs` contains a pair of any party in `from` and any party in `to`.
 fn contains_any(pairs: &BTreeSet<(Party, Party)>, from: [Party; 2], to: [Party; 2]) -> bool {
     let contains = |from: &Party| to.iter().any(|to| pairs.contains(&(*from, *to)));
     !pairs.is_empty() && from.iter().any(contains)
@@ -144,17 +173,31 @@ impl Net {
 
     /// Returns a random delay for a segment from one side of a connection.
     fn delay(&self, conn: ConnId, from: Side, rng: &mut Rng) -> Duration {
-        let of_link = |state: &Conn| {
+        let link_delay_us = self.conns.get(&conn).and_then(|state| {
             let link = (state.ends[from].host(), state.ends[1 - from].host());
             self.link_delay_us.get(&link)
-        };
-        let delay_us = self.conns.get(&conn).and_then(of_link);
-        let tail_us = if self.has_delay_tail && rng.chance(10) {
-            rng.range(500..20_000)
+        });
+        let delay_range_us = link_delay_us.unwrap_or(&self.delay_us).clone();
+
+        let tail_us = if self.has_delay_tail && rng.chance(TAIL_DELAY_OF_1000) {
+            rng.range(TAIL_DELAY_US)
         } else {
             0
         };
-        Duration::from_micros(rng.range(delay_us.unwrap_or(&self.delay_us).clone()) + tail_us)
+        Duration::from_micros(rng.range(delay_range_us) + tail_us)
+    }
+
+    /// Returns the connection and the side of each endpoint for which `predicate` holds.
+    fn ends_where(&self, predicate: impl Fn(&SocketEnd) -> bool) -> Vec<(ConnId, Side)> {
+        let mut found = Vec::new();
+        for (conn, state) in &self.conns {
+            for (side, end) in state.ends.iter().enumerate() {
+                if predicate(end) {
+                    found.push((*conn, side));
+                }
+            }
+        }
+        found
     }
 
     /// Removes a connection once both sides are closed. Its remaining events are ignored.
@@ -174,15 +217,16 @@ impl World {
         let now = self.now();
         match event {
             NetEvent::Deliver { conn, from } => {
-                self.trace.step(7, now, conn * 2 + from as u64);
+                self.trace
+                    .step(TraceKind::Delivery, now, conn * 2 + from as u64);
                 self.net_deliver(conn, from);
             }
             NetEvent::Open { conn } => {
-                self.trace.step(8, now, conn);
+                self.trace.step(TraceKind::ConnectAttempt, now, conn);
                 self.net_opening_arrives(conn);
             }
             NetEvent::ConnectResult { conn, refused } => {
-                self.trace.step(9, now, conn);
+                self.trace.step(TraceKind::ConnectResult, now, conn);
                 let errno = refused.then_some(Errno::CONNREFUSED);
                 self.net_opening_ends(conn, errno);
             }
@@ -190,7 +234,7 @@ impl World {
                 self.net_opening_ends(conn, Some(Errno::TIMEDOUT));
             }
             NetEvent::Forgotten { conn, lost_side } => {
-                self.trace.step(10, now, conn);
+                self.trace.step(TraceKind::ConnectionForgotten, now, conn);
                 self.net_send(conn, lost_side, Segment::Reset);
             }
         }
@@ -203,6 +247,8 @@ impl World {
         let Some(state) = self.net.conns.get_mut(&conn) else {
             return;
         };
+
+        // A machine without power sends nothing.
         let end = &mut state.ends[from];
         if end
             .machine
@@ -210,21 +256,25 @@ impl World {
         {
             return;
         }
-        let at = end.push_out(
-            segment,
-            now + u64::try_from(delay.as_nanos()).expect("short"),
-        );
+
+        let delay_nanos = u64::try_from(delay.as_nanos()).expect("short");
+        let at = end.push_out(segment, now + delay_nanos);
         self.at(at, Event::Net(NetEvent::Deliver { conn, from }));
     }
 
+    /// Delivers the oldest segment in flight from one side to the other.
     fn net_deliver(&mut self, conn: ConnId, from: Side) {
         let to = 1 - from;
         let Some(state) = self.net.conns.get(&conn) else {
             return;
         };
-        let parties = [0, 1].map(|side| state.ends[side].parties());
+
+        // Hold the segment while a partition blocks it. Healing schedules the delivery again.
+        let parties = state.ends.each_ref().map(SocketEnd::parties);
         let is_split = self.net.is_split(parties[from], parties[to])
-            || self.net.is_firewalled(parties[0], parties[1]);
+            || self
+                .net
+                .is_firewalled(parties[CONNECTING], parties[ACCEPTING]);
         let Some(state) = self.net.conns.get_mut(&conn) else {
             return;
         };
@@ -232,6 +282,7 @@ impl World {
             state.ends[from].held += 1;
             return;
         }
+
         let Some(segment) = state.ends[from].pop_out() else {
             return;
         };
@@ -241,6 +292,9 @@ impl World {
                 self.machines[machine.index()].traffic.bytes_received += bytes.len() as u64;
             }
         }
+
+        // If the segment is a reset, chance decides whether the receiver can still read the bytes
+        // that arrived before it.
         let keeps_unread = self.rng.net.coin();
         let receiver = &mut state.ends[to];
         let must_reset = receiver.receive(segment, keeps_unread);
@@ -277,20 +331,26 @@ impl World {
         let Some(state) = self.net.conns.get_mut(&conn) else {
             return Poll::Pending;
         };
+
         let end = &mut state.ends[side];
         let available = end.inbox_bytes.min(buf.len());
         if available > 0 && !end.shut {
+            // One read in four is short.
             let wanted = match self.rng.net.range(0..4) {
                 0 => self.rng.net.index(available) + 1,
                 _ => available,
             };
             end.read(&mut buf[..wanted]);
+
+            // The read has freed buffer space for the peer's writer.
             let peer_waits = state.ends[1 - side].write_waker.take();
             if let Some(waker) = peer_waits {
                 self.wake(waker);
             }
             return Poll::Ready(Ok(wanted));
         }
+
+        // There is nothing to read, so report the end of the stream or wait.
         if end.shut || end.fin_received || buf.is_empty() {
             return Poll::Ready(Ok(0));
         }
@@ -317,6 +377,7 @@ impl World {
         let Some(state) = self.net.conns.get_mut(&conn) else {
             return Poll::Pending;
         };
+
         let buffered = state.ends[side].out_bytes + state.ends[1 - side].inbox_bytes;
         let end = &mut state.ends[side];
         if end.reset {
@@ -325,25 +386,33 @@ impl World {
         if end.shut {
             return Poll::Ready(Err(error(Errno::PIPE)));
         }
+
         let capacity = BUFFERED_BYTES_MAX.saturating_sub(buffered).min(bytes.len());
         if capacity == 0 {
             end.write_waker = Some(waker.clone());
             return Poll::Pending;
         }
-        let largest = match self.rng.net.range(0..8) {
+
+        // Choose a segment size, and make one write in three shorter still, so that programs see
+        // all kinds of short writes.
+        let segment_bytes_max = match self.rng.net.range(0..8) {
             0 => 64,
             1 | 2 => 4096,
             _ => 65536,
         };
         let taken = match self.rng.net.range(0..3) {
-            0 => self.rng.net.index(capacity.min(largest)) + 1,
-            _ => capacity.min(largest),
+            0 => self.rng.net.index(capacity.min(segment_bytes_max)) + 1,
+            _ => capacity.min(segment_bytes_max),
         };
+
         if let Some(machine) = end.machine {
             let traffic = &mut self.machines[machine.index()].traffic;
             traffic.bytes_sent += taken as u64;
-            traffic.messages_sent += u64::from(is_last && taken == bytes.len());
+            if is_last && taken == bytes.len() {
+                traffic.messages_sent += 1;
+            }
         }
+
         let data = Bytes::copy_from_slice(&bytes[..taken]);
         self.net_send(conn, side, Segment::Data(data));
         Poll::Ready(Ok(taken))
@@ -356,6 +425,7 @@ impl World {
         })
     }
 
+    /// Returns whether this side has received a FIN or a reset.
     pub(crate) fn net_has_ended(&self, conn: ConnId, side: Side) -> bool {
         let conn = self.net.conns.get(&conn);
         conn.is_none_or(|state| state.ends[side].fin_received || state.ends[side].reset)
@@ -370,6 +440,7 @@ impl World {
         if std::mem::replace(&mut end.shut, true) {
             return;
         }
+
         let was_reset = end.reset;
         for waker in end.take_wakers() {
             self.wake(waker);
@@ -389,13 +460,14 @@ impl World {
             return;
         }
         drop(end.take_wakers());
-        let last = match (end.reset, end.inbox_bytes > 0, end.shut) {
-            (true, ..) | (_, false, true) => None,
-            (_, true, _) => Some(Segment::Reset),
-            (_, false, false) => Some(Segment::Fin),
-        };
-        if let Some(segment) = last {
-            self.net_send(conn, side, segment);
+
+        // Nothing is sent after a reset, and a side that has shut down has sent its FIN already.
+        if !end.reset {
+            if end.inbox_bytes > 0 {
+                self.net_send(conn, side, Segment::Reset);
+            } else if !end.shut {
+                self.net_send(conn, side, Segment::Fin);
+            }
         }
         self.net.forget_if_closed(conn);
     }
@@ -415,7 +487,7 @@ impl World {
             .net
             .listeners
             .iter()
-            .filter(|(_, l)| l.process == process);
+            .filter(|(_, listening)| listening.process == process);
         let listeners: Vec<u64> = listeners.map(|(id, _)| *id).collect();
         for id in listeners {
             if power_fails {
@@ -424,11 +496,8 @@ impl World {
                 self.net_unlisten(id);
             }
         }
-        let mut owned = Vec::new();
-        for (id, conn) in &self.net.conns {
-            let sides = (0..2).filter(|side| conn.ends[*side].process == process);
-            owned.extend(sides.map(|side| (*id, side)));
-        }
+
+        let owned = self.net.ends_where(|end| end.process == process);
         for (conn, side) in owned {
             if power_fails {
                 self.net_loses_power(conn, side);
@@ -438,6 +507,7 @@ impl World {
         }
     }
 
+    /// Closes a side whose machine has lost power, without telling the peer.
     fn net_loses_power(&mut self, conn: ConnId, side: Side) {
         let Some(state) = self.net.conns.get_mut(&conn) else {
             return;
@@ -447,15 +517,19 @@ impl World {
         end.without_power = true;
         drop(end.take_wakers());
         end.drop_unsent_suffix(&mut self.rng.net);
+
+        // After a brief power loss the machine is back already, and resets the connection later.
+        // Otherwise `net_power_returns` does that.
         if end
             .machine
             .is_some_and(|machine| self.machines[machine.index()].has_power)
         {
-            self.net_reset_later(conn, side, 1_000..10_000);
+            self.net_reset_later(conn, side, RESET_AFTER_POWER_CUT_MS);
         }
         self.net.forget_if_closed(conn);
     }
 
+    /// Schedules a reset from `lost_side` after a random time in `after_ms`.
     fn net_reset_later(&mut self, conn: ConnId, lost_side: Side, after_ms: Range<u64>) {
         let delay = Duration::from_millis(self.rng.net.range(after_ms));
         self.after(delay, Event::Net(NetEvent::Forgotten { conn, lost_side }));
@@ -463,17 +537,13 @@ impl World {
 
     /// Resets the connections that a machine had before it lost power, and retries the attempts to connect to it.
     pub(crate) fn net_power_returns(&mut self, machine: MachineId) {
-        let mut lost = Vec::new();
-        for (conn, state) in &self.net.conns {
-            let sides = (0..2).filter(|side| state.ends[*side].machine == Some(machine));
-            lost.extend(sides.map(|side| (*conn, side)));
-        }
+        let lost = self.net.ends_where(|end| end.machine == Some(machine));
         for (conn, side) in lost {
             let end = &mut self.net.conns.get_mut(&conn).expect("listed above").ends[side];
             // A socket that was closed before the power loss may not have sent its FIN.
             if end.closed {
                 end.without_power = false;
-                self.net_reset_later(conn, side, 0..1_000);
+                self.net_reset_later(conn, side, RESET_AFTER_POWER_ON_MS);
             }
         }
         self.net_retry_unreachable();

@@ -5,10 +5,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Conn, NetEvent};
+use super::{Conn, NO_PROCESS, NetEvent};
 use crate::sim::machine::MachineId;
 use crate::sim::simulation::Process;
-use crate::sim::world::{Event, ProcessId, Shared, World};
+use crate::sim::world::{Event, Shared, World};
 
 /// A participant in the network, used to define partitions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -121,6 +121,7 @@ impl Network {
     }
 }
 
+/// Converts a range of delays to microseconds.
 fn micros(range: Range<Duration>) -> Range<u64> {
     assert!(!range.is_empty(), "the delay range must not be empty");
     let micros = |delay: Duration| u64::try_from(delay.as_micros()).expect("a delay");
@@ -128,12 +129,14 @@ fn micros(range: Range<Duration>) -> Range<u64> {
 }
 
 impl World {
+    /// See [`Network::reset_connections`].
     fn net_reset_between(&mut self, a: Party, b: Party) {
         let connects = |state: &Conn, from, to| {
             let [client, server] = &state.ends;
-            let is_established = server.process != ProcessId::MAX;
+            let is_established = server.process != NO_PROCESS;
             is_established && client.parties().contains(&from) && server.parties().contains(&to)
         };
+
         let mut wakers = Vec::new();
         for state in self.net.conns.values_mut() {
             if connects(state, a, b) || connects(state, b, a) {
@@ -143,17 +146,20 @@ impl World {
                 }
             }
         }
+
         for waker in wakers {
             self.wake(waker);
         }
     }
 
-    /// Reschedules all held deliveries. Those that are still partitioned will be held again.
+    /// Reschedules all held connection attempts and deliveries. Any that a partition still blocks
+    /// are held again.
     fn net_healed(&mut self) {
         for conn in std::mem::take(&mut self.net.held_openings) {
             self.net_send_opening(conn);
         }
         self.net_retry_unreachable();
+
         let mut due = Vec::new();
         for (conn, state) in &mut self.net.conns {
             for (from, end) in state.ends.iter_mut().enumerate() {
@@ -161,6 +167,7 @@ impl World {
                 due.extend((0..held).map(|_| NetEvent::Deliver { conn: *conn, from }));
             }
         }
+
         for event in due {
             // Events at the same instant keep their order.
             self.after(Duration::from_micros(1), Event::Net(event));

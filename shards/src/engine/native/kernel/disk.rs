@@ -25,6 +25,7 @@ use crate::engine::{FILE_MODE, host};
 /// plus the writes that acknowledgements wait for, so that none has to queue.
 const THREADS_MAX: usize = 96;
 
+/// How long a thread waits for a job before it exits.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
 /// A small stack is enough, because the threads only make system calls.
@@ -71,6 +72,7 @@ enum Call {
 unsafe impl Send for Call {}
 
 impl Call {
+    /// Extracts the system call's arguments from a file operation.
     fn of(op: &mut Op) -> Call {
         match op {
             Op::Read {
@@ -140,9 +142,12 @@ impl Call {
                 written_nanos,
             } => {
                 let written = write(fd, at, from, bytes);
+
+                // After a failed or short write, report that result without syncing.
                 if usize::try_from(written) != Ok(bytes) {
                     return written;
                 }
+
                 // SAFETY: the pointer is valid until the completion is taken.
                 let written_nanos = unsafe { &*written_nanos };
                 written_nanos.store(host::now_nanos(), Ordering::Relaxed);
@@ -173,27 +178,29 @@ fn sync(fd: i32) -> i32 {
 /// Converts a system call's return value to io_uring's convention. One call transfers less than 2 GiB, so the count
 /// fits.
 fn result(returned: isize) -> i32 {
-    i32::try_from(returned)
-        .ok()
-        .filter(|returned| *returned >= 0)
-        .unwrap_or_else(|| {
-            let errno = io::Error::last_os_error().raw_os_error();
-            errno.unwrap_or(libc::EIO).wrapping_neg()
-        })
+    if let Ok(value) = i32::try_from(returned)
+        && value >= 0
+    {
+        return value;
+    }
+    let errno = io::Error::last_os_error().raw_os_error();
+    errno.unwrap_or(libc::EIO).wrapping_neg()
 }
 
+/// The job queue and the thread counts.
 struct Jobs {
     waiting: VecDeque<Job>,
     threads: usize,
     /// Number of threads waiting for a job.
     idle: usize,
-    is_over: bool,
+    is_shut_down: bool,
 }
 
+/// The state that the shard shares with its disk threads.
 struct Shared {
     jobs: Mutex<Jobs>,
     /// Signalled when a job is queued or the pool shuts down.
-    called: Condvar,
+    job_queued: Condvar,
     completed: Mutex<Vec<Completion>>,
     /// Whether `completed` is non-empty. Can be checked without the lock.
     has_completed: AtomicBool,
@@ -221,21 +228,25 @@ impl Shared {
         }
     }
 
+    /// Waits for the next job. Returns `None` if the calling thread should exit.
     fn next(&self) -> Option<Job> {
         let mut jobs = lock(&self.jobs);
         loop {
             if let Some(job) = jobs.waiting.pop_front() {
                 return Some(job);
             }
-            if jobs.is_over {
+            if jobs.is_shut_down {
                 return None;
             }
+
             jobs.idle += 1;
-            let waited = self.called.wait_timeout(jobs, IDLE_MAX);
-            let timed_out;
-            (jobs, timed_out) = waited.unwrap_or_else(PoisonError::into_inner);
+            let waited = self.job_queued.wait_timeout(jobs, IDLE_MAX);
+            let (relocked, wait_result) = waited.unwrap_or_else(PoisonError::into_inner);
+            jobs = relocked;
             jobs.idle -= 1;
-            if timed_out.timed_out() && jobs.waiting.is_empty() && jobs.threads > 1 {
+
+            // Exit after a long time without work, unless this is the last thread.
+            if wait_result.timed_out() && jobs.waiting.is_empty() && jobs.threads > 1 {
                 jobs.threads -= 1;
                 return None;
             }
@@ -256,12 +267,12 @@ impl Disk {
             waiting: VecDeque::new(),
             threads: 0,
             idle: 0,
-            is_over: false,
+            is_shut_down: false,
         };
         let disk = Disk {
             shared: Arc::new(Shared {
                 jobs: Mutex::new(jobs),
-                called: Condvar::new(),
+                job_queued: Condvar::new(),
                 completed: Mutex::default(),
                 has_completed: AtomicBool::new(false),
                 queue,
@@ -269,12 +280,12 @@ impl Disk {
             cpus,
         };
         // The first thread must start now, so that later operations can queue for it if no other can be spawned.
-        disk.start_one()?;
+        disk.spawn_thread()?;
         Ok(disk)
     }
 
     /// Spawns one more thread. Must be called on the shard's thread.
-    fn start_one(&self) -> io::Result<()> {
+    fn spawn_thread(&self) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
         let cpus = self.cpus;
         let shard = thread::current();
@@ -290,20 +301,21 @@ impl Disk {
         Ok(())
     }
 
+    /// Queues a file operation, and spawns a thread for it if no idle thread is left.
     pub(super) fn begin(&self, number: u64, op: &mut Op) {
         let call = Call::of(op);
-        let (idle, is_one_missing) = {
-            let mut jobs = lock(&self.shared.jobs);
-            jobs.waiting.push_back(Job { number, call });
-            let is_one_missing = jobs.waiting.len() > jobs.idle && jobs.threads < THREADS_MAX;
-            (jobs.idle, is_one_missing)
-        };
-        if is_one_missing && let Err(error) = self.start_one() {
+        let mut jobs = lock(&self.shared.jobs);
+        jobs.waiting.push_back(Job { number, call });
+        let idle = jobs.idle;
+        let needs_thread = jobs.waiting.len() > idle && jobs.threads < THREADS_MAX;
+        drop(jobs);
+
+        if needs_thread && let Err(error) = self.spawn_thread() {
             tracing::debug!(%error, "failed to spawn a disk thread; the operation is queued");
         }
         // Busy threads pick up the next job without a notification.
         if idle > 0 {
-            self.shared.called.notify_one();
+            self.shared.job_queued.notify_one();
         }
     }
 
@@ -323,7 +335,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        lock(&self.shared.jobs).is_over = true;
-        self.shared.called.notify_all();
+        lock(&self.shared.jobs).is_shut_down = true;
+        self.shared.job_queued.notify_all();
     }
 }

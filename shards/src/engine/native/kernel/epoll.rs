@@ -4,7 +4,7 @@
 //! event is reported again only when more data arrives or a new wait rearms it. So starting a wait costs a system call,
 //! but repeated events of a multishot watch cost none.
 //!
-//! Limits: one interest per socket operation, and [`EVENTS`] events per poll; further events are returned by the next
+//! Limits: one interest per socket operation, and [`EVENTS_MAX`] events per poll; further events are returned by the next
 //! poll.
 
 use std::cell::{Cell, RefCell};
@@ -24,13 +24,13 @@ use crate::engine::native::queue::RunQueue;
 use crate::engine::{epoll_wait, napi};
 
 /// The maximum number of events returned by one `epoll_wait`.
-const EVENTS: usize = 512;
+const EVENTS_MAX: usize = 512;
 
 /// The epoll token of the wakeup eventfd. A socket's token is its descriptor.
 const WAKE_TOKEN: u64 = u64::MAX;
 
 /// Events that are always reported, even if not requested. epoll uses the same bits as poll(2).
-const ALWAYS: u32 = EventFlags::ERR.union(EventFlags::HUP).bits();
+const ALWAYS_REPORTED: u32 = EventFlags::ERR.union(EventFlags::HUP).bits();
 
 /// An operation that is waiting for events on a socket.
 struct Interest {
@@ -67,7 +67,7 @@ impl Epoll {
             epoll,
             sockets: RefCell::default(),
             completed: RefCell::default(),
-            events: Cell::new(Vec::with_capacity(EVENTS)),
+            events: Cell::new(Vec::with_capacity(EVENTS_MAX)),
             disk: Disk::new(queue, cpus)?,
         })
     }
@@ -76,6 +76,7 @@ impl Epoll {
         napi::enable_for_epoll(&self.epoll, busy_poll_us)
     }
 
+    /// Submits an operation: a socket wait to epoll, and a file operation to the disk threads.
     pub(super) fn begin(&self, number: u64, op: &mut Op) {
         let (socket, events, has_more) = match op {
             Op::Wait { socket, events } => (&*socket, *events, false),
@@ -101,8 +102,11 @@ impl Epoll {
             sockets.resize_with(index + 1, Vec::new);
         }
         let interests = &mut sockets[index];
-        let wanted = |sum: u32, interest: &Interest| sum | interest.events;
-        let bits = interests.iter().fold(interest.events, wanted);
+
+        // Register the socket for the union of all its interests.
+        let bits = interests
+            .iter()
+            .fold(interest.events, |bits, other| bits | other.events);
         let flags = EventFlags::from_bits_retain(bits) | EventFlags::ET;
         let data = EventData::new_u64(index as u64);
         let epoll = &self.epoll;
@@ -115,6 +119,7 @@ impl Epoll {
                 errno => return Err(errno),
             }
         }
+
         interests.push(interest);
         Ok(())
     }
@@ -133,12 +138,14 @@ impl Epoll {
             unreachable!("file operations are never cancelled");
         };
         let mut sockets = self.sockets.borrow_mut();
-        let interests = sockets.get_mut(index_of(socket));
-        let found = interests.and_then(|interests| {
-            let at = interests.iter().position(|one| one.number == number)?;
-            Some(interests.swap_remove(at))
-        });
-        if found.is_some() {
+        let Some(interests) = sockets.get_mut(index_of(socket)) else {
+            return;
+        };
+        if let Some(position) = interests
+            .iter()
+            .position(|interest| interest.number == number)
+        {
+            interests.swap_remove(position);
             self.complete(number, -libc::ECANCELED);
         }
     }
@@ -160,6 +167,7 @@ impl Epoll {
         let mut events = self.events.take();
         epoll_wait::wait(&self.epoll, &mut events, timeout);
         for event in events.drain(..) {
+            // Copy the fields, because `Event` may be packed.
             let flags = event.flags;
             let data = event.data;
             if data.u64() != WAKE_TOKEN {
@@ -175,7 +183,7 @@ impl Epoll {
         let mut sockets = self.sockets.borrow_mut();
         let mut completed = self.completed.borrow_mut();
         sockets[index].retain(|interest| {
-            let reported = events & (interest.events | ALWAYS);
+            let reported = events & (interest.events | ALWAYS_REPORTED);
             if reported == 0 {
                 return true;
             }

@@ -38,17 +38,21 @@ impl Provided {
         let mut page = glommio::allocate_dma_buffer_global(BLOCK_BYTES);
         // SAFETY: the page is exclusively ours and `BLOCK_BYTES` long.
         unsafe { page.as_mut_ptr().write_bytes(0, BLOCK_BYTES) };
+
         let submitter = uring.submitter();
         let address = page.as_mut_ptr() as u64;
         // SAFETY: the page holds `COUNT` entries, and the caller keeps it alive.
         unsafe { submitter.register_buf_ring_with_flags(address, COUNT, GROUP, 0) }?;
+
         let buffers = [const { Vec::new() }; _];
         let mut provided = Box::new(Provided {
             page,
             tail: 0,
             buffers,
         });
-        (0..COUNT).for_each(|id| provided.provide(id, fresh()));
+        for id in 0..COUNT {
+            provided.provide(id, new_buffer());
+        }
         Ok(provided)
     }
 
@@ -60,13 +64,15 @@ impl Provided {
         let mut buffer = std::mem::take(&mut self.buffers[usize::from(id)]);
         // SAFETY: the kernel has initialized `bytes` bytes, within the length that it was given.
         unsafe { buffer.set_len(bytes) };
-        let (taken, kept) = if bytes * 2 < SMALL_BYTES_MAX {
-            (buffer.clone(), buffer)
+
+        if bytes * 2 < SMALL_BYTES_MAX {
+            let copy = buffer.clone();
+            self.provide(id, buffer);
+            copy
         } else {
-            (buffer, fresh())
-        };
-        self.provide(id, kept);
-        taken
+            self.provide(id, new_buffer());
+            buffer
+        }
     }
 
     /// Hands a buffer to the kernel to receive into.
@@ -75,6 +81,8 @@ impl Provided {
             buffer.capacity() >= SMALL_BYTES_MAX,
             "the buffer must hold a full receive"
         );
+
+        // Fill in the next ring entry.
         let entries = self.page.as_mut_ptr().cast::<BufRingEntry>();
         // SAFETY: the entry lies within the page. There are as many entries as buffers, so the kernel has already
         // consumed it.
@@ -82,6 +90,8 @@ impl Provided {
         entry.set_addr(buffer.as_mut_ptr() as u64);
         entry.set_len(SMALL_BYTES_MAX as u32);
         entry.set_bid(id);
+
+        // Publish the entry by advancing the ring's tail.
         self.tail = self.tail.wrapping_add(1);
         // SAFETY: `entries` points to the ring's first entry.
         let tail = unsafe { BufRingEntry::tail(entries) };
@@ -91,6 +101,6 @@ impl Provided {
     }
 }
 
-fn fresh() -> Vec<u8> {
+fn new_buffer() -> Vec<u8> {
     Vec::with_capacity(SMALL_BYTES_MAX)
 }

@@ -1,8 +1,20 @@
 //! The io_uring backend: submissions and completions.
 //!
-//! Limits: entries that do not fit the submission queue wait in `backlog`, which is bounded by the number of
-//! operations. The next I/O poll submits until the rest fits. The kernel retains completions that overflow their queue
-//! (IORING_FEAT_NODROP), and `io_uring_enter` is called to fetch them.
+//! An operation is pushed onto the submission queue at once, and the event loop's next
+//! `io_uring_enter` submits it. The `user_data` of an entry tells [`Ring::take_completions`] where
+//! its completion goes:
+//!
+//! | `user_data` | The entry is |
+//! |---|---|
+//! | top bit 0 | an operation in the operation table, with this id |
+//! | top bits `10` | a receive on the [`RingSocket`] whose address is in the other bits |
+//! | top bits `11` | a send on the [`RingSocket`] whose address is in the other bits |
+//! | the two highest values | [`WAKE_TOKEN`] or [`IGNORED_TOKEN`] |
+//!
+//! Limits: entries that do not fit the submission queue wait in `backlog`, which is bounded by the
+//! number of operations. The next I/O poll submits until the rest fits. The kernel retains
+//! completions that overflow their queue (IORING_FEAT_NODROP), and `io_uring_enter` is called to
+//! fetch them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -55,6 +67,7 @@ pub(in crate::engine::native) struct Ring {
     sends: Cell<usize>,
     /// Number of socket references held by in-flight operations.
     sockets: Cell<usize>,
+    /// The entries that did not fit the submission queue, oldest first.
     backlog: RefCell<VecDeque<squeue::Entry>>,
     /// The shard's run queue, which owns the wakeup eventfd.
     queue: Arc<RunQueue>,
@@ -79,6 +92,7 @@ impl Ring {
         ring
     }
 
+    /// Starts the multishot poll on the eventfd with which other threads wake the shard.
     fn arm_wake_poll(&self) {
         let eventfd = Fd(self.queue.signal.eventfd().as_raw_fd());
         let poll = opcode::PollAdd::new(eventfd, libc::POLLIN as u32).multi(true);
@@ -94,8 +108,9 @@ impl Ring {
     }
 
     pub(super) fn begin(&self, number: u64, op: &mut Op) {
-        self.sends
-            .set(self.sends.get() + usize::from(matches!(op, Op::WakeShard(_))));
+        if matches!(op, Op::WakeShard(_)) {
+            self.sends.update(|sends| sends + 1);
+        }
         self.push(entry_of(op).user_data(number));
     }
 
@@ -128,22 +143,26 @@ impl Ring {
         );
     }
 
+    /// Queues a socket's send or receive. The entry's `user_data` holds the `kind` tag and a
+    /// reference to the socket, which `take_completions` releases.
     #[inline]
     fn push_for(&self, socket: Rc<RingSocket>, kind: u64, entry: squeue::Entry) {
         self.sockets.update(|sockets| sockets + 1);
         self.push(entry.user_data(kind | Rc::into_raw(socket) as u64 >> 2));
     }
 
+    /// Queues an entry for the next `io_uring_enter`. Entries keep their order, so an entry joins
+    /// the backlog if there is one.
     #[inline]
     fn push(&self, entry: squeue::Entry) {
         let mut backlog = self.backlog.borrow_mut();
-        if !backlog.is_empty() || !self.submit_later(&entry) {
+        if !backlog.is_empty() || !self.try_push(&entry) {
             backlog.push_back(entry);
         }
     }
 
     /// Pushes `entry` onto the submission queue. Returns false if the queue is full.
-    fn submit_later(&self, entry: &squeue::Entry) -> bool {
+    fn try_push(&self, entry: &squeue::Entry) -> bool {
         let mut uring = self.uring.borrow_mut();
         let mut queue = uring.submission();
         // SAFETY: the operation table or a socket keeps all memory referenced by the entry alive until it completes.
@@ -156,9 +175,9 @@ impl Ring {
     fn submit_backlog(&self) -> bool {
         let mut backlog = self.backlog.borrow_mut();
         while let Some(entry) = backlog.front() {
-            if !self.submit_later(entry) {
+            if !self.try_push(entry) {
                 self.enter(IoUring::submit);
-                if !self.submit_later(entry) {
+                if !self.try_push(entry) {
                     return false;
                 }
             }
@@ -196,6 +215,9 @@ impl Ring {
         if !self.backlog.borrow().is_empty() {
             return self.enter_without_waiting();
         }
+
+        // Each queued send completes immediately, so wait for one completion more than there are
+        // sends.
         let sends = self.sends.get();
         if sends > 0 {
             timeout = Some(timeout.unwrap_or(Duration::MAX).min(SLEEP_AFTER_SENDS_MAX));
@@ -211,6 +233,7 @@ impl Ring {
         });
     }
 
+    /// Makes one `io_uring_enter` through `call`. An error that is not temporary is fatal.
     fn enter(&self, call: impl FnOnce(&IoUring) -> io::Result<usize>) {
         self.sends.set(0);
         count(Counter::ReactorSyscalls);
@@ -239,6 +262,7 @@ impl Ring {
                     result,
                     has_more,
                 }),
+                // The kernel has ended the multishot poll, so start another.
                 WAKE_TOKEN if !has_more => self.arm_wake_poll(),
                 WAKE_TOKEN | IGNORED_TOKEN => {}
                 number => {
@@ -246,9 +270,10 @@ impl Ring {
                     // SAFETY: `push_for` encoded an `Rc` into this `user_data`, and each such operation completes
                     // exactly once.
                     let socket = unsafe { Rc::from_raw((number << 2) as *const RingSocket) };
-                    match number {
-                        SEND.. => socket.sent(result),
-                        _ => socket.received(result, self.received(entry).unwrap_or_default()),
+                    if number >= SEND {
+                        socket.sent(result);
+                    } else {
+                        socket.received(result, self.received(entry).unwrap_or_default());
                     }
                 }
             }

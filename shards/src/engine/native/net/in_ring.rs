@@ -16,7 +16,7 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes};
 
-use super::{Socket, Wait};
+use super::{Socket, WritableWait};
 use crate::engine::native::kernel::uring::Ring;
 
 /// The largest user-space buffer for outgoing bytes that an idle socket retains.
@@ -33,17 +33,19 @@ pub(in crate::engine::native) struct RingSocket {
     sending: RefCell<Vec<u8>>,
 }
 
+/// The state of sending or of receiving, and the task that waits for it to change.
 #[derive(Default)]
 struct Direction {
-    step: Cell<Step>,
+    state: Cell<DirectionState>,
     waker: RefCell<Option<Waker>>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Step {
+enum DirectionState {
     /// No operation is in flight in this direction.
     #[default]
     Idle,
+    /// An operation is queued in the ring or in flight.
     Submitted,
     /// A send found the socket full, and a task is sending the rest.
     Stalled,
@@ -52,16 +54,17 @@ enum Step {
 }
 
 impl Direction {
+    /// Stores the task's waker, and returns `Pending`.
     fn wait<T>(&self, cx: &Context<'_>) -> Poll<T> {
-        self.waker
-            .borrow_mut()
-            .get_or_insert_with(|| cx.waker().clone())
-            .clone_from(cx.waker());
+        let mut slot = self.waker.borrow_mut();
+        let waker = slot.get_or_insert_with(|| cx.waker().clone());
+        waker.clone_from(cx.waker());
         Poll::Pending
     }
 
-    fn end(&self, step: Step) {
-        self.step.set(step);
+    /// Records how an operation has ended, and wakes the waiting task.
+    fn end(&self, state: DirectionState) {
+        self.state.set(state);
         if let Some(waker) = self.waker.take() {
             waker.wake();
         }
@@ -97,41 +100,52 @@ impl RingSocket {
     /// then reads the socket directly.
     #[inline]
     pub(super) fn poll_receive(self: &Rc<Self>, cx: &Context<'_>) -> Poll<io::Result<Vec<u8>>> {
-        match self.receive.step.get() {
-            Step::Failed(errno) => return Poll::Ready(Err(io::Error::from_raw_os_error(errno))),
-            Step::Idle => {
+        match self.receive.state.get() {
+            DirectionState::Failed(errno) => {
+                return Poll::Ready(Err(io::Error::from_raw_os_error(errno)));
+            }
+            DirectionState::Idle => {
                 if let Some(bytes) = self.arrived.take() {
                     return Poll::Ready(Ok(bytes));
                 }
-                self.receive.step.set(Step::Submitted);
+                self.receive.state.set(DirectionState::Submitted);
                 self.ring().receive(Rc::clone(self));
             }
-            Step::Submitted | Step::Stalled => {}
+            DirectionState::Submitted | DirectionState::Stalled => {}
         }
         self.receive.wait(cx)
     }
 
+    /// Handles the completion of a receive. `result` is a byte count or a negated errno.
     pub(in crate::engine::native) fn received(&self, result: i32, bytes: Vec<u8>) {
         self.arrived.set(Some(bytes));
-        self.receive.end(match -result {
-            ..=0 | libc::ENOBUFS | libc::EAGAIN | libc::EINTR => Step::Idle,
-            errno => Step::Failed(errno),
-        });
+
+        // After a temporary error `bytes` is empty, so the reader falls back to a system call.
+        let errno = -result;
+        if result >= 0 || matches!(errno, libc::ENOBUFS | libc::EAGAIN | libc::EINTR) {
+            self.receive.end(DirectionState::Idle);
+        } else {
+            self.receive.end(DirectionState::Failed(errno));
+        }
     }
 
     /// Queues a copy of `bufs` to be sent by the next `io_uring_enter`. The previous send must have been flushed.
     pub(super) fn send(self: &Rc<Self>, bufs: &[impl Deref<Target = [u8]>], count: usize) {
         assert!(
-            self.send.step.replace(Step::Submitted) == Step::Idle,
+            self.send.state.replace(DirectionState::Submitted) == DirectionState::Idle,
             "one send at a time"
         );
+
         let mut bytes = self.sending.borrow_mut();
         bytes.reserve_exact(count);
-        bufs.iter().for_each(|buf| bytes.extend_from_slice(buf));
+        for buf in bufs {
+            bytes.extend_from_slice(buf);
+        }
         // SAFETY: this socket owns the bytes, and nothing touches them until `sent` is called.
         unsafe { self.ring().send(Rc::clone(self), &bytes) };
     }
 
+    /// Handles the completion of a send. `result` is a byte count or a negated errno.
     pub(in crate::engine::native) fn sent(self: Rc<Self>, result: i32) {
         let mut bytes = self.sending.borrow_mut();
         let count = result.max(0) as usize;
@@ -139,49 +153,54 @@ impl RingSocket {
             // Send the rest from a new task. After a failed send, that task hits the error again and handles it.
             // Waiting for buffer space inside io_uring is not an option: after the peer's FIN, that would block a
             // kernel worker.
-            self.send.step.set(Step::Stalled);
+            self.send.state.set(DirectionState::Stalled);
             let rest = Bytes::from(std::mem::take(&mut *bytes)).slice(count..);
-            return crate::spawn("send", Rc::clone(&self).send_rest(rest)).detach();
+            crate::spawn("send", Rc::clone(&self).send_rest(rest)).detach();
+            return;
         }
+
+        // Keep a small buffer for the next send, and free a larger one.
         if bytes.capacity() <= KEPT_BYTES_MAX {
             bytes.clear()
         } else {
             *bytes = Vec::new();
         }
         drop(bytes);
-        self.send.end(Step::Idle);
+        self.send.end(DirectionState::Idle);
     }
 
+    /// Sends the rest of a short send with system calls, waiting for buffer space as needed.
     async fn send_rest(self: Rc<Self>, mut rest: Bytes) {
-        let writable = Wait::default();
+        let writable = WritableWait::default();
         while !rest.is_empty() {
-            match poll_fn(|cx| writable.poll_send(&self.socket, cx, std::slice::from_ref(&rest)))
-                .await
-            {
+            let sending =
+                poll_fn(|cx| writable.poll_send(&self.socket, cx, std::slice::from_ref(&rest)));
+            match sending.await {
                 Ok(count) => rest.advance(count),
                 Err(error) => {
-                    return self
-                        .send
-                        .end(Step::Failed(error.raw_os_error().unwrap_or(libc::EIO)));
+                    let errno = error.raw_os_error().unwrap_or(libc::EIO);
+                    self.send.end(DirectionState::Failed(errno));
+                    return;
                 }
             }
         }
-        self.send.end(Step::Idle);
+        self.send.end(DirectionState::Idle);
     }
 
     /// Submits a queued send now instead of at the next `io_uring_enter`.
     pub(super) fn submit_now(&self) {
-        if self.send.step.get() == Step::Submitted {
+        if self.send.state.get() == DirectionState::Submitted {
             self.socket.operations.kernel().enter_without_waiting();
             self.socket.operations.reap();
         }
     }
 
+    /// Returns `Ready` once the previous send has completed.
     pub(super) fn poll_flush(&self, cx: &Context<'_>) -> Poll<io::Result<()>> {
         self.submit_now();
-        match self.send.step.get() {
-            Step::Idle => Poll::Ready(Ok(())),
-            Step::Failed(errno) => Poll::Ready(Err(io::Error::from_raw_os_error(errno))),
+        match self.send.state.get() {
+            DirectionState::Idle => Poll::Ready(Ok(())),
+            DirectionState::Failed(errno) => Poll::Ready(Err(io::Error::from_raw_os_error(errno))),
             _ => self.send.wait(cx),
         }
     }
