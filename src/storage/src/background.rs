@@ -1,4 +1,6 @@
 //! Periodic per-shard maintenance: retention and free disk space monitoring.
+//!
+//! Each shard runs [`retain`] and [`watch_disk`] as background tasks until it shuts down.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -40,10 +42,11 @@ pub(crate) async fn retain(shared: Rc<StorageShard>) {
                 let partition = log.topic_partition();
                 tracing::warn!(%partition, newest_ms, "a record timestamp in the future prevents retention.ms from deleting a segment");
             }
-            let from = log.retained_from(now_ms);
-            if from > log.log_start() {
+
+            let new_log_start = log.retained_from(now_ms);
+            if new_log_start > log.log_start() {
                 // Ignore the error: an offline log keeps its data.
-                drop(log.advance_log_start(from));
+                drop(log.advance_log_start(new_log_start));
                 yield_now().await;
             }
         }
@@ -56,48 +59,63 @@ pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
     let mut was_full = false;
     loop {
         shared.segment_locks.close_unused();
+
         // The sample may or may not include the appends that are in flight while it is taken.
         let pending_before = shared.wal.pending_bytes();
         if let Some(free) = free_bytes(&shared.config).await {
+            // Renew the budget, less the accepted bytes that still need space in their segments.
             let reserve = shared.config.disk_reserve_bytes;
-            // Without space for another WAL file, appends would block waiting for one instead of being rejected.
-            let short = free < reserve + shared.wal.file_bytes();
             let pending = pending_before.max(shared.wal.pending_bytes()) as u64;
             let unflushed: u64 = shared.logs.borrow().values().map(Log::unflushed).sum();
             shared
                 .disk_budget
                 .refresh(free.saturating_sub(reserve), unflushed + pending);
-            let stays = shared.is_full() && shared.disk_budget.left() < RESUME_BYTES_MIN;
-            let full = free < reserve || (short && shared.wal.is_starved()) || stays;
-            if full != was_full {
-                match full {
-                    true if shared.config.in_memory_bytes.is_some() => {
-                        tracing::warn!("--in-memory-size is used up; rejecting produce requests");
-                    }
-                    true => tracing::warn!(
-                        free,
-                        reserve,
-                        "free disk space is too low for --disk-reserve; rejecting produce requests"
-                    ),
-                    false => tracing::info!(
-                        free,
-                        reserve,
-                        "free disk space recovered; accepting produce requests"
-                    ),
-                }
+
+            // Count the disk as full if the WAL needs another file and has no space for it.
+            // Otherwise appends would block waiting for the file instead of being rejected.
+            let lacks_wal_space = free < reserve + shared.wal.file_bytes();
+            let is_still_full = shared.is_full() && shared.disk_budget.left() < RESUME_BYTES_MIN;
+            let is_full =
+                free < reserve || (lacks_wal_space && shared.wal.is_starved()) || is_still_full;
+            if is_full != was_full {
+                log_fullness_change(&shared, is_full, free);
             }
-            shared.drops.expire_quarantine(full || short);
+            was_full = is_full;
+
+            // Free what can be freed, and stop what would use more space.
+            shared.drops.expire_quarantine(is_full || lacks_wal_space);
             deletion::set_needs_space(
-                full || free < reserve.saturating_add(PACED_DELETION_FREE_BYTES_MIN),
+                is_full || free < reserve.saturating_add(PACED_DELETION_FREE_BYTES_MIN),
             );
-            was_full = full;
-            shared.set_full(full);
-            shared.wal.set_growth_stopped(short);
+            shared.set_full(is_full);
+            shared.wal.set_growth_stopped(lacks_wal_space);
         }
+
+        // Sample again after the interval, or earlier if appends have used half of the budget.
         let refresh_requested = pin!(shared.disk_budget.refresh_requested.notified());
         let paused = pin!(pause(&shared, WATCH_INTERVAL));
         if let Either::Left((false, _)) = select(paused, refresh_requested).await {
             break;
         }
+    }
+}
+
+/// Logs that the disk has become full or has space again. `free` is the free space in bytes.
+fn log_fullness_change(shared: &StorageShard, is_full: bool, free: u64) {
+    let reserve = shared.config.disk_reserve_bytes;
+    if !is_full {
+        tracing::info!(
+            free,
+            reserve,
+            "free disk space recovered; accepting produce requests"
+        );
+    } else if shared.config.in_memory_bytes.is_some() {
+        tracing::warn!("--in-memory-size is used up; rejecting produce requests");
+    } else {
+        tracing::warn!(
+            free,
+            reserve,
+            "free disk space is too low for --disk-reserve; rejecting produce requests"
+        );
     }
 }

@@ -54,7 +54,8 @@ pub struct StorageConfig {
     pub pending_bytes_max: usize,
     /// Free disk space below which appends are rejected with [`crate::StorageError::DiskFull`].
     pub disk_reserve_bytes: u64,
-    /// Upper limits on the IOPS and bandwidth of the data directory's device. Lower or missing ones are estimated.
+    /// Upper limits on the IOPS and bandwidth of the data directory's device. The I/O scheduler
+    /// estimates the real limits, which may be lower.
     pub disk_limits: IoLimits,
     /// The size limit of a data directory on tmpfs, which the shards report as the size of the disk. `None` on a disk.
     pub in_memory_bytes: Option<u64>,
@@ -174,6 +175,7 @@ impl StorageConfig {
     }
 }
 
+/// Returns the directory of the WAL files: `wal_dir` if given, otherwise `<data_dir>/wal`.
 pub(crate) fn wal_path(data_dir: &Path, wal_dir: Option<&Path>) -> PathBuf {
     wal_dir.map_or_else(|| data_dir.join("wal"), Path::to_path_buf)
 }

@@ -1,4 +1,10 @@
-//! Deletes large files gradually, because freeing many blocks at once stalls a device that discards them.
+//! Deletes large files gradually, because freeing many blocks at once stalls a device that discards
+//! them.
+//!
+//! A large file is truncated in steps, with pauses in between. [`remove_large_file`] unlinks the
+//! file first and truncates it through a descriptor that stays open. [`remove_directories`] empties
+//! each large file before it removes the directory. The pauses are skipped when the disk is nearly
+//! full.
 
 use std::cell::Cell;
 use std::io;
@@ -18,7 +24,9 @@ const UNLINKED_FILES_MAX: usize = 16;
 
 /// A shard's deletions in progress.
 struct Deletions {
+    /// The number of unlinked files whose blocks are being freed in the background.
     unlinked_files: Cell<usize>,
+    /// Whether the disk is so full that blocks are freed without pauses.
     needs_space: Cell<bool>,
     /// Held while a file of a deleted directory is open, so that thousands of partitions need only one descriptor.
     turn: Semaphore,
@@ -39,7 +47,9 @@ pub(crate) fn set_needs_space(needs_space: bool) {
     shard_local::<Deletions>().needs_space.set(needs_space);
 }
 
-/// Opens a file, unless it is small or cannot be opened. Its topic's key may be gone already.
+/// Opens a file for truncation. Returns `None` if it is small or cannot be opened.
+///
+/// The file is opened without decryption, because its topic's key may be gone already.
 async fn open_large(path: &Path) -> Option<File> {
     let file = File::open_unencrypted(path, OpenOptions::WRITE)
         .await
@@ -61,12 +71,15 @@ async fn free_blocks(file: File, is_urgent: bool) {
     file.close().await;
 }
 
-/// Empties a large file after those that were queued before it. A small one does not wait.
+/// Empties a large file, after the files that were queued before it. Returns at once for a small
+/// file.
 async fn empty_if_large(path: &Path) {
     let Some(file) = open_large(path).await else {
         return;
     };
     file.close().await;
+
+    // The file was closed for the wait, so that waiting files hold no descriptors.
     let _turn = shard_local::<Deletions>().turn.acquire(1).await;
     if let Some(file) = open_large(path).await {
         free_blocks(file, false).await;
@@ -75,14 +88,17 @@ async fn empty_if_large(path: &Path) {
 
 /// Unlinks a file, and frees its blocks in the background. If the process ends first, the file system frees them.
 pub(crate) async fn remove_large_file(path: &Path) -> io::Result<()> {
+    // Open the file before unlinking it, so that the unlink itself frees no blocks.
     let file = open_large(path).await;
     dir::remove_file(path).await?;
     let Some(file) = file else { return Ok(()) };
+
     let deletions = shard_local::<Deletions>();
     if deletions.unlinked_files.get() == UNLINKED_FILES_MAX {
         free_blocks(file, true).await;
         return Ok(());
     }
+
     deletions.unlinked_files.update(|files| files + 1);
     spawn("free-blocks", async move {
         free_blocks(file, false).await;
@@ -95,6 +111,7 @@ pub(crate) async fn remove_large_file(path: &Path) -> io::Result<()> {
 /// Removes directories recursively, truncating large files incrementally first.
 pub(crate) async fn remove_directories(paths: Vec<PathBuf>) {
     for path in paths {
+        // Empty the large files of the whole tree.
         let mut pending = vec![path.clone()];
         while let Some(next) = pending.pop() {
             for entry in dir::list(&next).await.unwrap_or_default() {
@@ -106,12 +123,14 @@ pub(crate) async fn remove_directories(paths: Vec<PathBuf>) {
                 }
             }
         }
+
         match dir::remove_dir_all(&path).await {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 tracing::warn!(%error, path = %path.display(), "failed to remove directory");
             }
             _ => {}
         }
+
         // Remove the topic's directory with its last partition, but only if it is empty: shards that have not seen the
         // deletion yet may still be writing other partitions.
         if let Some(parent) = path.parent() {

@@ -65,15 +65,17 @@ impl<T> PagedDeque<T> {
         self.pages.iter().flatten()
     }
 
-    /// Returns the index of the first item for which `before` is false. The queue must be partitioned by `before`.
+    /// Returns the index of the first item for which `before` is false. The queue must be
+    /// partitioned by `before`.
     pub(crate) fn partition_point(&self, before: impl Fn(&T) -> bool) -> usize {
+        // Find the page first, and then the item within it.
         let is_wholly_before = |page: &VecDeque<T>| page.back().is_some_and(&before);
-        let whole = self.pages.partition_point(is_wholly_before);
-        match self.pages.get(whole) {
+        let pages_before = self.pages.partition_point(is_wholly_before);
+        match self.pages.get(pages_before) {
             None => self.len,
-            Some(page) if whole == 0 => page.partition_point(before),
+            Some(page) if pages_before == 0 => page.partition_point(before),
             Some(page) => {
-                self.first_len() + (whole - 1) * PAGE_ITEMS + page.partition_point(before)
+                self.first_len() + (pages_before - 1) * PAGE_ITEMS + page.partition_point(before)
             }
         }
     }
@@ -83,13 +85,17 @@ impl<T> PagedDeque<T> {
         match self.pages.back_mut() {
             Some(last) if last.len() < PAGE_ITEMS => push_minimal_growth(last, item),
             last => {
-                let mut page = VecDeque::with_capacity(last.map_or(1, |_| PAGE_ITEMS));
+                // Start the first page small, because most queues never hold a second item.
+                let capacity = if last.is_some() { PAGE_ITEMS } else { 1 };
+                let mut page = VecDeque::with_capacity(capacity);
                 page.push_back(item);
                 push_minimal_growth(&mut self.pages, page);
             }
         }
     }
 
+    /// Removes and returns the first item if it satisfies `predicate`. An emptied queue frees all
+    /// its memory.
     pub(crate) fn pop_front_if(&mut self, predicate: impl FnOnce(&T) -> bool) -> Option<T> {
         let first = self.pages.front_mut()?;
         let item = first.pop_front_if(|item| predicate(item))?;
@@ -114,20 +120,26 @@ impl<T> PagedDeque<T> {
     pub(crate) fn replace(&mut self, range: Range<usize>, item: T) {
         assert!(!range.is_empty(), "range must not be empty");
         let removed = range.len() - 1;
+
         if removed == 0 {
             self[range.start] = item;
         } else if range.start <= self.len - range.end {
+            // The front is shorter: move its items towards the back, and drop the vacated
+            // positions.
             let spare = std::mem::replace(&mut self[range.end - 1], item);
             let moves = (0..range.start).rev().map(|from| (from, from + removed));
             self.shift(moves, spare);
             self.drop_front(removed);
         } else {
+            // The back is shorter: move its items towards the front.
             let spare = std::mem::replace(&mut self[range.start], item);
             self.shift(
                 (range.end..self.len).map(|from| (from, from - removed)),
                 spare,
             );
-            (0..removed).for_each(|_| self.drop_last());
+            for _ in 0..removed {
+                self.drop_last();
+            }
         }
     }
 

@@ -62,6 +62,7 @@ impl Mode {
     }
 }
 
+/// The contents of the root file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DataDirMeta {
     pub(crate) mode: Mode,
@@ -118,13 +119,18 @@ impl DataDirMeta {
         if !exists.map_err(StorageError::io("cannot check the existence of", &path))? {
             return Ok(None);
         }
+
         let block = read_first_block(&path).await?;
         let header = FileHeader::require(FileKind::DataDirMeta, &path, &block)?;
+
         let mut r = Reader::new(&header.body);
-        let fields = (|| Ok::<_, DecodeError>((r.i32()?, r.u16()?, r.uuid()?, r.u16()?)))();
+        let mut read_fixed_fields =
+            || Ok::<_, DecodeError>((r.i32()?, r.u16()?, r.uuid()?, r.u16()?));
+        let fields = read_fixed_fields();
         let Ok((node_id, shards, wal_dir_id, flags)) = fields else {
             return Err(StorageError::corrupt(path, 0, "the root file is too short"));
         };
+
         let is_encrypted = flags & ENCRYPTED != 0;
         let wrapped_key = is_encrypted.then(|| r.bytes().unwrap_or_default().to_vec());
         let staging = StagingLocation::decode(data_dir, &mut r);
@@ -133,6 +139,7 @@ impl DataDirMeta {
             generation,
             ..
         } = header;
+
         let mode = if flags & CLUSTER_NODE != 0 {
             Mode::ClusterNode {
                 has_loss_mark: flags & LOSS_MARK != 0,
@@ -140,6 +147,7 @@ impl DataDirMeta {
         } else {
             Mode::Standalone
         };
+
         Ok(Some(Self {
             mode,
             feature_level: root_feature_level(&block),
@@ -156,23 +164,31 @@ impl DataDirMeta {
     }
 
     fn to_header(&self, data_dir: &Path) -> FileHeader {
+        let mut flags = 0;
+        for (flag, is_set) in [
+            (HAS_WAL, self.has_wal),
+            (LOSS_MARK, self.mode.has_loss_mark()),
+            (RESTORED, self.is_restored),
+            (CLUSTER_NODE, self.mode.is_cluster_node()),
+            (ENCRYPTED, self.wrapped_key.is_some()),
+        ] {
+            if is_set {
+                flags |= flag;
+            }
+        }
+
         let mut body = Writer::default();
         body.i32(self.node_id);
         body.u16(self.shards);
         body.uuid(self.wal_dir_id);
-        body.u16(
-            u16::from(self.has_wal) * HAS_WAL
-                + u16::from(self.mode.has_loss_mark()) * LOSS_MARK
-                + u16::from(self.is_restored) * RESTORED
-                + u16::from(self.mode.is_cluster_node()) * CLUSTER_NODE
-                + u16::from(self.wrapped_key.is_some()) * ENCRYPTED,
-        );
+        body.u16(flags);
         if let Some(wrapped_key) = &self.wrapped_key {
             body.bytes(wrapped_key);
         }
         if let Some(staging) = &self.staging {
             staging.encode(data_dir, &mut body);
         }
+
         FileHeader {
             kind: FileKind::DataDirMeta,
             cluster_id: self.cluster_id,
@@ -186,10 +202,13 @@ impl DataDirMeta {
         let new = data_dir.join(NEW_NAME);
         let block = self.to_header(data_dir).encode_root(self.feature_level);
         write_new(&new, block).await?;
+
         let path = path(data_dir);
         dir::rename(&new, &path)
             .await
             .map_err(StorageError::io("cannot rename", &new))?;
+
+        // The rename is durable only once the directory is fsynced.
         if mutant::is(Mutant::GenerationNotDurable) {
             return Ok(());
         }
@@ -199,6 +218,7 @@ impl DataDirMeta {
     }
 }
 
+/// Durably writes a file of one block, replacing any existing file. Does not fsync the directory.
 async fn write_new(path: &Path, block: DmaBuf) -> Result<(), StorageError> {
     // Remove any file left by an interrupted startup.
     match dir::remove_file(path).await {
@@ -207,6 +227,7 @@ async fn write_new(path: &Path, block: DmaBuf) -> Result<(), StorageError> {
         }
         _ => {}
     }
+
     let file = File::open(path, OpenOptions::CREATE)
         .await
         .map_err(StorageError::io("cannot create", path))?;
@@ -225,6 +246,7 @@ pub(crate) async fn require_empty(data_dir: &Path) -> Result<(), StorageError> {
     if !exists.map_err(StorageError::io("cannot check the existence of", data_dir))? {
         return Ok(());
     }
+
     let entries = dir::list(data_dir)
         .await
         .map_err(StorageError::io("cannot list", data_dir))?;
@@ -237,15 +259,16 @@ pub(crate) async fn require_empty(data_dir: &Path) -> Result<(), StorageError> {
             ),
         });
     }
+
     for entry in entries {
         // These directories are created before the root file is written, but stay empty until then.
         let harmless = match entry.name.as_str() {
             NEW_NAME | LOCK_NAME | SECURE_DIR_NAME | "lost+found" => true,
             "wal" | "checkpoint" | STAGING_DIR_NAME | CLUSTER_DIR_NAME if entry.is_dir => {
-                let made = data_dir.join(&entry.name);
-                let inside = dir::list(&made).await;
-                inside
-                    .map_err(StorageError::io("cannot list", &made))?
+                let subdirectory = data_dir.join(&entry.name);
+                let children = dir::list(&subdirectory).await;
+                children
+                    .map_err(StorageError::io("cannot list", &subdirectory))?
                     .is_empty()
             }
             _ => false,
@@ -270,6 +293,7 @@ pub(crate) async fn load_wal_dir_id(wal_dir: &Path) -> Result<Option<Uuid>, Stor
     if !exists.map_err(StorageError::io("cannot check the existence of", &path))? {
         return Ok(None);
     }
+
     let block = read_first_block(&path).await?;
     let header = FileHeader::require(FileKind::WalDir, &path, &block)?;
     let id = Reader::new(&header.body).uuid();
@@ -291,6 +315,7 @@ pub(crate) async fn store_wal_dir_id(
         generation: Generation(0),
         body: body.into_vec(),
     };
+
     let path = wal_dir.join(WAL_DIR_NAME);
     write_new(&path, header.encode()).await?;
     dir::sync(wal_dir)

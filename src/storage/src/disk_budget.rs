@@ -12,6 +12,7 @@ use tailwater_shards::sync::Notify;
 pub(crate) struct DiskBudget {
     /// Number of shards that share the disk.
     shards: u64,
+    /// The bytes that appends may use until the next sample.
     left: Cell<u64>,
     /// Remaining budget below which a new free space sample is requested; 0 once it has been requested.
     refresh_below: Cell<u64>,

@@ -125,6 +125,8 @@ pub enum StorageError {
 }
 
 impl StorageError {
+    /// Returns a function for `map_err` that adds the failed operation and the path to an I/O
+    /// error.
     pub(crate) fn io(
         doing: &'static str,
         path: impl Into<PathBuf>,
@@ -221,14 +223,17 @@ pub enum ReadError {
 }
 
 impl ReadError {
+    /// Wraps a failed read, and classifies it as damage unless the error is transient.
     pub(crate) fn io(path: impl Into<PathBuf>, error: &io::Error) -> Self {
         /// `ENFILE` and `EMFILE`, which have no [`io::ErrorKind`].
         const TOO_MANY_FILES: [i32; 2] = [23, 24];
         use io::ErrorKind::{Interrupted, OutOfMemory, WouldBlock};
+
         let is_transient = matches!(error.kind(), Interrupted | OutOfMemory | WouldBlock)
             || error
                 .raw_os_error()
                 .is_some_and(|code| TOO_MANY_FILES.contains(&code));
+
         Self::Io {
             path: path.into(),
             what: error.to_string(),

@@ -27,6 +27,7 @@ const PRERELEASE_ROOT_VERSION_MAX: u16 = 7;
 /// The highest feature level whose files this build can decode, which is the level for tests.
 /// Startup also checks [`StorageConfig::feature_level_max`](crate::StorageConfig::feature_level_max).
 const FEATURE_LEVEL_MAX: u16 = 2;
+/// Byte position of the checksum, which covers everything before it.
 const CRC_AT: usize = BLOCK_BYTES - 4;
 
 /// File kinds, identified by their magic.
@@ -111,6 +112,8 @@ impl FileHeader {
         buf
     }
 
+    /// Encodes the header with format `version` into the first block of `into`, which must be
+    /// zeroed.
     fn encode_version_into(&self, version: u16, into: &mut [u8]) {
         let mut w = Writer::with_capacity(256);
         w.raw(self.kind.magic());
@@ -122,6 +125,8 @@ impl FileHeader {
         w.u64(self.generation.0);
         w.bytes(&self.body);
         assert!(w.len() <= CRC_AT, "a file header fits its block");
+
+        // Copy the fields to the start of the block, and put the checksum at its end.
         let (block, _) = into.split_at_mut(BLOCK_BYTES);
         let (head, _) = block.split_at_mut(w.len());
         head.copy_from_slice(w.as_slice());
@@ -138,9 +143,12 @@ impl FileHeader {
     /// Decodes the header at the start of `bytes`. `path` is used only in error messages.
     pub(crate) fn decode(kind: FileKind, path: &Path, bytes: &[u8]) -> Result<Self, HeaderProblem> {
         use HeaderProblem::{Invalid, Unsupported};
+
         let block = bytes
             .get(..BLOCK_BYTES)
             .ok_or(Invalid("file is shorter than its header"))?;
+
+        // Check that this is an intact header of the expected kind.
         let (covered, stored) = block.split_at(CRC_AT);
         let mut r = Reader::new(covered);
         if r.take(8) != Ok(kind.magic().as_slice()) {
@@ -149,6 +157,8 @@ impl FileHeader {
         if stored != crc32c(covered).to_le_bytes() {
             return Err(Invalid("file header checksum mismatch"));
         }
+
+        // Check that this build supports the file's version and features.
         let short = |_| Invalid("file header is too short");
         let version = r.u16().map_err(short)?;
         let _reserved = r.u16().map_err(short)?;
@@ -166,6 +176,7 @@ impl FileHeader {
                 version,
             }));
         }
+
         let cluster_id = r.uuid().map_err(short)?;
         let generation = Generation(r.u62().map_err(short)?);
         let body = r.bytes().map_err(short)?.to_vec();

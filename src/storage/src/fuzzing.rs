@@ -72,6 +72,7 @@ pub fn topics(bytes: &[u8], count_max: usize) -> BTreeSet<Uuid> {
     found
 }
 
+/// Overwrites the bytes at position `at` with `field`, unless it does not fit.
 fn put(bytes: &mut [u8], at: usize, field: &[u8]) {
     if let Some(target) = bytes.get_mut(at..at + field.len()) {
         target.copy_from_slice(field);
@@ -94,6 +95,8 @@ fn forge_header(
     let Some(block) = bytes.get_mut(..BLOCK_BYTES) else {
         return;
     };
+
+    // Encode a valid header, and copy the wanted fields from it.
     let plain = FileHeader {
         kind,
         cluster_id: cluster_id.unwrap_or_default(),
@@ -118,9 +121,12 @@ fn forge_header(
 /// Byte position of the kind-specific body in a file header.
 const BODY_POSITION: usize = 48;
 
+/// Makes a WAL file's header match its name, and fixes the checksums of its batches.
 fn forge_wal(name: WalName, bytes: &mut [u8], forgery: Forgery) {
     let wal_header = bytes.get(BODY_POSITION..).and_then(WalFileHeader::decode);
     let Some(wal_header) = wal_header else { return };
+
+    // Rewrite the body's length, the shard and the sequence number.
     let mut fields = Writer::default();
     fields.u32(26);
     fields.u16(name.shard);
@@ -129,7 +135,9 @@ fn forge_wal(name: WalName, bytes: &mut [u8], forgery: Forgery) {
     if let Some(block) = bytes.get_mut(..BLOCK_BYTES) {
         put_checksum(block, BLOCK_BYTES - 4);
     }
-    let mut before = None;
+
+    // Try every block as the start of a batch. With `chain`, link each batch to the one before it.
+    let mut previous = None;
     let mut at = BLOCK_BYTES;
     while let Some(wal_batch) = bytes.get_mut(at..) {
         if wal_batch.len() < WAL_BATCH_HEADER_BYTES {
@@ -139,36 +147,48 @@ fn forge_wal(name: WalName, bytes: &mut [u8], forgery: Forgery) {
             .start_lsn
             .wrapping_add(at as u64)
             .wrapping_sub(BLOCK);
-        let found = forge_wal_batch(name, wal_batch, lsn, before, forgery.chain);
+        let found = forge_wal_batch(name, wal_batch, lsn, previous, forgery.chain);
         at += BLOCK_BYTES;
-        if let (Some((header, sum)), true) = (found, forgery.chain) {
-            before = Some((lsn, sum));
+        if forgery.chain
+            && let Some((header, sum)) = found
+        {
+            previous = Some((lsn, sum));
             at += (header.length as usize).saturating_sub(BLOCK_BYTES);
         }
     }
 }
 
+/// Fixes one WAL batch, and returns its header and the header's checksum. `previous` is the LSN and
+/// the checksum of the preceding batch. Returns `None` if the header is invalid even with a correct
+/// checksum.
 fn forge_wal_batch(
     name: WalName,
     wal_batch: &mut [u8],
     lsn: u64,
-    before: Option<(u64, u32)>,
+    previous: Option<(u64, u32)>,
     chain: bool,
 ) -> Option<(WalBatchHeader, u32)> {
     let sum_at = WAL_BATCH_HEADER_BYTES - 4;
     let mut read = wal_batch.to_vec();
     put_checksum(&mut read, sum_at);
     let (mut header, _) = WalBatchHeader::decode(&read)?;
+
     header.generation = name.generation;
     header.shard = name.shard;
     if chain {
         header.lsn = lsn;
         header.durable_lsn = header.durable_lsn.min(lsn);
-        (header.prev_lsn, header.prev_crc) =
-            before.unwrap_or((header.prev_lsn.min(lsn), header.prev_crc));
+        if let Some((previous_lsn, previous_crc)) = previous {
+            header.prev_lsn = previous_lsn;
+            header.prev_crc = previous_crc;
+        } else {
+            header.prev_lsn = header.prev_lsn.min(lsn);
+        }
     }
     let sum = header.encode_into(wal_batch);
-    let headers = WAL_BATCH_HEADER_BYTES..WAL_BATCH_HEADER_BYTES + header.entries as usize * 96;
+
+    let headers = WAL_BATCH_HEADER_BYTES
+        ..WAL_BATCH_HEADER_BYTES + header.entries as usize * ENTRY_HEADER_BYTES;
     for at in headers.step_by(ENTRY_HEADER_BYTES) {
         forge_entry(wal_batch, at);
     }
@@ -186,6 +206,7 @@ fn forge_entry(wal_batch: &mut [u8], at: usize) -> Option<()> {
     Some(())
 }
 
+/// Makes a checkpoint file's header match its name, and fixes the checksums of its records.
 fn forge_checkpoint(
     generation: Generation,
     shard: u16,
@@ -193,11 +214,15 @@ fn forge_checkpoint(
     forgery: Forgery,
 ) -> Option<()> {
     let mut fields = Reader::new(bytes.get(BODY_POSITION..)?);
-    let (_, counter) = (fields.u16().ok()?, fields.u62().ok()?);
+    let _shard = fields.u16().ok()?;
+    let counter = fields.u62().ok()?;
     put(bytes, BODY_POSITION - 4, &10_u32.to_le_bytes());
     put(bytes, BODY_POSITION, &shard.to_le_bytes());
     let id = Some(forgery.cluster_id);
     forge_header(FileKind::Checkpoint, id, Some(generation), bytes);
+
+    // Fix each record. Its header has the file's counter at byte 8, its sequence number at 16, the
+    // body's length at 24 and the body's checksum at 28.
     let mut at = BLOCK_BYTES;
     let mut seq = 0_u64;
     while let Some(checkpoint_record) = bytes.get_mut(at..) {
@@ -217,6 +242,7 @@ fn forge_checkpoint(
             put(checkpoint_record, 28, &sum.to_le_bytes());
         }
         put_checksum(checkpoint_record, CHECKPOINT_HEADER_BYTES - 4);
+
         at += CheckpointHeader::decode(checkpoint_record)
             .map_or(BLOCK_BYTES, |header| header.total());
         seq += 1;
@@ -224,6 +250,7 @@ fn forge_checkpoint(
     Some(())
 }
 
+/// Fixes the checksums of an index file's entries and header.
 fn forge_index(bytes: &mut [u8]) -> Option<()> {
     // The base offset, length, largest timestamp and interval precede the entry count and checksum.
     let mut count = Reader::new(bytes.get(BODY_POSITION + 32..)?);

@@ -25,13 +25,14 @@ const GOLDEN: &str = include_str!("golden.txt");
 #[track_caller]
 pub(crate) fn assert_golden(name: &str, bytes: &[u8]) {
     let mut actual = format!("{name} ");
-    for run in bytes.chunk_by(|a, b| (*a, *b) == (0, 0)) {
+    for run in bytes.chunk_by(|a, b| *a == 0 && *b == 0) {
         match run.len() {
             4.. => write!(actual, "[{}]", run.len()),
             _ => run.iter().try_for_each(|byte| write!(actual, "{byte:02x}")),
         }
         .expect("writing to a String does not fail");
     }
+
     let expected = GOLDEN
         .lines()
         .find(|line| line.split(' ').next() == Some(name));

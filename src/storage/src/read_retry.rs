@@ -17,13 +17,20 @@ use crate::error::StorageError;
 /// Delays before the second and third attempts.
 const PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(50)];
 
+/// The number of retries that all reads of one file share.
+const RETRIES_PER_FILE: u32 = 32;
+
 /// Remaining retry budget for one file. Once it is used up, failed reads are not retried, so a file full of bad blocks
 /// delays startup by only about a second.
-pub(crate) struct ReadRetry(u32);
+pub(crate) struct ReadRetry {
+    retries_left: u32,
+}
 
 impl Default for ReadRetry {
     fn default() -> Self {
-        Self(32)
+        Self {
+            retries_left: RETRIES_PER_FILE,
+        }
     }
 }
 
@@ -43,10 +50,14 @@ impl ReadRetry {
                 Err(error) => error,
             };
             tracing::warn!(%error, path = %path.display(), position, "file read failed");
-            let (Some(pause), Some(left)) = (pauses.next(), self.0.checked_sub(1)) else {
+
+            let Some(pause) = pauses.next() else {
                 return Err(error);
             };
-            self.0 = left;
+            if self.retries_left == 0 {
+                return Err(error);
+            }
+            self.retries_left -= 1;
             sleep(pause).await;
         }
     }
@@ -62,6 +73,7 @@ pub(crate) async fn read_whole(path: &Path) -> Result<Bytes, StorageError> {
         .await
         .map_err(StorageError::io("cannot get the size of", path))?;
     let size = usize::try_from(size).expect("usize is 64 bits wide");
+
     let whole = if size == 0 {
         Ok(Bytes::new())
     } else {
@@ -70,6 +82,7 @@ pub(crate) async fn read_whole(path: &Path) -> Result<Bytes, StorageError> {
     let bytes = match whole {
         Ok(bytes) => bytes,
         Err(_) => {
+            // Read block by block, so that a bad block does not lose the others.
             let mut read_retry = ReadRetry::default();
             let mut bytes = Vec::with_capacity(size);
             while bytes.len() < size {
@@ -81,6 +94,7 @@ pub(crate) async fn read_whole(path: &Path) -> Result<Bytes, StorageError> {
             bytes.into()
         }
     };
+
     file.close().await;
     Ok(bytes)
 }

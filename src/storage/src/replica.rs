@@ -1,5 +1,9 @@
-//! The data directory of a cluster node: its mode, its loss mark, and the conversion from a standalone broker. See
-//! docs/decisions/replica-storage.md.
+//! The data directory of a cluster node: its mode, its loss mark, and the conversion from a
+//! standalone broker.
+//!
+//! The *loss mark* is a flag that says that the directory may lack records that the node
+//! acknowledged. The mode and the mark are stored in the root file, which shard 0 replaces as a
+//! whole for every change. See docs/decisions/replica-storage.md.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -55,11 +59,15 @@ impl Storage {
             if shared.is_cluster_node() {
                 return Ok(());
             }
-            // Without the metadata, only a tombstone tells recovery that a log was deleted.
+
+            // Checkpoint a tombstone for each discarded log. A cluster node has no standalone
+            // metadata, so only a tombstone tells its recovery that a log was deleted.
             let timeline = shared.drops.new_log_timeline();
             let discarded = self.root().discarded.iter().map(|tp| (*tp, timeline));
             shared.checkpoints.dropped.borrow_mut().extend(discarded);
             checkpoint_with_retry(shared).await?;
+
+            // Switch the mode on disk, and only then in memory.
             self.store_mode(Mode::ClusterNode {
                 has_loss_mark: shared.previous.handoff.found_loss,
             })
@@ -123,6 +131,8 @@ impl Storage {
         let permit = self.root().lock.acquire(1).await;
         let mut new = self.root().contents.borrow().clone();
         change(&mut new);
+
+        // The task hands its result back through `result`, and signals `done` afterwards.
         let done = Shutdown::new();
         let result = Rc::new(RefCell::new(Ok(())));
         let storage = self.clone();
@@ -135,18 +145,25 @@ impl Storage {
             stored.trigger();
         })
         .detach();
+
         done.triggered().await;
         result.replace(Ok(()))
     }
 
+    /// Durably stores `new` as the root file, and then updates the copy in memory.
     async fn replace_root(&self, new: DataDirMeta) -> Result<(), StorageError> {
         let root = self.root();
+
+        // Clear the mark in memory before the write, because the mark on disk is uncertain from
+        // then on. Only a set mark is known to be durable, so only then can an unchanged file be
+        // skipped.
         if self.has_loss_mark() {
             if new == *root.contents.borrow() {
                 return Ok(());
             }
             root.contents.borrow_mut().mode = new.mode;
         }
+
         new.store(&self.shared().config.data_dir).await?;
         root.contents.replace(new);
         Ok(())

@@ -1,11 +1,16 @@
 //! Drops the logs of a cluster node, to which a partition can be assigned again.
 //!
+//! [`drop_replica`] closes the log and queues a *tombstone*, the checkpoint entry that records the
+//! drop. A background task then writes a checkpoint, moves the log's directory to a new name, and
+//! deletes it. A *quarantined* directory is kept for a day before it is deleted.
+//!
 //! Invariants:
 //!
-//! - A log's files are touched only after a checkpoint with its tombstone is durable. A crash therefore brings back the
-//!   whole log or nothing.
-//! - A new log starts in a timeline above that of every dropped log of which a WAL entry or a cache entry may remain.
-//!   The tombstone stores that timeline, and recovery ignores the entries below it.
+//! - A log's files are touched only after a checkpoint with its tombstone is durable. A crash
+//!   therefore brings back the whole log or nothing.
+//! - A new log starts in a timeline above that of every dropped log of which a WAL entry or a cache
+//!   entry may remain. The tombstone stores that timeline, and recovery ignores the entries below
+//!   it.
 //! - A partition is opened again only after its old directory has been moved away.
 
 use std::cell::{Cell, RefCell};
@@ -28,7 +33,8 @@ use crate::storage::StorageShard;
 /// Suffix of a partition's directory that was moved to the top of the data directory and awaits deletion.
 pub(crate) const DELETED_SUFFIX: &str = ".deleted";
 
-/// Suffix of such a directory that is kept for a while, after the Unix time in ms at which that ends.
+/// Suffix of a moved directory that is quarantined. In the name, it follows the Unix time in ms at
+/// which the quarantine ends.
 pub(crate) const QUARANTINE_SUFFIX: &str = ".quarantined";
 /// How long the files of a log are kept if nobody has asked for their deletion.
 const QUARANTINE_MS: i64 = 24 * 3600 * 1000;
@@ -40,8 +46,9 @@ pub(crate) struct ReplicaDrops {
     pending: RefCell<BTreeSet<TopicPartition>>,
     /// The partitions whose next drop keeps their files.
     pub(crate) to_quarantine: RefCell<BTreeSet<TopicPartition>>,
-    /// The quarantined directories, each after the end of its quarantine.
+    /// The end of each quarantine, as Unix time in ms, and its directory.
     quarantined: RefCell<BTreeSet<(i64, PathBuf)>>,
+    /// Notified after each round of drops.
     finished: Notify,
     new_log_timeline: Cell<Timeline>,
 }
@@ -62,7 +69,8 @@ impl ReplicaDrops {
         self.new_log_timeline.get()
     }
 
-    /// Deletes directories in the background, except for those whose name says that they are quarantined.
+    /// Deletes moved directories in the background. Directories with a quarantine suffix are kept
+    /// until their quarantine ends.
     pub(crate) fn dispose(&self, mut paths: Vec<PathBuf>) {
         paths.retain(|path| {
             let Some(end_ms) = quarantine_end_ms(path) else {
@@ -77,7 +85,8 @@ impl ReplicaDrops {
         }
     }
 
-    /// Deletes the directories whose quarantine has ended, or all if their space is needed.
+    /// Deletes the directories whose quarantine has ended, or all quarantined directories if
+    /// `needs_space` is set.
     pub(crate) fn expire_quarantine(&self, needs_space: bool) {
         let mut quarantined = self.quarantined.borrow_mut();
         let expired =
@@ -98,6 +107,8 @@ impl ReplicaDrops {
     }
 }
 
+/// Parses the end of the quarantine from a directory's name. Returns `None` if the directory is not
+/// quarantined.
 fn quarantine_end_ms(path: &Path) -> Option<i64> {
     let stem = path.to_str()?.strip_suffix(QUARANTINE_SUFFIX)?;
     stem.rsplit_once('.')?.1.parse().ok()
@@ -109,6 +120,8 @@ pub(crate) async fn drop_replica(shared: &Rc<StorageShard>, tp: TopicPartition) 
     let log = shared.logs.borrow_mut().remove(&tp);
     if let Some(log) = log {
         log.set_dropped();
+
+        // Make later logs start above this log's timeline, and record that in the tombstone.
         let next = log.timeline().next();
         let next = mutant::mutate(Mutant::ReturningReplicaReusesTimeline, next, |_| {
             log.timeline()
@@ -116,12 +129,15 @@ pub(crate) async fn drop_replica(shared: &Rc<StorageShard>, tp: TopicPartition) 
         drops.new_log_timeline.update(|before| before.max(next));
         let tombstone = (tp, drops.new_log_timeline());
         shared.checkpoints.dropped.borrow_mut().push(tombstone);
+
+        // Start the task, unless it is running already.
         if drops.pending.borrow().is_empty() {
             spawn("drop-replicas", run(Rc::clone(shared))).detach();
         }
         drops.pending.borrow_mut().insert(tp);
         log.observe();
     }
+
     loop {
         let finished = drops.finished.notified();
         if !drops.is_pending(tp) {
@@ -147,11 +163,15 @@ async fn run(shared: Rc<StorageShard>) {
     }
 }
 
+/// Makes the tombstones of `round` durable, and then disposes of the logs' files.
 async fn complete(shared: &Rc<StorageShard>, round: &[TopicPartition]) -> Result<(), StorageError> {
     // This also waits for the bypass, which then writes to no dropped log again.
     checkpoint_with_retry(shared).await?;
+
+    // Wait for the segment flushes and the compaction writes that are in progress.
     drop(shared.lock_all_flushes().await);
     drop(shared.cleaner.writing.acquire(1).await);
+
     for tp in round {
         shared.cache.forget(*tp, None);
     }
@@ -161,14 +181,16 @@ async fn complete(shared: &Rc<StorageShard>, round: &[TopicPartition]) -> Result
     Ok(())
 }
 
-/// Durably moves the directories of these partitions to new names, and returns those for deletion. Deleting large files
-/// is paced, and a new log of the partition must not have to wait for it.
+/// Durably moves the directories of these partitions to new names, and returns the new paths for
+/// deletion. Deleting large files is paced, and a new log of the partition must not have to wait
+/// for it.
 pub(crate) async fn move_away(
     data_dir: &Path,
     partitions: &[TopicPartition],
     is_quarantined: impl Fn(&TopicPartition) -> bool,
 ) -> Result<Vec<PathBuf>, StorageError> {
     let mut moved = Vec::new();
+    // The affected topic directories, each with whether quarantined files still need its key.
     let mut topics = BTreeMap::new();
     for tp in partitions {
         let from = tp.directory(data_dir);
@@ -180,6 +202,7 @@ pub(crate) async fn move_away(
             DELETED_SUFFIX.to_owned()
         };
         let to = data_dir.join(format!("{tp}.{}{suffix}", unique.simple()));
+
         match dir::rename(&from, &to).await {
             Ok(()) => moved.push(to),
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
@@ -189,10 +212,13 @@ pub(crate) async fn move_away(
                 remove_directories(vec![from.clone()]).await;
             }
         }
+
         if let Some(topic) = from.parent() {
             *topics.entry(topic.to_owned()).or_insert(false) |= is_kept;
         }
     }
+
+    // Make the renames durable: first in the source directories, then in the target directory.
     for (topic, needs_key) in &topics {
         match dir::sync(topic).await {
             Ok(()) if *needs_key => {}

@@ -1,5 +1,11 @@
-//! The data directory's part in disaster recovery: the marker of an unfinished restore, the plan of a restored cluster,
-//! and the number of the last metadata backup. All are names of empty directories, which work even on a full disk.
+//! The data directory's part in disaster recovery.
+//!
+//! Three facts are stored here: the marker of an unfinished restore, the plan of a restored
+//! cluster, and the number of the last metadata backup. Each is stored in the name of an empty
+//! directory, which works even on a full disk.
+//!
+//! [`begin_restore`] creates the marker and [`Storage::finish_restore`] removes it. In between, no
+//! broker starts on the directory.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,8 +29,8 @@ pub struct RestoreIdentity {
     pub generation: Generation,
 }
 
-/// The note with which a restore makes its directory the first node of a cluster. It stays until that cluster has all
-/// its voters.
+/// The record that a restore leaves to make its directory the first node of a cluster. It is kept
+/// until that cluster has all its voters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterPlan {
     /// The replication factor that each topic had, by topic ID.
@@ -41,6 +47,8 @@ impl ClusterPlan {
         if !exists(&directory).await? {
             return Ok(None);
         }
+
+        // Each entry is named `<topic ID>.<replication factor>`.
         let parse = |entry: &dir::Entry| {
             let (topic, factor) = entry.name.rsplit_once('.')?;
             Some((topic.parse().ok()?, factor.parse().ok()?))
@@ -62,6 +70,7 @@ impl ClusterPlan {
             let created = dir::create_all(&path).await;
             created.map_err(StorageError::io("cannot create", &path))?;
         }
+
         sync(&directory).await?;
         sync(data_dir).await
     }
@@ -137,6 +146,7 @@ pub(crate) async fn begin_restore(config: &StorageConfig) -> Result<(), StorageE
     Ok(())
 }
 
+/// Durably creates the marker of an unfinished restore in `directory`.
 async fn mark(directory: &Path) -> Result<(), StorageError> {
     let marker = directory.join(MARKER_NAME);
     let created = dir::create_all(&marker).await;
@@ -144,6 +154,8 @@ async fn mark(directory: &Path) -> Result<(), StorageError> {
     sync(directory).await
 }
 
+/// Durably removes the contents of `directory`, except for the marker, the lock file and what
+/// storage does not own.
 async fn clear(directory: &Path) -> Result<(), StorageError> {
     for entry in list(directory).await? {
         let path = directory.join(&entry.name);
@@ -167,6 +179,8 @@ impl Storage {
         self.sync().await?;
         crate::checkpoint::checkpointer::checkpoint_with_retry(self.shared()).await?;
         self.shutdown().await;
+
+        // Remove the data directory's marker last, because startup checks that one.
         let config = &self.shared().config;
         for directory in config.wal_dir.iter().chain([&config.data_dir]) {
             let marker = directory.join(MARKER_NAME);

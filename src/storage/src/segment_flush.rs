@@ -1,8 +1,37 @@
-//! The segment flush task, which frees WAL space. It flushes large unflushed ranges to their segments, relocates small
-//! ones to the head of the WAL, takes checkpoints, and returns files to the ring.
+//! The segment flush task, which frees WAL space.
 //!
-//! Each shard has one such task. It works sequentially, except that it flushes up to four logs concurrently. As in the
-//! WAL, a failed write or fsync terminates the process, unless the cause is a write to a full disk.
+//! A shard's WAL is a ring of files. The oldest file can be reused once it holds no *live* data,
+//! meaning records that are neither in a segment file nor in a newer WAL file. [`run_flush_task`]
+//! flushes a log to its segment whenever enough of its data has accumulated. When the WAL fills up,
+//! the task also moves the remaining live data out of the oldest file ([`free_oldest_file`]).
+//!
+//! # Example
+//!
+//! The oldest file holds 900 KiB of live data from log A, and 2 KiB from log B:
+//!
+//! ```text
+//!             file 7 (oldest)     file 8     file 9 (head)
+//!   before   [ A A B A A A ]     [ ... ]    [ ...       ]
+//!              |   |                               ^
+//!              |   '-- 2. relocate ----------------'
+//!              '-- 1. flush --> A's segment file
+//!
+//!   after      free              [ ... ]    [ ...  B    ]
+//!                                ^ 3. checkpoint: replay starts here
+//! ```
+//!
+//! 1. A's data is written to its segment and fsynced.
+//! 2. B's data is too small to justify a write and an fsync of its own. It is *relocated*: copied
+//!    to the head of the WAL, where it shares a write with other small logs.
+//! 3. A checkpoint records A's new segment length, and that replay starts at file 8.
+//! 4. File 7 returns to the ring.
+//!
+//! After a crash before step 3 is durable, recovery still replays file 7, which is unchanged. After
+//! a later crash, it finds A in the segment and B in file 9.
+//!
+//! Each shard has one such task. It works sequentially, except that it flushes up to four logs
+//! concurrently. As in the WAL, a failed write or fsync terminates the process, unless the cause is
+//! a write to a full disk.
 
 mod group;
 mod previous;
@@ -46,7 +75,7 @@ pub(crate) const NO_SPACE_PAUSE: Duration = Duration::from_millis(500);
 /// file is freed, and appends are rejected.
 pub(crate) async fn run_flush_task(shared: Rc<StorageShard>) {
     loop {
-        match work(&shared).await {
+        match flush_until_shutdown(&shared).await {
             Ok(()) | Err(StorageError::ShuttingDown) => return,
             Err(error) if error.is_no_space() => {
                 if !shared.is_full() {
@@ -62,9 +91,12 @@ pub(crate) async fn run_flush_task(shared: Rc<StorageShard>) {
     }
 }
 
-async fn work(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
+/// Does all work that is due and then waits to be notified, until shutdown or the first error.
+async fn flush_until_shutdown(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
     while !shared.stopping.get() {
+        // Subscribe before working, so that a notification during the work is not lost.
         let notified = shared.wal.signals.needs_segment_flush.notified();
+
         trim(shared).await?;
         if shared.previous.is_needed.get() {
             Box::pin(retire_previous_generations(shared)).await?;
@@ -75,11 +107,13 @@ async fn work(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
         if !shared.needs_segment_flush.borrow().is_empty() {
             write_large(shared).await?;
         }
+
+        // Free one WAL file if the WAL is filling up, and then check for other work again.
         let mut freed = false;
         if (shared.wal.used_percent() >= FREE_FROM_PERCENT || shared.wal.is_starved())
             && let Some(oldest) = shared.wal.oldest_file()
         {
-            freed = Box::pin(free(shared, &oldest)).await?;
+            freed = Box::pin(free_oldest_file(shared, &oldest)).await?;
         }
         if freed {
             if shared.wal.used_percent() < URGENT_FROM_PERCENT {
@@ -87,8 +121,14 @@ async fn work(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
             }
             continue;
         }
-        let waits = shared.previous.is_needed.get() || shared.previous.is_removable.get();
-        shared.wal.signals.flush_task_idle.set(!waits);
+
+        let has_previous_generations =
+            shared.previous.is_needed.get() || shared.previous.is_removable.get();
+        shared
+            .wal
+            .signals
+            .flush_task_idle
+            .set(!has_previous_generations);
         notified.await;
     }
     Ok(())
@@ -105,27 +145,31 @@ fn ignore_offline<T: Default>(result: Result<T, StorageError>) -> Result<T, Stor
     }
 }
 
+/// Flushes one log to its segments, once a flush permit is available.
 async fn write_log(shared: &Rc<StorageShard>, log: &Log) -> Result<u64, StorageError> {
-    let _one = shared.writer().await;
+    let _permit = shared.writer().await;
     ignore_offline(flush_segments(shared, log).await)
 }
 
 /// Flushes the logs that have a large amount of unflushed data. Handles at most as many logs as are queued on entry, so
 /// that other work is not starved, and skips logs that were flushed after being queued.
 async fn write_large(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
-    let mut left = shared.needs_segment_flush.borrow().len();
+    let mut logs_left = shared.needs_segment_flush.borrow().len();
     let next = |busy: &BTreeSet<TopicPartition>| {
         let mut needs_segment_flush = shared.needs_segment_flush.borrow_mut();
         let logs = shared.logs.borrow();
+
+        // Forget the logs that were dropped or flushed after being queued.
         needs_segment_flush.retain(|tp| logs.get(tp).is_some_and(Log::needs_flush));
         let next = needs_segment_flush
             .iter()
             .find(|tp| !busy.contains(tp))
             .copied()?;
-        left = left.checked_sub(1)?;
+        logs_left = logs_left.checked_sub(1)?;
         needs_segment_flush.remove(&next);
         Some(next)
     };
+
     let failed = |tp| {
         shared.needs_segment_flush.borrow_mut().insert(tp);
     };
@@ -144,6 +188,7 @@ async fn write_logs(
     let mut writes = FuturesUnordered::new();
     let mut result = Ok(());
     loop {
+        // Start flushes up to the limit. After a failure, only finish those that have started.
         while result.is_ok() && !shared.stopping.get() && busy.len() < WRITERS {
             let Some(tp) = next(&busy) else { break };
             let log = shared.logs.borrow().get(&tp).cloned();
@@ -152,6 +197,8 @@ async fn write_logs(
                 writes.push(async move { (tp, write_log(shared, &log).await) });
             }
         }
+
+        // Wait for any flush to finish.
         let Some((tp, written)) = writes.next().await else {
             return result;
         };
@@ -179,19 +226,25 @@ async fn trim(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
 
 /// Frees the oldest WAL file by moving its live data and taking a checkpoint. Returns `false` if the file cannot be
 /// freed yet.
-async fn free(shared: &Rc<StorageShard>, oldest: &Rc<WalFile>) -> Result<bool, StorageError> {
+async fn free_oldest_file(
+    shared: &Rc<StorageShard>,
+    oldest: &Rc<WalFile>,
+) -> Result<bool, StorageError> {
+    // The file's batches must be durable, and a checkpoint must be able to cover its metadata.
     if !shared.wal.ensure_durable(oldest) {
         return Ok(false);
     }
     if !covers_metadata(shared, oldest.metadata_end.get()) {
         return Ok(false);
     }
+
+    // Move out the live data of the logs that have entries in the file.
     let logs: Vec<Log> = {
-        let all = shared.logs.borrow();
+        let all_logs = shared.logs.borrow();
         oldest
             .noted()
             .iter()
-            .filter_map(|tp| all.get(tp).cloned())
+            .filter_map(|tp| all_logs.get(tp).cloned())
             .collect()
     };
     let is_oldest = |file: &WalFile| std::ptr::eq(file, Rc::as_ptr(oldest));
@@ -199,6 +252,8 @@ async fn free(shared: &Rc<StorageShard>, oldest: &Rc<WalFile>) -> Result<bool, S
     if any_log_depends_on(&logs, is_oldest) {
         return Ok(false);
     }
+
+    // Recovery must start after the file before the file may be overwritten.
     let replay_lsn = shared.wal.replay_lsn_without_oldest();
     Box::pin(checkpoint(shared, Some(replay_lsn), false)).await?;
     shared.wal.free_oldest();
@@ -209,6 +264,8 @@ fn any_log_depends_on(logs: &[Log], is_old: impl Fn(&WalFile) -> bool) -> bool {
     logs.iter().any(|log| depends_on(log, &is_old))
 }
 
+/// Returns whether a log has live data in the WAL files matching `is_old`. Dropped and offline logs
+/// have none.
 fn depends_on(log: &Log, is_old: impl Fn(&WalFile) -> bool) -> bool {
     !log.is_dropped() && log.health().is_ok() && log.has_extents_in(is_old)
 }
@@ -225,12 +282,15 @@ async fn clear(
     stop_at_limit: bool,
     is_old: impl Fn(&WalFile) -> bool,
 ) -> Result<(), StorageError> {
-    // If the reserved WAL files are already in use, relocate only what cannot be flushed.
+    // Limit the relocated bytes. If the reserved WAL files are already in use, relocate only what
+    // cannot be flushed.
     let relocate_bytes_max = if shared.wal.has_reserve() {
         shared.wal.file_bytes() / RESERVE_DIVISOR
     } else {
         0
     };
+
+    // Flush the logs of medium size in groups that share their fsyncs.
     let group_limit = if stop_at_limit {
         u64::MAX
     } else {
@@ -238,42 +298,51 @@ async fn clear(
     };
     let group = logs_to_flush_together(shared, logs, group_limit, &is_old);
     Box::pin(group::flush_in_groups(shared, &group)).await?;
+
+    // Flush the remaining large logs individually.
     let mut large = logs.iter().filter(|log| {
         log.unflushed() >= shared.config.relocate_below_bytes && log.has_extents_in(&is_old)
     });
     let next = |_: &BTreeSet<TopicPartition>| large.next().map(Log::topic_partition);
     write_logs(shared, next, |_| {}).await?;
-    let mut relocated = 0;
+
+    // Relocate what is left: the small logs, and the ends that the flushes left behind.
+    let mut relocated_bytes = 0;
     let mut round = RelocationRound::default();
-    let mut work = YieldBudget::default();
+    let mut yield_budget = YieldBudget::default();
     let mut has_closed_rest = false;
     for (index, log) in logs.iter().enumerate() {
-        work.spend(1).await;
+        yield_budget.spend(1).await;
         if shared.stopping.get() {
             return Err(StorageError::ShuttingDown);
         }
         if !depends_on(log, &is_old) {
             continue;
         }
-        if relocated >= relocate_bytes_max {
+
+        // At the limit, close the active segment, so that it can be flushed completely.
+        if relocated_bytes >= relocate_bytes_max {
             // Stop only after some progress. With a relocation limit of zero, the log would otherwise be skipped
             // forever.
-            if stop_at_limit && relocated > 0 {
+            if stop_at_limit && relocated_bytes > 0 {
                 break;
             }
             log.close_active();
-            if !std::mem::replace(&mut has_closed_rest, true) {
+            if !has_closed_rest {
+                has_closed_rest = true;
                 Box::pin(close_together(shared, &logs[index..], &is_old)).await?;
             }
         }
+
         let unflushed = log.unflushed();
         if unflushed >= shared.config.relocate_below_bytes || log.has_unflushed_closed_segment() {
             write_log(shared, log).await?;
         }
+
         for extents in log.extents_only_in(&is_old, RELOCATION_BYTES_MAX) {
             let bytes = extents.iter().map(WalExtent::wal_bytes).sum::<u64>();
             let bytes = bytes + ENTRY_HEADER_BYTES as u64;
-            relocated += bytes;
+            relocated_bytes += bytes;
             round.bytes += bytes;
             let item = ignore_offline(build_relocation(log, &extents, &round.group).await)?;
             round.items.extend(item);
@@ -282,6 +351,7 @@ async fn clear(
             std::mem::take(&mut round).relocate(shared).await;
         }
     }
+
     round.relocate(shared).await;
     Ok(())
 }
@@ -300,9 +370,11 @@ async fn close_together(
     group::flush_in_groups(shared, &logs).await
 }
 
-/// Returns the logs that depend on the WAL files matching `is_old` and have too little data to justify an fsync each.
-/// Those with small ranges are included only if relocating them all would exceed `relocate_bytes_max`, which would
-/// close their segments.
+/// Returns the logs that depend on the WAL files matching `is_old` and have too little data to
+/// justify an fsync each.
+///
+/// Logs that are small enough to be relocated are included only if relocating them all would exceed
+/// `relocate_bytes_max`, which would close their segments.
 fn logs_to_flush_together<'a>(
     shared: &StorageShard,
     logs: &'a [Log],
@@ -314,6 +386,7 @@ fn logs_to_flush_together<'a>(
         .iter()
         .filter(|log| !log.needs_flush() && log.has_extents_in(&is_old))
         .collect();
+
     let sizes = logs.iter().map(|log| log.unflushed());
     let small_bytes: u64 = sizes
         .filter(|bytes| *bytes < config.relocate_below_bytes)
@@ -323,6 +396,7 @@ fn logs_to_flush_together<'a>(
     } else {
         config.relocate_below_bytes
     };
+
     logs.retain(|log| log.unflushed() >= bytes_min);
     logs
 }
@@ -338,6 +412,7 @@ struct RelocationRound {
 }
 
 impl RelocationRound {
+    /// Queues the relocations for the WAL, and waits until they are durable.
     async fn relocate(self, shared: &StorageShard) {
         shared.wal.push_relocations(self.items);
         self.group.finished().await;
@@ -357,9 +432,11 @@ async fn build_relocation(
         };
         pieces.push(bytes);
     }
-    let (Some(first), Some(last)) = (extents.first(), extents.last()) else {
+
+    let Some(first) = extents.first() else {
         return Ok(None);
     };
+    let last = extents.last().unwrap_or(first);
     let span = LogSpan {
         end: last.span.end,
         max_timestamp: extents
@@ -370,6 +447,7 @@ async fn build_relocation(
         appended_ms: last.span.appended_ms,
         ..first.span
     };
+
     Ok(Some(Relocation {
         log: log.wal_listener(),
         span,

@@ -52,8 +52,10 @@ const READ_ONLY: OpenOptions = OpenOptions::READ;
 struct SnapshotRange {
     from: i64,
     upto: i64,
-    /// Leader epochs of the records just before `from` and `upto`; -1 if there is no such record.
-    epochs: (i32, i32),
+    /// Leader epoch of the record just before `from`; -1 if there is no such record.
+    epoch_before_from: i32,
+    /// Leader epoch of the record just before `upto`; -1 if there is no such record.
+    epoch_before_upto: i32,
 }
 
 /// Writer of a snapshot. If it is dropped before it is finished, no snapshot is created.
@@ -61,8 +63,11 @@ pub struct SnapshotWriter {
     shared: Rc<StorageShard>,
     log: Log,
     file: File,
+    /// The offset at which replay will start.
     from: i64,
+    /// The number of pieces written so far.
     pieces: u64,
+    /// The file position of the next piece.
     end: u64,
     /// Running checksum over the checksums of all pieces so far.
     chain: u32,
@@ -73,12 +78,19 @@ pub struct SnapshotWriter {
 pub struct SnapshotReader {
     file: File,
     path: PathBuf,
+    /// The offset at which replay starts.
     from: i64,
+    /// The number of pieces in the file.
     pieces: u64,
+    /// The number of pieces read so far.
     read: u64,
+    /// The file position of the next piece.
     at: u64,
+    /// The file size.
     end: u64,
+    /// Running checksum over the checksums of the pieces read so far.
     chain: u32,
+    /// The value that `chain` must have after the last piece.
     expected: u32,
 }
 
@@ -89,6 +101,7 @@ pub(crate) async fn verify(data_dir: &Path, tp: TopicPartition) -> Result<bool, 
     if !dir::exists(&path).await.unwrap_or(false) {
         return Ok(false);
     }
+
     let file = File::open(&path, READ_ONLY)
         .await
         .map_err(StorageError::io("cannot open", &path))?;
@@ -97,8 +110,9 @@ pub(crate) async fn verify(data_dir: &Path, tp: TopicPartition) -> Result<bool, 
     read.map(|()| true)
 }
 
+/// Reads every piece, which verifies its checksum.
 async fn read_pieces(file: &File, path: &Path, tp: TopicPartition) -> Result<(), StorageError> {
-    let (_, _, mut reader) = SnapshotReader::open(file, path, tp).await?;
+    let OpenedSnapshot { mut reader, .. } = SnapshotReader::open(file, path, tp).await?;
     while reader.next().await?.is_some() {}
     Ok(())
 }
@@ -107,6 +121,8 @@ fn directory(shared: &StorageShard, tp: TopicPartition) -> PathBuf {
     tp.directory(&shared.config.data_dir)
 }
 
+/// Returns the checksum of a piece. It covers the piece's number, so that a misplaced piece is
+/// detected.
 fn piece_crc(number: u64, data: &[u8]) -> u32 {
     let mut w = Writer::with_capacity(12);
     w.u64(number);
@@ -114,6 +130,7 @@ fn piece_crc(number: u64, data: &[u8]) -> u32 {
     crc32c(w.as_slice())
 }
 
+/// Extends the running checksum `chain` with the checksum of the next piece.
 fn chained(chain: u32, piece: u32) -> u32 {
     let mut w = Writer::with_capacity(8);
     w.u32(chain);
@@ -148,6 +165,7 @@ impl Log {
             if shared.is_full() {
                 return Err(StorageError::DiskFull);
             }
+
             let file = self.create(&shared).await?;
             Ok(SnapshotWriter {
                 shared,
@@ -169,9 +187,11 @@ impl Log {
         if self.is_dropped() {
             return Err(StorageError::Dropped);
         }
+
         create_all(&directory)
             .await
             .map_err(StorageError::io("cannot create", &directory))?;
+
         let path = directory.join(NEW_NAME);
         match dir::remove_file(&path).await {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -179,6 +199,7 @@ impl Log {
             }
             _ => {}
         }
+
         File::open(&path, OpenOptions::CREATE)
             .await
             .map_err(StorageError::io("cannot create", &path))
@@ -191,6 +212,7 @@ impl Log {
             let partition = self.topic_partition();
             let path = directory(&shared, partition).join(NAME);
             let file = File::open(&path, READ_ONLY).await.ok()?;
+
             match self.read_header(&shared, &file, &path).await {
                 Ok(Some(reader)) => return Some(reader),
                 Ok(None) => tracing::debug!(%partition, "ignoring outdated snapshot"),
@@ -201,7 +223,9 @@ impl Log {
         })
     }
 
-    /// Returns `None` if the log has outdated the snapshot in normal operation, as it does on a follower.
+    /// Reads a snapshot's header and checks it against the log. Returns `None` if the log has
+    /// outdated the snapshot in normal operation, as it does on a follower. The error says why the
+    /// snapshot is invalid.
     async fn read_header(
         &self,
         shared: &StorageShard,
@@ -209,46 +233,72 @@ impl Log {
         path: &Path,
     ) -> Result<Option<SnapshotReader>, String> {
         let opened = SnapshotReader::open(file, path, self.topic_partition()).await;
-        let (cluster_id, span, reader) = opened.map_err(|error| error.to_string())?;
+        let OpenedSnapshot {
+            cluster_id,
+            range,
+            reader,
+        } = opened.map_err(|error| error.to_string())?;
         if cluster_id != shared.cluster_id {
             return Err("snapshot belongs to another cluster".to_owned());
         }
+
         // Compaction may have removed a tombstone for a key that the snapshot still contains.
-        if span.from < self.log_start().max(self.cleaned_end()) {
+        if range.from < self.log_start().max(self.cleaned_end()) {
             return Ok(None);
         }
-        self.check(span)?;
+        self.check(range)?;
         Ok(Some(reader))
     }
 
     /// Checks that the log still matches the snapshot's range.
-    fn check(&self, span: SnapshotRange) -> Result<(), &'static str> {
+    fn check(&self, range: SnapshotRange) -> Result<(), &'static str> {
         if mutant::is(Mutant::SnapshotAheadOfLog) {
             return Ok(());
         }
-        if span.upto > self.durable_offset().0 || span.from > span.upto {
+        if range.upto > self.durable_offset().0 || range.from > range.upto {
             return Err("snapshot is ahead of the log");
         }
-        let epochs = (self.epoch_before(span.from), self.epoch_before(span.upto));
-        if epochs != span.epochs {
+        if self.epoch_before(range.from) != range.epoch_before_from
+            || self.epoch_before(range.upto) != range.epoch_before_upto
+        {
             return Err("snapshot's leader epochs do not match the log");
         }
         Ok(())
     }
 }
 
-/// Header body of a snapshot: partition, log range, number of pieces, file size, and checksum of all pieces.
-type Body = ((Uuid, i32), SnapshotRange, u64, u64, u32);
+/// The body of a snapshot's file header.
+#[derive(Debug, PartialEq, Eq)]
+struct HeaderBody {
+    tp: TopicPartition,
+    range: SnapshotRange,
+    pieces: u64,
+    file_bytes: u64,
+    /// The running checksum after the last piece.
+    chain: u32,
+}
 
-fn decode_body(body: &[u8]) -> Result<Body, DecodeError> {
+fn decode_body(body: &[u8]) -> Result<HeaderBody, DecodeError> {
     let mut r = Reader::new(body);
-    let named = (r.uuid()?, r.i32()?);
-    let span = SnapshotRange {
-        from: r.i64()?,
-        upto: r.i64()?,
-        epochs: (r.i32()?, r.i32()?),
-    };
-    Ok((named, span, r.u62()?, r.u62()?, r.u32()?))
+    Ok(HeaderBody {
+        tp: TopicPartition::new(r.uuid()?, r.i32()?),
+        range: SnapshotRange {
+            from: r.i64()?,
+            upto: r.i64()?,
+            epoch_before_from: r.i32()?,
+            epoch_before_upto: r.i32()?,
+        },
+        pieces: r.u62()?,
+        file_bytes: r.u62()?,
+        chain: r.u32()?,
+    })
+}
+
+/// A snapshot whose header is valid, but has not been checked against the log.
+struct OpenedSnapshot {
+    cluster_id: Uuid,
+    range: SnapshotRange,
+    reader: SnapshotReader,
 }
 
 impl std::fmt::Debug for SnapshotWriter {
@@ -278,6 +328,7 @@ impl SnapshotWriter {
             !piece.is_empty() && piece.len() <= PIECE_BYTES_MAX,
             "snapshot piece must be between 1 byte and 64 MiB"
         );
+
         let len = blocks(PIECE_HEADER_BYTES + piece.len());
         if self.log.is_dropped() {
             return Err(StorageError::Dropped);
@@ -285,6 +336,8 @@ impl SnapshotWriter {
         if !self.shared.disk_budget.try_take_optional(len as u64) {
             return Err(StorageError::DiskFull);
         }
+
+        // Lay out the piece's header and data in whole blocks.
         let sum = piece_crc(self.pieces, piece);
         let mut w = Writer::with_capacity(PIECE_HEADER_BYTES);
         w.u64(self.pieces);
@@ -295,10 +348,12 @@ impl SnapshotWriter {
         head.copy_from_slice(w.as_slice());
         let (data, _) = rest.split_at_mut(piece.len());
         data.copy_from_slice(piece);
+
         self.file
             .write(IoClass::Maintenance, self.end, &buf.freeze())
             .await
             .map_err(StorageError::io("cannot write", self.path(NEW_NAME)))?;
+
         self.end += len as u64;
         self.pieces += 1;
         self.chain = chained(self.chain, sum);
@@ -315,6 +370,7 @@ impl SnapshotWriter {
     /// Fails on an I/O error, a dropped log or shutdown, in which case the previous snapshot remains in use.
     pub fn finish(mut self) -> LocalBoxFuture<'static, Result<u64, StorageError>> {
         Box::pin(async move {
+            // The snapshot may reflect any record appended so far, so those must be durable first.
             let upto = self.log.log_end_offset().0;
             if mutant::is(Mutant::SnapshotSkipsRecords) {
                 self.from = upto;
@@ -322,6 +378,8 @@ impl SnapshotWriter {
             if !mutant::is(Mutant::SnapshotAheadOfLog) {
                 self.log.wait_durable(upto).await?;
             }
+
+            // Write the header, which describes the pieces, and make the whole file durable.
             let tp = self.log.topic_partition();
             let mut body = Writer::default();
             body.uuid(tp.topic);
@@ -339,6 +397,7 @@ impl SnapshotWriter {
                 generation: self.shared.generation,
                 body: body.into_vec(),
             };
+
             let new = self.path(NEW_NAME);
             let path = self.path(NAME);
             let header = header.encode().freeze();
@@ -351,6 +410,8 @@ impl SnapshotWriter {
                 .await
                 .map_err(StorageError::unsynced(&new))?;
             self.file.close().await;
+
+            // Replace the previous snapshot, and make the rename durable.
             if self.log.is_dropped() {
                 return Err(StorageError::Dropped);
             }
@@ -372,33 +433,37 @@ impl SnapshotWriter {
 }
 
 impl SnapshotReader {
-    /// Reads a snapshot's header. Returns its cluster ID, its log range and a reader.
+    /// Reads a snapshot's header, and checks that it belongs to the partition `tp`.
     async fn open(
         file: &File,
         path: &Path,
         tp: TopicPartition,
-    ) -> Result<(Uuid, SnapshotRange, Self), StorageError> {
+    ) -> Result<OpenedSnapshot, StorageError> {
         let block = file.read(IoClass::Maintenance, 0, BLOCK_BYTES).await;
         let block = block.map_err(StorageError::io("cannot read", path))?;
         let header = FileHeader::require(FileKind::Snapshot, path, &block)?;
         let corrupted = |what| StorageError::corrupt(path, 0, what);
         let body = decode_body(&header.body).map_err(|_| corrupted("file header is too short"))?;
-        let (named, span, pieces, end, expected) = body;
-        if named != (tp.topic, tp.partition) {
+        if body.tp != tp {
             return Err(corrupted("snapshot belongs to another partition"));
         }
+
         let reader = Self {
             file: file.clone(),
             path: path.to_path_buf(),
-            from: span.from,
-            pieces,
+            from: body.range.from,
+            pieces: body.pieces,
             read: 0,
             at: BLOCK_BYTES as u64,
-            end,
+            end: body.file_bytes,
             chain: 0,
-            expected,
+            expected: body.chain,
         };
-        Ok((header.cluster_id, span, reader))
+        Ok(OpenedSnapshot {
+            cluster_id: header.cluster_id,
+            range: body.range,
+            reader,
+        })
     }
 
     /// Returns the first offset to replay after the snapshot is loaded.
@@ -424,6 +489,8 @@ impl SnapshotReader {
             }
             return Ok(None);
         }
+
+        // Read the piece's first block, whose header gives the length.
         let first = self.read_at(self.at, BLOCK_BYTES).await?;
         let mut r = Reader::new(&first);
         let (Ok(number), Ok(len), Ok(sum)) = (r.u62(), r.u32(), r.u32()) else {
@@ -433,6 +500,8 @@ impl SnapshotReader {
         if number != self.read || len == 0 || len > PIECE_BYTES_MAX {
             return Err(self.corrupted("invalid snapshot piece header"));
         }
+
+        // Read the whole piece, unless it fits in that block.
         let total = blocks(PIECE_HEADER_BYTES + len);
         let whole = if total == BLOCK_BYTES {
             first
@@ -443,11 +512,13 @@ impl SnapshotReader {
         if whole.len() < end {
             return Err(self.corrupted("unexpected end of file"));
         }
+
         let piece = whole.slice(PIECE_HEADER_BYTES..end);
         let trusts = mutant::is(Mutant::CorruptSnapshotTrusted);
         if piece_crc(number, &piece) != sum && !trusts {
             return Err(self.corrupted("snapshot piece checksum mismatch"));
         }
+
         self.chain = chained(self.chain, sum);
         self.at += total as u64;
         self.read += 1;
@@ -487,11 +558,16 @@ mod tests {
         let range = SnapshotRange {
             from: 3,
             upto: 4,
-            epochs: (5, 6),
+            epoch_before_from: 5,
+            epoch_before_upto: 6,
         };
-        assert_eq!(
-            decode_body(&body).unwrap(),
-            ((Uuid::from_u128(1), 2), range, 7, 8, 9)
-        );
+        let expected = HeaderBody {
+            tp: TopicPartition::new(Uuid::from_u128(1), 2),
+            range,
+            pieces: 7,
+            file_bytes: 8,
+            chain: 9,
+        };
+        assert_eq!(decode_body(&body).unwrap(), expected);
     }
 }

@@ -1,5 +1,8 @@
-//! One shard's storage: its WAL, logs and background tasks. All state belongs to one shard and is used only by that
-//! shard's tasks.
+//! One shard's storage: its WAL, logs and background tasks.
+//!
+//! [`Storage`] is the public handle. [`Storage::start`] opens the WAL, installs the recovered logs
+//! and spawns the background tasks, which share their state through [`StorageShard`]. All state
+//! belongs to one shard and is used only by that shard's tasks.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -69,12 +72,16 @@ pub(crate) struct StorageShard {
     pub(crate) checkpoints: Checkpointer,
     pub(crate) previous: PreviousGenerations,
     pub(crate) drops: ReplicaDrops,
+    /// The data directory's root file. Only shard 0 has it.
     pub(crate) root: Option<Box<RootFile>>,
     /// One permit per concurrent segment flush.
     writers: Semaphore,
     pub(crate) cleaner: Cleaner,
+    /// The logs that may be damaged, and await a check.
     pub(crate) suspects: Suspects,
+    /// Whether shutdown has begun.
     pub(crate) stopping: Cell<bool>,
+    /// Notified when shutdown begins.
     pub(crate) stop: Notify,
 }
 
@@ -125,12 +132,14 @@ impl StorageShard {
     /// Returns the demand of a segment flush with a backlog of `backlog_bytes`. Accounts for other logs that need a
     /// flush, and is urgent if a task is waiting for the flush permits.
     pub(crate) fn flush_demand(&self, backlog_bytes: u64) -> WriteDemand {
-        let others =
+        let other_logs_bytes =
             self.needs_segment_flush.borrow().len() as u64 * self.config.segment_flush_bytes;
         match self.pressure() {
             WalPressure::Low if !self.has_flush_waiters() => {
-                let demand =
-                    WriteDemand::for_backlog(backlog_bytes + others, self.wal.left_for_appends());
+                let demand = WriteDemand::for_backlog(
+                    backlog_bytes + other_logs_bytes,
+                    self.wal.left_for_appends(),
+                );
                 if self.wal.is_write_cached_only() {
                     demand.merged()
                 } else {
@@ -219,6 +228,7 @@ impl Storage {
             shard,
             ..
         } = recovered;
+
         Keyring::install(recovered.keyring);
         let configured = configure_devices(
             config.disk_limits,
@@ -227,6 +237,7 @@ impl Storage {
         )
         .await;
         configured.map_err(StorageError::io("cannot stat", &config.wal_path()))?;
+
         let stream = recovered.stream;
         let metadata_next = recovered.metadata_next;
         let wal = Wal::start(
@@ -239,14 +250,18 @@ impl Storage {
             recovered.staging,
         );
         let wal = wal.await?;
+
         // Record that a WAL exists before serving anything. From now on, an empty WAL directory means data loss.
         let mut root = recovered.root;
         if let Some(dir_meta) = root.as_mut().filter(|dir_meta| !dir_meta.has_wal) {
             dir_meta.has_wal = true;
             dir_meta.store(&config.data_dir).await?;
         }
+
+        // The preallocator waits for all shards, so that zero-filling does not slow their startup.
         wal.start_preallocator(recovered.handoff.all_started.clone());
         recovered.handoff.started();
+
         let checkpoints = CheckpointWriter::new(&config.data_dir, cluster_id, generation, shard);
         let shared = Rc::new(StorageShard {
             config: config.clone(),
@@ -274,11 +289,14 @@ impl Storage {
             stopping: Cell::new(false),
             stop: Notify::new(),
         });
+
+        // Install the recovered logs, whose unflushed records are still in the old WAL files.
         let wal_path = config.wal_path();
-        let old =
+        let to_wal_file =
             |file: &OldFileInfo| WalFile::old(&wal_path, file.name, file.bytes, file.start_lsn);
-        let old: Vec<_> = recovered.old_files.iter().map(old).collect();
-        shared.take_logs(recovered.logs, &old);
+        let old_files: Vec<_> = recovered.old_files.iter().map(to_wal_file).collect();
+        shared.take_logs(recovered.logs, &old_files);
+
         let storage = Self {
             shared: Rc::clone(&shared),
             tasks: Rc::default(),
@@ -291,6 +309,8 @@ impl Storage {
         &self.shared
     }
 
+    /// Spawns the background tasks, and deletes the directories in `remove`, which recovery found
+    /// to be obsolete.
     fn spawn_tasks(&self, remove: Vec<std::path::PathBuf>) {
         let shared = || Rc::clone(&self.shared);
         let mut tasks = self.tasks.borrow_mut();
@@ -322,6 +342,7 @@ impl Storage {
         if self.shared.drops.is_pending(tp) {
             return Err(StorageError::Dropped);
         }
+
         let log = self
             .shared
             .logs
@@ -355,6 +376,8 @@ impl Storage {
         if self.shared.is_cluster_node() {
             return drop_replica(&self.shared, tp).await;
         }
+
+        // Close the log, and queue its tombstone for the next checkpoint.
         let Some(log) = self.shared.logs.borrow_mut().remove(&tp) else {
             return;
         };
@@ -365,11 +388,15 @@ impl Storage {
             .borrow_mut()
             .push((tp, Timeline::FIRST));
         log.observe();
+
+        // Wait for everything that may still write to the log's files: the bypass, segment flushes
+        // and compaction.
         let _discarded = log.drain_bypass().await;
         let writing = self.shared.lock_all_flushes().await;
         drop(writing);
         let cleaning = self.shared.cleaner.writing.acquire(1).await;
         drop(cleaning);
+
         self.shared.cache.forget(tp, None);
         let path = tp.directory(&self.shared.config.data_dir);
         spawn(
@@ -425,8 +452,9 @@ impl Storage {
         !self.shared.wal.is_pending_full() || self.shared.is_full()
     }
 
-    /// Returns whether appends of `bytes` in total to `partitions` may proceed without [capacity](Self::has_capacity):
-    /// they are small, and it is other logs' large appends that have used it up.
+    /// Returns whether appends of `bytes` in total to `partitions` may proceed without
+    /// [capacity](Self::has_capacity). That is the case if the appends are small, and the large
+    /// appends of other logs have used up the capacity.
     pub fn may_overtake_bypass(
         &self,
         bytes: usize,
@@ -493,6 +521,8 @@ impl Storage {
         if shared.stopping.replace(true) {
             return;
         }
+
+        // Stop the background tasks.
         shared.stop.notify_all();
         shared.wal.signals.needs_segment_flush.notify_all();
         let mut tasks: VecDeque<_> = self.tasks.borrow_mut().drain(..).collect();
@@ -501,13 +531,18 @@ impl Storage {
             // A task that does not finish in time is cancelled, which leaves no inconsistent state.
             drop(timeout(SHUTDOWN_STEP, task).await);
         }
+
+        // Make all appends durable. This alone keeps the data safe.
         drop(timeout(SHUTDOWN_STEP, shared.bypass.drain()).await);
         drop(timeout(SHUTDOWN_STEP, shared.wal.drain()).await);
+
+        // Flush the segments and take a checkpoint, so that the next startup has little to replay.
         let _ = timeout(SHUTDOWN_TAILS, self.write_tails()).await;
         let checkpoint = crate::checkpoint::checkpointer::checkpoint(shared, None, false);
         if let Ok(Err(error)) = timeout(SHUTDOWN_STEP, Box::pin(checkpoint)).await {
             tracing::warn!(%error, "shutdown checkpoint failed; the next startup will replay more of the WAL");
         }
+
         let _ = timeout(SHUTDOWN_STEP, shared.wal.shutdown()).await;
         shared.segment_locks.close_all().await;
         shared.cache.clear();
@@ -521,7 +556,8 @@ impl Storage {
             if now() >= until {
                 break;
             }
-            // A truncation may still be running.
+
+            // Take a flush permit, because a truncation may still be running.
             let _writer = self.shared.writer().await;
             log.close_active();
             if let Err(error) = crate::segment::writer::flush_segments(&self.shared, &log).await {

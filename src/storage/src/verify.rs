@@ -1,4 +1,8 @@
 //! Offline, read-only verification of all checksums, WAL chains and indexes in a data directory.
+//!
+//! Verification first runs the read-only part of recovery, which checks the checkpoints and the WAL
+//! and yields the state of every log. It then reads each log's snapshot, segments, indexes and
+//! aborted transaction files. Problems are collected in a [`VerifyReport`] and do not stop it.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::BTreeMap;
@@ -87,6 +91,8 @@ pub async fn verify_with_progress(
     verify_topics(config, Some(Box::new(known_topics)), &on_progress).await
 }
 
+/// Verifies the directory. Without `known_topics`, the existing topics are inferred from their
+/// directories.
 fn verify_topics<'a>(
     config: &'a StorageConfig,
     known_topics: Option<KnownTopics<'a>>,
@@ -95,6 +101,8 @@ fn verify_topics<'a>(
     Box::pin(async move {
         let dir_path = config.data_dir.as_path();
         let mut report = VerifyReport::default();
+
+        // Check the checkpoints and the WAL, and reconstruct the logs from them.
         let found = match Box::pin(inspect(config, known_topics)).await {
             Ok(found) => found,
             Err(error) => {
@@ -102,10 +110,12 @@ fn verify_topics<'a>(
                 return report;
             }
         };
+
         report.wal_files = found.wal_files as u64;
         report.wal_batches = found.wal_batches;
         report.checkpoints = found.checkpoints as u64;
         report.problems.extend(found.corruption);
+
         let segments = found.logs.iter().flat_map(|(_, log)| &log.segments);
         let total_bytes = segments.fold(0, |sum: u64, next| sum.saturating_add(next.durable_len));
         let mut done_bytes = 0_u64;
@@ -113,14 +123,18 @@ fn verify_topics<'a>(
             on_progress(done_bytes, total_bytes);
             done_bytes = done_bytes.saturating_add(bytes);
         };
+
+        // Check each log's files.
         for (tp, log) in found.logs {
-            let topic = tp.directory(dir_path).parent().map(Path::to_path_buf);
-            let exists = match &topic {
-                Some(topic) => dir::exists(topic).await.unwrap_or(false),
+            let topic_dir = tp.directory(dir_path).parent().map(Path::to_path_buf);
+            let topic_dir_exists = match &topic_dir {
+                Some(topic_dir) => dir::exists(topic_dir).await.unwrap_or(false),
                 None => false,
             };
             let in_segments = log.segments.iter().any(|segment| segment.durable_len > 0);
-            if in_segments && !exists && !found.topics_known {
+
+            // Without the metadata, a missing topic directory is taken to mean a deleted topic.
+            if in_segments && !topic_dir_exists && !found.topics_known {
                 continue;
             }
             report.partitions += 1;
@@ -130,6 +144,8 @@ fn verify_topics<'a>(
     })
 }
 
+/// Converts any error to a problem for the report. Errors without a location are attributed to
+/// `path`.
 fn to_corruption(path: &Path, error: StorageError) -> Corrupt {
     match error {
         StorageError::Corrupt(corruption) => corruption,
@@ -141,6 +157,8 @@ fn to_corruption(path: &Path, error: StorageError) -> Corrupt {
     }
 }
 
+/// Verifies a log's files, and adds the results to `report`. Calls `on_segment` with the size of
+/// each segment before reading it.
 async fn verify_log(
     dir_path: &Path,
     tp: TopicPartition,
@@ -150,6 +168,7 @@ async fn verify_log(
 ) {
     report.problems.extend_from_slice(&log.harmless_corruption);
     report.problems.extend(log.corruption.clone());
+
     match Box::pin(snapshot::verify(dir_path, tp)).await {
         Ok(exists) => report.snapshots += u64::from(exists),
         Err(error) => {
@@ -157,6 +176,8 @@ async fn verify_log(
             report.problems.push(to_corruption(&path, error));
         }
     }
+
+    // Each segment ends where the next one begins.
     let ends = log.segments.iter().skip(1).map(|next| next.base);
     for (segment, end) in log.segments.iter().zip(ends.chain([log.end])) {
         on_segment(segment.durable_len);
@@ -165,6 +186,7 @@ async fn verify_log(
             continue;
         }
         report.segments += 1;
+
         if log.aborted.filed.contains_key(&segment.base) {
             let path = aborted_path(dir_path, tp, segment.name());
             if let Err(error) = Box::pin(read_aborted(&path, segment.base)).await {
@@ -175,21 +197,37 @@ async fn verify_log(
                 });
             }
         }
+
         let path = log_path(dir_path, tp, segment.name());
-        match Box::pin(verify_segment(&path, segment, &log, report)).await {
-            Ok(index) => {
-                let complete = segment.closed && segment.durable_len == segment.len;
-                if complete {
-                    let path = index_path(dir_path, tp, segment.name());
-                    match verify_index(&path, segment, &index).await {
-                        Ok(exists) => report.indexes += u64::from(exists),
-                        Err(corruption) => report.problems.push(corruption),
-                    }
-                }
+        let batches = match Box::pin(verify_segment(&path, segment, &log, report)).await {
+            Ok(batches) => batches,
+            Err(corruption) => {
+                report.problems.push(corruption);
+                continue;
             }
-            Err(corruption) => report.problems.push(corruption),
+        };
+
+        // Only a closed, fully flushed segment has an index file.
+        if segment.closed && segment.durable_len == segment.len {
+            let path = index_path(dir_path, tp, segment.name());
+            match verify_index(&path, segment, &batches).await {
+                Ok(exists) => report.indexes += u64::from(exists),
+                Err(corruption) => report.problems.push(corruption),
+            }
         }
     }
+}
+
+/// The location of a verified record batch in its segment.
+struct BatchLocation {
+    base_offset: i64,
+    position: u64,
+}
+
+/// A failed read of a segment file.
+struct ReadFailure {
+    position: u64,
+    what: String,
 }
 
 /// Sliding read buffer over a segment file.
@@ -198,6 +236,7 @@ struct Window<'a> {
     bytes: Vec<u8>,
     /// Length of the consumed prefix of `bytes`.
     taken: usize,
+    /// The file position up to which bytes have been read.
     read_upto: u64,
     /// End of the verified range. Later data may have been torn by a crash.
     durable_len: u64,
@@ -228,28 +267,42 @@ impl<'a> Window<'a> {
         self.taken += count;
     }
 
-    /// Reads until `need` bytes are buffered or the durable range ends. An error includes its file position.
-    async fn fill(&mut self, need: usize) -> Result<(), (u64, String)> {
+    /// Reads until `need` bytes are buffered or the durable range ends.
+    async fn fill(&mut self, need: usize) -> Result<(), ReadFailure> {
         while self.bytes().len() < need && self.read_upto < self.durable_len {
             self.bytes.drain(..self.taken);
             self.taken = 0;
+
             let at = self.read_upto;
             let rest = usize::try_from(self.durable_len - at).unwrap_or(usize::MAX);
             let len = rest.min(READ_BYTES).next_multiple_of(BLOCK_BYTES);
             let read = self.file.read(IoClass::Maintenance, at, len).await;
-            let read = read.map_err(|error| (at, error.to_string()))?;
+            let read = read.map_err(|error| ReadFailure {
+                position: at,
+                what: error.to_string(),
+            })?;
             let durable = read.get(..read.len().min(rest)).unwrap_or_default();
             if durable.len() < len.min(rest) {
                 let end = at + durable.len() as u64;
-                return Err((end, "segment file is shorter than expected".to_owned()));
+                return Err(ReadFailure {
+                    position: end,
+                    what: "segment file is shorter than expected".to_owned(),
+                });
             }
+
             let index = self.index.as_ref();
             if let Some(at) = index.and_then(|index| index.changed_chunk(at, durable)) {
-                return Err((at, CHUNK_CRC_MISMATCH.to_owned()));
+                return Err(ReadFailure {
+                    position: at,
+                    what: CHUNK_CRC_MISMATCH.to_owned(),
+                });
             }
+
             self.bytes.extend_from_slice(durable);
             self.read_upto += durable.len() as u64;
         }
+
+        // The end of the last batch may exist only in the WAL.
         if self.bytes().len() < need {
             let last_block = self.last_block.take();
             self.bytes.extend(last_block.unwrap_or_default());
@@ -273,7 +326,7 @@ async fn verify_segment(
     segment: &SegmentMetadata,
     log: &RecoveredLog,
     report: &mut VerifyReport,
-) -> Result<Vec<(i64, u64)>, Corrupt> {
+) -> Result<Vec<BatchLocation>, Corrupt> {
     let corrupted = |position: u64, what: &str| Corrupt {
         file: path.into(),
         position,
@@ -282,21 +335,25 @@ async fn verify_segment(
     let file = File::open(path, OpenOptions::READ)
         .await
         .map_err(|error| corrupted(0, &error.to_string()))?;
-    let mut batches = Vec::new();
     let mut window = Window::new(
         &file,
         segment.durable_len,
         cleaned_index(path, segment).await,
     );
-    let mut position = 0;
-    let mut offset = segment.base;
+
+    // The data must end with a whole batch if the segment is complete, or if the WAL supplies the rest of its last batch.
     let complete = segment.closed && segment.durable_len == segment.len;
     let last_block = log.last_blocks.get(&segment.base);
     let last_block = last_block.filter(|(at, _)| !complete && *at == segment.durable_len);
     window.last_block = last_block.map(|(_, bytes)| &bytes[..]);
-    let is_whole = complete || last_block.is_some();
+    let ends_with_whole_batch = complete || last_block.is_some();
+
+    let mut batches = Vec::new();
+    let mut position = 0;
+    let mut offset = segment.base;
     while position < segment.durable_len {
-        let unread = |(at, what): (u64, String)| corrupted(at, &what);
+        // Read the next batch: first its header, which gives its length, and then the rest.
+        let unread = |failure: ReadFailure| corrupted(failure.position, &failure.what);
         window.fill(HEADER_BYTES).await.map_err(unread)?;
         let header = BatchHeader::parse(window.bytes());
         if let Ok(header) = &header {
@@ -306,11 +363,14 @@ async fn verify_segment(
             |header: BatchHeader| Some((window.bytes().get(..header.total_bytes())?, header));
         let Some((batch, header)) = header.as_ref().ok().copied().and_then(whole) else {
             // The last batch of an incomplete segment may be only partly flushed.
-            if is_whole || window.bytes().len() >= HEADER_BYTES && header.is_err() {
+            let has_invalid_header = window.bytes().len() >= HEADER_BYTES && header.is_err();
+            if ends_with_whole_batch || has_invalid_header {
                 return Err(corrupted(position, "invalid or incomplete record batch"));
             }
             break;
         };
+
+        // Check the batch's offset, checksum and leader epoch.
         let follows = segment
             .name()
             .follows(offset, header.base_offset, log.gaps_upto);
@@ -330,12 +390,17 @@ async fn verify_segment(
                 "record batch leader epoch does not match the log's epoch history",
             ));
         }
+
         report.batches += 1;
-        batches.push((header.base_offset, position));
+        batches.push(BatchLocation {
+            base_offset: header.base_offset,
+            position,
+        });
         offset = header.next_offset();
         position += batch.len() as u64;
         window.take(header.total_bytes());
     }
+
     let size = file.size().await.unwrap_or_default();
     let expected = file.stored_len(segment.len);
     file.close().await;
@@ -354,7 +419,7 @@ async fn verify_segment(
 async fn verify_index(
     path: &Path,
     segment: &SegmentMetadata,
-    batches: &[(i64, u64)],
+    batches: &[BatchLocation],
 ) -> Result<bool, Corrupt> {
     let corrupted = |what: &str| Corrupt {
         file: path.into(),
@@ -364,22 +429,20 @@ async fn verify_index(
     if !dir::exists(path).await.unwrap_or(false) {
         return Ok(false);
     }
+
     let bytes = read_whole(path)
         .await
         .map_err(|error| to_corruption(path, error))?;
     let index = MemIndex::decode(&bytes, segment.base, segment.len)
         .ok_or_else(|| corrupted("index is invalid; it will be rebuilt on demand"))?;
-    let fits = index.entries().iter().all(|entry| {
+
+    for entry in index.entries() {
         let offset = segment.base + i64::from(entry.relative);
-        let found = batches.binary_search_by_key(&offset, |(offset, _)| *offset);
-        found
-            .ok()
-            .and_then(|index| batches.get(index))
-            .is_some_and(|(_, position)| *position == u64::from(entry.position))
-    });
-    if fits {
-        Ok(true)
-    } else {
-        Err(corrupted("index entry does not point to a record batch"))
+        let found = batches.binary_search_by_key(&offset, |batch| batch.base_offset);
+        let batch = found.ok().and_then(|index| batches.get(index));
+        if batch.is_none_or(|batch| batch.position != u64::from(entry.position)) {
+            return Err(corrupted("index entry does not point to a record batch"));
+        }
     }
+    Ok(true)
 }

@@ -42,7 +42,7 @@ pub(crate) const ROUND_BYTES_MAX: usize = 4 << 20;
 pub(crate) struct Bypass {
     /// Appends of at least this many bytes bypass the WAL.
     pub(crate) bytes_min: usize,
-    /// While bandwidth is scarce, so do consecutive appends of this total size.
+    /// While bandwidth is scarce, consecutive appends of this total size also bypass the WAL.
     pub(crate) run_bytes_min: usize,
     /// The most that one batch counts against the limit on pending bytes, so that a single huge batch does not block the
     /// shard's other appends. A batch up to this size can go through the WAL if its segment cannot grow.
@@ -50,7 +50,9 @@ pub(crate) struct Bypass {
     round_limits: RoundLimits,
     /// The queues that have a writer task, by the order in which they were opened.
     open: RefCell<BTreeMap<u64, Rc<BypassQueue>>>,
+    /// The number of times that a queue was opened, which is the next key in `open`.
     opened: Cell<u64>,
+    /// One permit per log that is being written.
     writes: Semaphore,
     /// Whether shutdown has discarded appends. The logs in memory then stay ahead of the disk.
     has_abandoned: Cell<bool>,
@@ -69,7 +71,10 @@ pub(crate) enum Drained {
 
 impl Bypass {
     pub(crate) fn new(config: &StorageConfig, wal: &WalLimits) -> Self {
+        // Limit a round so that the descriptions of its batches take at most a quarter of a WAL
+        // batch.
         let descriptions = wal.wal_batch_bytes_max / 4 / BATCH_DESCRIPTION_BYTES;
+
         // An external entry needs a whole block in the segment, and a batch that is too large for the WAL must bypass it.
         let bytes_min = config
             .bypass_bytes_min
@@ -101,11 +106,13 @@ impl Bypass {
     /// Fails if the shard shuts down, or with an [out of space](StorageError::is_no_space) error if an append is waiting
     /// for disk space. The caller may be the task that has to free it.
     pub(crate) async fn drain(&self) -> Result<Drained, StorageError> {
+        // Note each queue's current end, so that later appends do not prolong the wait.
         let queues: Vec<_> = {
             let open = self.open.borrow();
             let with_end = |queue: &Rc<BypassQueue>| (Rc::clone(queue), queue.pushed());
             open.values().map(with_end).collect()
         };
+
         let mut drained = Drained::Completely;
         for (queue, count) in queues {
             match queue.wait_unless_blocked(count).await? {
@@ -113,6 +120,7 @@ impl Bypass {
                 HandOver::Discarded => drained = Drained::Partly,
             }
         }
+
         if self.has_abandoned.get() {
             Err(StorageError::ShuttingDown)
         } else {
@@ -135,6 +143,7 @@ pub(crate) fn open(shared: &Rc<StorageShard>, log: &Log, queue: &Rc<BypassQueue>
     }
     let id = shared.bypass.opened.replace(shared.bypass.opened.get() + 1);
     shared.bypass.open.borrow_mut().insert(id, Rc::clone(queue));
+
     let shared = Rc::clone(shared);
     let log = log.clone();
     let queue = Rc::clone(queue);

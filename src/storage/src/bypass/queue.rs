@@ -1,4 +1,8 @@
 //! A log's queue of appends that bypass the WAL. This module does no I/O.
+//!
+//! The log pushes its changes to the back of the queue. The writer takes a *round* of batches from
+//! the front, writes them, and *hands them over* to the WAL. A waiter identifies its place in the
+//! queue by a count of items, and waits until that many have been handed over.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -26,6 +30,7 @@ pub(crate) struct QueuedBatch {
 /// One change to a log.
 pub(crate) enum Queued {
     Batch(QueuedBatch),
+    /// A change without records, and its offset.
     Mark(Mark, i64),
 }
 
@@ -48,8 +53,9 @@ pub(super) struct RoundLimits {
 /// The outcome of queued items.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum HandOver {
-    /// They are in the WAL batches up to this one.
+    /// The items are in the WAL batches up to this one.
     Done(WalSeq),
+    /// The items will never reach the WAL.
     Discarded,
 }
 
@@ -62,6 +68,14 @@ struct Uncommitted {
     memory_bytes: usize,
 }
 
+/// The resources that an external entry held until it became durable.
+pub(crate) struct Released {
+    /// Bytes that were counted against the limit on pending bytes.
+    pub(crate) charge: usize,
+    /// Memory that the tail cache could not evict.
+    pub(crate) memory_bytes: usize,
+}
+
 /// The changes to a log that have not reached the WAL, and its external entries that are not durable.
 ///
 /// The shard's limit on pending bytes bounds both: at the limit, `Storage::wait_for_capacity` waits.
@@ -70,16 +84,19 @@ pub(crate) struct BypassQueue {
     items: RefCell<VecDeque<Queued>>,
     /// Whether the log's changes must go through this queue.
     is_open: Cell<bool>,
-    /// Number of items that were ever handed to the WAL, and the WAL batch of the last one.
+    /// The number of items that were ever handed to the WAL.
     handed_over: Cell<u64>,
+    /// The WAL batch of the last item that was handed over.
     last_wal_seq: Cell<WalSeq>,
     /// Set once items were discarded: the offset at which the log ends on disk. The queue then stays open and empty.
     discarded_from: Cell<Option<i64>>,
     /// The file that the first item cannot be written to for lack of disk space.
     blocked_on: RefCell<Option<PathBuf>>,
+    /// Notified when items are handed over, discarded or blocked.
     changed: Notify,
     uncommitted: RefCell<VecDeque<Uncommitted>>,
-    /// Whether the last round was large enough to be written directly, so that the next one is worth waiting for.
+    /// Whether the last round was large enough to be written directly, so that the next round is
+    /// worth waiting for.
     pub(crate) has_run: Cell<bool>,
     /// When the write or fsync in flight began.
     pub(super) write_began: Cell<Option<Instant>>,
@@ -139,11 +156,17 @@ impl BypassQueue {
     /// Returns the number of items that must be handed over for the records below `end_offset` to be in the WAL, or
     /// `None` if they already are.
     pub(crate) fn count_for(&self, end_offset: i64) -> Option<u64> {
-        self.first_offset().filter(|first| *first < end_offset)?;
+        if self.first_offset()? >= end_offset {
+            return None;
+        }
+
         let items = self.items.borrow();
-        let is_needed = |item: &Queued| item.batch().is_some_and(|b| b.span.base < end_offset);
-        let later = items.iter().rev().position(is_needed).unwrap_or(0);
-        Some(self.pushed() - later as u64)
+        let is_needed = |item: &Queued| {
+            item.batch()
+                .is_some_and(|batch| batch.span.base < end_offset)
+        };
+        let unneeded_at_back = items.iter().rev().position(is_needed).unwrap_or(0);
+        Some(self.pushed() - unneeded_at_back as u64)
     }
 
     /// Returns whether a change of the log start offset may not have reached the WAL.
@@ -159,10 +182,13 @@ impl BypassQueue {
         let mut bytes = 0;
         for batch in items.iter().map_while(Queued::batch).take(limits.batches) {
             bytes += batch.body.len();
-            let is_apart = |first: &QueuedBatch| {
+
+            // A round stays within one segment and the size limit, but always takes its first
+            // batch.
+            let starts_next_round = |first: &QueuedBatch| {
                 first.span.segment != batch.span.segment || bytes > limits.bytes
             };
-            if round.first().is_some_and(is_apart) {
+            if round.first().is_some_and(starts_next_round) {
                 break;
             }
             round.push(batch.clone());
@@ -194,6 +220,7 @@ impl BypassQueue {
         self.changed.notify_all();
     }
 
+    /// Returns what happened to the first `count` items, or `None` if some are still queued.
     fn outcome(&self, count: u64) -> Option<HandOver> {
         if self.handed_over.get() >= count {
             Some(HandOver::Done(self.last_wal_seq.get()))
@@ -238,12 +265,15 @@ impl BypassQueue {
         });
     }
 
-    /// Records that the log is durable below `end_offset`. Returns the charge and the memory of the external entry that
-    /// ends there, if there is one.
-    pub(crate) fn commit(&self, end_offset: i64) -> Option<(usize, usize)> {
+    /// Records that the log is durable below `end_offset`. Returns the resources of the external
+    /// entry that ends there, if there is one.
+    pub(crate) fn commit(&self, end_offset: i64) -> Option<Released> {
         let mut uncommitted = self.uncommitted.borrow_mut();
         let entry = uncommitted.pop_front_if(|entry| entry.span.end <= end_offset)?;
-        Some((entry.charge, entry.memory_bytes))
+        Some(Released {
+            charge: entry.charge,
+            memory_bytes: entry.memory_bytes,
+        })
     }
 
     /// Returns the position from which the file of the segment at `base` holds records whose entry is not durable. The

@@ -1,6 +1,20 @@
 //! The task that empties a log's bypass queue, in rounds of one write and one fsync.
 //!
-//! As in the WAL, a failed write or fsync terminates the process, unless the cause is a write to a full disk.
+//! [`run`] takes the leading batches of the queue as a *round*. A large round is written to the
+//! segment file and then committed with an external entry. A small round, or a mark, is passed to
+//! the WAL as ordinary entries.
+//!
+//! Direct I/O writes whole blocks, so a round's write also includes the earlier bytes of its first
+//! block:
+//!
+//! ```text
+//!   from              first_block    span.position            end
+//!    |---- backlog ----|--- prefix ---|-------- round ---------|
+//!    '--- read back from the WAL -----'
+//! ```
+//!
+//! As in the WAL, a failed write or fsync terminates the process, unless the cause is a write to a
+//! full disk.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -45,12 +59,15 @@ pub(super) async fn run(shared: &Rc<StorageShard>, log: &Log, queue: &BypassQueu
         if !writer.can_continue() {
             return writer.discard();
         }
+
+        // A mark, or a round that is too small for a write of its own, goes through the WAL.
         let round = queue.next_round(shared.bypass.round_limits);
         queue.has_run.set(bytes_of(&round) >= bytes_min);
         if !queue.has_run.get() {
             writer.pass_to_wal(round.len().max(1));
             continue;
         }
+
         let written = writer.write_round(round[0].span.segment).await;
         queue.write_began.set(None);
         match written {
@@ -62,6 +79,7 @@ pub(super) async fn run(shared: &Rc<StorageShard>, log: &Log, queue: &BypassQueu
             }
             Err(error) => fatal(&format!("cannot append to a segment: {error}")),
         }
+
         // Let the WAL write the entry, and let a segment flush that waits for the lock have it.
         yield_now().await;
     }
@@ -90,16 +108,19 @@ async fn assemble(prefix: &[Bytes], round: &[QueuedBatch]) -> (SharedBuf, Bytes)
     let end = begin + bytes_of(round);
     let pieces = prefix.iter().chain(round.iter().map(|batch| &batch.body));
     let mut buf = DmaBuf::gathered_in_steps(blocks(end), pieces.map(|piece| &piece[..])).await;
+
     let mut at = begin;
     for QueuedBatch { body, stamp, .. } in round {
         stamp.apply(&mut buf[at..at + body.len()]);
         at += body.len();
     }
+
     let buf = buf.freeze();
     let records = buf.bytes().slice(begin..end);
     (buf, records)
 }
 
+/// The state of one log's writer task.
 struct Writer<'a> {
     shared: &'a Rc<StorageShard>,
     log: &'a Log,
@@ -107,6 +128,7 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
+    /// Returns `false` once the log is dropped or offline, or the WAL is shutting down.
     fn can_continue(&self) -> bool {
         self.log.is_available() && !self.shared.wal.is_stopping()
     }
@@ -130,21 +152,26 @@ impl Writer<'_> {
     async fn write_round(&self, base: i64) -> Result<(), StorageError> {
         let Self { shared, log, queue } = *self;
         let _permit = shared.bypass.writes.acquire(1).await;
-        let name = log.unflushed_segment(base).0;
+        let name = log.unflushed_segment(base).name;
         let mut lock = shared.segment_locks.lock(log, name).await;
         if !self.can_continue() {
             return Ok(());
         }
-        let from = log.unflushed_segment(base).1;
+
+        // Open the file. A segment flush may have advanced `from` during the wait for the lock.
+        let from = log.unflushed_segment(base).durable_len;
         let mut segment = lock.open(shared, log, from).await?;
-        // More batches may have arrived meanwhile.
+
+        // Take the round only now, because more batches may have arrived meanwhile.
         let round = queue.next_round(shared.bypass.round_limits);
         let span = span_of(&round);
         let len = bytes_of(&round);
         let end = span.position + len as u64;
-        // A huge batch takes long without any fault of the disk.
+        // Do not report a huge batch as a stall: it takes long without any fault of the disk.
         queue.write_began.set((len <= ROUND_BYTES_MAX).then(now));
         segment.extend(shared, end, log.segment_bytes()).await?;
+
+        // Write the backlog first, so that the file has no hole before the round.
         let first_block = span.position / BLOCK * BLOCK;
         if from < first_block
             && !mutant::is(Mutant::BypassSkipsBacklog)
@@ -152,6 +179,8 @@ impl Writer<'_> {
         {
             return Ok(());
         }
+
+        // Write the round, together with the earlier bytes of its first block, and fsync it.
         let Some(prefix) = collect_pieces(log, base, first_block, span.position).await? else {
             self.assert_cannot_continue();
             return Ok(());
@@ -165,6 +194,8 @@ impl Writer<'_> {
             let synced = file.sync(class).await;
             synced.map_err(StorageError::unsynced(&segment.path))?;
         }
+
+        // Only now that the records are durable may the WAL refer to them.
         if self.can_continue() {
             self.commit(&round, records, footprint(buf.len()));
             log.record_bypassed(base, from..last_block_position(end));
@@ -194,6 +225,7 @@ impl Writer<'_> {
         Ok(true)
     }
 
+    /// Asserts that unflushed data was missing only because the writer has to stop anyway.
     fn assert_cannot_continue(&self) {
         assert!(!self.can_continue(), "unflushed data must be in the WAL");
     }
@@ -206,6 +238,7 @@ impl Writer<'_> {
         self.queue
             .add_uncommitted(span, charges.sum(), memory_bytes);
         bypass.uncommitted_bytes.update(|sum| sum + memory_bytes);
+
         let entry = PendingEntry::External(Box::new(ExternalEntry {
             log: self.log.wal_listener(),
             span,
@@ -213,6 +246,7 @@ impl Writer<'_> {
             records,
             memory_bytes,
         }));
+
         let is_cached = round.iter().any(|batch| batch.is_cached);
         self.queue.hand_over(round.len(), |_| {
             self.log
@@ -254,10 +288,12 @@ impl Writer<'_> {
         if !self.can_continue() {
             return false;
         }
+
+        // Huge batches cannot go through the WAL, and have to wait for space.
         let fits = |batch: &&QueuedBatch| batch.body.len() <= shared.bypass.charge_max;
         match round.iter().take_while(fits).count() {
             0 => {
-                let name = log.unflushed_segment(round[0].span.segment).0;
+                let name = log.unflushed_segment(round[0].span.segment).name;
                 let tp = log.topic_partition();
                 queue.set_blocked(log_path(&shared.config.data_dir, tp, name));
                 pause(shared, NO_SPACE_PAUSE).await
@@ -279,6 +315,7 @@ impl Writer<'_> {
         }
     }
 
+    /// Stops counting an item against the limit on pending bytes.
     fn release(&self, item: &Queued) {
         let len = item.batch().map_or(0, |batch| batch.body.len());
         let charge = self.shared.bypass.charge_of(len);

@@ -1,4 +1,12 @@
-//! Takes checkpoints: tracks the changes since the last checkpoint and makes the WAL durable before writing the next.
+//! Takes checkpoints: tracks the changes since the last checkpoint and makes the WAL durable before
+//! writing the next.
+//!
+//! [`checkpoint`] first collects the state of the changed logs from memory. That state may describe
+//! appends that are not durable yet, so it then waits for the bypass and the WAL, and only then
+//! writes the record. If it fails or gives up, the changes are put back for the next checkpoint.
+//!
+//! A *tombstone* is the entry of a dropped log. It keeps recovery from bringing the log back from
+//! entries that are still in the WAL.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -31,12 +39,16 @@ pub(crate) struct Checkpointer {
     /// Logs dropped before the last checkpoint whose record batches may still be in the WAL. Every full checkpoint lists
     /// these logs until that part of the WAL is freed.
     tombstones: RefCell<BTreeMap<TopicPartition, Tombstone>>,
-    /// Number of checkpoints that have collected their contents, and the number of the last one that became durable.
+    /// The number of checkpoints that have begun to collect their contents.
     begun: Cell<u64>,
+    /// The value of `begun` for the last checkpoint that became durable.
     completed: Cell<u64>,
     pub(crate) metadata: RefCell<Metadata>,
+    /// Shard 0 only: the end LSNs of the previous generations' WALs.
     pub(crate) seals: RefCell<Vec<Seal>>,
+    /// The generation below which this shard needs no files, according to its last checkpoint.
     retired_below: Cell<Generation>,
+    /// The writer, which a checkpoint takes out while it runs.
     writer: RefCell<Option<CheckpointWriter>>,
     /// Serializes checkpoints.
     lock: Semaphore,
@@ -52,6 +64,7 @@ struct Tombstone {
 /// Checkpoint state of the cluster metadata (shard 0 only).
 #[derive(Default)]
 pub(crate) struct Metadata {
+    /// The callback that serializes the current metadata.
     pub(crate) snapshot: Option<Rc<dyn Fn() -> Bytes>>,
     /// The last metadata snapshot of this broker run covers the metadata entries below this number.
     covered: Option<u64>,
@@ -91,10 +104,13 @@ pub(crate) fn covers_metadata(shared: &StorageShard, end: u64) -> bool {
 
 /// Writes a checkpoint of the changes since the last one.
 ///
-/// With `replay_lsn`, the WAL below that LSN is no longer needed on return. The caller must then free that part of the
-/// WAL, because this call may use up the WAL's reserved files. Without `replay_lsn`, the LSN at which recovery starts
-/// replay is unchanged, and a result of `false` means that no checkpoint was taken because appends are waiting for a
-/// free WAL file.
+/// With `replay_lsn`, the WAL below that LSN is no longer needed on return. The caller must then
+/// free that part of the WAL, because this call may use up the WAL's reserved files. Without
+/// `replay_lsn`, the LSN at which recovery starts replay is unchanged, and a result of `false`
+/// means that no checkpoint was taken because appends are waiting for a free WAL file.
+///
+/// With `retire`, the checkpoint declares that this shard no longer needs the files of previous
+/// generations.
 pub(crate) async fn checkpoint(
     shared: &Rc<StorageShard>,
     replay_lsn: Option<u64>,
@@ -108,18 +124,22 @@ pub(crate) async fn checkpoint(
 /// WAL or the disk is full, until the shard shuts down.
 pub(crate) async fn checkpoint_with_retry(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
     let checkpoints = &shared.checkpoints;
+
+    // A checkpoint that has already begun may lack the caller's changes, so the next one is needed.
     let wanted = checkpoints.begun.get() + 1;
     loop {
         let permit = checkpoints.lock.acquire(1).await;
         if checkpoints.completed.get() >= wanted {
             return Ok(());
         }
+
         match Box::pin(checkpoint_locked(shared, None, false)).await {
             Ok(true) => return Ok(()),
             Ok(false) | Err(StorageError::ShuttingDown) => {}
             Err(error) if error.is_no_space() => {}
             Err(error) => fatal(&format!("checkpoint failed: {error}")),
         }
+
         drop(permit);
         if !pause(shared, RETRY_PAUSE).await {
             return Err(StorageError::ShuttingDown);
@@ -127,6 +147,7 @@ pub(crate) async fn checkpoint_with_retry(shared: &Rc<StorageShard>) -> Result<(
     }
 }
 
+/// Takes a [`checkpoint`]. The caller holds the checkpoint lock.
 async fn checkpoint_locked(
     shared: &Rc<StorageShard>,
     replay_lsn: Option<u64>,
@@ -151,8 +172,10 @@ async fn write_checkpoint(
     if replay_lsn.is_none() && !shared.wal.durable_unless_starved().await? {
         return Ok(false);
     }
+
     let full = writer.needs_full();
-    // Everything that the checkpoint and its snapshots refer to must be durable before the checkpoint is written.
+    // Collect the contents, and then wait until everything that they refer to is durable in the
+    // WAL.
     let Contents {
         mut checkpoint_record,
         changed,
@@ -167,6 +190,8 @@ async fn write_checkpoint(
         restore_changed(shared, &changed, dropped);
         return Ok(false);
     }
+
+    // Add the WAL positions, and write the record.
     let wal_end = shared.wal.end_lsn();
     checkpoint_record.replay_lsn = replay_lsn.unwrap_or_else(|| shared.wal.replay_lsn());
     checkpoint_record.durable_lsn = shared.wal.durable_lsn();
@@ -180,10 +205,13 @@ async fn write_checkpoint(
             .seals
             .clone_from(&shared.checkpoints.seals.borrow());
     }
+
     if let Err(error) = writer.write(&checkpoint_record, full).await {
         restore_changed(shared, &changed, dropped);
         return Err(error);
     }
+
+    // The checkpoint is durable. Update the state in memory to match it.
     update_tombstones(
         shared,
         dropped,
@@ -211,6 +239,7 @@ struct Contents {
     checkpoint_record: CheckpointRecord,
     changed: Vec<TopicPartition>,
     dropped: Vec<(TopicPartition, Timeline)>,
+    /// The number of metadata entries that the checkpoint's snapshot covers, if it has a snapshot.
     metadata_upto: Option<u64>,
 }
 
@@ -225,6 +254,7 @@ async fn collect_contents(shared: &StorageShard, full: bool) -> Result<Contents,
             ..CheckpointRecord::default()
         };
         let metadata_upto = take_metadata(shared, &mut checkpoint_record, full);
+
         let drained = if mutant::is(Mutant::CheckpointOvertakesBypass) {
             Ok(Drained::Completely)
         } else {
@@ -253,9 +283,12 @@ fn log_entries(
 ) -> Vec<LogCheckpoint> {
     let logs = shared.logs.borrow();
     let changed = changed.iter().filter_map(|tp| logs.get(tp));
-    changed.clone().for_each(Log::clear_changed);
-    let dropped = dropped.iter();
+    for log in changed.clone() {
+        log.clear_changed();
+    }
+
     let mut entries: Vec<_> = dropped
+        .iter()
         .map(|(tp, timeline)| LogCheckpoint::dropped(*tp, *timeline))
         .collect();
     if full {
@@ -278,18 +311,22 @@ fn update_tombstones(
     wal_end: u64,
     frees_wal: bool,
 ) {
-    // A standalone broker's recovery discards the leftovers of a deleted topic by itself. A cluster node's would restore
-    // them, so its tombstones must also outlast relocations in flight and other shards' use of previous generations. No
-    // relocation is in flight when a WAL file is freed.
-    let (lsn, has_previous) = if shared.is_cluster_node() {
-        (u64::MAX, shared.previous.handoff.has_previous())
+    // A standalone broker's recovery discards the leftovers of a deleted topic by itself. A cluster node's recovery would restore them, so its tombstones must also outlast relocations in flight and other shards' use of previous generations. Its tombstones therefore get their LSN only when a WAL file is next freed, because no relocation is in flight then.
+    let lsn;
+    let has_previous;
+    if shared.is_cluster_node() {
+        lsn = u64::MAX;
+        has_previous = shared.previous.handoff.has_previous();
     } else {
-        (wal_end, shared.previous.is_needed.get())
-    };
+        lsn = wal_end;
+        has_previous = shared.previous.is_needed.get();
+    }
+
     let mut tombstones = shared.checkpoints.tombstones.borrow_mut();
     for (tp, timeline) in dropped {
         tombstones.insert(tp, Tombstone { timeline, lsn });
     }
+
     tombstones.retain(|_, tombstone| {
         if frees_wal {
             tombstone.lsn = tombstone.lsn.min(wal_end);
@@ -306,26 +343,31 @@ fn restore_changed(
     dropped: Vec<(TopicPartition, Timeline)>,
 ) {
     let logs = shared.logs.borrow();
-    let known = changed.iter().filter_map(|tp| logs.get(tp));
-    known.for_each(Log::mark_changed);
+    for log in changed.iter().filter_map(|tp| logs.get(tp)) {
+        log.mark_changed();
+    }
     shared.checkpoints.dropped.borrow_mut().extend(dropped);
 }
 
-/// Adds a metadata snapshot to the checkpoint if it is a full checkpoint or the metadata has changed.
+/// Adds a metadata snapshot to the checkpoint if it is a full checkpoint or the metadata has
+/// changed. Returns the number of metadata entries that the added snapshot covers.
 fn take_metadata(
     shared: &StorageShard,
     checkpoint_record: &mut CheckpointRecord,
     full: bool,
 ) -> Option<u64> {
-    let (snapshot, covered) = {
-        let metadata = shared.checkpoints.metadata.borrow();
-        (metadata.snapshot.clone()?, metadata.covered)
-    };
+    // Release the borrow before the callback runs.
+    let metadata = shared.checkpoints.metadata.borrow();
+    let snapshot = metadata.snapshot.clone()?;
+    let covered = metadata.covered;
+    drop(metadata);
+
     let upto = shared.wal.metadata_next();
     let upto = mutant::mutate(Mutant::SnapshotSkipsMetadata, upto, |upto| upto + 1);
     if !full && covered == Some(upto) {
         return None;
     }
+
     checkpoint_record.metadata = Some((upto, snapshot()));
     Some(upto)
 }

@@ -1,4 +1,6 @@
-//! On-disk format of a checkpoint record.
+//! On-disk format of a checkpoint record: a [`CheckpointHeader`], followed by a
+//! [`CheckpointRecord`] as its body, padded with zeros to whole blocks. The header and the body
+//! have separate checksums.
 
 use bytes::Bytes;
 use tailwater_codec::disk::{Reader, Writer};
@@ -14,6 +16,10 @@ const CHECKPOINT_MAGIC: u32 = 0x5457_6370;
 pub(crate) const CHECKPOINT_HEADER_BYTES: usize = 48;
 /// Zero bytes between the header's fields and its checksum.
 const CHECKPOINT_RESERVED_BYTES: usize = 12;
+/// Encoded size of a [`Seal`].
+const SEAL_BYTES: usize = 18;
+/// Lower bound on the encoded size of a [`LogCheckpoint`]: its topic ID and partition index.
+const LOG_ENTRY_BYTES_MIN: usize = 20;
 
 /// The final end LSN of one shard's WAL from a previous generation (broker run). Recovery never replays data beyond
 /// this LSN.
@@ -46,12 +52,14 @@ pub(crate) struct CheckpointHeader {
     /// The checkpoint file's counter, which increases each time a file is started afresh, when the record was written.
     /// Stale records from an earlier use of the file have a different counter.
     pub(crate) counter: u64,
+    /// The record's index in its file, starting at 0.
     pub(crate) seq: u64,
     pub(crate) body_len: u32,
     pub(crate) body_crc: u32,
 }
 
 impl CheckpointHeader {
+    /// Decodes the header at the start of `bytes`. Returns `None` if it is incomplete or invalid.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(..CHECKPOINT_HEADER_BYTES)?;
         let (covered, stored) = bytes.split_at_checked(CHECKPOINT_HEADER_BYTES - 4)?;
@@ -108,12 +116,14 @@ impl CheckpointRecord {
         w.u64(self.replay_lsn);
         w.u64(self.durable_lsn);
         w.u64(self.retired_below.0);
+
         w.count(self.seals.len());
         for seal in &self.seals {
             w.u64(seal.generation.0);
             w.u16(seal.shard);
             w.u64(seal.end_lsn);
         }
+
         match &self.metadata {
             None => w.u8(0),
             Some((upto, bytes)) => {
@@ -122,6 +132,7 @@ impl CheckpointRecord {
                 w.bytes(bytes);
             }
         }
+
         w.count(self.partitions.len());
         for record in &self.partitions {
             record.encode(&mut w);
@@ -139,6 +150,7 @@ impl CheckpointRecord {
             body_len: u32::try_from(body.len()).expect("a checkpoint is far below 4 GiB"),
             body_crc: crc32c(body.as_slice()),
         };
+
         header.encode_into(&mut buf[skip..skip + CHECKPOINT_HEADER_BYTES]);
         let begin = skip + CHECKPOINT_HEADER_BYTES;
         buf[begin..begin + body.len()].copy_from_slice(body.as_slice());
@@ -163,17 +175,20 @@ impl CheckpointRecord {
             retired_below: Generation(r.u62()?),
             ..Self::default()
         };
-        for _ in 0..r.count(18)? {
+
+        for _ in 0..r.count(SEAL_BYTES)? {
             checkpoint_record.seals.push(Seal {
                 generation: Generation(r.u62()?),
                 shard: r.u16()?,
                 end_lsn: lsn(r)?,
             });
         }
+
         if r.u8()? != 0 {
             checkpoint_record.metadata = Some((r.u62()?, Bytes::copy_from_slice(r.bytes()?)));
         }
-        for _ in 0..r.count(20)? {
+
+        for _ in 0..r.count(LOG_ENTRY_BYTES_MIN)? {
             checkpoint_record.partitions.push(LogCheckpoint::decode(r)?);
         }
         Ok(checkpoint_record)

@@ -1,4 +1,9 @@
 //! Reads checkpoint files during recovery.
+//!
+//! Each generation and shard has up to two files, or *slots*. [`read_all`] reads both, and keeps
+//! the valid one with the higher counter. Invalid data is corruption if something proves that it
+//! was once durable. Otherwise it may be a torn write, and is returned as an [`InvalidCheckpoint`]
+//! for recovery to judge.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +24,8 @@ use crate::read_retry::read_whole;
 /// The valid records of one checkpoint file, oldest first.
 #[derive(Debug)]
 pub(crate) struct CheckpointFile {
+    /// The number of full checkpoints that the shard had written in this generation, including this
+    /// file's.
     pub(crate) counter: u64,
     pub(crate) checkpoint_records: Vec<CheckpointRecord>,
     /// File position of non-zero trailing bytes that are not a valid record, if any.
@@ -58,6 +65,8 @@ impl CheckpointFile {
     }
 }
 
+/// Parses a checkpoint file's name into its generation and shard. Accepts only the exact spelling
+/// that the writer uses.
 pub(crate) fn parse_name(name: &str) -> Option<(Generation, u16)> {
     let stem = name
         .strip_suffix(".a")
@@ -79,6 +88,7 @@ pub(crate) async fn list(
     if !exists.map_err(StorageError::io("cannot check the existence of", &dir_path))? {
         return Ok(found);
     }
+
     let entries = dir::list(&dir_path)
         .await
         .map_err(StorageError::io("cannot list", &dir_path))?;
@@ -104,18 +114,22 @@ pub(crate) async fn read_all(
     let mut slots = Vec::new();
     let mut invalid_checkpoints = Vec::new();
     let mut named = BTreeSet::new();
+
+    // Go from the newest generation to the oldest, so that newer entries supersede older ones.
     for ((generation, shard), paths) in list(data_dir).await?.into_iter().rev() {
+        // Of the shard's two files, the valid one with the higher counter is current.
         let mut best: Option<CheckpointFile> = None;
         let mut invalid = Vec::new();
         for path in paths {
             match read_slot(&path, cluster_id, generation, shard).await? {
-                Ok(slot) if best.as_ref().is_none_or(|b| b.counter < slot.counter) => {
+                Ok(slot) if best.as_ref().is_none_or(|best| best.counter < slot.counter) => {
                     best = Some(slot);
                 }
                 Ok(_) => {}
                 Err(position) => invalid.push((path, position)),
             }
         }
+
         // A torn write can explain one invalid file: either the very first checkpoint, or one file while the other is
         // valid. It cannot explain two, because the second file is created only after the first is durable. Two invalid
         // files therefore mean corruption.
@@ -126,22 +140,28 @@ pub(crate) async fn read_all(
                 "both checkpoint files of the shard are invalid",
             ));
         }
-        let torn = best
-            .as_ref()
-            .and_then(|slot| Some((slot.path.clone(), slot.rest?)));
-        invalid_checkpoints.extend(invalid.into_iter().chain(torn).map(|(path, position)| {
-            InvalidCheckpoint {
+
+        // Report the invalid files, and any invalid data at the end of the current file.
+        if let Some(slot) = &best
+            && let Some(position) = slot.rest
+        {
+            invalid.push((slot.path.clone(), position));
+        }
+        for (path, position) in invalid {
+            invalid_checkpoints.push(InvalidCheckpoint {
                 generation,
                 shard,
                 path,
                 position,
-            }
-        }));
+            });
+        }
+
         if let Some(mut slot) = best {
             slot.drop_superseded(&mut named);
             slots.push(slot);
         }
     }
+
     slots.reverse();
     invalid_checkpoints.sort_by_key(|invalid| (invalid.generation, invalid.shard));
     Ok((slots, invalid_checkpoints))
@@ -156,6 +176,7 @@ pub(crate) async fn read_slot(
     shard: u16,
 ) -> Result<Result<CheckpointFile, u64>, StorageError> {
     let bytes = read_whole(path).await?;
+
     let header = match FileHeader::decode(FileKind::Checkpoint, path, &bytes) {
         Ok(header) => header,
         Err(HeaderProblem::Invalid(_)) => return Ok(Err(0)),
@@ -173,6 +194,8 @@ pub(crate) async fn read_slot(
             what,
         });
     }
+
+    // Read records up to the first one that is missing or invalid.
     let mut checkpoint_records = Vec::new();
     let mut at = BLOCK_BYTES;
     while let Some((checkpoint_record, end)) =
@@ -181,22 +204,22 @@ pub(crate) async fn read_slot(
         checkpoint_records.push(checkpoint_record);
         at = end;
     }
-    // A later record is only written once its predecessor is durable, so finding one proves that the invalid record is
-    // corrupt rather than torn.
+
+    // Look for a later record. It is only written once its predecessor is durable, so finding one
+    // proves that the invalid record is corrupt rather than torn.
     let mut later = at + BLOCK_BYTES;
     while later < bytes.len() {
         let header = bytes.get(later..).and_then(CheckpointHeader::decode);
-        let newer = header
-            .filter(|header| {
-                header.counter == counter && header.seq > checkpoint_records.len() as u64
-            })
-            .is_some();
-        if newer {
+        let is_later_record = header.is_some_and(|header| {
+            header.counter == counter && header.seq > checkpoint_records.len() as u64
+        });
+        if is_later_record {
             let what = "a previously durable checkpoint is corrupt";
             return Err(StorageError::corrupt(path, at as u64, what));
         }
         later += BLOCK_BYTES;
     }
+
     if checkpoint_records.is_empty() {
         return Ok(Err(at as u64));
     }
@@ -212,6 +235,8 @@ pub(crate) async fn read_slot(
     }))
 }
 
+/// Decodes the record at position `at`, if it is valid and has the expected counter and sequence
+/// number. Also returns the position after it.
 fn checkpoint_at(
     bytes: &Bytes,
     at: usize,

@@ -1,4 +1,5 @@
-//! Writes a shard's checkpoints.
+//! Writes a shard's checkpoints. An incremental checkpoint is appended to the current file, and a
+//! full checkpoint overwrites the other file, which then becomes the current one.
 
 use std::path::{Path, PathBuf};
 
@@ -33,6 +34,7 @@ pub(crate) fn slot(counter: u64) -> char {
     if counter % 2 == 1 { 'a' } else { 'b' }
 }
 
+/// The writer of one shard's checkpoint files in the current generation.
 pub(crate) struct CheckpointWriter {
     dir: PathBuf,
     cluster_id: Uuid,
@@ -40,9 +42,12 @@ pub(crate) struct CheckpointWriter {
     shard: u16,
     /// Counter of the current file; 0 before the first checkpoint.
     counter: u64,
+    /// Index of the last record in the current file.
     seq: u64,
     file: Option<File>,
+    /// Size of the current file in bytes.
     end: u64,
+    /// Size of the current file when it held only its full checkpoint.
     full_bytes: u64,
 }
 
@@ -90,10 +95,12 @@ impl CheckpointWriter {
         if full {
             self.write_full(checkpoint_record).await
         } else {
-            self.write_more(checkpoint_record).await
+            self.write_incremental(checkpoint_record).await
         }
     }
 
+    /// Overwrites the other file with a full checkpoint, and switches to that file once it is
+    /// durable.
     async fn write_full(
         &mut self,
         checkpoint_record: &CheckpointRecord,
@@ -102,6 +109,8 @@ impl CheckpointWriter {
         let path = self
             .dir
             .join(file_name(self.generation, self.shard, slot(counter)));
+
+        // Encode the file header and the record into one buffer.
         let mut buf = checkpoint_record.encode(counter, 0, BLOCK_BYTES);
         let mut body = Writer::default();
         body.u16(self.shard);
@@ -114,15 +123,17 @@ impl CheckpointWriter {
         }
         .encode_into(&mut buf);
         let buf = buf.freeze();
+
         let file = open_or_create(&path).await?;
-        // Even after a kill, the kernel holds the file lock until in-flight writes complete, so the next startup waits
-        // for those writes.
+        // Lock the file. Even after a kill, the kernel holds the lock until in-flight writes
+        // complete, so the next startup waits for those writes.
         let locked = file
             .try_lock()
             .map_err(StorageError::io("cannot lock", &path))?;
         if !locked {
             return Err(StorageError::Locked { path });
         }
+
         // Truncate first: stale data after the new record would look like a corrupt record.
         let written = match file.truncate(0).await {
             Ok(()) => write(&file, 0, &buf).await,
@@ -136,6 +147,8 @@ impl CheckpointWriter {
         dir::sync(&self.dir)
             .await
             .map_err(StorageError::unsynced(&self.dir))?;
+
+        // The new file is durable. Switch to it.
         if let Some(before) = self.file.replace(file) {
             before.close().await;
         }
@@ -146,7 +159,8 @@ impl CheckpointWriter {
         Ok(())
     }
 
-    async fn write_more(
+    /// Appends an incremental checkpoint to the current file.
+    async fn write_incremental(
         &mut self,
         checkpoint_record: &CheckpointRecord,
     ) -> Result<(), StorageError> {
@@ -160,6 +174,7 @@ impl CheckpointWriter {
         write(&file, self.end, &buf)
             .await
             .map_err(StorageError::io("cannot write a checkpoint in", &self.dir))?;
+
         self.seq += 1;
         self.end += buf.len() as u64;
         Ok(())

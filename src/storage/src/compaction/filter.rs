@@ -24,6 +24,9 @@ use super::offset_map::OffsetMap;
 use super::{CleanerError, STEP_BYTES, YieldBudget};
 use crate::log::AbortedTransaction;
 
+/// The cost of decoding a record apart from its key and value, as a number of processed bytes.
+const RECORD_OVERHEAD_BYTES: usize = 64;
+
 /// The cleaner's decision for one record batch.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum BatchRetention {
@@ -41,6 +44,7 @@ pub(super) struct Filter {
     pub(super) map: OffsetMap,
     /// The offset map covers all records below this offset.
     pub(super) covered_upto: i64,
+    /// The time at which the pass began, as Unix time in ms.
     pub(super) now_ms: i64,
     pub(super) delete_retention_ms: i64,
     /// Whether tombstones and markers are kept even after their delete horizon.
@@ -57,7 +61,8 @@ pub(super) struct Filter {
     limits: Limits,
     /// The most recently rewritten batch.
     pub(super) out: Vec<u8>,
-    stays: Vec<bool>,
+    /// For each record of the current batch, whether it is retained.
+    is_retained: Vec<bool>,
     /// Whether an undecodable batch was retained. Later tombstones must then be kept, because they may delete a key in
     /// that batch.
     saw_unreadable_batch: bool,
@@ -66,6 +71,7 @@ pub(super) struct Filter {
 /// Result of scanning the records of one batch.
 #[derive(Default)]
 struct BatchScan {
+    /// The number of retained records.
     kept: usize,
     /// Whether a retained tombstone needs a delete horizon to be set.
     starts_horizon: bool,
@@ -90,7 +96,7 @@ impl Filter {
             workspace: Workspace::new(),
             limits,
             out: Vec::new(),
-            stays: Vec::new(),
+            is_retained: Vec::new(),
             saw_unreadable_batch: false,
         }
     }
@@ -101,20 +107,25 @@ impl Filter {
             let ranges = self.aborted.entry(txn.producer_id).or_default();
             ranges.push((txn.first_offset, txn.last_offset));
         }
-        self.aborted
-            .values_mut()
-            .for_each(|ranges| ranges.sort_unstable());
+        for ranges in self.aborted.values_mut() {
+            ranges.sort_unstable();
+        }
     }
 
+    /// Returns whether a batch belongs to an aborted transaction.
     fn is_aborted(&self, header: &BatchHeader) -> bool {
-        let ranges = self.aborted.get(&header.producer_id);
-        ranges
-            .filter(|_| header.attributes.is_transactional())
-            .is_some_and(|ranges| {
-                let after = ranges.partition_point(|(first, _)| *first <= header.base_offset);
-                let last = after.checked_sub(1).and_then(|at| ranges.get(at));
-                last.is_some_and(|(_, end)| header.base_offset <= *end)
-            })
+        if !header.attributes.is_transactional() {
+            return false;
+        }
+        let Some(ranges) = self.aborted.get(&header.producer_id) else {
+            return false;
+        };
+
+        // Only the producer's last aborted transaction that began by this batch can contain it.
+        let begun = ranges.partition_point(|(first, _)| *first <= header.base_offset);
+        ranges[..begun]
+            .last()
+            .is_some_and(|(_, last)| header.base_offset <= *last)
     }
 
     /// Adds the batch's keys at or above offset `from` to the map. Returns the first offset that did not fit, if any.
@@ -125,10 +136,11 @@ impl Filter {
         from: i64,
         yield_budget: &mut YieldBudget<'_>,
     ) -> Result<Option<i64>, CleanerError> {
-        let counts = !header.attributes.is_control() && !self.is_aborted(header);
-        if !counts || !self.is_readable(header, batch, yield_budget).await? {
+        let can_supersede = !header.attributes.is_control() && !self.is_aborted(header);
+        if !can_supersede || !self.is_readable(header, batch, yield_budget).await? {
             return Ok(None);
         }
+
         let stream = RecordStream::new(batch, header, &self.limits, &mut self.workspace);
         let Ok(mut stream) = stream else {
             return Ok(None);
@@ -158,13 +170,14 @@ impl Filter {
         else {
             return Ok(false);
         };
-        let mut next = 0;
+        let mut next_delta_min = 0;
         loop {
             match stream.next() {
                 Ok(Some(record))
-                    if (next..=header.last_offset_delta).contains(&record.offset_delta) =>
+                    if (next_delta_min..=header.last_offset_delta)
+                        .contains(&record.offset_delta) =>
                 {
-                    next = record.offset_delta + 1;
+                    next_delta_min = record.offset_delta + 1;
                     let cost = cost(&record);
                     yield_budget.spend(cost).await?;
                 }
@@ -185,26 +198,33 @@ impl Filter {
         if header.attributes.is_control() {
             return self.apply_to_marker(header, batch, yield_budget).await;
         }
-        let found = if self.is_aborted(header) {
+
+        // Decide which records to retain. An aborted batch retains none.
+        let scan = if self.is_aborted(header) {
             Some(BatchScan::default())
         } else {
             self.decide(header, batch, yield_budget).await?
         };
-        if found.as_ref().is_none_or(|found| found.kept > 0) && header.attributes.is_transactional()
-        {
+
+        // While records of a transaction remain, its marker must remain too.
+        let has_records = scan.as_ref().is_none_or(|scan| scan.kept > 0);
+        if has_records && header.attributes.is_transactional() {
             self.with_records.insert(header.producer_id);
         }
-        let Some(found) = found else {
+
+        // Avoid rewriting the batch if it is unreadable, empty or unchanged.
+        let Some(scan) = scan else {
             self.saw_unreadable_batch = true;
             return Ok(BatchRetention::Keep);
         };
-        if found.kept == 0 {
+        if scan.kept == 0 {
             return Ok(self.without_records(header));
         }
-        if found.kept == self.stays.len() && !found.starts_horizon {
+        if scan.kept == self.is_retained.len() && !scan.starts_horizon {
             return Ok(BatchRetention::Keep);
         }
-        let horizon = if found.starts_horizon {
+
+        let horizon = if scan.starts_horizon {
             Some(self.now_ms.saturating_add(self.delete_retention_ms))
         } else {
             None
@@ -216,14 +236,14 @@ impl Filter {
 
     /// Returns the decision for a batch that has no retained records.
     fn without_records(&self, header: &BatchHeader) -> BatchRetention {
-        match (self.is_last_of_producer(header), header.record_count) {
-            (false, _) => BatchRetention::Discard,
-            (true, 0) => BatchRetention::Keep,
-            (true, _) => {
-                let (bytes, header) = emptied(header);
-                BatchRetention::Emptied(header, bytes)
-            }
+        if !self.is_last_of_producer(header) {
+            return BatchRetention::Discard;
         }
+        if header.record_count == 0 {
+            return BatchRetention::Keep;
+        }
+        let (bytes, header) = emptied(header);
+        BatchRetention::Emptied(header, bytes)
     }
 
     /// Decides what to do with a transaction marker. Consumers need the marker while records of the transaction remain,
@@ -234,6 +254,8 @@ impl Filter {
         batch: &[u8],
         yield_budget: &mut YieldBudget<'_>,
     ) -> Result<BatchRetention, CleanerError> {
+        // Keep the marker of a transaction that still has records. A marker that was emptied
+        // earlier is kept only as its producer's last batch.
         if self.with_records.remove(&header.producer_id) || header.record_count == 0 {
             let is_needed = header.record_count > 0 || self.is_last_of_producer(header);
             return Ok(if is_needed {
@@ -242,6 +264,8 @@ impl Filter {
                 BatchRetention::Discard
             });
         }
+
+        // An earlier pass has set the delete horizon. Remove the marker once that has passed.
         if header.attributes.has_delete_horizon() {
             return Ok(if self.is_expired(header) {
                 self.without_records(header)
@@ -249,8 +273,10 @@ impl Filter {
                 BatchRetention::Keep
             });
         }
-        self.stays.clear();
-        self.stays.push(true);
+
+        // This pass is the first to see the marker without records, so it sets the horizon.
+        self.is_retained.clear();
+        self.is_retained.push(true);
         let horizon = self.now_ms.saturating_add(self.delete_retention_ms);
         let rewritten = self
             .rewrite(header, batch, Some(horizon), yield_budget)
@@ -263,6 +289,8 @@ impl Filter {
         self.now_ms >= header.base_timestamp && !self.keeps_expired
     }
 
+    /// Returns whether the batch is its producer's last, whose header preserves the producer's
+    /// epoch and sequence number.
     fn is_last_of_producer(&self, header: &BatchHeader) -> bool {
         if mutant::is(Mutant::LastSequenceCleaned) {
             return false;
@@ -283,29 +311,32 @@ impl Filter {
         batch: &[u8],
         yield_budget: &mut YieldBudget<'_>,
     ) -> Result<Option<BatchScan>, CleanerError> {
-        let mut found = BatchScan::default();
-        self.stays.clear();
-        let horizon = header.attributes.has_delete_horizon();
-        let expired = horizon && self.is_expired(header) && !self.saw_unreadable_batch;
-        let mut stream = match RecordStream::new(batch, header, &self.limits, &mut self.workspace) {
-            Ok(stream) => stream,
-            Err(_) => return Ok(None),
+        let mut scan = BatchScan::default();
+        self.is_retained.clear();
+        let has_horizon = header.attributes.has_delete_horizon();
+        let expired = has_horizon && self.is_expired(header) && !self.saw_unreadable_batch;
+
+        let Ok(mut stream) = RecordStream::new(batch, header, &self.limits, &mut self.workspace)
+        else {
+            return Ok(None);
         };
-        let mut next = 0;
+        let mut next_delta_min = 0;
         loop {
             let record = match stream.next() {
                 Ok(Some(record)) => record,
-                Ok(None) => return Ok(Some(found)),
+                Ok(None) => return Ok(Some(scan)),
                 Err(_) => return Ok(None),
             };
-            if !(next..=header.last_offset_delta).contains(&record.offset_delta) {
+            if !(next_delta_min..=header.last_offset_delta).contains(&record.offset_delta) {
                 return Ok(None);
             }
-            next = record.offset_delta + 1;
+            next_delta_min = record.offset_delta + 1;
+
+            // Remove a record if its key has a later record, or if it is an expired tombstone.
             let offset = header.base_offset + i64::from(record.offset_delta);
             let covered = offset < self.covered_upto;
             let is_tombstone = record.value.is_none();
-            let stays = match record.key {
+            let is_retained = match record.key {
                 Some(key) if covered => {
                     let newest = self.map.newest(key);
                     let offset =
@@ -316,15 +347,21 @@ impl Filter {
                 }
                 _ => true,
             };
-            self.stays.push(stays);
-            found.kept += usize::from(stays);
-            let is_new = is_tombstone && record.key.is_some() && covered && !horizon;
-            found.starts_horizon |= stays && is_new;
+            self.is_retained.push(is_retained);
+            scan.kept += usize::from(is_retained);
+
+            // A retained tombstone starts the batch's delete horizon, unless the batch has one.
+            let is_new_tombstone = is_tombstone && record.key.is_some() && covered && !has_horizon;
+            scan.starts_horizon |= is_retained && is_new_tombstone;
+
             let cost = cost(&record);
             yield_budget.spend(cost).await?;
         }
     }
 
+    /// Writes the records that `self.is_retained` selects to `self.out`, as a new batch with the
+    /// delete `horizon`, if given. Returns the new header, or `None` if the batch cannot be
+    /// decoded.
     async fn rewrite(
         &mut self,
         header: &BatchHeader,
@@ -335,13 +372,13 @@ impl Filter {
         let retained = {
             let workspace = &mut self.workspace;
             let out = &mut self.out;
-            let mut retain =
-                match BatchFilter::new(batch, header, horizon, &self.limits, workspace, out) {
-                    Ok(retain) => retain,
-                    Err(_) => return Ok(None),
-                };
-            for stays in &self.stays {
-                let Ok(bytes) = retain.next(*stays) else {
+            let Ok(mut retain) =
+                BatchFilter::new(batch, header, horizon, &self.limits, workspace, out)
+            else {
+                return Ok(None);
+            };
+            for is_retained in &self.is_retained {
+                let Ok(bytes) = retain.next(*is_retained) else {
                     return Ok(None);
                 };
                 yield_budget.spend(bytes).await?;
@@ -357,5 +394,5 @@ impl Filter {
 
 /// Estimates the number of bytes processed for a record.
 fn cost(record: &Record<'_>) -> usize {
-    64 + record.key.map_or(0, <[u8]>::len) + record.value.map_or(0, <[u8]>::len)
+    RECORD_OVERHEAD_BYTES + record.key.map_or(0, <[u8]>::len) + record.value.map_or(0, <[u8]>::len)
 }

@@ -134,17 +134,19 @@ impl From<ReadError> for CleanerError {
     }
 }
 
-/// Makes the cleaner yield to other tasks regularly.
+/// Makes the cleaner yield to other tasks regularly, and stops a pass that has become pointless.
 struct YieldBudget<'a> {
     shared: &'a StorageShard,
     log: &'a Log,
     /// The log's timeline (truncation count) when the compaction pass began. A truncation changes the timeline and
     /// invalidates the pass.
     timeline: Timeline,
+    /// Bytes processed since the last yield.
     spent: usize,
 }
 
 impl YieldBudget<'_> {
+    /// Accounts for `bytes` of work, and yields once [`STEP_BYTES`] have accumulated.
     async fn spend(&mut self, bytes: usize) -> Result<(), CleanerError> {
         self.spent += bytes;
         if self.spent >= STEP_BYTES {
@@ -163,10 +165,11 @@ impl YieldBudget<'_> {
         self.check()
     }
 
+    /// Fails with `Stopped` if the shard is shutting down, or the log was dropped or truncated.
     fn check(&self) -> Result<(), CleanerError> {
-        let is_cut = self.log.is_truncating() || self.log.timeline() != self.timeline;
-        let ends = self.shared.stopping.get() || self.log.is_dropped() || is_cut;
-        if ends {
+        let is_truncated = self.log.is_truncating() || self.log.timeline() != self.timeline;
+        let must_stop = self.shared.stopping.get() || self.log.is_dropped() || is_truncated;
+        if must_stop {
             Err(CleanerError::Stopped)
         } else {
             Ok(())
@@ -178,6 +181,7 @@ impl YieldBudget<'_> {
 #[derive(Default)]
 struct ObsoleteSegments {
     files: Vec<(Log, ObsoleteSegment)>,
+    /// Total size of the replaced segments.
     bytes: u64,
 }
 
@@ -186,13 +190,17 @@ pub(crate) async fn run(shared: Rc<StorageShard>) {
     let interval = Duration::from_millis(shared.config.cleaner_interval_ms.max(1));
     let mut old = ObsoleteSegments::default();
     while pause(&shared, interval).await {
+        // Finish what earlier rounds, or an earlier process, have left behind.
         retire_obsolete(&shared, &mut old).await;
         sweep_all(&shared).await;
-        for tp in due(&shared).await {
+
+        for tp in logs_due(&shared).await {
             let log = shared.logs.borrow().get(&tp).cloned();
-            let Some(log) = log.filter(|_| !shared.stopping.get()) else {
+            let Some(log) = log else { continue };
+            if shared.stopping.get() {
                 continue;
-            };
+            }
+
             let cleaned = Box::pin(clean(&shared, &log, &mut old)).await;
             retire_obsolete(&shared, &mut old).await;
             if cleaned.is_ok() {
@@ -228,8 +236,8 @@ fn log_outcome(log: &Log, cleaned: Result<(), CleanerError>) {
 /// regardless of the log's current configuration.
 async fn sweep_all(shared: &Rc<StorageShard>) {
     let logs: Vec<Log> = shared.logs.borrow().values().cloned().collect();
-    for some in logs.chunks(LOGS_PER_YIELD) {
-        for log in some {
+    for chunk in logs.chunks(LOGS_PER_YIELD) {
+        for log in chunk {
             if log.wants_sweep() && !shared.stopping.get() {
                 log_outcome(log, sweep_once(shared, log).await);
             }
@@ -239,25 +247,26 @@ async fn sweep_all(shared: &Rc<StorageShard>) {
 }
 
 /// Returns the logs that are due for compaction, dirtiest first.
-async fn due(shared: &StorageShard) -> Vec<TopicPartition> {
+async fn logs_due(shared: &StorageShard) -> Vec<TopicPartition> {
     let logs: Vec<Log> = shared.logs.borrow().values().cloned().collect();
     let now_ms = wall_clock_ms();
     let mut due = Vec::new();
-    for some in logs.chunks(LOGS_PER_YIELD) {
-        for log in some {
-            if let Some(dirty_stats) = log
-                .dirty_stats(now_ms)
-                .filter(|dirty_stats| dirty_stats.due)
+    for chunk in logs.chunks(LOGS_PER_YIELD) {
+        for log in chunk {
+            if let Some(dirty_stats) = log.dirty_stats(now_ms)
+                && dirty_stats.due
             {
                 due.push((std::cmp::Reverse(dirty_stats.ratio), log.topic_partition()));
             }
         }
         yield_now().await;
     }
+
     due.sort_unstable();
     due.into_iter().map(|(_, tp)| tp).collect()
 }
 
+/// Compacts one log, and adds the replaced segments to `old`.
 async fn clean(
     shared: &Rc<StorageShard>,
     log: &Log,
@@ -271,7 +280,7 @@ async fn clean(
 /// Flushes the log's closed segments, because only fully flushed segments can be compacted. Errors are handled as
 /// segment flush errors.
 async fn write_closed(shared: &Rc<StorageShard>, log: &Log) -> Result<(), CleanerError> {
-    let _one = shared.lock_all_flushes().await;
+    let _all_flushes = shared.lock_all_flushes().await;
     if log.is_dropped() || !log.has_unflushed_closed_segment() {
         return Ok(());
     }
@@ -282,7 +291,7 @@ async fn write_closed(shared: &Rc<StorageShard>, log: &Log) -> Result<(), Cleane
 /// Removes a log's orphan files, once per process. Must be awaited before creating a file that the log does not
 /// reference yet.
 pub(crate) async fn sweep_once(shared: &StorageShard, log: &Log) -> Result<(), CleanerError> {
-    let _one = shared.cleaner.sweeping.acquire(1).await;
+    let _sweeping = shared.cleaner.sweeping.acquire(1).await;
     if log.take_unswept() {
         sweep(shared, log).await?;
     }
@@ -297,6 +306,8 @@ async fn sweep(shared: &StorageShard, log: &Log) -> Result<(), CleanerError> {
     let Ok(entries) = dir::list(&directory).await else {
         return Ok(());
     };
+
+    // Check that every segment has its file before deleting anything.
     let existing: BTreeSet<&str> = entries.iter().map(|entry| &*entry.name).collect();
     for name in with_file {
         let file = format!("{}.log", name.stem());
@@ -308,15 +319,14 @@ async fn sweep(shared: &StorageShard, log: &Log) -> Result<(), CleanerError> {
             }));
         }
     }
+
     for entry in entries {
         let Some(name) = SegmentName::parse(&entry.name) else {
             continue;
         };
-        // This cannot delete a file that a concurrent flush is creating: a segment is added to the log's list before
-        // its file is created. Until a truncation without a sweep of its own is durable, recovery needs the segments
-        // that it removed.
+
+        // The cleaner cannot delete a file that a concurrent flush is creating, because a segment is added to the log's list before its file is created. But a file without a segment must stay in two cases. Recovery needs the segments that a replica's truncation removed, until that truncation is durable. And a new segment of the same name could be created during the removal.
         let may_be_needed = log.is_dropped() || (log.is_truncating() && log.is_replicated());
-        // The removal of an orphan could also race with the creation of a segment of the same name.
         if !log.has_segment(name) && !may_be_needed && !log.may_create(name) {
             drop(dir::remove_file(&directory.join(&entry.name)).await);
         }
@@ -330,6 +340,7 @@ async fn retire_obsolete(shared: &Rc<StorageShard>, old: &mut ObsoleteSegments) 
     if old.files.is_empty() || shared.stopping.get() {
         return;
     }
+
     if !mutant::is(Mutant::OldSegmentUnlinkedFirst) {
         match Box::pin(crate::checkpoint::checkpointer::checkpoint(
             shared, None, false,
@@ -343,17 +354,20 @@ async fn retire_obsolete(shared: &Rc<StorageShard>, old: &mut ObsoleteSegments) 
             Err(error) => fatal(&format!("checkpoint after compaction failed: {error}")),
         }
     }
+
     remove_obsolete(shared, std::mem::take(old).files).await;
 }
 
 /// Deletes files that the last durable checkpoint does not reference, each after its last reader has finished.
 pub(crate) async fn remove_obsolete(shared: &StorageShard, files: Vec<(Log, ObsoleteSegment)>) {
     for (log, obsolete) in files {
+        // Each reader holds a clone of the lease.
         while Rc::strong_count(&obsolete.lease) > 1 {
             if !pause(shared, WAIT).await {
                 return;
             }
         }
+
         if log.is_dropped() {
             continue;
         }

@@ -21,6 +21,7 @@ use crate::storage::StorageShard;
 /// Size of every write except the last: one chunk, the unit for which the index stores a checksum.
 const PIECE_BYTES: usize = CHUNK_BYTES as usize;
 
+/// The output segment of a compaction, while it is being written.
 pub(super) struct NewSegment<'a> {
     shared: &'a Rc<StorageShard>,
     log: &'a Log,
@@ -30,9 +31,12 @@ pub(super) struct NewSegment<'a> {
     file: Option<File>,
     /// The start of the next write, less than [`PIECE_BYTES`].
     pending: Vec<u8>,
+    /// Bytes written to the file, without padding.
     written: u64,
+    /// Bytes appended, including `pending`.
     len: u64,
     index: MemIndex,
+    /// Maximum timestamp among the batches that have records.
     max_timestamp: i64,
     /// Maximum timestamp among the empty batches.
     empty_max_timestamp: i64,
@@ -70,6 +74,8 @@ impl<'a> NewSegment<'a> {
         };
         *bound = header.max_timestamp.max(*bound);
         self.len += batch.len() as u64;
+
+        // Write every piece that the batch completes, pausing after each, and buffer the rest.
         let mut rest = batch;
         while let Some((piece, after)) = rest.split_at_checked(PIECE_BYTES - self.pending.len()) {
             self.pending.extend_from_slice(piece);
@@ -87,12 +93,13 @@ impl<'a> NewSegment<'a> {
 
     /// Writes the pending bytes, padded to a whole block.
     async fn write(&mut self) -> Result<(), CleanerError> {
-        // Dropping a log waits for this permit, and the check below ensures that no file is created once the log is
-        // dropped.
+        // Check for a drop while holding the permit. Dropping a log waits for the permit, so no
+        // file is created afterwards.
         let _step = self.shared.cleaner.writing.acquire(1).await;
         if self.log.is_dropped() {
             return Err(CleanerError::Stopped);
         }
+
         let file = match &self.file {
             Some(file) => file.clone(),
             None => {
@@ -104,6 +111,7 @@ impl<'a> NewSegment<'a> {
                 self.file.insert(file).clone()
             }
         };
+
         let len = self.pending.len();
         let buf = DmaBuf::gathered(blocks(len), 0, [self.pending.as_slice()]);
         self.index.note_chunk(&self.pending);
@@ -115,10 +123,11 @@ impl<'a> NewSegment<'a> {
         Ok(())
     }
 
-    /// Makes the segment and its index durable. Returns `None` if no batch was appended.
+    /// Makes the segment and its index durable. `sources` are the segments that it replaces.
+    /// Returns `None` if no batch was appended.
     pub(super) async fn finish(
         &mut self,
-        of: &[CleanSource],
+        sources: &[CleanSource],
     ) -> Result<Option<Segment>, CleanerError> {
         if self.len == 0 {
             return Ok(None);
@@ -126,10 +135,13 @@ impl<'a> NewSegment<'a> {
         if !self.pending.is_empty() {
             self.write().await?;
         }
+
         let _step = self.shared.cleaner.writing.acquire(1).await;
         if self.log.is_dropped() {
             return Err(CleanerError::Stopped);
         }
+
+        // Cut off the padding of the last write, and fsync the file.
         let file = self.file.take().expect("a non-empty segment has a file");
         file.truncate(self.len)
             .await
@@ -140,6 +152,8 @@ impl<'a> NewSegment<'a> {
                 .map_err(StorageError::unsynced(&self.path))?;
         }
         file.close().await;
+
+        // Write the index.
         let path = index_path(
             &self.shared.config.data_dir,
             self.log.topic_partition(),
@@ -153,11 +167,13 @@ impl<'a> NewSegment<'a> {
         write_small(&path, &index, IoClass::Maintenance)
             .await
             .map_err(StorageError::io("cannot write", &path))?;
+
         // Make the index's directory entry durable too. Unlike an ordinary index, this one cannot be rebuilt.
         let parent = path.parent().expect("file is in a partition directory");
         dir::sync(parent)
             .await
             .map_err(StorageError::unsynced(parent))?;
+
         Ok(Some(Segment {
             base: self.name.base,
             timeline: self.name.timeline,
@@ -171,13 +187,13 @@ impl<'a> NewSegment<'a> {
                 -1 => self.empty_max_timestamp,
                 max_timestamp => max_timestamp,
             },
-            created_ms: of
+            created_ms: sources
                 .iter()
                 .map(|source| source.created_ms)
                 .min()
                 .unwrap_or_default(),
             // Keep the latest modification time of the input segments, because compaction is not an append.
-            modified_ms: of
+            modified_ms: sources
                 .iter()
                 .map(|source| source.modified_ms)
                 .max()

@@ -5,13 +5,18 @@
 
 use std::hash::Hasher;
 
-/// The two halves of a key's hash, followed by its latest offset plus one. A third word of 0 marks an empty slot.
+/// The two halves of a key's hash, followed by its latest offset plus one, which is 0 in an empty
+/// slot. It is an array so that a new table is allocated as zeroed memory, without writing to it.
 type Slot = [u64; 3];
+
+/// Index of the offset within a [`Slot`].
+const OFFSET_PLUS_ONE: usize = 2;
 
 const SLOT_BYTES: usize = size_of::<Slot>();
 /// Minimum table size, so that every compaction pass makes progress.
 const SLOTS_MIN: usize = 8;
 
+/// A table with open addressing and linear probing.
 pub(crate) struct OffsetMap {
     slots: Vec<Slot>,
     len: usize,
@@ -47,12 +52,13 @@ impl OffsetMap {
 
     /// Returns the index of the slot that holds `hash`, or of the empty slot where it belongs.
     fn find(&self, hash: [u64; 2]) -> usize {
+        // Scale the hash to the number of slots, and probe from there. An empty slot always exists.
         let count = self.slots.len();
         let wide = u128::from(hash[0]) * count as u128;
         let mut at = usize::try_from(wide >> 64).expect("index is below the slot count");
         loop {
-            let slot = self.slots[at];
-            if slot[2] == 0 || slot[..2] == hash {
+            let [slot_hash @ .., offset_plus_one] = self.slots[at];
+            if offset_plus_one == 0 || slot_hash == hash {
                 return at;
             }
             at = (at + 1) % count;
@@ -64,20 +70,23 @@ impl OffsetMap {
     pub(crate) fn put(&mut self, key: &[u8], offset: i64) -> bool {
         let hash = self.hash(key);
         let at = self.find(hash);
-        let is_new = self.slots[at][2] == 0;
-        if is_new && self.is_full() {
-            return false;
+        let is_new = self.slots[at][OFFSET_PLUS_ONE] == 0;
+        if is_new {
+            if self.is_full() {
+                return false;
+            }
+            self.len += 1;
         }
-        self.len += usize::from(is_new);
-        let stored = u64::try_from(offset).expect("offsets are not negative") + 1;
-        self.slots[at] = [hash[0], hash[1], stored];
+
+        let offset_plus_one = u64::try_from(offset).expect("offsets are not negative") + 1;
+        self.slots[at] = [hash[0], hash[1], offset_plus_one];
         true
     }
 
     /// Returns the latest offset recorded for the key.
     pub(crate) fn newest(&self, key: &[u8]) -> Option<i64> {
         let at = self.find(self.hash(key));
-        let stored = self.slots[at][2].checked_sub(1)?;
+        let stored = self.slots[at][OFFSET_PLUS_ONE].checked_sub(1)?;
         i64::try_from(stored).ok()
     }
 }

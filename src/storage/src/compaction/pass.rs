@@ -1,5 +1,14 @@
-//! Compacts one log. Each pass fills the offset map, starting where the previous pass stopped, and then rewrites all
-//! segments from the log start up to the end of the mapped range.
+//! Compacts one log, in as many passes as the offset map needs.
+//!
+//! Each pass of [`clean`] fills the offset map, starting where the previous pass stopped. It then
+//! rewrites all segments from the log start up to the end of the mapped range, merging small
+//! neighbours into one.
+//!
+//! ```text
+//!   log start        first_dirty        covered_upto        upto
+//!    |---- clean -----|-- in offset map --|--- next pass ----|-- not cleanable
+//!    '------------- rewritten ------------'
+//! ```
 
 use std::rc::Rc;
 
@@ -77,6 +86,7 @@ pub(super) async fn clean(
 ) -> Result<(), CleanerError> {
     let loan = MemoryLoan::take(shared);
     loop {
+        // Find the dirty range that may be compacted now.
         let now_ms = wall_clock_ms();
         let Some(compaction) = log.compaction() else {
             return Ok(());
@@ -87,6 +97,8 @@ pub(super) async fn clean(
         if upto <= first_dirty {
             return Ok(());
         }
+
+        // Set up the filter for this pass.
         let mut yield_budget = YieldBudget {
             shared,
             log,
@@ -101,9 +113,13 @@ pub(super) async fn clean(
         let mut filter = Filter::new(map, loan.limits(), now_ms, retention_ms);
         filter.keeps_expired = !log.is_fully_replicated();
         filter.add_aborted(&Box::pin(log.aborted(0, upto)).await?);
-        // Boxed, here and below, to avoid a miscompilation. With everything inlined into one function, rustc 1.95.0
-        // (LLVM 22.1) overwrote the lowest byte of the exception pointer in a landing pad (`mov %r14b,%al`), and
-        // release builds of the simulator crashed when a killed shard unwound through it.
+
+        // Find the latest offset of as many keys as fit in the map.
+        //
+        // The call is boxed, like the one below, to avoid a miscompilation. With everything inlined
+        // into one function, rustc 1.95.0 (LLVM 22.1) overwrote the lowest byte of the exception
+        // pointer in a landing pad (`mov %r14b,%al`), and release builds of the simulator crashed
+        // when a killed shard unwound through it.
         Box::pin(build_offset_map(
             &mut filter,
             &sources,
@@ -115,6 +131,8 @@ pub(super) async fn clean(
             filter.covered_upto > first_dirty,
             "every compaction pass must make progress"
         );
+
+        // Rewrite the segments without the superseded records.
         filter.last_batches = log.last_batches();
         for group in groups(sources, filter.covered_upto, log.segment_bytes()) {
             let bytes: u64 = group.iter().map(|source| source.len).sum();
@@ -131,6 +149,7 @@ pub(super) async fn clean(
                 retire_obsolete(shared, old).await;
             }
         }
+
         yield_budget.check()?;
         log.set_cleaned(filter.covered_upto);
     }
@@ -151,11 +170,12 @@ async fn build_offset_map(
             if header.next_offset() <= first_dirty {
                 continue;
             }
-            if let Some(unfit) = filter
+            let noted = filter
                 .note(&header, batch, first_dirty, yield_budget)
-                .await?
-            {
-                filter.covered_upto = unfit;
+                .await?;
+            if let Some(first_unmapped) = noted {
+                // The map is full.
+                filter.covered_upto = first_unmapped;
                 reader.close().await;
                 return Ok(());
             }
@@ -166,25 +186,27 @@ async fn build_offset_map(
     Ok(())
 }
 
-/// Groups consecutive segments that fit into one output segment.
+/// Groups the consecutive segments that start below `upto`, so that each group fits into one output
+/// segment.
 fn groups(sources: Vec<CleanSource>, upto: i64, segment_bytes: u64) -> Vec<Vec<CleanSource>> {
     let bytes_max = segment_bytes.min(GROUP_BYTES_MAX);
     let mut groups: Vec<Vec<CleanSource>> = Vec::new();
-    let mut bytes = 0;
+    let mut group_bytes = 0;
     for source in sources {
         if source.name.base >= upto {
             break;
         }
-        let joins = groups.last().is_some_and(|group| {
-            let first = group
-                .first()
-                .map_or(source.name.base, |first| first.name.base);
-            bytes + source.len <= bytes_max && source.end - first <= i64::from(i32::MAX)
-        });
-        bytes = if joins { bytes } else { 0 } + source.len;
-        match groups.last_mut().filter(|_| joins) {
-            Some(group) => group.push(source),
-            None => groups.push(vec![source]),
+
+        // A group's size is limited, and so are its offsets relative to its base offset.
+        if let Some(group) = groups.last_mut()
+            && group_bytes + source.len <= bytes_max
+            && source.end - group[0].name.base <= i64::from(i32::MAX)
+        {
+            group_bytes += source.len;
+            group.push(source);
+        } else {
+            group_bytes = source.len;
+            groups.push(vec![source]);
         }
     }
     groups
@@ -201,12 +223,15 @@ async fn clean_group(
     let Some(first) = group.first() else {
         return Ok(());
     };
-    // Disk space is needed for the new file, which is at most as large as the input segments. Those are deleted only
-    // later.
+
+    // Reserve disk space for the new file, which is at most as large as the input segments. The
+    // inputs are deleted only later.
     let bytes = group.iter().map(|source| source.len).sum();
     if shared.is_full() || !shared.disk_budget.take(bytes) {
         return Err(CleanerError::NoSpace);
     }
+
+    // Write the new segment, under the first input's name with the next version.
     let Some(version) = first.name.version.checked_add(1) else {
         return Err(CleanerError::Stopped);
     };
@@ -216,34 +241,33 @@ async fn clean_group(
     };
     let log = yield_budget.log;
     let mut new = NewSegment::new(shared, log, name);
-    let made = match fill(&mut new, &group, filter, yield_budget).await {
+    let finished = match fill(&mut new, &group, filter, yield_budget).await {
         Ok(()) => new.finish(&group).await,
         Err(cleaner_error) => Err(cleaner_error),
     };
-    let made = match made {
-        Ok(made) => made,
+    let segment = match finished {
+        Ok(segment) => segment,
         Err(cleaner_error) => {
             new.abandon().await;
             return Err(cleaner_error);
         }
     };
+
+    // Swap it in while no segment flush runs, unless the log has changed meanwhile.
     let permit = shared.lock_all_flushes().await;
-    let replaced = yield_budget
-        .check()
-        .ok()
-        .and_then(|()| log.replace(&group, made));
+    let replaced = match yield_budget.check() {
+        Ok(()) => log.replace(&group, segment),
+        Err(_) => None,
+    };
     drop(permit);
-    match replaced {
-        Some(obsolete) => {
-            old.files
-                .extend(obsolete.into_iter().map(|obsolete| (log.clone(), obsolete)));
-            Ok(())
-        }
-        None => {
-            new.abandon().await;
-            Err(CleanerError::Stopped)
-        }
-    }
+    let Some(obsolete) = replaced else {
+        new.abandon().await;
+        return Err(CleanerError::Stopped);
+    };
+
+    old.files
+        .extend(obsolete.into_iter().map(|obsolete| (log.clone(), obsolete)));
+    Ok(())
 }
 
 /// Writes the group's retained batches to the new segment.

@@ -21,11 +21,13 @@ pub(crate) async fn copy_below(
     if shared.is_full() || !shared.disk_budget.take(source.len) {
         return Err(CleanerError::NoSpace);
     }
+
     let name = SegmentName {
         timeline: log.timeline().next(),
         ..source.name
     };
     let mut new = NewSegment::new(shared, log, name);
+
     let copied = async {
         let mut reader = SegmentReader::open(shared, log, source).await?;
         let mut end = name.base;
@@ -41,6 +43,8 @@ pub(crate) async fn copy_below(
         }
         Ok((new.finish(std::slice::from_ref(source)).await?, end))
     };
+
+    // Delete the new file if the copy failed or is not needed.
     let copied = copied.await;
     if !matches!(copied, Ok((Some(_), _))) {
         new.abandon().await;

@@ -18,6 +18,7 @@ use crate::storage::StorageShard;
 /// Size of one read. The buffer holds this much plus the batch that straddles the boundary.
 const READ_BYTES: usize = CHUNK_BYTES as usize;
 
+/// A sequential reader of one closed, fully flushed segment.
 pub(super) struct SegmentReader<'a> {
     log: &'a Log,
     source: &'a CleanSource,
@@ -28,9 +29,11 @@ pub(super) struct SegmentReader<'a> {
     bytes: Vec<u8>,
     /// Length of the consumed prefix of `bytes`.
     taken: usize,
+    /// The file position up to which bytes have been read.
     read_upto: u64,
-    /// File position of the next batch. `offset` is its expected base offset.
+    /// File position of the next batch.
     position: u64,
+    /// Expected base offset of the next batch.
     offset: i64,
     /// Index with chunk checksums; present only if the segment was compacted before.
     index: Option<MemIndex>,
@@ -52,6 +55,8 @@ impl<'a> SegmentReader<'a> {
                 return Err(unless_removed(log, source, cleaner_error));
             }
         };
+
+        // Only a segment that was compacted before has chunk checksums.
         let index = match source.name.version {
             0 => None,
             _ => match load_chunk_checksums(shared, log, source).await {
@@ -62,6 +67,7 @@ impl<'a> SegmentReader<'a> {
                 }
             },
         };
+
         Ok(Self {
             index,
             log,
@@ -85,6 +91,8 @@ impl<'a> SegmentReader<'a> {
         self.bytes.get(self.taken..).unwrap_or_default()
     }
 
+    /// Returns the error for invalid data at the current position, which is `Stopped` if the log
+    /// has changed instead.
     fn corrupted(&self, what: &str) -> CleanerError {
         if self.log.timeline() != self.timeline {
             // A truncation may have shortened the segment.
@@ -103,6 +111,7 @@ impl<'a> SegmentReader<'a> {
         while self.rest().len() < need && self.read_upto < self.source.len {
             self.bytes.drain(..self.taken);
             self.taken = 0;
+
             let left = usize::try_from(self.source.len - self.read_upto).unwrap_or(usize::MAX);
             let len = left.min(READ_BYTES);
             let read = self
@@ -115,6 +124,7 @@ impl<'a> SegmentReader<'a> {
                 .await
                 .map_err(StorageError::io("cannot read", &self.path))
                 .map_err(|error| unless_removed(self.log, self.source, error.into()))?;
+
             let Some(read) = read.get(..len) else {
                 return Err(self.corrupted("segment file is shorter than expected"));
             };
@@ -133,12 +143,15 @@ impl<'a> SegmentReader<'a> {
         if self.position == self.source.len {
             return Ok(None);
         }
+
         self.fill(HEADER_BYTES).await?;
         let Ok(header) = BatchHeader::parse(self.rest()) else {
             return Err(self.corrupted("invalid record batch header"));
         };
         let len = header.total_bytes();
         self.fill(len).await?;
+
+        // Check the batch's offsets, leader epoch and checksum.
         let in_order =
             self.source
                 .name
@@ -159,6 +172,7 @@ impl<'a> SegmentReader<'a> {
         if !crc_is_valid(batch) {
             return Err(self.corrupted("record batch CRC mismatch"));
         }
+
         self.taken += len;
         self.position += len as u64;
         self.offset = header.next_offset();

@@ -19,8 +19,9 @@ const NEW_NAME: &str = "key.new";
 /// The contents of a key file.
 pub(super) struct TopicKey {
     pub(super) key: DataKey,
-    /// Whether the current master key wraps it.
+    /// Whether the current master key wraps the key.
     pub(super) is_current: bool,
+    /// The damage in one of the file's two copies, if any.
     pub(super) damaged_copy: Option<Corrupt>,
 }
 
@@ -40,6 +41,7 @@ impl KeyFile {
         self.directory.join(NAME)
     }
 
+    /// Returns the context for wrapping, which binds the wrapped key to its topic.
     fn context(&self) -> Vec<u8> {
         [b"local topic ", &self.topic.as_bytes()[..]].concat()
     }
@@ -58,6 +60,8 @@ impl KeyFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             other => other.map_err(StorageError::io("cannot open", &path))?,
         };
+
+        // Read both copies, so that a damaged one is noticed. One intact copy is enough.
         let mut found = None;
         let mut damaged_copy = None;
         let mut read_retry = ReadRetry::default();
@@ -78,6 +82,7 @@ impl KeyFile {
             }
         }
         file.close().await;
+
         let (key, is_current) = found.ok_or_else(|| self.lost())?;
         Ok(Some(TopicKey {
             key,
@@ -91,25 +96,29 @@ impl KeyFile {
         let mut block = master.wrap(key, &self.context(), random_secret());
         block.resize(BLOCK_BYTES, 0);
         let copies = DmaBuf::gathered(2 * BLOCK_BYTES, 0, [&block[..]; 2]).freeze();
+
+        // Write both copies under a temporary name, replacing any leftover.
         let new = self.directory.join(NEW_NAME);
         match dir::remove_file(&new).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
         let file = File::open_unencrypted(&new, OpenOptions::CREATE).await?;
-        // An append that bypasses the WAL may be waiting, so this must not be throttled like background I/O.
+        // Use the WAL's I/O class, which is not throttled, because an append that bypasses the WAL
+        // may be waiting.
         file.write(IoClass::Wal, 0, &copies).await?;
         if !mutant::is(Mutant::TopicKeyNotSynced) {
             file.sync(IoClass::Wal).await?;
         }
         file.close().await;
+
         dir::rename(&new, &self.path()).await?;
         // Erase the error's kind, so that a failed fsync is not retried like a write to a full disk.
         dir::sync(&self.directory).await.map_err(io::Error::other)
     }
 
-    /// Removes the key and the topic's directory, unless that holds anything else. Returns whether the key is unused.
-    /// If a removal fails, the next startup repeats it.
+    /// Removes the key and the topic's directory, unless the directory holds anything else. Returns
+    /// whether the key is unused. If a removal fails, the next startup repeats it.
     pub(super) async fn remove_if_unused(&self) -> bool {
         let entries = match dir::list(&self.directory).await {
             Ok(entries) => entries,
@@ -121,6 +130,7 @@ impl KeyFile {
         {
             return false;
         }
+
         for entry in entries {
             drop(dir::remove_file(&self.directory.join(entry.name)).await);
         }

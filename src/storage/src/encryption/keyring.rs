@@ -1,13 +1,18 @@
 //! The unwrapped keys of a data directory, which all shards share.
 //!
+//! Each shard [installs](Keyring::install) the keyring, and every file that it opens then gets its
+//! cipher from [`FileKeys::cipher`]. A topic's key is created when its first file is opened for
+//! writing. A topic is *busy* while a task creates or removes its key file.
+//!
 //! Invariants:
 //!
 //! - A topic's key is stored before anything is encrypted with it.
-//! - One task at a time creates or removes a topic's key, and no writer gets the key meanwhile. If that task's shard
-//!   exits, the state of the file is unknown, so the topic stays busy: the other shards' final flushes time out, and their
-//!   data remains in the WAL.
-//! - A key is removed only if its topic has no partition directory. A writer creates that directory before it asks for
-//!   the key, so it either prevents a concurrent removal or gets a new key afterwards.
+//! - One task at a time creates or removes a topic's key, and no writer gets the key meanwhile. If
+//!   that task's shard exits, the state of the file is unknown, so the topic stays busy: the other
+//!   shards' final flushes time out, and their data remains in the WAL.
+//! - A key is removed only if its topic has no partition directory. A writer creates that directory
+//!   before it asks for the key, so it either prevents a concurrent removal or gets a new key
+//!   afterwards.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -52,6 +57,12 @@ struct Topics {
     keys: BTreeMap<Uuid, DataKey>,
     /// The topics whose key file a task is working on, and whether a partition directory was removed meanwhile.
     busy: BTreeMap<Uuid, bool>,
+}
+
+/// The channel through which the task that creates a topic's key reports its result.
+struct KeyCreation {
+    result: Cell<Option<io::Result<DataKey>>>,
+    finished: Notify,
 }
 
 impl Keyring {
@@ -132,6 +143,7 @@ impl Keyring {
 
     /// Returns a topic's key, which is created if there is none.
     async fn key_for_writing(&self, topic: Uuid) -> io::Result<DataKey> {
+        // Wait until the topic is not busy. Then return its key, or mark it as busy to create one.
         loop {
             {
                 let mut topics = self.topics();
@@ -145,18 +157,25 @@ impl Keyring {
             }
             sleep(BUSY_RETRY).await;
         }
-        // The caller may be cancelled, but the topic must stay busy until the last operation on its key file is complete.
-        let outcome = Rc::new((Cell::new(None), Notify::new()));
-        let finished = outcome.1.notified();
+
+        // Create the key in a task of its own. The caller may be cancelled, but the topic must stay busy until the last operation on its key file is complete.
+        let creation = Rc::new(KeyCreation {
+            result: Cell::new(None),
+            finished: Notify::new(),
+        });
+        let finished = creation.finished.notified();
         let keyring = self.clone();
-        let sender = Rc::clone(&outcome);
+        let task_creation = Rc::clone(&creation);
         spawn("create-topic-key", async move {
-            sender.0.set(Some(keyring.create_key(topic).await));
-            sender.1.notify_all();
+            task_creation
+                .result
+                .set(Some(keyring.create_key(topic).await));
+            task_creation.finished.notify_all();
         })
         .detach();
+
         finished.await;
-        outcome.0.take().expect("the task has set it")
+        creation.result.take().expect("the task has set the result")
     }
 
     /// Creates the key of a topic that the caller has marked as busy.
@@ -170,15 +189,20 @@ impl Keyring {
         Ok(key)
     }
 
+    /// Removes a topic's key and directory if the topic has no partition directory left.
     async fn remove_key_if_unused(&self, topic: Uuid) {
-        // If the topic is busy, either the loop below runs again, or a key is being created because a partition needs it.
-        if self.topics().busy.insert(topic, true).is_some() {
+        // Request a check. If the topic is busy already, there is nothing more to do: either another task is in the loop below and will see the request, or a key is being created because a partition needs it.
+        let was_busy = self.topics().busy.insert(topic, true).is_some();
+        if was_busy {
             return;
         }
+
+        // Check until no further request has arrived during the last check.
         loop {
             {
                 let mut topics = self.topics();
-                if topics.busy.insert(topic, false) == Some(false) {
+                let was_requested = topics.busy.insert(topic, false);
+                if was_requested == Some(false) {
                     topics.busy.remove(&topic);
                     return;
                 }
@@ -207,11 +231,13 @@ impl FileKeys for Keyring {
             let Ok(relative) = path.strip_prefix(base) else {
                 return Ok(None);
             };
+
             let name = relative.as_os_str().as_bytes();
             let name = name.strip_suffix(b".new").unwrap_or(name);
             if UNENCRYPTED_NAMES.map(str::as_bytes).contains(&name) {
                 return Ok(None);
             }
+
             let key = match topic {
                 None => self.0.directory_key.clone(),
                 Some(topic) if for_writing => self.key_for_writing(topic).await?,

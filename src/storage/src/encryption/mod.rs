@@ -28,22 +28,26 @@ pub fn check_keys(config: &StorageConfig) -> LocalBoxFuture<'_, Result<(), Stora
     })
 }
 
-/// Wraps all keys of a stopped broker's data directory with the current master key, and returns how many it rewrote.
-/// Startup does the same. After an interruption, both master keys are needed until it has been repeated.
+/// Wraps all keys of a stopped broker's data directory with the current master key, and returns how
+/// many keys it rewrote. Startup does the same. After an interruption, both master keys are needed
+/// until the rotation has been repeated.
 ///
 /// # Errors
 /// Fails like [`check_keys`], if the directory is in use, or on an I/O error.
 pub fn rotate_keys(config: &StorageConfig) -> LocalBoxFuture<'_, Result<usize, StorageError>> {
     Box::pin(async move {
-        // Do not leave a lock file in some other directory.
+        // Check that this is a data directory before locking it, so that no lock file is left in
+        // some other directory.
         DataDirMeta::require(&config.data_dir).await?;
         let lock = lock_directory(config).await?;
+
         let mut root = DataDirMeta::require(&config.data_dir).await?;
         let mut rewritten = 0;
         if let Some(keys) = StoredKeys::load(config, &root).await? {
             rewritten = keys.rewrap(&mut root).await?;
             root.store(&config.data_dir).await?;
         }
+
         lock.close().await;
         Ok(rewritten)
     })

@@ -45,6 +45,7 @@ impl<'a> StoredKeys<'a> {
             }
             error => StorageError::master_key(data_dir, error),
         };
+
         let (master, wrapped) = match (&config.encryption, &root.wrapped_key) {
             (None, None) => return Ok(None),
             (Some(master), Some(wrapped)) => (master, wrapped),
@@ -62,6 +63,7 @@ impl<'a> StoredKeys<'a> {
                 return Err(StorageError::master_key(data_dir, what));
             }
         };
+
         Ok(Some(Self {
             config,
             master,
@@ -85,6 +87,7 @@ impl<'a> StoredKeys<'a> {
             .buffered(CONCURRENT_FILES)
             .try_fold(0, async |sum, changed| Ok(sum + usize::from(changed)))
             .await?;
+
         if let Some(wrapped) = &mut root.wrapped_key
             && !self.master.is_current(wrapped)
         {
@@ -96,6 +99,8 @@ impl<'a> StoredKeys<'a> {
         Ok(rewritten)
     }
 
+    /// Rewrites a topic's key file if it is damaged or wrapped by a previous master key. Returns
+    /// whether it was rewritten.
     async fn rewrap_topic(&self, topic: Uuid, stored: &TopicKey) -> Result<bool, StorageError> {
         let file = KeyFile::new(&self.config.data_dir, topic);
         if !stored.is_current || stored.damaged_copy.is_some() {
@@ -125,6 +130,7 @@ impl<'a> StoredKeys<'a> {
     }
 }
 
+/// Reads the key of every topic directory that has one.
 async fn load_topic_keys(
     config: &StorageConfig,
     master: &MasterKeys,
@@ -134,16 +140,17 @@ async fn load_topic_keys(
     let topics = entries
         .iter()
         .filter_map(|entry| Uuid::try_parse(&entry.name).ok());
+
     let load = |topic| async move {
-        (
-            topic,
-            KeyFile::new(&config.data_dir, topic).load(master).await,
-        )
+        let loaded = KeyFile::new(&config.data_dir, topic).load(master).await;
+        (topic, loaded)
     };
     let mut loads = stream::iter(topics).map(load).buffered(CONCURRENT_FILES);
     let mut keys = BTreeMap::new();
     while let Some((topic, loaded)) = loads.next().await {
-        keys.extend(loaded?.map(|key| (topic, key)));
+        if let Some(key) = loaded? {
+            keys.insert(topic, key);
+        }
     }
     Ok(keys)
 }

@@ -1,6 +1,10 @@
-//! The append path. Assigns a batch's offsets, segment position and WAL order synchronously, without copying data.
+//! The append path. Assigns a batch's offsets, segment position and WAL order synchronously,
+//! without copying data.
 //!
-//! A follower append keeps the offsets and the leader epoch that the batch has in the log being replicated.
+//! [`Log::append`] and [`Log::append_as_follower`] both lead to `append_stamped`, which queues the
+//! batch for the WAL or, if it is large, for the bypass. A batch's *stamp* is the base offset and
+//! leader epoch that are written into its header when it is copied. A follower append keeps the
+//! offsets and the leader epoch that the batch has in the log being replicated.
 
 use bytes::Bytes;
 use tailwater_record::BatchHeader;
@@ -59,18 +63,19 @@ impl Log {
             epoch: header.partition_leader_epoch,
         };
         self.check_follows(stamp)?;
-        let end = self.inner.offsets.end();
+
+        let previous_end = self.inner.offsets.end();
         let now_ms = tailwater_shards::wall_clock_ms();
         let appended = self.append_stamped(batch, header, stamp, sync, now_ms)?;
-        if stamp.base_offset > end {
+        if stamp.base_offset > previous_end {
             self.inner.offsets.record_gap(stamp.base_offset);
         }
-        self.record_stable_end(end);
+        self.record_stable_end(previous_end);
         Ok(appended)
     }
 
-    /// Records the last stable offset in the active segment if that starts at `base`, which limits the replay of producer
-    /// state after a truncation.
+    /// Records the last stable offset in the active segment, if that segment starts at `base`. The
+    /// offset limits the replay of producer state after a truncation.
     fn record_stable_end(&self, base: i64) {
         let stable_end = self.cleanable_end();
         let mut segments = self.inner.segments.borrow_mut();
@@ -90,14 +95,15 @@ impl Log {
             base_offset: offset,
             epoch,
         })?;
+
         self.inner.epochs.begin(epoch, offset);
         self.mark_changed();
-        Ok(
-            match self.queue_mark(&shared, Mark::EpochStart(epoch), offset) {
-                Some(wal_seq) => shared.wal.durable(wal_seq),
-                None => self.wait_for_queued_marks(&shared),
-            },
-        )
+
+        let wait = match self.queue_mark(&shared, Mark::EpochStart(epoch), offset) {
+            Some(wal_seq) => shared.wal.durable(wal_seq),
+            None => self.wait_for_queued_marks(&shared),
+        };
+        Ok(wait)
     }
 
     /// Records that the remote leader has reached this epoch. The epoch's first batch will determine its start offset.
@@ -149,6 +155,8 @@ impl Log {
             "append takes exactly one complete batch"
         );
         assert!(header.last_offset_delta >= 0, "batch must contain records");
+
+        // Make every check before changing the log, because an append cannot be undone.
         let shared = self.shared()?;
         self.inner.health.check_writable()?;
         if shared.is_full() {
@@ -169,6 +177,7 @@ impl Log {
             shared.set_full(true);
             return Err(disk_full(shared.config.in_memory_bytes));
         }
+
         let span = self.assign_position(header, stamp, len, now_ms);
         let queued = QueuedBatch {
             body: batch,
@@ -176,6 +185,9 @@ impl Log {
             stamp,
             is_cached: sync == Durability::Cached,
         };
+
+        // A large batch bypasses the WAL. So does any batch behind one that is still queued for the
+        // bypass, to keep the log's order.
         let must_queue = self.is_bypassing_wal() && !mutant::is(Mutant::AppendOvertakesBypass);
         if queued.body.len() >= shared.bypass.bytes_min
             || must_queue
@@ -183,11 +195,18 @@ impl Log {
         {
             self.queue_batch(&shared, queued);
         } else {
-            let flush = &self.inner.flush;
-            let config = &self.inner.config;
-            let cached = (queued.is_cached).then(|| flush.add_cached(len, &config.borrow()));
-            self.push_to_wal(&shared, self.wal_entry(Queued::Batch(queued)), cached);
+            let fsync_within = if queued.is_cached {
+                Some(
+                    self.inner
+                        .flush
+                        .add_cached(len, &self.inner.config.borrow()),
+                )
+            } else {
+                None
+            };
+            self.push_to_wal(&shared, self.wal_entry(Queued::Batch(queued)), fsync_within);
         }
+
         if span.position == 0 && self.inner.is_replica.get() {
             self.record_stable_end(span.segment);
         }
@@ -211,13 +230,15 @@ impl Log {
         let base = inner.offsets.end();
         let end = stamp.base_offset + i64::from(header.last_offset_delta) + 1;
         inner.epochs.record_batch(stamp.epoch, stamp.base_offset);
+
         let mut segments = inner.segments.borrow_mut();
-        let active = segments.active().map_or(0, |active| active.base);
+        let active_base = segments.active().map_or(0, |active_base| active_base.base);
         if segments.must_roll(&inner.config.borrow(), end, len, now_ms)
-            || inner.txn_index.must_roll(active)
+            || inner.txn_index.must_roll(active_base)
         {
             segments.roll(Segment::new(base, timeline, now_ms));
         }
+
         let (segment, position) =
             segments.append(stamp.base_offset, len, header.max_timestamp, now_ms);
         inner.offsets.advance_end(end);
@@ -233,6 +254,7 @@ impl Log {
     }
 }
 
+/// Counts an append that is rejected for lack of space, and returns its error.
 fn disk_full(in_memory_bytes: Option<u64>) -> StorageError {
     tailwater_shards::count(tailwater_shards::Counter::RejectedDiskFull);
     match in_memory_bytes {

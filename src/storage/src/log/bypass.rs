@@ -1,4 +1,12 @@
-//! A log's side of the [WAL bypass](crate::bypass): routing its changes, and reading back its external extents.
+//! A log's side of the [WAL bypass](crate::bypass): routing its changes, and reading back its
+//! external extents.
+//!
+//! While the log's bypass queue is open, its batches and marks go through the queue, so that they
+//! reach the WAL in order. A *run* is a series of batches that are each too small for the bypass,
+//! but are written together.
+//!
+//! The records of an external extent are in the segment file, except for the last partial block,
+//! which is in the WAL entry. Reading the extent joins the two parts.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -10,7 +18,7 @@ use tailwater_shards::{DmaBuf, IoClass, is_wal_bandwidth_scarce};
 
 use super::read::extent_is_valid;
 use super::{Log, LogInner, WalExtent};
-use crate::bypass::queue::{BypassQueue, HandOver, Queued, QueuedBatch};
+use crate::bypass::queue::{BypassQueue, HandOver, Queued, QueuedBatch, Released};
 use crate::error::{Corrupt, ReadError, StorageError};
 use crate::segment::{SegmentName, log_path};
 use crate::storage::StorageShard;
@@ -19,9 +27,16 @@ use crate::wal::file::{read_unaligned, usize_of};
 use crate::wal::write_queue::{Mark, PendingEntry};
 use crate::wal::{WalSeq, WalWait};
 
-/// The most batches that may be needed to start a run. A producer of smaller ones wants low latency, and has that much
-/// in flight only after a stall.
+/// The most batches that may be needed to start a run. A producer of smaller batches wants low
+/// latency, and has enough in flight for a run only after a stall.
 const RUN_BATCHES_MAX: usize = 8;
+
+/// A segment whose file lacks some of its appends.
+pub(crate) struct UnflushedSegment {
+    pub(crate) name: SegmentName,
+    /// The bytes that are durable in the file.
+    pub(crate) durable_len: u64,
+}
 
 impl Log {
     /// Announces that batches of `bytes` in total are about to be appended in quick succession, as from a follower's
@@ -48,6 +63,7 @@ impl Log {
         self.inner.bypass.get().filter(|queue| queue.is_open())
     }
 
+    /// Returns the log's bypass queue, after creating it and starting its writer if necessary.
     fn open_bypass(&self, shared: &Rc<StorageShard>) -> &BypassQueue {
         let queue = self.inner.bypass.get_or_init(|| {
             // A crash between creating a segment file and committing its first records leaves an orphan.
@@ -70,6 +86,7 @@ impl Log {
                 .get()
                 .is_some_and(|queue| queue.has_run.get())
         };
+
         batch.body.len() * RUN_BATCHES_MAX >= shared.bypass.run_bytes_min
             && !batch.is_cached
             && is_wal_bandwidth_scarce()
@@ -93,7 +110,8 @@ impl Log {
         mark: Mark,
         offset: i64,
     ) -> Option<WalSeq> {
-        // Retention must not wait for an append that is itself waiting for disk space.
+        // A new log start offset within the written records does not need the queue, because
+        // retention must not wait for an append that is itself waiting for disk space.
         let is_independent = matches!(mark, Mark::LogStart) && offset <= self.written_offset().0;
         let item = Queued::Mark(mark, offset);
         match self.open_queue() {
@@ -160,6 +178,8 @@ impl Log {
         self.wait_behind_bypass(shared, queue.pushed(), true)
     }
 
+    /// Waits until the first `count` items of the bypass queue have reached the WAL, and returns a
+    /// WAL batch that is not before theirs.
     async fn handed_over(&self, count: u64) -> Result<WalSeq, StorageError> {
         let queue = self.inner.bypass.get().expect("items were queued");
         match queue.wait(count).await {
@@ -184,11 +204,14 @@ impl Log {
     }
 
     /// Returns the name and the durable length of the segment at `base`, which has queued or unflushed appends.
-    pub(crate) fn unflushed_segment(&self, base: i64) -> (SegmentName, u64) {
+    pub(crate) fn unflushed_segment(&self, base: i64) -> UnflushedSegment {
         let segments = self.inner.segments.borrow();
         let found = segments.by_base(base);
         let (segment, _) = found.expect("a segment is not removed before its appends");
-        (segment.name(), segment.durable_len)
+        UnflushedSegment {
+            name: segment.name(),
+            durable_len: segment.durable_len,
+        }
     }
 
     /// Records that the bypass has made these bytes of the segment at `base` durable.
@@ -210,6 +233,8 @@ impl Log {
         Ok(body)
     }
 
+    /// Decodes the body of an external extent's entry. Takes the log offline if the body is
+    /// corrupt.
     fn decode_external<'a>(
         &self,
         extent: &WalExtent,
@@ -230,12 +255,21 @@ impl Log {
             return Ok(None);
         };
         let decoded = self.decode_external(extent, &body)?;
-        let index = |position: u64| position.checked_sub(decoded.last_block_position);
-        let range = index(position).zip(index(extent.end_position()));
-        let get = |(from, upto)| decoded.last_block.get(usize_of(from)..usize_of(upto));
-        let what = "external WAL entry does not match its segment";
-        let bytes = range.and_then(get);
-        let bytes = bytes.ok_or_else(|| self.corrupt_extent(extent, what))?;
+
+        // Convert the segment positions to positions within the last block.
+        let from = position.checked_sub(decoded.last_block_position);
+        let upto = extent
+            .end_position()
+            .checked_sub(decoded.last_block_position);
+        let bytes = match (from, upto) {
+            (Some(from), Some(upto)) => decoded.last_block.get(usize_of(from)..usize_of(upto)),
+            _ => None,
+        };
+        let Some(bytes) = bytes else {
+            return Err(
+                self.corrupt_extent(extent, "external WAL entry does not match its segment")
+            );
+        };
         Ok(Some(body.slice_ref(bytes)))
     }
 
@@ -246,16 +280,19 @@ impl Log {
         shared: &StorageShard,
         extent: &WalExtent,
     ) -> Result<Option<Bytes>, ReadError> {
-        // The whole extent is read and then copied, however little of it the caller has reserved memory for.
+        // Reserve memory for two copies. The whole extent is read and then copied, however little
+        // of it the caller has reserved memory for.
         let _memory = shared.join_memory.acquire(2 * u64::from(extent.len)).await;
         let Some(body) = self.read_from_wal(extent).await? else {
             return Ok(None);
         };
         let decoded = self.decode_external(extent, &body)?;
+
+        // Read the whole blocks from the segment file, and append the last block to them.
         let tp = self.inner.tp;
         let position = extent.span.position;
         let in_segment = decoded.last_block_position.min(extent.end_position()) - position;
-        let name = self.unflushed_segment(extent.span.segment).0;
+        let name = self.unflushed_segment(extent.span.segment).name;
         let path = log_path(&shared.config.data_dir, tp, name);
         let read = async {
             let file = shared.cache.file(tp, name, &path).await?;
@@ -272,6 +309,8 @@ impl Log {
             Ok(extent_is_valid(&bytes, extent, self).await.then_some(bytes))
         };
         let read: std::io::Result<_> = read.await;
+
+        // A failure says nothing about the log if the extent has moved during the read.
         if self.has_moved(extent)? {
             return Ok(None);
         }
@@ -283,6 +322,7 @@ impl Log {
             }
             Err(error) => return Err(ReadError::io(path, &error)),
         };
+
         let corruption = Corrupt {
             file: path,
             position,
@@ -305,16 +345,24 @@ impl LogInner {
         last.is_some_and(|last| tail.first_unflushed_segment() != Some(last.span.segment))
     }
 
-    /// Releases what the external entry that ends at offset `end` held, if there is one. Returns whether there was.
+    /// Releases the pending bytes and the memory of the external entry that ends at offset `end`,
+    /// now that it is durable. Returns `false` if no external entry ends there.
     #[inline]
     pub(super) fn commit_external(&self, shared: &StorageShard, end: i64) -> bool {
         let committed = self.bypass.get().and_then(|queue| queue.commit(end));
-        let Some((charge, memory_bytes)) = committed else {
+        let Some(Released {
+            charge,
+            memory_bytes,
+        }) = committed
+        else {
             return false;
         };
         shared.wal.release_bypassing(charge);
         let uncommitted_bytes = &shared.bypass.uncommitted_bytes;
         uncommitted_bytes.update(|sum| sum - memory_bytes);
+
+        // The entry's records are already durable in the segment, so earlier extents may now count
+        // as flushed.
         let unflushed_bytes = self.flush.unflushed_bytes();
         self.release_flushed();
         if self.flush.unflushed_bytes() < unflushed_bytes

@@ -1,5 +1,9 @@
-//! A log's entry in a checkpoint. The entry and the log's record batches in the WAL are together enough to restore the
-//! log.
+//! A log's entry in a checkpoint. The entry and the log's record batches in the WAL are together
+//! enough to restore the log.
+//!
+//! An encoded entry starts with the partition and a flags byte. The sections that every log has
+//! come next: offsets, segments, leader epochs, producers and corruption. Each flag then adds an
+//! optional section, in the order of the flags' bits.
 
 use bytes::Bytes;
 use tailwater_codec::disk::{Reader, Writer};
@@ -11,6 +15,7 @@ use crate::error::Corrupt;
 use crate::ids::{Timeline, TopicPartition};
 use crate::segment::{Segment, SegmentName};
 
+/// The state of one segment in a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SegmentMetadata {
     pub(crate) base: i64,
@@ -113,9 +118,11 @@ pub(crate) struct LogCheckpoint {
     /// The last known high watermark of a replica; 0 for a log that is not replicated.
     pub(crate) high_watermark: i64,
     pub(crate) segments: Vec<SegmentMetadata>,
+    /// Each leader epoch with its start offset.
     pub(crate) epochs: Vec<(i32, i64)>,
     pub(crate) producers: RecoveredProducers,
     pub(crate) aborted: Aborted,
+    /// The reason why the log is offline, if it is.
     pub(crate) corruption: Option<Corrupt>,
     /// Compaction has processed all records below this offset.
     pub(crate) cleaned_upto: i64,
@@ -131,6 +138,7 @@ pub(crate) struct LogCheckpoint {
 
 /// Flag: the log was deleted. This and the following constants are bits of the entry's flags byte.
 const DROPPED: u8 = 1;
+/// Flag: the log was compacted, so the entry includes `cleaned_upto` and each segment's version.
 const CLEANED: u8 = 2;
 /// Flag: some segment has no record timestamps, so each segment's last append time follows (-1 if not stored).
 const NO_TIMESTAMPS: u8 = 4;
@@ -145,6 +153,14 @@ const HIGH_WATERMARK: u8 = 32;
 const EARLIER_TIMELINES: u8 = 64;
 /// Flag: the state of a tiered log follows all other fields.
 const REMOTE: u8 = 128;
+
+// Encoded sizes of list items, with which the decoder bounds the lists' lengths.
+const SEGMENT_BYTES: usize = 41;
+const EPOCH_BYTES: usize = 12;
+const EARLIER_TIMELINE_BYTES: usize = 12;
+const PRODUCER_BATCH_BYTES: usize = 42;
+const ABORTED_TRANSACTION_BYTES: usize = 24;
+const ABORTED_FILE_BYTES: usize = 16;
 
 impl LogCheckpoint {
     /// Creates a tombstone. WAL entries from `timeline` on belong to a new log of the partition. With
@@ -171,26 +187,46 @@ impl LogCheckpoint {
         }
     }
 
-    pub(crate) fn encode(&self, w: &mut Writer) {
-        w.uuid(self.tp.topic);
-        w.i32(self.tp.partition);
+    /// Returns the flags byte, which says which optional sections the encoded entry has.
+    fn flags(&self) -> u8 {
         let has_append_times = self
             .segments
             .iter()
             .any(|segment| segment.modified_ms.is_some());
-        let mut batches = self.producers.batches.iter();
-        let transactions = !self.aborted.is_empty() || batches.any(|batch| batch.is_transactional);
-        w.u8(u8::from(self.dropped) * DROPPED
-            + u8::from(self.has_gaps) * CLEANED
-            + u8::from(has_append_times) * NO_TIMESTAMPS
-            + u8::from(transactions) * TRANSACTIONS
-            + u8::from(self.has_follower_fields()) * FOLLOWER
-            + u8::from(self.high_watermark > 0) * HIGH_WATERMARK
-            + u8::from(!self.earlier_timelines.is_empty()) * EARLIER_TIMELINES
-            + u8::from(self.remote.is_some()) * REMOTE);
+        let has_transactions = !self.aborted.is_empty()
+            || self
+                .producers
+                .batches
+                .iter()
+                .any(|batch| batch.is_transactional);
+
+        let mut flags = 0;
+        for (flag, is_set) in [
+            (DROPPED, self.dropped),
+            (CLEANED, self.has_gaps),
+            (NO_TIMESTAMPS, has_append_times),
+            (TRANSACTIONS, has_transactions),
+            (FOLLOWER, self.has_follower_fields()),
+            (HIGH_WATERMARK, self.high_watermark > 0),
+            (EARLIER_TIMELINES, !self.earlier_timelines.is_empty()),
+            (REMOTE, self.remote.is_some()),
+        ] {
+            if is_set {
+                flags |= flag;
+            }
+        }
+        flags
+    }
+
+    pub(crate) fn encode(&self, w: &mut Writer) {
+        let flags = self.flags();
+        w.uuid(self.tp.topic);
+        w.i32(self.tp.partition);
+        w.u8(flags);
         w.i64(self.log_start);
         w.i64(self.tail_offset);
         w.i64(self.end);
+
         w.count(self.segments.len());
         for segment in &self.segments {
             w.i64(segment.base);
@@ -200,11 +236,13 @@ impl LogCheckpoint {
             w.i64(segment.created_ms);
             w.u8(u8::from(segment.closed));
         }
+
         w.count(self.epochs.len());
         for (epoch, start) in &self.epochs {
             w.i32(*epoch);
             w.i64(*start);
         }
+
         encode_producers(&self.producers, w);
         match &self.corruption {
             None => w.u8(0),
@@ -215,26 +253,29 @@ impl LogCheckpoint {
                 w.bytes(corruption.what.as_bytes());
             }
         }
-        if self.has_gaps {
+
+        // The optional sections.
+        if flags & CLEANED != 0 {
             w.i64(self.cleaned_upto);
             for segment in &self.segments {
                 w.u32(segment.version);
             }
         }
-        if has_append_times {
+        if flags & NO_TIMESTAMPS != 0 {
             for segment in &self.segments {
                 w.i64(segment.modified_ms.unwrap_or(-1));
             }
         }
-        if transactions {
+        if flags & TRANSACTIONS != 0 {
             encode_transactions(&self.aborted, &self.producers.batches, w);
         }
-        if self.has_follower_fields() {
+        if flags & FOLLOWER != 0 {
             self.encode_follower_fields(w);
         }
         self.encode_replica_fields(w);
     }
 
+    /// Encodes the last three optional sections.
     fn encode_replica_fields(&self, w: &mut Writer) {
         if self.high_watermark > 0 {
             w.i64(self.high_watermark);
@@ -251,16 +292,16 @@ impl LogCheckpoint {
         }
     }
 
-    fn decode_replica_fields(&mut self, bits: u8, r: &mut Reader<'_>) -> Result<(), DecodeError> {
-        if bits & HIGH_WATERMARK != 0 {
+    fn decode_replica_fields(&mut self, flags: u8, r: &mut Reader<'_>) -> Result<(), DecodeError> {
+        if flags & HIGH_WATERMARK != 0 {
             self.high_watermark = r.i64()?;
         }
-        if bits & EARLIER_TIMELINES != 0 {
-            for _ in 0..r.count(12)? {
+        if flags & EARLIER_TIMELINES != 0 {
+            for _ in 0..r.count(EARLIER_TIMELINE_BYTES)? {
                 self.earlier_timelines.push((Timeline(r.u32()?), r.i64()?));
             }
         }
-        if bits & REMOTE != 0 {
+        if flags & REMOTE != 0 {
             self.remote = Some(RemoteCheckpoint::decode(r)?);
         }
         Ok(())
@@ -296,20 +337,23 @@ impl LogCheckpoint {
             topic: r.uuid()?,
             partition: r.i32()?,
         };
-        let bits = r.u8()?;
+        let flags = r.u8()?;
         let log_start = r.i64()?;
         let tail_offset = r.i64()?;
+
         let end = r.i64()?;
-        let count = r.count(41)?;
+        let count = r.count(SEGMENT_BYTES)?;
         let mut segments = Vec::with_capacity(count);
         for _ in 0..count {
             segments.push(SegmentMetadata::decode(r)?);
         }
-        let count = r.count(12)?;
+
+        let count = r.count(EPOCH_BYTES)?;
         let mut epochs = Vec::with_capacity(count);
         for _ in 0..count {
             epochs.push((r.i32()?, r.i64()?));
         }
+
         let mut producers = decode_producers(r)?;
         let corruption = match r.u8()? {
             0 => None,
@@ -319,25 +363,28 @@ impl LogCheckpoint {
                 what: String::from_utf8_lossy(r.bytes()?).into_owned(),
             }),
         };
+
+        // The optional sections.
         let mut cleaned_upto = 0;
-        if bits & CLEANED != 0 {
+        if flags & CLEANED != 0 {
             cleaned_upto = r.i64()?;
             for segment in &mut segments {
                 segment.version = r.u32()?;
             }
         }
-        if bits & NO_TIMESTAMPS != 0 {
+        if flags & NO_TIMESTAMPS != 0 {
             for segment in &mut segments {
                 segment.modified_ms = Some(r.i64()?).filter(|modified_ms| *modified_ms >= 0);
             }
         }
         let mut aborted = Aborted::default();
-        if bits & TRANSACTIONS != 0 {
+        if flags & TRANSACTIONS != 0 {
             aborted = decode_transactions(&mut producers.batches, r)?;
         }
+
         let mut record = Self {
             tp,
-            dropped: bits & DROPPED != 0,
+            dropped: flags & DROPPED != 0,
             log_start,
             tail_offset,
             end,
@@ -348,16 +395,17 @@ impl LogCheckpoint {
             aborted,
             corruption,
             cleaned_upto,
-            has_gaps: bits & CLEANED != 0,
+            has_gaps: flags & CLEANED != 0,
             gaps_upto: 0,
             timeline: Timeline::FIRST,
             earlier_timelines: Vec::new(),
             remote: None,
         };
-        if bits & FOLLOWER != 0 {
+        if flags & FOLLOWER != 0 {
             record.decode_follower_fields(r)?;
         }
-        record.decode_replica_fields(bits, r)?;
+        record.decode_replica_fields(flags, r)?;
+
         if !record.is_consistent() {
             return Err(r.error(MalformedReason::Invalid("log state")));
         }
@@ -368,11 +416,14 @@ impl LogCheckpoint {
     /// below later segments. The entry only preserves the reason why the log is offline, but an inconsistent entry
     /// would make the whole checkpoint fail to decode.
     pub(super) fn normalized(mut self) -> Self {
+        // Raise the end offset until it covers all other offsets.
         self.log_start = self.log_start.max(0);
         self.tail_offset = self.tail_offset.max(0);
         let bases = self.segments.iter().map(|segment| segment.base);
         let end = self.end.max(self.log_start).max(self.tail_offset);
         self.end = bases.fold(end, i64::max);
+
+        // Only the last segment may be open, and a compacted segment must be complete.
         self.segments.retain(|segment| segment.base >= 0);
         self.segments.sort_unstable_by_key(|segment| segment.base);
         let last = self.segments.len().saturating_sub(1);
@@ -383,6 +434,7 @@ impl LogCheckpoint {
                 segment.len = segment.durable_len;
             }
         }
+
         self.high_watermark = self.high_watermark.clamp(0, self.end);
         self.cleaned_upto = self.cleaned_upto.clamp(0, self.tail_offset);
         self
@@ -391,28 +443,40 @@ impl LogCheckpoint {
     /// Returns whether the entry describes a possible log state. An impossible entry cannot have been written by the
     /// broker, even if its checksum matches.
     fn is_consistent(&self) -> bool {
-        let offsets = [0, self.log_start, self.end];
-        let bases = self.segments.iter().map(|segment| segment.base);
-        let before_last = self.segments.iter().rev().skip(1);
-        offsets.is_sorted()
-            && (0..=self.end).contains(&self.tail_offset)
-            && (0..=self.tail_offset).contains(&self.cleaned_upto)
-            && (0..=self.end).contains(&self.high_watermark)
+        let is_in_log = |offset: i64| (0..=self.end).contains(&offset);
+        let has_valid_offsets = is_in_log(self.log_start)
+            && is_in_log(self.tail_offset)
+            && is_in_log(self.high_watermark)
+            && (0..=self.tail_offset).contains(&self.cleaned_upto);
+        let has_valid_timelines = self
+            .earlier_timelines
+            .iter()
+            .all(|(timeline, end)| *timeline < self.timeline && is_in_log(*end));
+        if !has_valid_offsets || !has_valid_timelines {
+            return false;
+        }
+        if self
+            .remote
+            .is_some_and(|remote| remote != remote.clamped(self.end))
+        {
+            return false;
+        }
+
+        // Segments are in offset order, only the last may be open, and a compacted one is complete.
+        let is_valid = |segment: &SegmentMetadata| {
+            let is_complete = segment.closed && segment.durable_len == segment.len;
+            is_in_log(segment.base)
+                && segment.durable_len <= segment.len
+                && (is_complete || segment.version == 0)
+        };
+        self.segments.is_sorted_by_key(|segment| segment.base)
             && self
-                .earlier_timelines
+                .segments
                 .iter()
-                .all(|(timeline, end)| *timeline < self.timeline && (0..=self.end).contains(end))
-            && self
-                .remote
-                .is_none_or(|remote| remote == remote.clamped(self.end))
-            && bases.is_sorted()
-            && self.segments.iter().all(|segment| {
-                let complete = segment.closed && segment.durable_len == segment.len;
-                (0..=self.end).contains(&segment.base)
-                    && segment.durable_len <= segment.len
-                    && (complete || segment.version == 0)
-            })
-            && before_last.into_iter().all(|segment| segment.closed)
+                .rev()
+                .skip(1)
+                .all(|segment| segment.closed)
+            && self.segments.iter().all(is_valid)
     }
 }
 
@@ -425,6 +489,7 @@ fn encode_producers(producers: &RecoveredProducers, w: &mut Writer) {
             w.bytes(bytes);
         }
     }
+
     w.count(producers.batches.len());
     for batch in &producers.batches {
         w.i64(batch.base_offset);
@@ -442,8 +507,9 @@ fn decode_producers(r: &mut Reader<'_>) -> Result<RecoveredProducers, DecodeErro
         0 => None,
         _ => Some((r.i64()?, Bytes::copy_from_slice(r.bytes()?))),
     };
+
     let mut batches = Vec::new();
-    for _ in 0..r.count(42)? {
+    for _ in 0..r.count(PRODUCER_BATCH_BYTES)? {
         batches.push(BatchSummary {
             base_offset: r.i64()?,
             last_offset: r.i64()?,
@@ -459,11 +525,13 @@ fn decode_producers(r: &mut Reader<'_>) -> Result<RecoveredProducers, DecodeErro
     Ok(RecoveredProducers { snapshot, batches })
 }
 
-/// Codes for a batch's role in its transaction: data, abort marker or commit marker.
+/// Codes for a batch's role in its transaction: none, data, abort marker or commit marker.
+const TXN_NONE: u8 = 0;
 const TXN_DATA: u8 = 1;
 const TXN_ABORT: u8 = 2;
 const TXN_COMMIT: u8 = 3;
 
+/// Encodes the aborted transactions, followed by the transactional role of each producer batch.
 fn encode_transactions(aborted: &Aborted, batches: &[BatchSummary], w: &mut Writer) {
     w.count(aborted.listed.len());
     for txn in &aborted.listed {
@@ -471,11 +539,13 @@ fn encode_transactions(aborted: &Aborted, batches: &[BatchSummary], w: &mut Writ
         w.i64(txn.first_offset);
         w.i64(txn.last_offset);
     }
+
     w.count(aborted.filed.len());
     for (base, first) in &aborted.filed {
         w.i64(*base);
         w.i64(*first);
     }
+
     for batch in batches {
         match batch.marker {
             Some(marker) => {
@@ -486,31 +556,35 @@ fn encode_transactions(aborted: &Aborted, batches: &[BatchSummary], w: &mut Writ
                 });
                 w.i32(marker.coordinator_epoch);
             }
-            None => w.u8(u8::from(batch.is_transactional) * TXN_DATA),
+            None if batch.is_transactional => w.u8(TXN_DATA),
+            None => w.u8(TXN_NONE),
         }
     }
 }
 
+/// Decodes the aborted transactions, and fills in the transactional role of each of `batches`.
 fn decode_transactions(
     batches: &mut [BatchSummary],
     r: &mut Reader<'_>,
 ) -> Result<Aborted, DecodeError> {
     let mut aborted = Aborted::default();
-    for _ in 0..r.count(24)? {
+    for _ in 0..r.count(ABORTED_TRANSACTION_BYTES)? {
         aborted.listed.push(AbortedTransaction {
             producer_id: r.i64()?,
             first_offset: r.i64()?,
             last_offset: r.i64()?,
         });
     }
-    for _ in 0..r.count(16)? {
+
+    for _ in 0..r.count(ABORTED_FILE_BYTES)? {
         aborted.filed.insert(r.i64()?, r.i64()?);
     }
+
     for batch in batches {
         let kind = r.u8()?;
-        batch.is_transactional = kind != 0;
+        batch.is_transactional = kind != TXN_NONE;
         batch.marker = match kind {
-            0 | TXN_DATA => None,
+            TXN_NONE | TXN_DATA => None,
             TXN_ABORT | TXN_COMMIT => Some(EndTxnMarker {
                 commits: kind == TXN_COMMIT,
                 coordinator_epoch: r.i32()?,
@@ -518,6 +592,7 @@ fn decode_transactions(
             _ => return Err(r.error(MalformedReason::Invalid("transactional batch type"))),
         };
     }
+
     if !aborted.listed.is_sorted_by_key(|txn| txn.last_offset) {
         return Err(r.error(MalformedReason::Invalid("order of aborted transactions")));
     }

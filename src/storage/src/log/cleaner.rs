@@ -167,24 +167,27 @@ impl CleanerState {
         now_ms: i64,
     ) -> Option<DirtyStats> {
         let first_dirty = self.first_dirty(offsets);
-        let mut clean = 0;
-        let mut dirty = 0;
+
+        // Add up the bytes that are already compacted, and the dirty bytes that are old enough.
+        let mut clean_bytes = 0;
+        let mut dirty_bytes = 0;
         let mut overdue = false;
         for (segment, end) in segments.closed_below(cleanable_end) {
             if end <= first_dirty {
-                clean += segment.len;
+                clean_bytes += segment.len;
                 continue;
             }
             if is_young(segment, compaction, now_ms) {
                 break;
             }
-            dirty += segment.len;
+            dirty_bytes += segment.len;
             overdue |= now_ms.saturating_sub(segment.created_ms) > compaction.lag_max_ms;
         }
-        if dirty == 0 {
+
+        if dirty_bytes == 0 {
             return None;
         }
-        let ratio = u128::from(dirty) * 1_000_000 / u128::from(clean + dirty);
+        let ratio = u128::from(dirty_bytes) * 1_000_000 / u128::from(clean_bytes + dirty_bytes);
         let ratio = u32::try_from(ratio).expect("ratio is at most one million");
         Some(DirtyStats {
             ratio,
@@ -202,6 +205,8 @@ impl CleanerState {
         now_ms: i64,
     ) -> Vec<CleanSource> {
         let first_dirty = self.first_dirty(offsets);
+
+        // Stop at the first segment that is not fully flushed, or that is dirty and too young.
         let mut sources: Vec<CleanSource> = segments
             .closed_below(cleanable_end)
             .take_while(|(segment, end)| {
@@ -210,6 +215,7 @@ impl CleanerState {
             })
             .map(|(segment, end)| CleanSource::new(segment, end))
             .collect();
+
         if mutant::is(Mutant::ActiveSegmentCleaned)
             && let Some(active) = segments.active()
             && sources.len() + 1 == segments.len()

@@ -1,5 +1,12 @@
-//! Cold reads: reads from segment files, in chunks, through the read cache and with read-ahead. A batch is returned
-//! only after its offset, leader epoch and checksum have been validated.
+//! Cold reads: reads from segment files, in chunks, through the read cache and with read-ahead.
+//!
+//! [`read_segment`] finds its first batch from the reader's saved [`Cursor`], or else from the
+//! nearest entry of the sparse index. It then walks from header to header. A *chunk* is an aligned
+//! piece of the file, and the unit of reading and caching. Batches can span chunks, so a
+//! [`SegmentWindow`] holds the chunks under the current batches, and the result consists of slices
+//! of them.
+//!
+//! A batch is returned only after its offset, leader epoch and checksum have been validated.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -52,6 +59,7 @@ impl Cursor {
         }
     }
 
+    /// Moves the cursor past the batch with this header.
     fn skip(&mut self, header: &BatchHeader) {
         self.position += header.total_bytes() as u64;
         self.offset = header.next_offset();
@@ -66,7 +74,7 @@ impl SegmentSource {
     }
 }
 
-/// A read handle for one segment file.
+/// A read handle for one segment file, which holds a sliding window of its chunks.
 struct SegmentWindow<'a> {
     log: &'a Log,
     shared: Rc<StorageShard>,
@@ -103,6 +111,7 @@ impl<'a> SegmentWindow<'a> {
         })
     }
 
+    /// Creates a window for a prefetch, which does not take the log offline if it finds corruption.
     fn speculative(log: &'a Log, source: &'a SegmentSource) -> Option<Self> {
         let mut window = Self::new(log, source).ok()?;
         window.is_speculative = true;
@@ -122,6 +131,8 @@ impl<'a> SegmentWindow<'a> {
         ReadError::io(self.path(), error)
     }
 
+    /// Returns the error for invalid data at `position`, and takes the log offline unless a
+    /// concurrent change explains the data or the read is speculative.
     fn corrupted(&self, position: u64, what: &str) -> ReadError {
         if self.log.timeline() != self.timeline {
             // Not corruption: the bytes may have been truncated.
@@ -135,6 +146,7 @@ impl<'a> SegmentWindow<'a> {
                 is_damage: false,
             };
         }
+
         let corruption = Corrupt {
             file: self.path(),
             position,
@@ -151,10 +163,14 @@ impl<'a> SegmentWindow<'a> {
         let begin = n * CHUNK_BYTES;
         let key = self.key(n);
         let len = self.source.chunk_len(n);
+
+        // Use the cached chunk, or wait for another task's read of it. Otherwise this task reads
+        // it, and others wait until the guard is dropped.
         let _loading = match self.shared.cache.bytes_or_load(key, len).await {
             Ok(bytes) => return Ok(bytes.slice(..len)),
             Err(loading) => loading,
         };
+
         let tp = self.log.topic_partition();
         let path = self.path();
         let file = self.shared.cache.file(tp, self.source.name, &path).await;
@@ -163,8 +179,9 @@ impl<'a> SegmentWindow<'a> {
             // A cached handle would keep the deleted file's space allocated.
             self.shared.cache.forget(tp, Some(self.source.name));
         }
-        let whole = len.next_multiple_of(tailwater_shards::BLOCK_BYTES);
-        let bytes = file.read(IoClass::ColdRead, begin, whole).await;
+
+        let aligned_len = len.next_multiple_of(tailwater_shards::BLOCK_BYTES);
+        let bytes = file.read(IoClass::ColdRead, begin, aligned_len).await;
         let bytes = bytes.map_err(|error| self.io_error(&error))?;
         if bytes.len() < len {
             return Err(self.corrupted(
@@ -172,12 +189,15 @@ impl<'a> SegmentWindow<'a> {
                 "segment file is shorter than expected",
             ));
         }
-        // Do not cache bytes beyond the read limit, because that part of the file may still be being written.
+
+        // Cut off the bytes beyond the read limit before caching, because that part of the file may
+        // still be being written.
         let bytes = bytes.slice(..len);
         let index = self.index.as_ref();
         if let Some(at) = index.and_then(|index| index.changed_chunk(begin, &bytes)) {
             return Err(self.corrupted(at, CHUNK_CRC_MISMATCH));
         }
+
         if self.is_uncached {
             return Ok(bytes);
         }
@@ -200,11 +220,13 @@ impl<'a> SegmentWindow<'a> {
             if next >= chunks_end {
                 return Ok(());
             }
+
             let len = self.source.chunk_len(next);
             if let Some(bytes) = self.shared.cache.bytes(self.key(next), len) {
                 self.held.push_back(bytes.slice(..len));
                 continue;
             }
+
             self.has_waited = true;
             let chunks = next..chunks_end.min(next + CONCURRENT_CHUNKS_MAX);
             let loaded = join_all(chunks.map(|n| self.chunk(n))).await;
@@ -234,6 +256,7 @@ impl<'a> SegmentWindow<'a> {
             return Err(self.corrupted(position, "segment ends inside a record batch header"));
         }
         self.hold_until(end).await?;
+
         let mut bytes = [0; HEADER_BYTES];
         let mut filled = 0;
         for (chunk, part) in self.parts(position..end) {
@@ -241,10 +264,10 @@ impl<'a> SegmentWindow<'a> {
             bytes[filled..filled + len].copy_from_slice(&chunk[part]);
             filled += len;
         }
-        let header = BatchHeader::parse(&bytes);
-        let Ok(header) = header else {
+        let Ok(header) = BatchHeader::parse(&bytes) else {
             return Err(self.corrupted(position, "invalid record batch header"));
         };
+
         let gaps_upto = self.log.gaps_upto();
         if !self
             .source
@@ -253,6 +276,7 @@ impl<'a> SegmentWindow<'a> {
         {
             return Err(self.corrupted(position, "record batch has an unexpected base offset"));
         }
+
         // The CRC does not cover the leader epoch, so compare it with the log's epoch history. Look the epoch up by the
         // batch's last offset, because the log start offset may be inside the batch.
         let epoch = self.log.epoch_at(header.last_offset());
@@ -262,6 +286,7 @@ impl<'a> SegmentWindow<'a> {
                 "record batch leader epoch does not match the log's epoch history",
             ));
         }
+
         if header.last_offset_delta < 0
             || position + header.total_bytes() as u64 > self.source.limit
         {
@@ -272,10 +297,12 @@ impl<'a> SegmentWindow<'a> {
         Ok(header)
     }
 
-    /// Verifies the batch's CRC, and takes the log offline on a mismatch.
+    /// Verifies the CRC of the batch at `position`. A mismatch takes the log offline, unless the
+    /// read is speculative.
     async fn check(&mut self, position: u64, header: &BatchHeader) -> Result<(), ReadError> {
         let end = position + header.total_bytes() as u64;
         self.hold_until(end).await?;
+
         let parts = self.parts(position + CRC_FROM..end);
         let mut parts = parts.map(|(chunk, part)| &chunk[part]);
         let mut computed = parts.next().map_or(0, crc32c);
@@ -285,13 +312,15 @@ impl<'a> SegmentWindow<'a> {
             }
             computed = crc32c_append(computed, part);
         }
+
         if computed != header.crc {
             return Err(self.corrupted(position, "record batch CRC mismatch"));
         }
         Ok(())
     }
 
-    /// Looks up an entry in the segment's index, using the in-memory index, the index file, or a rebuilt index.
+    /// Returns the position of the index entry that `select` chooses, or the start of the segment
+    /// if it chooses none. Uses the in-memory index, the index file, or a rebuilt index.
     async fn find(
         &mut self,
         select: impl Fn(&MemIndex) -> Option<IndexEntry>,
@@ -306,12 +335,16 @@ impl<'a> SegmentWindow<'a> {
                 ..start
             })
         };
+
         let in_memory = {
             let segments = self.log.inner.segments.borrow();
             segments
                 .by_name(source.name)
                 .and_then(|segment| segment.index.clone())
         };
+
+        // A segment that is still being written has its index in memory. After a restart, that
+        // index lacks the segment's earlier part.
         if let Some(index) = in_memory {
             let index = index.borrow();
             if let Some(cursor) = cursor_of(&index) {
@@ -321,6 +354,8 @@ impl<'a> SegmentWindow<'a> {
                 return Ok(start);
             }
         }
+
+        // Use the cached index, or else load the index file or rebuild the index.
         let tp = self.log.topic_partition();
         let shared = Rc::clone(&self.shared);
         let index = match shared.cache.index_or_load(tp, source.name).await {
@@ -343,6 +378,7 @@ impl<'a> SegmentWindow<'a> {
                 index
             }
         };
+
         let cursor = cursor_of(&index).unwrap_or(start);
         self.index = Some(index);
         Ok(cursor)
@@ -368,6 +404,7 @@ impl<'a> SegmentWindow<'a> {
             index.note(relative, cursor.position, header.max_timestamp);
             cursor.skip(&header);
         }
+
         self.held.clear();
         self.first_held = 0;
         Ok(index)
@@ -427,6 +464,7 @@ impl<'a> SegmentCheck<'a> {
         if position >= window.source.limit {
             return Ok(None);
         }
+
         let header = window.header(self.cursor).await?;
         let _memory = window
             .shared
@@ -463,7 +501,8 @@ pub(super) async fn load_chunks(
     }
 }
 
-/// Adds batches from a segment to `read`, within the limits in `limits`. Returns `false` if a limit was reached.
+/// Adds the batches of one segment from offset `at` to `read`, and advances `at` past them. Returns
+/// `false` if one of the `limits` was reached.
 pub(super) async fn read_segment(
     log: &Log,
     read: &mut Read,
@@ -473,6 +512,8 @@ pub(super) async fn read_segment(
 ) -> Result<bool, ReadError> {
     let mut window = SegmentWindow::new(log, &source)?;
     window.is_uncached = limits.is_uncached;
+
+    // Find the first batch. A sequential reader has saved its position.
     let from = *at;
     let first = match window.shared.read_ahead.cursor(log, &source, from) {
         Some(cursor) => window.load_checksums().await.map(|()| cursor)?,
@@ -486,6 +527,8 @@ pub(super) async fn read_segment(
             .hold_until(first.position.saturating_add(wanted).min(source.limit))
             .await?;
     }
+
+    // Validate batches until a limit or the end of the readable data is reached.
     let mut taken_bytes = 0;
     let mut next = first;
     let mut end_offset = from;
@@ -506,17 +549,22 @@ pub(super) async fn read_segment(
         next.skip(&header);
         end_offset = next.offset;
     }
+
+    // Return the validated range as slices of its chunks.
     if next.position > first.position {
         for (chunk, part) in window.parts(first.position..next.position) {
             read.push(chunk.slice(part));
         }
     }
+
     if more && source.complete_len == Some(source.limit) {
         // Compaction may have removed the records at the end of the segment.
         end_offset = source.next.map_or(end_offset, |next| next.max(end_offset));
     }
     *at = end_offset;
     log.check_timeline(window.timeline)?;
+
+    // Tell the read-ahead where this reader will continue.
     if limits.is_uncached {
         return Ok(more);
     }
@@ -547,13 +595,16 @@ pub(super) async fn truncation_point(
     if offset == segment {
         return Ok(point_at(Cursor::start_of(source.name)));
     }
+
     let mut window = SegmentWindow::new(log, source)?;
-    // Start one index entry earlier than a read would, because the batch at that entry may itself contain the offset.
-    let before = |index: &MemIndex| {
+    // Start one index entry earlier than a read would, because the batch at that entry may itself
+    // contain the offset.
+    let previous_entry = |index: &MemIndex| {
         let entry = index.at_offset(offset - segment)?;
         index.at_offset(i64::from(entry.relative) - 1)
     };
-    let mut cursor = window.find(before).await?;
+
+    let mut cursor = window.find(previous_entry).await?;
     while cursor.position < source.limit {
         window.release_before(cursor.position);
         let header = window.header(cursor).await?;
@@ -585,21 +636,25 @@ pub(super) async fn offset_before_timestamp(
             complete_len: segment.is_complete().then_some(segment.len),
         }
     };
+
     if source.complete_len.is_none() {
         // The segment is not complete yet. Use its in-memory index if that covers the start of the segment.
         let segments = log.inner.segments.borrow();
-        let index = segments
+        let Some(index) = segments
             .by_base(base)
-            .and_then(|(segment, _)| segment.index.clone());
-        let entry = index.and_then(|index| {
-            let index = index.borrow();
-            index
-                .is_whole()
-                .then(|| index.before_timestamp(timestamp))
-                .flatten()
-        });
-        return Ok(base + entry.map_or(0, |entry| i64::from(entry.relative)));
+            .and_then(|(segment, _)| segment.index.as_ref())
+        else {
+            return Ok(base);
+        };
+        let index = index.borrow();
+        if index.is_whole()
+            && let Some(entry) = index.before_timestamp(timestamp)
+        {
+            return Ok(base + i64::from(entry.relative));
+        }
+        return Ok(base);
     }
+
     let mut window = SegmentWindow::new(log, &source)?;
     let cursor = window.find(|index| index.before_timestamp(timestamp));
     Ok(cursor.await?.offset)

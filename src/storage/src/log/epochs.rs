@@ -43,9 +43,13 @@ impl LeaderEpochs {
     /// Works like [`Epochs::end_of`], but also covers the epochs between the history and the current epoch.
     pub(super) fn end_of(&self, epoch: i32, end: i64) -> Option<(i32, i64)> {
         let history = self.history.borrow();
-        let is_known = (0..=self.current()).contains(&epoch);
-        let last = is_known.then(|| (history.latest().unwrap_or(epoch), end));
-        history.end_of(epoch, end).or(last)
+        if let Some(found) = history.end_of(epoch, end) {
+            return Some(found);
+        }
+        if (0..=self.current()).contains(&epoch) {
+            return Some((history.latest().unwrap_or(epoch), end));
+        }
+        None
     }
 
     /// Makes `epoch` the current epoch, starting at offset `start`. It must not be older than [`Self::latest`].
@@ -60,7 +64,7 @@ impl LeaderEpochs {
         self.current.update(|current| current.max(epoch));
     }
 
-    /// Records the append of a batch, which starts its epoch if it is the first one.
+    /// Records the append of a batch. The first batch of an epoch starts that epoch.
     #[inline]
     pub(super) fn record_batch(&self, epoch: i32, base_offset: i64) {
         self.observe(epoch);
@@ -87,7 +91,10 @@ impl LeaderEpochs {
         assert!(
             history
                 .entries()
-                .is_sorted_by(|a, b| a.0 < b.0 && a.1 < b.1),
+                .is_sorted_by(
+                    |(epoch, start), (next_epoch, next_start)| epoch < next_epoch
+                        && start < next_start
+                ),
             "epochs and their start offsets must be strictly increasing"
         );
         assert!(
@@ -103,16 +110,17 @@ impl LeaderEpochs {
 /// Invariant: both epochs and start offsets are strictly increasing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Epochs {
+    /// Each epoch with its start offset.
     entries: Vec<(i32, i64)>,
 }
 
 impl Epochs {
     pub(crate) fn from_entries(entries: Vec<(i32, i64)>) -> Self {
-        let mut this = Self::default();
+        let mut epochs = Self::default();
         for (epoch, start) in entries {
-            this.begin(epoch, start);
+            epochs.begin(epoch, start);
         }
-        this
+        epochs
     }
 
     pub(crate) fn entries(&self) -> &[(i32, i64)] {
@@ -128,6 +136,7 @@ impl Epochs {
         if self.latest().is_some_and(|latest| latest >= epoch) {
             return;
         }
+
         while self
             .entries
             .last()
@@ -135,6 +144,7 @@ impl Epochs {
         {
             self.entries.pop();
         }
+
         if self.entries.is_empty() {
             // Most logs have only one epoch.
             self.entries.reserve_exact(1);
@@ -162,17 +172,18 @@ impl Epochs {
         if epoch < 0 {
             return None;
         }
+
         let after = self
             .entries
             .partition_point(|(entry_epoch, _)| *entry_epoch <= epoch);
-        let floor = after
-            .checked_sub(1)
-            .and_then(|index| self.entries.get(index));
-        match (floor, self.entries.get(after)) {
-            (Some((entry_epoch, _)), None) => (*entry_epoch == epoch).then_some((epoch, end)),
-            (None, None) => None,
-            (None, Some((_, start))) => Some((epoch, (*start).min(end))),
-            (Some((entry_epoch, _)), Some((_, start))) => Some((*entry_epoch, (*start).min(end))),
+        let floor_epoch = self.entries[..after]
+            .last()
+            .map(|(entry_epoch, _)| *entry_epoch);
+        match self.entries.get(after) {
+            // An epoch that is older than the whole history is reported unchanged.
+            Some((_, next_start)) => Some((floor_epoch.unwrap_or(epoch), end.min(*next_start))),
+            None if floor_epoch == Some(epoch) => Some((epoch, end)),
+            None => None,
         }
     }
 
@@ -185,12 +196,10 @@ impl Epochs {
         if after > 1 {
             self.entries.drain(..after - 1);
         }
-        if let Some(first) = self
-            .entries
-            .first_mut()
-            .filter(|(_, start)| *start < log_start)
+        if let Some((_, start)) = self.entries.first_mut()
+            && *start < log_start
         {
-            first.1 = log_start;
+            *start = log_start;
         }
     }
 }

@@ -20,17 +20,28 @@ pub(crate) struct FlushRange {
     /// Base offset of the next segment. Meaningful only if `completes` is set.
     pub(crate) end: i64,
     pub(crate) segment_bytes_max: u64,
+    /// The segment's in-memory index, which is written to a file when the segment is completed.
     pub(crate) index: Option<Rc<RefCell<MemIndex>>>,
+}
+
+/// The capacity that an empty queue of pending appends may keep.
+const IDLE_PENDING_CAPACITY_MAX: usize = 8;
+
+/// A log's appends in one WAL batch that is not durable yet.
+struct PendingAppends {
+    /// The offset after their last record.
+    end: i64,
+    wal_seq: WalSeq,
+    /// The size of their record batches in the WAL.
+    bytes: usize,
 }
 
 /// A log's backlog: the appends that wait for a WAL fsync, and the durable bytes that wait for a segment flush.
 ///
-/// Invariant: the pending appends cover exactly the offsets from the durable offset to the bypass queue or else the log end
-/// offset, and both
-/// their end offsets and their WAL sequence numbers are strictly increasing.
+/// Invariant: the pending appends cover exactly the offsets from the durable offset to the start of the bypass queue, or to the log end offset if that queue is empty. Both their end offsets and their WAL sequence numbers are strictly increasing.
 pub(super) struct FlushState {
-    /// End offset, WAL sequence number and record bytes of the appends that are not yet durable, one item per WAL batch.
-    pending: RefCell<VecDeque<(i64, WalSeq, usize)>>,
+    /// The appends that are not yet durable, one item per WAL batch.
+    pending: RefCell<VecDeque<PendingAppends>>,
     /// Write-cached bytes appended since an fsync was last requested or completed.
     cached_bytes: Cell<u64>,
     unflushed_bytes: Cell<u64>,
@@ -57,13 +68,14 @@ impl FlushState {
     pub(super) fn wal_seq_of(&self, offset: i64) -> Option<WalSeq> {
         let pending = self.pending.borrow();
         // Fast path: callers usually look up the most recently appended record.
-        if let Some((end, wal_seq, _)) = pending.back()
-            && *end == offset + 1
+        if let Some(last) = pending.back()
+            && last.end == offset + 1
         {
-            return Some(*wal_seq);
+            return Some(last.wal_seq);
         }
-        let index = pending.partition_point(|(end, ..)| *end <= offset);
-        pending.get(index).map(|(_, wal_seq, _)| *wal_seq)
+
+        let index = pending.partition_point(|appends| appends.end <= offset);
+        pending.get(index).map(|appends| appends.wal_seq)
     }
 
     /// Counts a write-cached append of `len` bytes. Returns how long it may wait for an fsync: `flush.ms`, or zero once
@@ -81,7 +93,11 @@ impl FlushState {
 
     /// Returns the size of the record batches that go through the WAL and are not yet durable.
     pub(super) fn pending_bytes(&self) -> usize {
-        self.pending.borrow().iter().map(|(.., bytes)| bytes).sum()
+        self.pending
+            .borrow()
+            .iter()
+            .map(|appends| appends.bytes)
+            .sum()
     }
 
     /// Records that an append that ends at offset `end` is queued for the WAL batch `wal_seq`.
@@ -89,8 +105,15 @@ impl FlushState {
     pub(super) fn add_pending(&self, end: i64, bytes: usize, wal_seq: WalSeq) {
         let mut pending = self.pending.borrow_mut();
         match pending.back_mut() {
-            Some(last) if last.1 == wal_seq => *last = (end, wal_seq, last.2 + bytes),
-            _ => pending.push_back((end, wal_seq, bytes)),
+            Some(last) if last.wal_seq == wal_seq => {
+                last.end = end;
+                last.bytes += bytes;
+            }
+            _ => pending.push_back(PendingAppends {
+                end,
+                wal_seq,
+                bytes,
+            }),
         }
     }
 
@@ -99,12 +122,13 @@ impl FlushState {
     pub(super) fn mark_durable(&self, wal_seq: WalSeq, bytes: u64) {
         self.cached_bytes.set(0);
         self.unflushed_bytes.update(|before| before + bytes);
+
         let mut pending = self.pending.borrow_mut();
         while pending
-            .pop_front_if(|(_, seq, _)| *seq <= wal_seq)
+            .pop_front_if(|appends| appends.wal_seq <= wal_seq)
             .is_some()
         {}
-        if pending.is_empty() && pending.capacity() > 8 {
+        if pending.is_empty() && pending.capacity() > IDLE_PENDING_CAPACITY_MAX {
             pending.shrink_to(0);
         }
     }
@@ -119,15 +143,17 @@ impl FlushState {
     pub(super) fn check_invariants(&self, durable: i64, in_wal: i64) {
         let pending = self.pending.borrow();
         assert!(
-            pending.iter().is_sorted_by(|a, b| a.0 < b.0 && a.1 < b.1),
+            pending
+                .iter()
+                .is_sorted_by(|a, b| a.end < b.end && a.wal_seq < b.wal_seq),
             "pending appends must be in offset and WAL order"
         );
         assert!(
-            pending.front().is_none_or(|(end, ..)| *end > durable),
+            pending.front().is_none_or(|first| first.end > durable),
             "a durable append must not be pending"
         );
         assert_eq!(
-            pending.back().map_or(durable, |(end, ..)| *end),
+            pending.back().map_or(durable, |last| last.end),
             in_wal,
             "every append that is not durable must be pending"
         );

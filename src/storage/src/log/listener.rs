@@ -41,6 +41,9 @@ impl WalListener for LogInner {
         let Some(shared) = self.shared.upgrade() else {
             return;
         };
+
+        // Request a segment flush if enough data has accumulated, or if the bypass has left a
+        // closed segment incomplete.
         let is_external = self.commit_external(&shared, end);
         if self.flush.unflushed_bytes() >= shared.config.segment_flush_bytes
             || (is_external && self.has_bypassed_closed_segment())

@@ -19,7 +19,6 @@ use crate::segment::{Segment, SegmentName};
 use crate::storage::StorageShard;
 use crate::wal::file::WalFile;
 
-/// Segment flush and relocation.
 /// The guard of [`Log::pause_compaction`].
 #[must_use]
 pub struct CompactionPause(Log);
@@ -30,6 +29,7 @@ impl Drop for CompactionPause {
     }
 }
 
+/// Segment flush and relocation.
 impl Log {
     /// Returns the bytes that are durable in the WAL but not yet flushed to a segment.
     pub(crate) fn unflushed(&self) -> u64 {
@@ -50,10 +50,14 @@ impl Log {
         if !inner.health.is_available() {
             return None;
         }
+
+        // Find the oldest segment with unflushed data, and how much of it is durable in the WAL.
         let segments = inner.segments.borrow();
         let tail = inner.tail.borrow();
-        let (segment, next) = segments.by_base(tail.first_unflushed_segment()?)?;
+        let (segment, next_base) = segments.by_base(tail.first_unflushed_segment()?)?;
         let durable_bytes = tail.durable_position(segment.base, inner.offsets.durable())?;
+
+        // Only the flush that completes a segment may write a partial block.
         let completes = segment.closed && durable_bytes == segment.len && !self.awaits_replay();
         let upto = if completes {
             durable_bytes
@@ -64,13 +68,17 @@ impl Log {
         } else {
             durable_bytes - durable_bytes % BLOCK
         };
-        let due = upto > segment.durable_len || (completes && !segment.is_complete());
-        due.then(|| FlushRange {
+
+        let is_due = upto > segment.durable_len || (completes && !segment.is_complete());
+        if !is_due {
+            return None;
+        }
+        Some(FlushRange {
             name: segment.name(),
             from: segment.durable_len,
             upto,
             completes,
-            end: next.unwrap_or(inner.offsets.end()),
+            end: next_base.unwrap_or(inner.offsets.end()),
             segment_bytes_max: inner.config.borrow().segment_bytes,
             index: segment.index.clone(),
         })
@@ -83,8 +91,9 @@ impl Log {
         self.inner.observer.needs_replay() && !self.is_replicated()
     }
 
-    /// Writes the transaction index file of a segment that ends at offset `end`, if it has aborted transactions. If they
-    /// are not all known yet, they stay in the log's checkpoint entry instead.
+    /// Writes the transaction index file of a segment that ends at offset `end`, if it has aborted
+    /// transactions. If the aborted transactions are not all known yet, they stay in the log's
+    /// checkpoint entry instead.
     pub(crate) async fn write_aborted(
         &self,
         shared: &StorageShard,
@@ -105,11 +114,11 @@ impl Log {
     pub(crate) fn complete_flush(&self, range: &FlushRange) {
         let inner = &self.inner;
         let base = range.name.base;
-        if !inner
+        let is_marked = inner
             .segments
             .borrow_mut()
-            .mark_flushed(base, range.from..range.upto)
-        {
+            .mark_flushed(base, range.from..range.upto);
+        if !is_marked {
             return;
         }
         inner.release_flushed();
@@ -167,6 +176,7 @@ impl Log {
             // An expired local segment says nothing about the remote ones before it.
             return self.log_start();
         }
+
         let inner = &self.inner;
         let committed = mutant::mutate(
             Mutant::RetentionPassesHighWatermark,
@@ -184,6 +194,7 @@ impl Log {
         self.high_watermark().unwrap_or(durable).min(durable)
     }
 
+    /// Returns the high watermark of a replica, or `None` if the log is not replicated.
     fn high_watermark(&self) -> Option<i64> {
         self.inner.observer.get()?.high_watermark()
     }
@@ -196,7 +207,10 @@ impl Log {
         let config = inner.config.borrow();
         let first = segments.first()?;
         let is_blocked = retention::is_blocked_by_future_timestamp(first, &config, now_ms);
-        (is_blocked && inner.cleaner.take_future_warning(first.base)).then(|| first.newest_ms())
+        if is_blocked && inner.cleaner.take_future_warning(first.base) {
+            return Some(first.newest_ms());
+        }
+        None
     }
 
     /// Removes the segments that are entirely below the durable local log start offset and have no writes in flight. Returns
@@ -211,11 +225,14 @@ impl Log {
         );
         let log_start = mutant::mutate(Mutant::TrimmedOneTooFar, log_start, |start| start + 1);
         let log_start = log_start.max(self.durable_offloaded_end());
+
         let mut segments = inner.segments.borrow_mut();
         let removed = segments.remove_below(log_start.min(offsets.durable()), offsets.end());
         if removed.is_empty() {
             return removed;
         }
+
+        // Drop the rest of the log's state for the removed segments.
         let kept_from = segments.first().map_or(i64::MAX, |first| first.base);
         drop(segments);
         let bytes = inner.tail.borrow_mut().drop_below(kept_from);
@@ -243,7 +260,8 @@ impl Log {
         self.inner.config.borrow().compact.clone()
     }
 
-    /// Keeps compaction passes from starting while the result lives. A pass that is running continues.
+    /// Keeps compaction passes from starting until the returned guard is dropped. A pass that is
+    /// running continues.
     pub fn pause_compaction(&self) -> CompactionPause {
         self.inner.cleaner.pauses.update(|pauses| pauses + 1);
         CompactionPause(self.clone())
@@ -366,6 +384,7 @@ impl Log {
         }
         let names = sources.iter().map(|source| source.name);
         let (replaced, obsolete) = inner.segments.borrow_mut().replace(names, new)?;
+
         // Drop the cached batches of the replaced segments, because their byte positions differ in the new segment.
         let unflushed = inner.tail.borrow_mut().drop_below(replaced.end);
         if !mutant::is(Mutant::ActiveSegmentCleaned) {
@@ -400,23 +419,25 @@ impl Log {
                 self.mark_changed();
             }
         }
+
         let segments = inner.segments.borrow();
         let offsets = &inner.offsets;
-        let mut unflushed = inner
+        // The unflushed tail starts with the first unflushed extent. If every extent is flushed, it starts at the durable offset: data above that offset is not in a WAL batch yet.
+        let mut first_unflushed = inner
             .tail
             .borrow()
             .unflushed()
             .next()
             .map(|extent| extent.span.base);
         if mutant::is(Mutant::CheckpointPassesTail) {
-            unflushed = None;
+            first_unflushed = None;
         }
-        // If every extent is flushed, the log's unflushed tail starts at the durable offset: data above that offset is
-        // not in a WAL batch yet.
-        let tail_offset = unflushed.unwrap_or(offsets.durable());
+        let tail_offset = first_unflushed.unwrap_or(offsets.durable());
+
         let log_start = mutant::mutate(Mutant::LogStartLostAtCheckpoint, offsets.start(), |_| {
             segments.first().map_or(0, |first| first.base)
         });
+
         let entry = LogCheckpoint {
             tp: inner.tp,
             dropped: inner.health.is_dropped(),
@@ -436,6 +457,7 @@ impl Log {
             remote: self.remote_checkpoint(),
             earlier_timelines: inner.tail.borrow().unflushed_before(offsets.timeline()),
         };
+
         match entry.corruption {
             None => entry,
             Some(_) => entry.normalized(),

@@ -54,6 +54,7 @@ mod txn_index;
 mod types;
 mod wait;
 
+use self::scrub::CheckRequest;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::{Rc, Weak};
 
@@ -102,6 +103,7 @@ pub struct Log {
     inner: Rc<LogInner>,
 }
 
+/// The state of a log, which all its handles share.
 struct LogInner {
     tp: TopicPartition,
     shared: Weak<StorageShard>,
@@ -151,11 +153,16 @@ impl LogInner {
         }
     }
 
-    /// Marks the oldest unflushed extents as flushed, as far as their segment files are durable. The log must then be in the
-    /// next checkpoint, which may free the WAL entries from which the last one would replay it.
+    /// Marks the oldest unflushed extents as flushed, as far as their segment files are durable.
+    ///
+    /// The log must then be in the next checkpoint. That checkpoint may free the WAL entries from
+    /// which recovery would replay the log according to the previous checkpoint.
     fn release_flushed(&self) {
         let segments = self.segments.borrow();
         let mut tail = self.tail.borrow_mut();
+
+        // Go through the segments in order. Stop when the same segment comes up twice, because it
+        // still has unflushed extents.
         let mut previous = None;
         while let Some(base) = tail.first_unflushed_segment()
             && previous.replace(base) != Some(base)
@@ -177,6 +184,7 @@ impl Log {
         recovered: RecoveredLog,
         old: &[Rc<WalFile>],
     ) -> Self {
+        // Rebuild the tail from the extents that recovery found in the old WAL files.
         let mut tail = Tail::default();
         let mut unflushed = 0;
         let cleaner = CleanerState::new(recovered.cleaned_upto, recovered.has_gaps);
@@ -189,6 +197,7 @@ impl Log {
             extent.location.file.note(tp);
             tail.push(extent);
         }
+
         let segments = recovered.segments.iter().map(SegmentMetadata::segment);
         let offsets = LogOffsets::new(
             recovered.log_start,
@@ -197,6 +206,7 @@ impl Log {
             recovered.timeline,
         );
         offsets.record_high_watermark(recovered.high_watermark);
+
         let log = Self {
             inner: Rc::new(LogInner {
                 tp,
@@ -218,6 +228,7 @@ impl Log {
                 is_replica: Cell::new(false),
             }),
         };
+
         if let Some(remote) = recovered.remote {
             log.recover_remote(remote);
         }
@@ -231,10 +242,12 @@ impl Log {
         self.inner.tp
     }
 
+    /// Applies the topic's configuration, and begins `leader_epoch` if it is newer than the current
+    /// one.
     pub(crate) fn open(&self, config: Rc<LogConfig>, leader_epoch: i32) {
         self.configure(config);
         if self.is_replicated() && self.bytes() > 0 {
-            self.suspect(0..0);
+            self.request_check(CheckRequest::FilesExist);
         }
         if leader_epoch > self.inner.epochs.current() {
             self.inner
@@ -323,7 +336,8 @@ impl Log {
     fn wal_seq_of_log_start(&self, offset: i64) -> Option<WalSeq> {
         let shared = self.shared().expect("storage outlives its logs");
         let is_pending = self.inner.offsets.durable_start() < offset;
-        shared.wal.wal_seq_of_marks().filter(|_| is_pending)
+        let wal_seq = shared.wal.wal_seq_of_marks();
+        if is_pending { wal_seq } else { None }
     }
 
     /// Returns the producer state found by recovery. Replay it, then call [`Log::set_observer`].
@@ -343,6 +357,7 @@ impl Log {
         self.inner.observer.set(observer);
     }
 
+    /// Notifies the observer that the log's offsets or state have changed.
     pub(crate) fn observe(&self) {
         self.inner.observe();
     }
@@ -439,6 +454,7 @@ impl Log {
         if offset <= log_start {
             return Ok(());
         }
+
         self.queue_mark(&shared, Mark::LogStart, offset);
         self.inner.offsets.advance_start(offset);
         self.inner.epochs.trim_start(offset);
@@ -456,6 +472,7 @@ impl Log {
         inner.epochs.check_invariants();
         inner.segments.borrow().check_invariants();
         inner.tail.borrow().check_invariants();
+
         let queued_from = inner.bypass.get().and_then(|queue| queue.first_offset());
         let in_wal = queued_from.unwrap_or(end);
         inner.flush.check_invariants(durable, in_wal);

@@ -1,8 +1,15 @@
-//! The read path: recent extents come from memory, evicted extents from the WAL, and older data from segment files.
+//! The read path: recent extents come from memory, evicted extents from the WAL, and older data
+//! from segment files.
 //!
-//! Reads return slices that together form whole batches. No records are copied, except that a log's last external extent
-//! is joined from its segment and the WAL.
+//! [`Log::read`] repeats two steps until it reaches a limit: it looks up the [`ReadSource`] of the
+//! next offset, and takes as many batches from that source as it may. Data can move while the read
+//! waits for the disk, so every disk read is followed by a check that its source is still valid.
+//! [`Log::try_read`] is the synchronous path for data in memory.
+//!
+//! Reads return slices that together form whole batches. No records are copied, except that a log's
+//! last external extent is joined from its segment and the WAL.
 
+use super::scrub::CheckRequest;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use tailwater_record::{batches, crc_is_valid_in_steps};
@@ -61,11 +68,14 @@ impl ReadLimits {
 
 /// Location of the data for an offset.
 pub(super) enum ReadSource {
+    /// An extent of the tail, and its records in memory.
     Memory(WalExtent, Bytes),
+    /// An extent of the tail whose records were evicted from memory.
     Wal(WalExtent),
     Segment(SegmentSource),
     /// Compaction has removed all records up to this offset.
     Gap(i64),
+    /// The log has no data at or after the offset.
     Nowhere,
 }
 
@@ -126,6 +136,7 @@ impl Log {
         self.read_within(from, limits)
     }
 
+    /// Reads from the offset `from` within `limits`, continuing across sources.
     fn read_within(
         &self,
         from: i64,
@@ -138,6 +149,7 @@ impl Log {
             let mut at = from;
             let timeline = self.timeline();
             self.check_range(from)?;
+
             while at < upto && limits.bytes_left(read.bytes) > 0 {
                 let before = at;
                 self.check_timeline(timeline)?;
@@ -146,10 +158,14 @@ impl Log {
                     // empty result.
                     self.check_range(from)?;
                 }
+
+                // Read from the source of the next offset. `Ok(false)` means that a limit was
+                // reached.
                 let step = match self.source(at) {
                     ReadSource::Memory(extent, mem) => {
                         self.read_batches(&mut read, &mut at, &extent, &mem, &limits)
                     }
+                    // A huge external extent is a single batch. Do not load it only to reject it.
                     ReadSource::Wal(extent)
                         if exceeds_bypass_round(&extent)
                             && !limits.admit(
@@ -165,6 +181,7 @@ impl Log {
                         Ok(Some(mem)) => {
                             self.read_batches(&mut read, &mut at, &extent, &mem, &limits)
                         }
+                        // The extent has moved. Look it up again.
                         Ok(None) => continue,
                         Err(error) => Err(error),
                     },
@@ -180,6 +197,7 @@ impl Log {
                     }
                     ReadSource::Nowhere => break,
                 };
+
                 self.check_timeline(timeline)?;
                 match step {
                     Ok(true) if at > before => {}
@@ -187,7 +205,8 @@ impl Log {
                     Err(error) => {
                         // Report concurrently deleted data as out of range, not as corrupt.
                         self.check_range(from)?;
-                        self.suspect(at..at + 1);
+                        self.request_check(CheckRequest::Records(at..at + 1));
+                        // Return the batches before the failure. The next read will report the error.
                         if read.bytes > 0 {
                             break;
                         }
@@ -195,6 +214,7 @@ impl Log {
                     }
                 }
             }
+
             read.next = at;
             Ok(read)
         })
@@ -212,6 +232,7 @@ impl Log {
         if let Err(error) = self.check_range(from) {
             return Some(Err(error));
         }
+
         let upto = upto.min(self.inner.readable());
         let limits = ReadLimits {
             upto,
@@ -225,6 +246,8 @@ impl Log {
         if at >= upto {
             return found(read, at);
         }
+
+        // Take consecutive extents from the tail for as long as they are in memory.
         let tail = self.inner.tail.borrow();
         if tail.first_offset().is_none_or(|first| first > from) {
             return None;
@@ -240,6 +263,7 @@ impl Log {
                 return found(read, at);
             }
         }
+
         // Return a partial result if memory had any data. Otherwise the caller must read from disk.
         if read.bytes > 0 {
             found(read, at)
@@ -295,6 +319,8 @@ impl Log {
     ) -> LocalBoxFuture<'_, Result<Vec<AbortedTransaction>, ReadError>> {
         Box::pin(async move {
             let AbortedLookup { mut listed, filed } = self.find_aborted(from, upto);
+
+            // Add the transactions from the index files, which go through the read cache.
             for name in filed {
                 let shared = self.shared().map_err(|_| ReadError::Dropped)?;
                 let key = Key::Aborted(self.inner.tp, name);
@@ -307,10 +333,12 @@ impl Log {
                         if read.is_err() && !self.has_segment(name) {
                             continue;
                         }
-                        let read = read.inspect_err(|_| self.suspect(from..upto));
+                        let read = read
+                            .inspect_err(|_| self.request_check(CheckRequest::Records(from..upto)));
                         shared.cache.keep_bytes(key, read?)
                     }
                 };
+
                 let txns = txn_index::entries_of(&entries);
                 listed.extend(txns.filter(|txn| txn.overlaps(from, upto)));
             }
@@ -323,6 +351,7 @@ impl Log {
         self.inner.txn_index.lookup(from, upto, &segments)
     }
 
+    /// Checks that the log is readable, and that `from` is within its local range.
     fn check_range(&self, from: i64) -> Result<(), ReadError> {
         self.inner.health.check_readable()?;
         let log_start = self.inner.offsets.start();
@@ -340,6 +369,8 @@ impl Log {
         Ok(())
     }
 
+    /// Returns where the batch with the offset `at` can be read now. The tail takes precedence over
+    /// the segments.
     pub(super) fn source(&self, at: i64) -> ReadSource {
         let tail = self.inner.tail.borrow();
         if let Some(extent) = tail.at(at) {
@@ -348,25 +379,37 @@ impl Log {
                 None => ReadSource::Wal(extent.clone()),
             };
         }
+
         let at = mutant::mutate(Mutant::ReadStuckAtRoll, at, |at| at - 1);
         let segments = self.inner.segments.borrow();
-        let (segment, next) = segments.floor(at);
+        let (segment, next_base) = segments.floor(at);
+
         // A read may skip missing offsets only in a compacted log. In any other log they indicate lost data.
-        let next = next.filter(|_| self.inner.cleaner.has_gaps());
-        let Some(segment) = segment else {
-            // Local retention may have deleted the segment during a read.
-            let next = next.filter(|_| at >= self.offloaded_end());
-            return next.map_or(ReadSource::Nowhere, ReadSource::Gap);
+        let next = if self.inner.cleaner.has_gaps() {
+            next_base
+        } else {
+            None
         };
-        let front = tail
-            .front()
-            .filter(|extent| extent.span.segment == segment.base);
-        let limit = front
-            .map_or(segment.len, |extent| extent.span.position)
-            .min(segment.durable_len);
-        let bypass = self.inner.bypass.get();
-        let uncommitted = bypass.and_then(|queue| queue.uncommitted_position(segment.base));
-        let limit = uncommitted.map_or(limit, |position| position.min(limit));
+        let Some(segment) = segment else {
+            // Do not skip a segment that local retention has deleted during a read.
+            return match next {
+                Some(next) if at >= self.offloaded_end() => ReadSource::Gap(next),
+                _ => ReadSource::Nowhere,
+            };
+        };
+
+        // Read the file only as far as it is durable. Stop where the tail takes over, and before records that bypassed the WAL and are not committed yet.
+        let tail_position = match tail.front() {
+            Some(extent) if extent.span.segment == segment.base => extent.span.position,
+            _ => segment.len,
+        };
+        let mut limit = tail_position.min(segment.durable_len);
+        if let Some(queue) = self.inner.bypass.get()
+            && let Some(position) = queue.uncommitted_position(segment.base)
+        {
+            limit = limit.min(position);
+        }
+
         ReadSource::Segment(SegmentSource {
             name: segment.name(),
             _lease: segment.lease.clone(),
@@ -376,7 +419,8 @@ impl Log {
         })
     }
 
-    /// Adds batches from an extent to `read`, within the limits in `limits`. Returns `false` if a limit was reached.
+    /// Adds the batches of an extent from offset `at` to `read`, and advances `at` past them. `mem`
+    /// holds the extent's records. Returns `false` if one of the `limits` was reached.
     fn read_batches(
         &self,
         read: &mut Read,
@@ -385,13 +429,16 @@ impl Log {
         mem: &Bytes,
         limits: &ReadLimits,
     ) -> Result<bool, ReadError> {
-        // An extent can hold several batches, and only the first of them may exceed the limit.
+        // Take the whole extent without parsing it if all of it is wanted and fits. This check does
+        // not allow for an oversized first batch, because an extent can hold several batches.
         let fits = extent.span.end <= limits.upto && read.bytes + mem.len() <= limits.max_bytes;
         if extent.span.base >= *at && fits {
             read.push(mem.clone());
             *at = extent.span.end;
             return Ok(true);
         }
+
+        // Otherwise find the byte range of the wanted batches.
         let mut begin = None;
         let mut end = 0;
         let mut taken_bytes = 0;
@@ -417,12 +464,14 @@ impl Log {
             taken_bytes += batch.range.len();
             *at = batch.header.next_offset();
         }
+
         if let Some(begin) = begin {
             read.push(mem.slice(begin..end));
         }
         Ok(more)
     }
 
+    /// Takes the log offline because an extent is corrupt in the WAL, and returns the error.
     pub(super) fn corrupt_extent(&self, extent: &WalExtent, what: &str) -> ReadError {
         let corruption = Corrupt {
             file: extent.location.file.path.clone(),
@@ -439,17 +488,22 @@ impl Log {
         let shared = self.shared().map_err(|_| ReadError::Dropped)?;
         let key = Key::WalExtent(self.inner.tp, extent.span.timeline, extent.span.base);
         let len = extent.len as usize;
+
         // An extent can be as large as a batch, so concurrent readers share one read.
         let _loading = match shared.cache.bytes_or_load(key, len).await {
             // A truncation may have shortened the extent since it was cached.
             Ok(bytes) => return Ok(Some(bytes.slice(..len))),
             Err(loading) => loading,
         };
+
         let read = if extent.is_external() {
             Box::pin(self.read_external(&shared, extent)).await?
         } else {
             self.read_from_wal(extent).await?
         };
+
+        // An external extent has been validated already. Validation yields, so invalid bytes prove
+        // corruption only if the extent is still in place.
         let Some(bytes) = read else { return Ok(None) };
         if !extent.is_external() && !extent_is_valid(&bytes, extent, self).await {
             if self.has_moved(extent)? {
@@ -460,6 +514,7 @@ impl Log {
                 "WAL extent does not contain the expected record batches",
             ));
         }
+
         Ok(Some(shared.cache.keep_bytes(key, bytes)))
     }
 
@@ -471,6 +526,7 @@ impl Log {
         let WalPosition { file, position } = &extent.location;
         let len = usize_of(extent.wal_bytes());
         let result = file.read(IoClass::TailRead, *position, len).await;
+
         // A WAL file is reused only after all its record batches have moved elsewhere. If this extent's location is
         // unchanged, the file was not reused and the bytes just read are valid.
         if self.has_moved(extent)? {
@@ -481,10 +537,12 @@ impl Log {
             .map_err(|error| ReadError::io(&file.path, &error))
     }
 
-    /// Returns whether an extent was flushed, relocated, truncated or deleted. Fails if so and the log is unavailable.
+    /// Returns whether an extent was flushed, relocated, truncated or deleted. Fails if it was, and
+    /// the log is now dropped or offline.
     pub(super) fn has_moved(&self, extent: &WalExtent) -> Result<bool, ReadError> {
-        let is_same =
-            |now: &WalExtent| now.location.same(&extent.location) && now.span == extent.span;
+        let is_same = |current: &WalExtent| {
+            current.location.same(&extent.location) && current.span == extent.span
+        };
         let has_moved = !self
             .inner
             .tail
@@ -506,21 +564,22 @@ fn exceeds_bypass_round(extent: &WalExtent) -> bool {
 /// Returns whether `bytes` are the extent's batches, with valid CRCs and the expected leader epochs, which the CRC does
 /// not cover. Yields within a large batch, so the extent may have been truncated by the time that this returns.
 pub(super) async fn extent_is_valid(bytes: &Bytes, extent: &WalExtent, log: &Log) -> bool {
-    let mut next = extent.span.base;
+    let mut next_offset = extent.span.base;
     for batch in batches(bytes) {
         let Ok(batch) = batch else { return false };
         let Some(body) = bytes.get(batch.range) else {
             return false;
         };
+
         let header = &batch.header;
         let epoch = log.epoch_at(header.last_offset());
-        if !(next..=log.gaps_upto().max(next)).contains(&header.base_offset)
+        if !(next_offset..=log.gaps_upto().max(next_offset)).contains(&header.base_offset)
             || !crc_is_valid_in_steps(body, yield_now).await
             || epoch.is_some_and(|epoch| epoch != header.partition_leader_epoch)
         {
             return false;
         }
-        next = batch.header.next_offset();
+        next_offset = batch.header.next_offset();
     }
-    next == extent.span.end
+    next_offset == extent.span.end
 }

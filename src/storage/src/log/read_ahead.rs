@@ -28,20 +28,26 @@ const WINDOW_MAX: usize = 32;
 const READERS_MAX: usize = 1024;
 /// The time without a read after which a reader is forgotten, and its chunks become evictable.
 const IDLE_MAX: Duration = Duration::from_secs(5);
+/// The minimum time between two searches for idle readers.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A log, and the offset at which a reader's next read starts.
 type ReaderKey = (TopicPartition, Timeline, i64);
 
+/// The state of one sequential reader.
 struct Reader {
+    /// Where the next read starts.
     cursor: Cursor,
-    /// Where the last read started. A fetch repeats a read if it could not use the result.
+    /// The offset and the position at which the last read started. A fetch repeats a read if it
+    /// could not use the result.
     previous: Option<(i64, Cursor)>,
     /// The wanted window, in chunks.
     window: usize,
     /// Whether a prefetch for the next read found chunks missing.
     has_waited: bool,
+    /// The chunks of the window.
     pinned: Vec<Pinned>,
+    /// When the reader was last used.
     used: Instant,
 }
 
@@ -56,10 +62,13 @@ pub(crate) struct ReadAhead {
 pub(super) struct SegmentRead {
     /// The offsets that were read.
     pub(super) offsets: Range<i64>,
+    /// The position at which the read started.
     pub(super) first: Cursor,
+    /// The position after its last batch.
     pub(super) next: Cursor,
     /// The byte limit of the whole read.
     pub(super) bytes_max: usize,
+    /// Whether the read had to wait for the disk.
     pub(super) has_waited: bool,
 }
 
@@ -93,8 +102,10 @@ fn key_of(log: &Log, offset: i64) -> ReaderKey {
 fn find(readers: &BTreeMap<ReaderKey, Reader>, key: ReaderKey) -> Option<(ReaderKey, Cursor)> {
     let (tp, timeline, offset) = key;
     let (found, reader) = readers.range(key..=(tp, timeline, i64::MAX)).next()?;
+    if *found == key {
+        return Some((key, reader.cursor));
+    }
     match reader.previous {
-        _ if *found == key => Some((key, reader.cursor)),
         Some((start, cursor)) if start == offset => Some((*found, cursor)),
         _ => None,
     }
@@ -133,6 +144,7 @@ impl Reader {
                     missing.push(n);
                 }
             }
+
             if !missing.is_empty() {
                 let log = log.clone();
                 let source = run.source.clone();
@@ -161,12 +173,17 @@ impl ReadAhead {
         if cursor.segment == source.name {
             return (cursor.position <= source.limit).then_some(cursor);
         }
-        (offset == source.name.base).then(|| Cursor::start_of(source.name))
+        // The reader stopped in another segment, so its position helps only at the start of this one.
+        if offset == source.name.base {
+            return Some(Cursor::start_of(source.name));
+        }
+        None
     }
 
     /// Moves a reader and its window past a read, or starts to track a new reader.
     pub(super) fn advance(&self, log: &Log, cache: &ReadCache, read: &SegmentRead) {
         self.expire();
+
         let mut readers = self.readers.borrow_mut();
         let found = find(&readers, key_of(log, read.offsets.start));
         let mut reader = match found.and_then(|(key, _)| readers.remove(&key)) {
@@ -174,23 +191,34 @@ impl ReadAhead {
             None if readers.len() < READERS_MAX => Reader::new(read.next),
             None => return,
         };
+
+        // Grow the window of a reader that has proved to be sequential. It doubles after a wait, and covers at least one read, which may touch two partial chunks.
         if !read.offsets.is_empty() {
             let previous = reader.previous.replace((read.offsets.start, read.first));
             let has_waited = std::mem::take(&mut reader.has_waited) || read.has_waited;
             let continues = previous.is_some_and(|(start, _)| start < read.offsets.start);
             if continues || reader.window > 1 {
-                let grown = reader.window * if has_waited { 2 } else { 1 };
-                let one_read = read.next.read_bytes(read.bytes_max) / CHUNK_BYTES as usize + 2;
-                reader.window = grown.max(one_read).min(WINDOW_MAX);
+                let grown = if has_waited {
+                    reader.window * 2
+                } else {
+                    reader.window
+                };
+                let chunks_per_read =
+                    read.next.read_bytes(read.bytes_max) / CHUNK_BYTES as usize + 2;
+                reader.window = grown.max(chunks_per_read).min(WINDOW_MAX);
             }
         }
         reader.cursor = read.next;
         reader.used = now();
+
         // Two readers that meet continue as one.
         let key = key_of(log, read.offsets.end);
         if let Some(other) = readers.remove(&key) {
             reader.window = reader.window.max(other.window);
         }
+
+        // Forget a reader that has reached the tail. Move any other reader's window, within its
+        // share of the cache.
         let ReadSource::Segment(source) = log.source(read.offsets.end) else {
             return;
         };
@@ -199,6 +227,7 @@ impl ReadAhead {
         } else {
             0
         };
+
         let window = reader.window.min(cache.pins_max() / (readers.len() + 1));
         let (mut runs, _) = chunks_from(log, source, position, usize::MAX, window);
         reader.unpin_others(&runs);
@@ -212,7 +241,8 @@ impl ReadAhead {
         &self,
         log: &Log,
         cache: &ReadCache,
-        (offset, cursor): (i64, Cursor),
+        offset: i64,
+        cursor: Cursor,
         mut runs: Vec<ChunkRun>,
     ) -> Vec<ChunkRun> {
         let mut readers = self.readers.borrow_mut();
@@ -222,6 +252,7 @@ impl ReadAhead {
             None if readers.len() < READERS_MAX => key,
             None => return Vec::new(),
         };
+
         let reader = readers.entry(key).or_insert_with(|| Reader::new(cursor));
         reader.used = now();
         reader.has_waited |= !are_cached(log, cache, &runs);
@@ -252,6 +283,7 @@ fn chunks_from(
     let mut runs = Vec::new();
     let mut bytes_left = bytes as u64;
     let mut chunks_left = chunks_max as u64;
+
     while bytes_left > 0 && chunks_left > 0 {
         let len = source.limit.saturating_sub(position).min(bytes_left);
         let next = next_source(log, &source);
@@ -263,6 +295,7 @@ fn chunks_from(
             bytes_left -= len;
             chunks_left -= count;
         }
+
         let Some(next) = next else { break };
         source = next;
         position = 0;
@@ -282,6 +315,7 @@ fn next_source(log: &Log, source: &SegmentSource) -> Option<SegmentSource> {
     }
 }
 
+/// Returns whether all chunks of `runs` are in the read cache.
 fn are_cached(log: &Log, cache: &ReadCache, runs: &[ChunkRun]) -> bool {
     runs.iter().all(|ChunkRun { source, chunks }| {
         let key = |n| Key::Chunk(log.topic_partition(), source.name, n);
@@ -301,12 +335,16 @@ impl Log {
     /// Returns whether a read of `max_bytes` from `from` may have to wait for a segment file.
     #[must_use]
     pub fn needs_prefetch(&self, from: i64, max_bytes: usize) -> bool {
-        let (ReadSource::Segment(source), Ok(shared)) = (self.source(from), self.shared()) else {
+        let ReadSource::Segment(source) = self.source(from) else {
+            return false;
+        };
+        let Ok(shared) = self.shared() else {
             return false;
         };
         let Some(cursor) = shared.read_ahead.cursor(self, &source, from) else {
             return true;
         };
+
         let bytes = cursor.read_bytes(max_bytes);
         let chunks_max = shared.cache.pins_max();
         let (runs, _) = chunks_from(self, source, cursor.position, bytes, chunks_max);
@@ -319,13 +357,17 @@ impl Log {
         self.try_prefetch(from, max_bytes).await.unwrap_or_default()
     }
 
+    /// Starts a [prefetch](Self::prefetch). Returns `None` if the offset is not in a segment file
+    /// or cannot be located.
     async fn try_prefetch(&self, from: i64, max_bytes: usize) -> Option<Prefetch> {
-        let (ReadSource::Segment(source), Ok(shared)) = (self.source(from), self.shared()) else {
+        let ReadSource::Segment(source) = self.source(from) else {
             return None;
         };
+        let shared = self.shared().ok()?;
         let cache = &shared.cache;
         let read_ahead = &shared.read_ahead;
         let timeline = self.timeline();
+
         read_ahead.expire();
         let cursor = match read_ahead.cursor(self, &source, from) {
             Some(cursor) => cursor,
@@ -335,11 +377,12 @@ impl Log {
                 cold::locate(self, &source, from).await?
             }
         };
+
         self.check_timeline(timeline).ok()?;
         let bytes = cursor.read_bytes(max_bytes);
         let (runs, bytes) = chunks_from(self, source, cursor.position, bytes, cache.pins_max());
         Some(Prefetch {
-            runs: read_ahead.prefetch(self, cache, (from, cursor), runs),
+            runs: read_ahead.prefetch(self, cache, from, cursor, runs),
             bytes: bytes.saturating_sub(HEADER_BYTES),
         })
     }

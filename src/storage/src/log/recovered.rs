@@ -20,12 +20,13 @@ pub(crate) struct RecoveredExtent {
     pub(crate) len: u32,
     /// Set if the batches bypassed the WAL.
     pub(crate) external: Option<RecoveredExternal>,
-    /// Index into the list of previous generations' WAL files. `position` is the byte position in that file.
+    /// Index into the list of previous generations' WAL files.
     pub(crate) file: usize,
+    /// Byte position of the entry's body in that file.
     pub(crate) position: u64,
 }
 
-/// What an external entry says beyond its header.
+/// The facts that an external entry's body adds to its header.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RecoveredExternal {
     pub(crate) body_len: NonZeroU16,
@@ -64,6 +65,7 @@ pub(crate) struct RecoveredLog {
     pub(crate) end: i64,
     pub(crate) high_watermark: i64,
     pub(crate) segments: Vec<SegmentMetadata>,
+    /// The extents that are not flushed to their segments, in offset order.
     pub(crate) extents: Vec<RecoveredExtent>,
     /// The last block of the last external entry of each segment, with its position, by the segment's base offset.
     pub(crate) last_blocks: BTreeMap<i64, (u64, Bytes)>,

@@ -58,11 +58,11 @@ impl LocalRetention {
 /// The closed segments that end above some offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UploadBacklog {
-    /// The end offset of the first of them.
+    /// The end offset of the first segment.
     pub first_end_offset: i64,
-    /// Their total size.
+    /// The total size of the segments.
     pub bytes: u64,
-    /// The approximate time at which the first of them was closed, in Unix ms.
+    /// The approximate time at which the first segment was closed, in Unix ms.
     pub since_ms: i64,
 }
 
@@ -176,13 +176,14 @@ impl Log {
     pub fn roll_for_upload(&self, roll_ms: i64, retention: LocalRetention, now_ms: i64) {
         let roll_ms = roll_ms.min(self.inner.config.borrow().segment_ms);
         let is_due = self.inner.segments.borrow().active().is_some_and(|active| {
-            // If the clock was set back, the upload must not wait until it has caught up.
+            if active.closed {
+                return false;
+            }
+            // Use the absolute age. If the clock was set back, the upload must not wait until it has caught up.
             let age_ms = now_ms.saturating_sub(active.created_ms).saturating_abs();
             // Old record timestamps alone must not close every new segment at once.
             let may_expire = age_ms > retention.ms || retention.bytes == 0;
-            !active.closed
-                && (age_ms >= roll_ms
-                    || (may_expire && retention.is_exceeded_by(active, 0, now_ms)))
+            age_ms >= roll_ms || (may_expire && retention.is_exceeded_by(active, 0, now_ms))
         });
         if is_due && self.inner.health.check_writable().is_ok() {
             self.close_active();
@@ -196,6 +197,8 @@ impl Log {
         let all = segments.with_ends(self.inner.offsets.end());
         let mut closed = all.filter(|(segment, end)| segment.closed && *end > from);
         let (first, first_end_offset) = closed.next()?;
+
+        // A segment was closed at about the time when the next one was created.
         let next = segments.by_base(first_end_offset);
         Some(UploadBacklog {
             first_end_offset,
@@ -215,12 +218,9 @@ impl Log {
     /// Returns the time in Unix ms from which retention measures the age of the local segment that contains `offset`.
     #[must_use]
     pub fn segment_newest_ms(&self, offset: i64) -> Option<i64> {
-        self.inner
-            .segments
-            .borrow()
-            .floor(offset)
-            .0
-            .map(Segment::newest_ms)
+        let segments = self.inner.segments.borrow();
+        let (segment, _) = segments.floor(offset);
+        segment.map(Segment::newest_ms)
     }
 
     /// Returns the local log start offset that `retention` calls for if the records below `uploaded_end` are remote. Only
@@ -234,6 +234,7 @@ impl Log {
     ) -> i64 {
         let upto = uploaded_end.min(self.committed_end());
         let segments = self.inner.segments.borrow();
+
         let mut from = self.local_log_start();
         let mut later_bytes = segments.bytes();
         for (segment, end) in segments.with_ends(self.inner.offsets.end()) {
@@ -270,6 +271,8 @@ impl Log {
         if local_start == self.local_log_start() {
             return Ok(());
         }
+
+        // Make the new local log start offset durable before any file is deleted.
         let shared = self.shared()?;
         let state = self.store_remote(RemoteCheckpoint {
             summary,
@@ -279,7 +282,9 @@ impl Log {
         if !mutant::is(Mutant::LocalDeletionBeforeCheckpoint) {
             checkpoint_with_retry(&shared).await?;
         }
-        // A truncation may have restarted the log meanwhile.
+
+        // Let the flush task delete the files. A truncation may have restarted the log meanwhile,
+        // which lowers the limit.
         state
             .durable_local_start
             .set(local_start.min(self.offloaded_end()));
@@ -309,6 +314,9 @@ impl Log {
                 end,
             });
         }
+
+        // Restart the log, empty, at the end of the remote records, and then extend it back over
+        // them.
         let attach = |end| {
             let inner = &self.inner;
             inner.offsets.extend_back_to(log_start);

@@ -30,13 +30,15 @@ pub(super) fn retained_from(
     if !config.delete {
         return from;
     }
+
     let mut bytes = segments.bytes();
     for (segment, end) in segments.with_ends(offsets.end()) {
         let too_old =
             config.retention_ms >= 0 && age(now_ms, segment.newest_ms()) > config.retention_ms;
-        let active = end == offsets.end();
+        // The size limit never deletes the active segment, nor brings the log below the limit.
+        let is_active = end == offsets.end();
         let too_large = u64::try_from(config.retention_bytes)
-            .is_ok_and(|keep| !active && bytes - segment.len >= keep);
+            .is_ok_and(|keep| !is_active && bytes - segment.len >= keep);
         if end > committed || segment.len == 0 || !(too_old || too_large) {
             break;
         }

@@ -21,13 +21,17 @@ pub struct ScanStep {
 }
 
 impl Log {
-    /// Reads the next few batches like [`Log::read`], at least one, into a contiguous buffer. Waits for the shard's memory
-    /// for scans, all of which a larger batch takes. The caller must therefore have dropped its previous step.
+    /// Reads the next few batches like [`Log::read`], at least one, into a contiguous buffer.
+    ///
+    /// Waits for the shard's memory for scans. A large batch takes all of that memory, so the
+    /// caller must have dropped its previous step.
     ///
     /// # Errors
     /// Fails like [`Log::read`].
     pub async fn scan_step(&self, from: i64, upto: i64) -> Result<ScanStep, ReadError> {
         let shared = self.shared().map_err(|_| ReadError::Dropped)?;
+
+        // Read one step. If the first batch is too large, repeat with enough memory for it.
         let mut bytes_max = STEP_BYTES;
         let (read, memory) = loop {
             // The records exist twice while they are copied.
@@ -38,6 +42,7 @@ impl Log {
                 bytes => bytes_max = bytes,
             }
         };
+
         // Even a single slice is copied, because it may keep a much larger buffer alive.
         let pieces = read.slices.iter().map(|piece| &piece[..]);
         let bytes = match read.bytes {

@@ -1,8 +1,9 @@
 //! Finds missing, unreadable and corrupt segments.
 //!
-//! A failed read, the paced background scrub and the opening of a replica each make a log a *suspect*. Damage counts
-//! only if two checks in a row find it. The log then goes offline if another replica can replace it. The last copy stays
-//! online, so that its other records can be read, and is checked until it is repaired or replaceable.
+//! A failed read, the paced background scrub and the opening of a replica each make a log a
+//! *suspect*, through [`Log::request_check`]. Damage counts only if two checks in a row find it.
+//! The log then goes offline if another replica can replace it. The last copy stays online, so that
+//! its other records can be read, and is checked until it is repaired or replaceable.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,20 +26,31 @@ use crate::segment::SegmentName;
 use crate::segment::cache::CHUNK_BYTES;
 use crate::storage::StorageShard;
 
-/// The time from startup to the first scrub, and from the end of one to the next.
+/// The time from startup to the first scrub.
 const FIRST_SCRUB_DELAY: Duration = Duration::from_secs(30);
+/// The time from the end of one scrub to the start of the next.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(3600);
 /// The bytes that opening a file or a directory counts as.
 const OPEN_COST_BYTES: u64 = 16 << 10;
 /// The pause between two checks of a suspect.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The number of consecutive failed checks that confirm damage.
 const FAILED_CHECKS_MIN: u32 = 2;
+
+/// What to check in a log that may be damaged.
+#[derive(Debug, Clone)]
+pub(super) enum CheckRequest {
+    /// Check only that the log's segment files exist.
+    FilesExist,
+    /// Check that the files exist, and also that the records at these offsets can be read.
+    Records(Range<i64>),
+}
 
 /// The logs of a shard that may be damaged.
 #[derive(Default)]
 pub(crate) struct Suspects {
-    /// The offsets to read in each log. If they are empty, only the existence of its files is checked.
-    logs: RefCell<BTreeMap<TopicPartition, Range<i64>>>,
+    /// The logs that await a check.
+    logs: RefCell<BTreeMap<TopicPartition, CheckRequest>>,
     added: Notify,
     /// The logs whose damage is confirmed, and that stay online because no other replica is in sync.
     damaged: RefCell<BTreeMap<TopicPartition, Corrupt>>,
@@ -52,6 +64,7 @@ pub(crate) async fn run(shared: Rc<StorageShard>) {
     }
 }
 
+/// Checks the suspects in rounds, and acts on damage that is confirmed.
 async fn check_suspects(shared: &StorageShard) {
     let suspects = &shared.suspects;
     let mut failed_checks = BTreeMap::new();
@@ -59,20 +72,28 @@ async fn check_suspects(shared: &StorageShard) {
         while suspects.logs.borrow().is_empty() {
             suspects.added.notified().await;
         }
-        let mut earlier = std::mem::take(&mut failed_checks);
+
+        // A log keeps its count of failures only if it fails again in this round.
+        let mut earlier_failures = std::mem::take(&mut failed_checks);
         let mut damaged = BTreeMap::new();
-        for (tp, offsets) in suspects.logs.take() {
+        for (tp, request) in suspects.logs.take() {
             let Some(log) = shared.logs.borrow().get(&tp).cloned() else {
                 continue;
             };
-            let Some(damage) = log.find_damage(shared, offsets.clone()).await else {
+            let Some(damage) = log.find_damage(shared, request.clone()).await else {
                 continue;
             };
-            let failures = earlier.remove(&tp).unwrap_or(0u32).saturating_add(1);
+
+            let failures = earlier_failures
+                .remove(&tp)
+                .unwrap_or(0u32)
+                .saturating_add(1);
             if failures >= FAILED_CHECKS_MIN && log.is_replaceable() {
                 log.take_offline(damage);
                 continue;
             }
+
+            // Log the damage of a last copy once, and keep checking the log.
             if failures == FAILED_CHECKS_MIN {
                 count(Counter::CorruptPartitions);
                 tracing::error!(partition = %tp, %damage, "log is damaged and has no other in-sync replica; restore the file, or delete the records up to its end");
@@ -81,13 +102,15 @@ async fn check_suspects(shared: &StorageShard) {
                 damaged.insert(tp, damage);
             }
             failed_checks.insert(tp, failures);
-            log.suspect(offsets);
+            log.request_check(request);
         }
+
         suspects.damaged.replace(damaged);
         sleep(CHECK_INTERVAL).await;
     }
 }
 
+/// Reads all segments of the shard again and again, at the configured rate.
 async fn scrub_periodically(shared: &StorageShard) {
     let mut pacer = Pacer {
         bytes_per_s: shared.config.scrub_bytes_per_s,
@@ -97,10 +120,11 @@ async fn scrub_periodically(shared: &StorageShard) {
     if pacer.bytes_per_s == 0 {
         return;
     }
+
     sleep(FIRST_SCRUB_DELAY).await;
     loop {
         let mut tps: Vec<_> = shared.logs.borrow().keys().copied().collect();
-        // A scrub can take longer than a process runs.
+        // Start at a random log, because a scrub can take longer than a process runs.
         let first = random_u64() as usize % tps.len().max(1);
         tps.rotate_left(first);
         for tp in tps {
@@ -117,12 +141,14 @@ async fn scrub_periodically(shared: &StorageShard) {
 /// The rate limit of the scrub.
 struct Pacer {
     bytes_per_s: u64,
+    /// Bytes that were read, and for which the pacer has not slept yet.
     unpaid_bytes: u64,
     work: YieldBudget,
 }
 
 impl Pacer {
-    /// Sleeps for a second at most, because compaction may be waiting for the segment.
+    /// Accounts for a read of `bytes`, and sleeps to keep the rate. Sleeps for a second at most,
+    /// because compaction may be waiting for the segment.
     async fn spend(&mut self, bytes: u64) {
         self.work.spend(1).await;
         self.unpaid_bytes += bytes;
@@ -138,15 +164,17 @@ impl Pacer {
 }
 
 impl Log {
-    /// Requests a check of the log's files, and of the records at `offsets` unless that range is empty.
-    pub(super) fn suspect(&self, offsets: Range<i64>) {
+    /// Makes the log a suspect. A request for records replaces any earlier request that is still waiting; other requests leave it in place.
+    pub(super) fn request_check(&self, request: CheckRequest) {
         if let Ok(shared) = self.shared()
             && self.is_available()
         {
             let mut logs = shared.suspects.logs.borrow_mut();
-            let known = logs.entry(self.inner.tp).or_default();
-            if !offsets.is_empty() {
-                *known = offsets;
+            let waiting = logs
+                .entry(self.inner.tp)
+                .or_insert(CheckRequest::FilesExist);
+            if matches!(&request, CheckRequest::Records(offsets) if !offsets.is_empty()) {
+                *waiting = request;
             }
             shared.suspects.added.notify_one();
         }
@@ -155,13 +183,9 @@ impl Log {
     /// Returns the damage that makes some records of this log unreadable, although it is online.
     #[must_use]
     pub fn damage(&self) -> Option<Corrupt> {
-        self.shared()
-            .ok()?
-            .suspects
-            .damaged
-            .borrow()
-            .get(&self.inner.tp)
-            .cloned()
+        let shared = self.shared().ok()?;
+        let damaged = shared.suspects.damaged.borrow();
+        damaged.get(&self.inner.tp).cloned()
     }
 
     /// Returns whether the log is online, and another replica could replace it.
@@ -179,24 +203,32 @@ impl Log {
         needed.map(|(segment, end)| (segment.name(), end)).collect()
     }
 
-    async fn find_damage(&self, shared: &StorageShard, offsets: Range<i64>) -> Option<Corrupt> {
+    /// Carries out a check, and returns the damage that it finds. Transient errors are not damage.
+    async fn find_damage(&self, shared: &StorageShard, request: CheckRequest) -> Option<Corrupt> {
         let timeline = self.timeline();
         let check = async {
             self.check_files_exist(shared).await?;
-            self.check_readable(offsets.start.max(self.local_log_start())..offsets.end)
-                .await
+            match request {
+                CheckRequest::FilesExist => Ok(()),
+                CheckRequest::Records(offsets) => {
+                    let start = offsets.start.max(self.local_log_start());
+                    self.check_readable(start..offsets.end).await
+                }
+            }
         };
         let error = Box::pin(check).await.err()?;
+
+        // A concurrent drop or truncation explains any error.
+        if !self.is_available() || self.is_truncating() || self.timeline() != timeline {
+            return None;
+        }
         match error {
-            _ if !self.is_available() || self.is_truncating() || self.timeline() != timeline => {
-                None
-            }
             ReadError::Corrupt(corruption) => Some(corruption),
             ReadError::Io {
                 path,
                 what,
-                is_damage,
-            } => is_damage.then_some(Corrupt {
+                is_damage: true,
+            } => Some(Corrupt {
                 file: path,
                 position: 0,
                 what,
@@ -210,13 +242,16 @@ impl Log {
         if needed.is_empty() {
             return Ok(());
         }
+
         let directory = self.inner.tp.directory(&shared.config.data_dir);
         let entries = match dir::list(&directory).await {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             listed => listed.map_err(|error| ReadError::io(&directory, &error))?,
         };
         let existing: BTreeSet<_> = entries.into_iter().map(|entry| entry.name).collect();
-        // Segments may have been created or deleted during the listing.
+
+        // Require only the files that were needed both before and after the listing, because
+        // segments may have been created or deleted meanwhile.
         let names = self
             .needed_files()
             .into_keys()
@@ -232,7 +267,7 @@ impl Log {
         }
     }
 
-    /// Reads the first batch of `offsets`, and the aborted transactions of all.
+    /// Reads the first batch of `offsets`, and the aborted transactions of the whole range.
     async fn check_readable(&self, offsets: Range<i64>) -> Result<(), ReadError> {
         if offsets.is_empty() {
             return Ok(());
@@ -250,15 +285,17 @@ impl Log {
         self.aborted(offsets.start, offsets.end).await.map(drop)
     }
 
+    /// Reads all of the log's segments and transaction indexes, and requests a check of whatever fails.
     async fn scrub(&self, pacer: &mut Pacer) {
-        // An open file can still be read after its deletion.
-        self.suspect(0..0);
+        // Reading does not detect a missing file, because an open file can still be read after its deletion.
+        self.request_check(CheckRequest::FilesExist);
+
         for (name, end) in self.needed_files() {
             pacer.spend(OPEN_COST_BYTES).await;
             if let Err(offset) = Box::pin(self.scrub_segment(name, pacer)).await {
-                self.suspect(offset..end);
+                self.request_check(CheckRequest::Records(offset..end));
             }
-            // A failure makes the log a suspect.
+            // Ignore the result: a failure of this read requests a check by itself.
             drop(self.aborted(name.base, end).await);
         }
     }

@@ -126,12 +126,14 @@ impl SegmentList {
         if active.len == 0 {
             return false;
         }
+
         // The active segment cannot be compacted, so roll it no later than `max.compaction.lag.ms` after its creation.
         let lag_max_ms = config.compact.as_ref().map(|compact| compact.lag_max_ms);
         let segment_ms = lag_max_ms.map_or(config.segment_ms, |lag| lag.min(config.segment_ms));
-        active.len + len > config.segment_bytes.min(SEGMENT_BYTES_MAX)
-            || now_ms.saturating_sub(active.created_ms) >= segment_ms
-            || end - 1 - active.base > i64::from(i32::MAX)
+        let is_full = active.len + len > config.segment_bytes.min(SEGMENT_BYTES_MAX);
+        let is_old = now_ms.saturating_sub(active.created_ms) >= segment_ms;
+        let overflows_relative_offset = end - 1 - active.base > i64::from(i32::MAX);
+        is_full || is_old || overflows_relative_offset
     }
 
     /// Closes the active segment and makes `new` the active one.
@@ -191,6 +193,7 @@ impl SegmentList {
         else {
             return false;
         };
+
         assert_eq!(
             segment.durable_len, bytes.start,
             "a segment has only one writer at a time"
@@ -225,25 +228,29 @@ impl SegmentList {
         new: Option<Segment>,
     ) -> Option<(Range<i64>, Vec<ObsoleteSegment>)> {
         let mut old = old.peekable();
-        let first = old.peek()?.base;
-        let begin = self.count_below(first);
+        let first_base = old.peek()?.base;
+        let begin = self.count_below(first_base);
         let end = begin + old.len();
         let current = self.iter().take(end).skip(begin).map(Segment::name);
         if !current.eq(old) {
             return None;
         }
-        let next = self.segments.get(end).map_or(i64::MAX, |next| next.base);
+
+        let next_base = self
+            .segments
+            .get(end)
+            .map_or(i64::MAX, |next_base| next_base.base);
         let removed = self.segments.drain(begin..end);
         let obsolete = removed.map(ObsoleteSegment::from).collect();
         if let Some(new) = new {
-            assert!(new.is_complete() && new.base == first && new.version > 0);
+            assert!(new.is_complete() && new.base == first_base && new.version > 0);
             self.segments.insert(begin, new);
         }
-        Some((first..next, obsolete))
+        Some((first_base..next_base, obsolete))
     }
 
-    /// Replaces the segments that start at or above `base` with `prefix`, the surviving part of the first of them.
-    /// Returns the replaced files.
+    /// Replaces the segments that start at or above `base` with `prefix`, the surviving part of the
+    /// first such segment. Returns the replaced files.
     pub(super) fn truncate(&mut self, base: i64, prefix: Option<Segment>) -> Vec<ObsoleteSegment> {
         let removed = self.segments.drain(self.count_below(base)..);
         let obsolete = removed.map(ObsoleteSegment::from).collect();
@@ -254,11 +261,17 @@ impl SegmentList {
     /// Keeps the first `len` bytes of the segment at `base`, and removes the segments after it. The segment stays open
     /// unless that would overwrite durable bytes of its file. Returns the files of the removed segments.
     pub(super) fn shorten(&mut self, base: i64, len: u64) -> Vec<ObsoleteSegment> {
-        let kept = self.count_below(base) + usize::from(len > 0);
+        let mut kept = self.count_below(base);
+        if len > 0 {
+            kept += 1;
+        }
         let removed = self.segments.drain(kept..);
         let with_file = removed.filter(|segment| segment.durable_len > 0);
         let obsolete = with_file.map(ObsoleteSegment::from).collect();
-        if let Some(last) = self.segments.back_mut().filter(|_| len > 0) {
+
+        if len > 0
+            && let Some(last) = self.segments.back_mut()
+        {
             assert!(last.base == base && len <= last.len && last.version == 0);
             last.len = len;
             last.closed = len <= last.durable_len;

@@ -23,8 +23,9 @@ use crate::storage::StorageShard;
 pub(super) struct TruncationPoint {
     /// The new log end offset.
     pub(super) end: i64,
-    /// Base offset of the first segment that loses records, and the number of its bytes that survive.
+    /// Base offset of the first segment that loses records.
     pub(super) segment: i64,
+    /// The number of that segment's bytes that survive.
     pub(super) position: u64,
 }
 
@@ -46,7 +47,8 @@ impl Log {
         target: Target,
     ) -> Result<Leftovers, CleanerError> {
         self.sync_all(shared).await?;
-        let at = match target {
+
+        let restart_offset = match target {
             Target::EmptyAt(at) => at,
             Target::Below(offset) => match self.truncation_point(offset).await? {
                 point if point.end > self.log_start() => {
@@ -55,11 +57,14 @@ impl Log {
                 point => point.end,
             },
         };
+
+        // No record survives, so the log restarts empty.
         let _exclusive = shared.lock_all_flushes().await;
         self.check_still_available()?;
-        Ok(self.apply_restart(at))
+        Ok(self.apply_restart(restart_offset))
     }
 
+    /// Ends the log at `point`, which is above the log start offset.
     async fn shorten_to(
         &self,
         shared: &StorageShard,
@@ -68,14 +73,19 @@ impl Log {
         let aborted = self.aborted_in(point.segment, point.end).await?;
         let _exclusive = shared.lock_all_flushes().await;
         self.check_still_available()?;
-        // A segment that is closed here skips its last flush, which would have written the index.
+
+        // A segment that is cut within its durable part is closed. It then skips its last flush, which would have written the index, so write the index here.
         let closed = {
             let segments = self.inner.segments.borrow();
-            let segment = segments.by_base(point.segment).map(|(segment, _)| segment);
-            segment
-                .filter(|segment| (1..=segment.durable_len).contains(&point.position))
-                .filter(|segment| !segment.is_complete())
-                .and_then(|segment| Some((segment.name(), segment.index.clone()?)))
+            match segments.by_base(point.segment) {
+                Some((segment, _))
+                    if (1..=segment.durable_len).contains(&point.position)
+                        && !segment.is_complete() =>
+                {
+                    segment.index.clone().map(|index| (segment.name(), index))
+                }
+                _ => None,
+            }
         };
         if let Some((name, index)) = closed {
             let mut index = index.borrow().clone();
@@ -84,9 +94,12 @@ impl Log {
             written.map_err(CleanerError::from_flush_error)?;
             self.check_still_available()?;
         }
+
         Ok(self.apply_shortening(point, aborted))
     }
 
+    /// Changes the log's state in memory, without an await in between. `aborted` are the surviving
+    /// aborted transactions of the shortened segment.
     fn apply_shortening(
         &self,
         point: TruncationPoint,
@@ -97,12 +110,17 @@ impl Log {
         let mut tail = inner.tail.borrow_mut();
         let obsolete = segments.shorten(point.segment, point.position);
         inner.flush.release(tail.truncate(point));
-        let last = segments.by_base(point.segment).map(|(segment, _)| segment);
-        let shortened = last.filter(|last| last.is_complete());
-        let shortened = shortened.map(|last| (last.name(), last.len));
+
+        // The file of a segment that is now complete may have bytes beyond the segment's end.
+        let shortened = match segments.by_base(point.segment) {
+            Some((last, _)) if last.is_complete() => Some((last.name(), last.len)),
+            _ => None,
+        };
+
         inner.txn_index.truncate(point.segment, aborted);
         self.end_at(point.end);
-        drop((segments, tail));
+        drop(segments);
+        drop(tail);
         inner.release_flushed();
         Leftovers {
             obsolete,
@@ -138,6 +156,7 @@ impl Log {
     }
 }
 
+/// Returns the truncation point for `offset` within an extent whose records are `bytes`.
 fn point_in_extent(extent: &WalExtent, bytes: &[u8], offset: i64) -> TruncationPoint {
     let (end, len) = whole_batches_below(bytes, offset).unwrap_or((extent.span.base, 0));
     TruncationPoint {

@@ -1,9 +1,17 @@
-//! The tail of a log: its most recent extents (runs of record batches in the WAL). It holds the extents not yet flushed
-//! to a segment, preceded by flushed extents that are still cached in memory for caught-up consumers. This module does
+//! The tail of a log: its most recent extents (runs of record batches in the WAL). This module does
 //! no I/O.
 //!
-//! Invariants: extents are contiguous; flushed extents come first; every flushed extent is in memory; timelines
-//! never decrease.
+//! The tail holds the extents that are not yet flushed to a segment. They are preceded by flushed
+//! extents that are still cached in memory for caught-up consumers.
+//!
+//! ```text
+//!   oldest                                                    newest
+//!   | flushed, in memory | unflushed: in the WAL, perhaps in memory |
+//!     dropped on eviction  read from the WAL after eviction
+//! ```
+//!
+//! Invariants: extents are contiguous; flushed extents come first; every flushed extent is in
+//! memory; timelines never decrease.
 
 use bytes::Bytes;
 use tailwater_shards::mutant::{self, Mutant};
@@ -15,6 +23,7 @@ use crate::wal::file::WalFile;
 use crate::wal::listener::{WalExtent, WalPosition};
 use crate::wal::write_queue::LogSpan;
 
+/// A log's most recent extents, in offset order.
 #[derive(Debug, Default)]
 pub(crate) struct Tail {
     extents: PagedDeque<WalExtent>,
@@ -51,14 +60,15 @@ impl Tail {
         self.extents.get(index)
     }
 
+    /// Returns the index of the extent that contains `offset`.
     fn index_of(&self, offset: i64) -> Option<usize> {
         let index = self
             .extents
             .partition_point(|extent| extent.span.end <= offset);
-        self.extents
-            .get(index)
-            .filter(|extent| extent.span.base <= offset)
-            .map(|_| index)
+        if self.extents.get(index)?.span.base > offset {
+            return None;
+        }
+        Some(index)
     }
 
     /// Iterates over the extents, starting with the one that contains `offset`.
@@ -122,7 +132,7 @@ impl Tail {
         bytes_max: u64,
     ) -> Vec<Vec<WalExtent>> {
         let mut groups: Vec<Vec<WalExtent>> = Vec::new();
-        let mut bytes = 0;
+        let mut group_bytes = 0;
         for extent in self
             .unflushed()
             .take_while(|extent| extent.span.end <= durable)
@@ -130,21 +140,17 @@ impl Tail {
             if !is_old(&extent.location.file) {
                 continue;
             }
-            bytes += extent.wal_bytes();
-            let group = groups.last_mut().filter(|group| {
-                let is_contiguous = group.last().is_some_and(|last| {
-                    (last.span.end, last.span.segment, last.span.timeline)
-                        == (extent.span.base, extent.span.segment, extent.span.timeline)
-                        && !last.is_external()
-                });
-                is_contiguous && !extent.is_external() && bytes <= bytes_max
-            });
-            match group {
-                Some(group) => group.push(extent.clone()),
-                None => {
-                    bytes = extent.wal_bytes();
-                    groups.push(vec![extent.clone()]);
-                }
+
+            let bytes = extent.wal_bytes();
+            if let Some(group) = groups.last_mut()
+                && group.last().is_some_and(|last| can_merge(last, extent))
+                && group_bytes + bytes <= bytes_max
+            {
+                group_bytes += bytes;
+                group.push(extent.clone());
+            } else {
+                group_bytes = bytes;
+                groups.push(vec![extent.clone()]);
             }
         }
         groups
@@ -168,6 +174,7 @@ impl Tail {
             extent.in_segment = true;
             bytes += extent.wal_bytes();
         }
+
         self.drop_evicted(begin);
         bytes
     }
@@ -182,6 +189,9 @@ impl Tail {
             return;
         }
         extent.mem = None;
+
+        // A flushed extent without memory leaves the tail, and so do all extents before it, to keep
+        // the tail contiguous.
         if extent.in_segment {
             self.extents.drop_front(index + 1);
         }
@@ -193,17 +203,18 @@ impl Tail {
         // The cache evicts oldest first, but an extent recovered from a previous run's WAL was never in memory, so
         // cached extents may precede it. Drop those too, to keep the remaining extents contiguous.
         let in_segments = self.extents.partition_point(|extent| extent.in_segment);
-        let hole = self
+        let last_evicted = self
             .extents
             .range(first_new..in_segments)
             .rposition(|extent| extent.mem.is_none());
-        if let Some(hole) = hole {
-            self.extents.drop_front(first_new + hole + 1);
+        if let Some(last_evicted) = last_evicted {
+            self.extents.drop_front(first_new + last_evicted + 1);
         }
     }
 
-    /// Replaces the extents that exactly cover `span` with the single extent at `location`, their merged copy in a newer
-    /// WAL file.
+    /// Replaces the extents that exactly cover `span` with the single extent at `location`, their
+    /// merged copy in a newer WAL file. Returns `false`, without a change, if no extents cover
+    /// exactly that span any more.
     pub(crate) fn relocated(
         &mut self,
         span: &LogSpan,
@@ -217,20 +228,24 @@ impl Tail {
         let end = self
             .extents
             .partition_point(|extent| extent.span.end <= span.end);
-        let whole = self.extents.get(begin).is_some_and(|extent| {
-            (extent.span.timeline, extent.span.base) == (span.timeline, span.base)
-        }) && end > begin
-            && self.extents.get(end - 1).is_some_and(|extent| {
-                (extent.span.timeline, extent.span.end) == (span.timeline, span.end)
-            });
-        if !whole {
+        if end <= begin {
             return false;
         }
+
+        // The log may have been truncated or trimmed while the copy was written.
+        let first = &self.extents[begin].span;
+        let last = &self.extents[end - 1].span;
+        let is_same_timeline = first.timeline == span.timeline && last.timeline == span.timeline;
+        if !is_same_timeline || first.base != span.base || last.end != span.end {
+            return false;
+        }
+
         if self.extents[begin].is_external() {
             // Only the entry was copied. The records stay in the memory that they have, if any.
             self.extents[begin].location = location;
             return true;
         }
+
         let len = u32::try_from(mem.len()).expect("an extent fits in its WAL batch");
         let in_segment = self
             .extents
@@ -271,23 +286,26 @@ impl Tail {
             && self.extents[index].span.end > point.end
         {
             let last = &mut self.extents[index];
-            let kept = if last.span.base < point.end {
+            let kept_len = if last.span.base < point.end {
                 u32::try_from(point.position - last.span.position).expect("inside an extent")
             } else {
                 0
             };
-            let before = last.wal_bytes();
+
+            let wal_bytes_before = last.wal_bytes();
             last.span.end = point.end;
-            last.len = kept;
+            last.len = kept_len;
             if !last.in_segment {
-                bytes += before - if kept == 0 { 0 } else { last.wal_bytes() };
+                let wal_bytes_after = if kept_len == 0 { 0 } else { last.wal_bytes() };
+                bytes += wal_bytes_before - wal_bytes_after;
             }
-            if kept == 0 {
+
+            if kept_len == 0 {
                 self.extents.drop_last();
                 continue;
             }
             if let Some(mem) = &mut last.mem {
-                mem.truncate(kept as usize);
+                mem.truncate(kept_len as usize);
             }
         }
         bytes
@@ -334,4 +352,13 @@ impl Tail {
             before = Some(extent);
         }
     }
+}
+
+/// Returns whether `next` directly follows `previous`, so that one WAL entry can hold both extents.
+fn can_merge(previous: &WalExtent, next: &WalExtent) -> bool {
+    previous.span.end == next.span.base
+        && previous.span.segment == next.span.segment
+        && previous.span.timeline == next.span.timeline
+        && !previous.is_external()
+        && !next.is_external()
 }

@@ -25,14 +25,21 @@ impl Log {
         upto: i64,
     ) -> LocalBoxFuture<'_, Result<Option<TimestampHit>, ReadError>> {
         Box::pin(async move {
-            let first = {
+            // Find the first local segment that has a large enough timestamp.
+            let first_base = {
                 let segments = self.inner.segments.borrow();
                 segments
                     .iter()
-                    .find(|s| s.max_timestamp >= timestamp && s.base >= self.offloaded_end())
-                    .map(|s| s.base)
+                    .find(|segment| {
+                        segment.max_timestamp >= timestamp && segment.base >= self.offloaded_end()
+                    })
+                    .map(|segment| segment.base)
             };
-            let Some(base) = first else { return Ok(None) };
+            let Some(base) = first_base else {
+                return Ok(None);
+            };
+
+            // Skip ahead with the segment's index, and scan from there.
             let from = Box::pin(offset_before_timestamp(self, base, timestamp)).await?;
             let from = from.max(self.local_log_start());
             self.search(from, upto, timestamp).await
@@ -50,9 +57,14 @@ impl Log {
         Box::pin(async move {
             let mut bounds: Vec<(i64, i64)> = {
                 let segments = self.inner.segments.borrow();
-                let local = segments.iter().filter(|s| s.base >= self.offloaded_end());
-                local.map(|s| (s.max_timestamp, s.base)).collect()
+                let local = segments
+                    .iter()
+                    .filter(|segment| segment.base >= self.offloaded_end());
+                local
+                    .map(|segment| (segment.max_timestamp, segment.base))
+                    .collect()
             };
+
             // Visit segments by descending maximum timestamp, earliest segment first on ties. A segment's maximum may
             // come from batches that are not readable yet. The largest readable timestamp in that segment is then
             // lower, so other segments are checked too.
@@ -66,6 +78,9 @@ impl Log {
                 if best.is_some_and(|best| best.timestamp == bound && best.offset < base) {
                     continue;
                 }
+
+                // Look for a record with the segment's maximum. If none is readable, scan for the
+                // largest timestamp that is.
                 let from = Box::pin(offset_before_timestamp(self, base, bound)).await?;
                 let found = self
                     .search(from.max(self.local_log_start()), upto, bound)
@@ -77,6 +92,7 @@ impl Log {
                             .await?
                     }
                 };
+
                 let order = |hit: TimestampHit| (hit.timestamp, std::cmp::Reverse(hit.offset));
                 if found.is_some_and(|found| best.is_none_or(|best| order(best) < order(found))) {
                     best = found;
@@ -139,6 +155,7 @@ impl Log {
                 }
             }
         }
+
         if best < 0 {
             Ok(None)
         } else {
@@ -146,6 +163,8 @@ impl Log {
         }
     }
 
+    /// Returns the first record of `batch` at or above `offset_min` whose timestamp is at least
+    /// `timestamp`.
     async fn record_in(
         &self,
         batch: Bytes,
@@ -158,16 +177,22 @@ impl Log {
             let workspace = &mut Workspace::default();
             first_at_or_after(&batch, &header, timestamp, offset_min, &limits, workspace)
         };
-        let inline = Limits {
-            decompressed_bytes_max: INLINE_DECOMPRESSED_BYTES_MAX,
-            ..Limits::default()
-        };
-        let found = match (!is_large).then(|| search(inline)) {
+
+        // Search on the shard if the batch is small, also after decompression.
+        let mut inline_result = None;
+        if !is_large {
+            inline_result = Some(search(Limits {
+                decompressed_bytes_max: INLINE_DECOMPRESSED_BYTES_MAX,
+                ..Limits::default()
+            }));
+        }
+        let found = match inline_result {
             None | Some(Err(RecordError::DecompressedTooLarge { .. })) => {
                 offload(move || search(Limits::default())).await
             }
             Some(found) => found,
         };
+
         match found {
             Ok(found) => Ok(found.map(|found| TimestampHit {
                 offset: found.offset,

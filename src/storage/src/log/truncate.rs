@@ -1,12 +1,16 @@
 //! Log truncation: removes a suffix of a log, or all of it. See docs/decisions/truncation.md.
 //!
-//! A cluster node usually [shortens](super::shorten) the affected segment. Otherwise its surviving part is copied.
+//! [`Log::truncate_to`] first waits until none of the log's changes is in flight. It then changes
+//! the log in memory and starts a new timeline, takes a checkpoint, and writes a mark to the WAL.
+//! Only then are the old files deleted. A cluster node usually [shortens](super::shorten) the
+//! affected segment. Otherwise the segment's surviving part is copied to a new file.
 //!
 //! Invariants:
 //!
 //! - No surviving record is overwritten.
 //! - A single checkpoint switches atomically from the old log to the new one.
-//! - Until that checkpoint is durable, the WAL has no entry of the new timeline and no old file is deleted.
+//! - Until that checkpoint is durable, the WAL has no entry of the new timeline and no old file is
+//!   deleted.
 
 use std::rc::Rc;
 
@@ -40,6 +44,7 @@ pub(super) struct Leftovers {
 }
 
 impl Leftovers {
+    /// Shrinks the shortened segment's file, and deletes the obsolete files.
     async fn remove(self, shared: Rc<StorageShard>, log: Log) {
         if let Some((name, len)) = self.shortened {
             shrink_segment(&shared, &log, name, len).await;
@@ -51,9 +56,8 @@ impl Leftovers {
 
 /// The part of a log that survives a truncation by copying.
 enum Remainder {
-    Nothing {
-        at: i64,
-    },
+    /// No record survives, and the log restarts at the offset `at`.
+    Nothing { at: i64 },
     Prefix {
         /// Segments with base offsets below this are kept unchanged.
         keep_below: i64,
@@ -87,16 +91,21 @@ impl Log {
     ) -> Result<i64, StorageError> {
         assert!(offset >= 0, "offset must not be negative");
         self.inner.health.check_writable()?;
+
+        // There is nothing to do if no record and no empty epoch is at or above the offset.
         let end = self.inner.offsets.end();
         let latest_epoch = self.inner.epochs.latest();
         let offset = offset.min(end);
         if offset == end && latest_epoch.is_none_or(|(_, start)| start < offset) {
             return Ok(end);
         }
-        let target = match offset > self.log_start() {
-            true if offset < self.local_log_start() => Target::EmptyAt(self.log_start()),
-            true => Target::Below(offset),
-            false => Target::EmptyAt(offset),
+
+        let target = if offset <= self.log_start() {
+            Target::EmptyAt(offset)
+        } else if offset < self.local_log_start() {
+            Target::EmptyAt(self.log_start())
+        } else {
+            Target::Below(offset)
         };
         Box::pin(self.truncate_to_target(target, Box::new(on_truncated))).await
     }
@@ -155,6 +164,7 @@ impl Log {
         self.inner.health.is_truncating()
     }
 
+    /// Truncates the log and makes the truncation durable. Returns the new log end offset.
     async fn truncate_to_target(
         &self,
         target: Target,
@@ -165,6 +175,8 @@ impl Log {
             "recovered producer state must be replayed before truncation"
         );
         let shared = self.shared()?;
+
+        // Truncate the log in memory. It rejects other changes from here on.
         self.inner.health.begin_truncation();
         let truncated = if self.can_shorten(&shared, target) {
             Box::pin(self.shorten(&shared, target)).await
@@ -175,13 +187,18 @@ impl Log {
             self.inner.health.end_truncation();
             cleaner_error.into_error(self)
         })?;
+
         self.inner.observer.clear_recovered_producers();
         self.mark_changed();
         let offset = self.inner.offsets.end();
         on_truncated(offset);
+
+        // Make the truncation durable with a checkpoint.
         if !mutant::is(Mutant::TruncationNotCheckpointed) {
             checkpoint_with_retry(&shared).await?;
         }
+
+        // Record the truncation in the WAL too, so that recovery notices if the checkpoint is lost.
         if !self.is_dropped() {
             let log = self.wal_listener();
             let mark = Mark::Truncated;
@@ -190,7 +207,10 @@ impl Log {
                 .push(PendingEntry::Mark { log, mark, offset }, None);
             shared.wal.durable(wal_seq).await?;
         }
+
         self.inner.health.end_truncation();
+
+        // Free the disk space in the background.
         if !leftovers.obsolete.is_empty() || leftovers.shortened.is_some() {
             spawn("remove-truncated", leftovers.remove(shared, self.clone())).detach();
         }
@@ -215,6 +235,7 @@ impl Log {
                 end,
             } => (keep_below, partial, end),
         };
+
         let inner = &self.inner;
         let (prefix, aborted) = partial.unzip();
         let obsolete = inner.segments.borrow_mut().truncate(keep_below, prefix);
@@ -263,10 +284,13 @@ impl Log {
         self.sync_all(shared).await?;
         self.complete_segments(shared).await?;
         compaction::sweep_once(shared, self).await?;
+
         let offset = match target {
             Target::EmptyAt(at) => return Ok(Remainder::Nothing { at }),
             Target::Below(offset) => offset,
         };
+
+        // If the offset is at a segment boundary, whole segments are removed and nothing is copied.
         let Some(source) = self.segment_around(offset) else {
             return Ok(Remainder::Prefix {
                 keep_below: offset,
@@ -274,6 +298,7 @@ impl Log {
                 end: offset,
             });
         };
+
         let base = source.name.base;
         let aborted = self.aborted_in(base, offset).await?;
         let (segment, end) = compaction::copy_below(shared, self, &source, offset).await?;
@@ -294,6 +319,7 @@ impl Log {
         for name in self.trim() {
             remove_segment(shared, self, name).await?;
         }
+
         self.close_active();
         if let Err(error) = flush_segments(shared, self).await {
             return Err(CleanerError::from_flush_error(error));
@@ -302,6 +328,7 @@ impl Log {
         if self.is_dropped() || shared.stopping.get() {
             return Err(CleanerError::Stopped);
         }
+
         assert!(
             self.inner
                 .segments
@@ -319,7 +346,10 @@ impl Log {
         let (segment, next) = segments.floor(offset - 1);
         let segment = segment?;
         let end = next.unwrap_or(self.inner.offsets.end());
-        (offset < end).then(|| CleanSource::new(segment, end))
+        if offset >= end {
+            return None;
+        }
+        Some(CleanSource::new(segment, end))
     }
 
     /// Ends the offsets, the epochs and the compacted range at `end`, and starts the next timeline.
@@ -327,6 +357,8 @@ impl Log {
         self.inner.offsets.truncate_to(end);
         self.inner.epochs.truncate_to(end);
         self.inner.cleaner.truncate_to(end);
+
+        // Storing the remote state again clamps it to the new end offset.
         if let Some(remote) = self.remote_checkpoint() {
             self.store_remote(remote);
         }

@@ -32,6 +32,7 @@ use crate::storage::StorageShard;
 /// Number of aborted transactions at which the active segment is rolled. They take about 100 KB of memory.
 pub(crate) const LISTED_MAX: usize = 4_096;
 
+/// Size of one transaction in an index file: the producer ID and two offsets.
 const ENTRY_BYTES: usize = 24;
 
 /// An aborted transaction.
@@ -76,8 +77,8 @@ impl Aborted {
     /// Records that the transactions with markers in `base..end` are now in an index file.
     fn file(&mut self, base: i64, end: i64) {
         let txns = self.ended_in(base, end);
-        if let Some(from) = txns.iter().map(|txn| txn.first_offset).min() {
-            self.filed.insert(base, from);
+        if let Some(lowest_first_offset) = txns.iter().map(|txn| txn.first_offset).min() {
+            self.filed.insert(base, lowest_first_offset);
             self.listed
                 .retain(|txn| !(base..end).contains(&txn.last_offset));
         }
@@ -107,6 +108,7 @@ pub(super) struct AbortedLookup {
 /// Invariant: the listed transactions are ordered by marker offset.
 pub(super) struct TxnIndex {
     aborted: RefCell<Aborted>,
+    /// See [`Self::removals`].
     removals: Cell<u64>,
 }
 
@@ -141,6 +143,7 @@ impl TxnIndex {
         let is_filed = segment.is_some_and(|segment| {
             segment.is_complete() && aborted.filed.contains_key(&segment.base)
         });
+
         let is_new = txn.last_offset > last_listed && !is_filed;
         if is_new {
             aborted.listed.push(txn);
@@ -161,10 +164,13 @@ impl TxnIndex {
         let aborted = self.aborted.borrow();
         let listed = aborted.listed.iter().filter(|txn| txn.overlaps(from, upto));
         let listed = listed.copied().collect();
+
+        // A file can have a match if its earliest transaction starts below `upto`, and its segment
+        // ends above `from`.
         let mut filed = Vec::new();
-        for (base, first) in &aborted.filed {
+        for (base, lowest_first_offset) in &aborted.filed {
             if let Some((segment, next)) = segments.by_base(*base)
-                && *first < upto
+                && *lowest_first_offset < upto
                 && next.unwrap_or(i64::MAX) > from
             {
                 filed.push(segment.name());
@@ -206,6 +212,7 @@ impl TxnIndex {
         if txns.is_empty() {
             return Ok(());
         }
+
         let path = aborted_path(&shared.config.data_dir, tp, name);
         let file = encode(shared.cluster_id, shared.generation, base, &txns);
         write_small(&path, &file, IoClass::SegmentFlush)
@@ -213,9 +220,11 @@ impl TxnIndex {
             .map_err(StorageError::io("cannot write", &path))?;
         // Make the directory entry durable too, because this file cannot be rebuilt.
         let parent = path.parent().expect("file is in a partition directory");
+
         dir::sync(parent)
             .await
             .map_err(StorageError::unsynced(parent))?;
+
         self.aborted.borrow_mut().file(base, end);
         Ok(())
     }
@@ -231,6 +240,8 @@ impl TxnIndex {
     }
 }
 
+/// Encodes the index file of the segment at `base`: a header block with the entries' count and
+/// checksum, and then the entries.
 fn encode(
     cluster_id: Uuid,
     generation: Generation,
@@ -243,10 +254,12 @@ fn encode(
         entries.i64(txn.first_offset);
         entries.i64(txn.last_offset);
     }
+
     let mut body = Writer::default();
     body.i64(base);
     body.count(aborted.len());
     body.u32(crc32c(entries.as_slice()));
+
     let mut buf = DmaBuf::zeroed(BLOCK_BYTES + blocks(entries.len()));
     FileHeader {
         kind: FileKind::Aborted,
@@ -270,6 +283,7 @@ fn decode(path: &Path, bytes: &Bytes, base: i64) -> Result<Bytes, Corrupt> {
     };
     let header = FileHeader::require(FileKind::Aborted, path, bytes);
     let header = header.map_err(|error| corrupted(&error.to_string()))?;
+
     let mut r = Reader::new(&header.body);
     let short = || corrupted("unexpected end of file");
     if r.i64() != Ok(base) {
@@ -277,6 +291,7 @@ fn decode(path: &Path, bytes: &Bytes, base: i64) -> Result<Bytes, Corrupt> {
     }
     let count = usize::try_from(r.u32().map_err(|_| short())?).unwrap_or(usize::MAX);
     let checksum = r.u32().map_err(|_| short())?;
+
     let end = count
         .saturating_mul(ENTRY_BYTES)
         .saturating_add(BLOCK_BYTES);

@@ -14,7 +14,7 @@ pub enum Durability {
     Cached,
 }
 
-/// Result of an append: the assigned offsets and WAL sequence number.
+/// Result of an append: the assigned offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Appended {
     /// The offset of the batch's first record.
@@ -97,9 +97,11 @@ impl BatchSummary {
 
     /// Summarizes a batch whose marker, if it is one, has already been parsed.
     pub(crate) fn with_marker(header: &BatchHeader, marker: Option<EndTxnMarker>) -> Option<Self> {
-        let counts =
-            header.has_producer_id() && (marker.is_some() || !header.attributes.is_control());
-        counts.then(|| Self {
+        let is_unknown_control_batch = header.attributes.is_control() && marker.is_none();
+        if !header.has_producer_id() || is_unknown_control_batch {
+            return None;
+        }
+        Some(Self {
             base_offset: header.base_offset,
             last_offset: header.last_offset(),
             producer_id: header.producer_id,

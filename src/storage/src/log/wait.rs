@@ -13,12 +13,12 @@ impl Log {
     /// # Panics
     /// Panics if `end_offset` is above the log end offset.
     pub fn wait_written(&self, end_offset: i64) -> WalWait {
-        match self.shared() {
-            Ok(shared) => match self.queued_below(end_offset) {
-                None => shared.wal.written(self.wal_seq_below(end_offset)),
-                Some(count) => self.wait_behind_bypass(&shared, count, false),
-            },
-            Err(_) => WalWait::stopped(),
+        let Ok(shared) = self.shared() else {
+            return WalWait::stopped();
+        };
+        match self.queued_below(end_offset) {
+            None => shared.wal.written(self.wal_seq_below(end_offset)),
+            Some(count) => self.wait_behind_bypass(&shared, count, false),
         }
     }
 
@@ -32,12 +32,12 @@ impl Log {
     /// # Panics
     /// Panics if `end_offset` is above the log end offset.
     pub fn wait_durable(&self, end_offset: i64) -> WalWait {
-        match self.shared() {
-            Ok(shared) => match self.queued_below(end_offset) {
-                None => shared.wal.durable(self.wal_seq_below(end_offset)),
-                Some(count) => self.wait_behind_bypass(&shared, count, true),
-            },
-            Err(_) => WalWait::stopped(),
+        let Ok(shared) = self.shared() else {
+            return WalWait::stopped();
+        };
+        match self.queued_below(end_offset) {
+            None => shared.wal.durable(self.wal_seq_below(end_offset)),
+            Some(count) => self.wait_behind_bypass(&shared, count, true),
         }
     }
 
@@ -48,14 +48,14 @@ impl Log {
     /// The wait fails if the shard shuts down. While the data is in the bypass queue, it also fails if the log is dropped
     /// or goes offline.
     pub fn wait_log_start_durable(&self, offset: i64) -> WalWait {
-        match self.shared() {
-            Ok(shared) if self.has_queued_log_start(offset) => self.wait_for_queued_marks(&shared),
-            Ok(shared) => {
-                let wal_seq = self.wal_seq_of_log_start(offset);
-                shared.wal.durable(wal_seq.unwrap_or(WalSeq::NONE))
-            }
-            Err(_) => WalWait::stopped(),
+        let Ok(shared) = self.shared() else {
+            return WalWait::stopped();
+        };
+        if self.has_queued_log_start(offset) {
+            return self.wait_for_queued_marks(&shared);
         }
+        let wal_seq = self.wal_seq_of_log_start(offset);
+        shared.wal.durable(wal_seq.unwrap_or(WalSeq::NONE))
     }
 
     /// Returns whether the change of the log start offset to `offset` may be in the bypass queue.

@@ -19,7 +19,17 @@ use crate::checkpoint::writer::{directory, file_name, slot};
 use crate::error::{Corrupt, StorageError};
 use crate::ids::Generation;
 
+/// The generation and the shard that a WAL and its checkpoints belong to.
 type Key = (Generation, u16);
+
+const CORRUPT_CHECKPOINT: &str = "a previously durable checkpoint is corrupt";
+
+/// The location of a checkpoint that was durable and is now invalid.
+struct CorruptCheckpoint {
+    generation: Generation,
+    file: PathBuf,
+    position: u64,
+}
 
 /// Classifies each invalid checkpoint as torn or corrupt. Called after all WALs have been scanned.
 pub(super) fn classify(
@@ -29,82 +39,115 @@ pub(super) fn classify(
     replay: &mut Replay,
     report: &mut RecoveryReport,
 ) -> Result<(), StorageError> {
-    let invalid_checkpoints = checkpoints
+    // A checkpoint is corrupt if a WAL batch references a later one than could be read.
+    let last_read = |key: &Key| checkpoints.read.get(key).copied().unwrap_or_default();
+    let last_referenced = |key: &Key| checkpoints.referenced.get(key).copied().unwrap_or_default();
+    let is_corrupt = |key: &Key| last_referenced(key) > last_read(key);
+    let invalid_keys: BTreeSet<Key> = checkpoints
         .invalid_checkpoints
         .iter()
-        .map(|d| (d.generation, d.shard));
-    let referenced = checkpoints.referenced.keys().copied();
-    let keys: BTreeSet<Key> = invalid_checkpoints.chain(referenced).collect();
-    let read = |key: &Key| checkpoints.read.get(key).copied().unwrap_or_default();
-    let referenced = |key: &Key| checkpoints.referenced.get(key).copied().unwrap_or_default();
-    let is_corrupt = |key: &Key| referenced(key) > read(key);
-    let is_invalid = |key: &Key| {
-        (checkpoints.invalid_checkpoints.iter()).any(|d| (d.generation, d.shard) == *key)
-    };
-    let exists = |key: &Key| is_invalid(key) || checkpoints.read.contains_key(key);
-    let mut keys: Vec<Key> = keys.into_iter().collect();
-    // Handle checkpoints that exist and are known to be corrupt before those that may only be torn. Handle the newest
-    // first, because it may have allowed the older ones to be deleted.
-    keys.sort_by_key(|key| Reverse((is_corrupt(key) && exists(key), *key)));
-    let mut newest: Option<(Generation, PathBuf, u64)> = None;
-    for key in keys
-        .into_iter()
-        .filter(|key| key.0 >= checkpoints.retired_below)
-    {
-        let is_corrupt = is_corrupt(&key);
-        if !is_corrupt && !is_invalid(&key) {
+        .map(|invalid| (invalid.generation, invalid.shard))
+        .collect();
+    let has_file = |key: &Key| invalid_keys.contains(key) || checkpoints.read.contains_key(key);
+
+    // Handle checkpoints that exist and are known to be corrupt before those that may only be torn. Handle the newest first, because it may have allowed the older ones to be deleted.
+    let mut candidates = invalid_keys.clone();
+    candidates.extend(checkpoints.referenced.keys().copied());
+    let mut candidates: Vec<Key> = candidates.into_iter().collect();
+    candidates.sort_by_key(|key| Reverse((is_corrupt(key) && has_file(key), *key)));
+
+    let mut newest_corrupt: Option<CorruptCheckpoint> = None;
+    for key in candidates {
+        let (generation, _) = key;
+        if generation < checkpoints.retired_below {
             continue;
         }
-        let (file, position) = checkpoint_location(data_dir, checkpoints, key, referenced(&key));
+        if !is_corrupt(&key) && !invalid_keys.contains(&key) {
+            continue;
+        }
+
+        let (file, position) =
+            checkpoint_location(data_dir, checkpoints, key, last_referenced(&key));
         let is_needed =
             has_freed(wals, checkpoints, key) || is_previous_wal_missing(wals, checkpoints, key);
-        let what = "a previously durable checkpoint is corrupt";
-        match Classification::for_checkpoint(is_corrupt, is_needed) {
+        match Classification::for_checkpoint(is_corrupt(&key), is_needed) {
             Classification::Torn => {}
             Classification::Fatal => {
-                let retired_by = newest.filter(|newest| !exists(&key) && newest.0 > key.0);
-                let (file, position) =
-                    retired_by.map_or((file, position), |(_, file, at)| (file, at));
-                return Err(StorageError::corrupt(file, position, what));
+                // If the file is gone, blame the corrupt checkpoint of a later generation, which may have allowed its deletion.
+                if let Some(newer) = newest_corrupt
+                    && !has_file(&key)
+                    && newer.generation > generation
+                {
+                    return Err(StorageError::corrupt(
+                        newer.file,
+                        newer.position,
+                        CORRUPT_CHECKPOINT,
+                    ));
+                }
+                return Err(StorageError::corrupt(file, position, CORRUPT_CHECKPOINT));
             }
             Classification::Corrupt => {
-                newest.get_or_insert((key.0, file.clone(), position));
+                newest_corrupt.get_or_insert(CorruptCheckpoint {
+                    generation,
+                    file: file.clone(),
+                    position,
+                });
                 report.corruption.push(Corrupt {
                     file,
                     position,
-                    what: format!("{what}, but all files needed to recover without it still exist"),
+                    what: format!("{CORRUPT_CHECKPOINT}, but all files needed to recover without it still exist"),
                 });
             }
         }
     }
-    // Attribute missing records to the corrupt checkpoint: it may have recorded that they were flushed from the WAL to
-    // their segment.
-    replay.fallback_location = newest.map(|(_, file, position)| (file, position));
-    // The files of previous generations (broker runs) are retired only after every shard has written a checkpoint, so
-    // each shard must have a checkpoint.
-    let retired = checkpoints.retired_below;
-    let lacks_checkpoint = |wal: &&OldWal| {
-        let key = (wal.generation, wal.shard);
-        wal.generation == retired && !checkpoints.read.contains_key(&key)
-    };
-    if let Some(wal) = wals.iter().find(lacks_checkpoint).filter(|_| retired.0 > 0) {
-        let (file, position) = checkpoint_location(data_dir, checkpoints, (retired, wal.shard), 0);
-        let what = "a previously durable checkpoint is corrupt or missing";
-        return Err(StorageError::corrupt(file, position, what));
+
+    // Attribute missing records to the corrupt checkpoint: it may have recorded that they were flushed from the WAL to their segment.
+    replay.fallback_location = newest_corrupt.map(|corrupt| (corrupt.file, corrupt.position));
+
+    check_retiring_generation(data_dir, wals, checkpoints)
+}
+
+/// Checks that every shard of the generation that retired the earlier ones has a checkpoint. Generations are retired only after every shard has written one.
+fn check_retiring_generation(
+    data_dir: &Path,
+    wals: &[OldWal],
+    checkpoints: &Checkpoints,
+) -> Result<(), StorageError> {
+    let generation = checkpoints.retired_below;
+    if generation == Generation(0) {
+        return Ok(());
+    }
+
+    for wal in wals.iter().filter(|wal| wal.generation == generation) {
+        let key = (generation, wal.shard);
+        if !checkpoints.read.contains_key(&key) {
+            let (file, position) = checkpoint_location(data_dir, checkpoints, key, 0);
+            let what = "a previously durable checkpoint is corrupt or missing";
+            return Err(StorageError::corrupt(file, position, what));
+        }
     }
     Ok(())
 }
 
 /// Returns the file and position of every invalid checkpoint, whether torn or corrupt.
 pub(super) fn invalid_locations(data_dir: &Path, checkpoints: &Checkpoints) -> Vec<(PathBuf, u64)> {
-    let invalid_checkpoints = checkpoints.invalid_checkpoints.iter();
-    let invalid_checkpoints = invalid_checkpoints.map(|d| (d.path.clone(), d.position));
-    let unread = checkpoints.referenced.iter().filter(|(key, referenced)| {
-        checkpoints.read.get(key).copied().unwrap_or_default() < **referenced
-    });
-    let unread =
-        unread.map(|(key, number)| checkpoint_location(data_dir, checkpoints, *key, *number));
-    let all: BTreeSet<(PathBuf, u64)> = unread.chain(invalid_checkpoints).collect();
+    let mut all = BTreeSet::new();
+    for invalid in &checkpoints.invalid_checkpoints {
+        all.insert((invalid.path.clone(), invalid.position));
+    }
+
+    // Add the checkpoints that a WAL batch references, but that could not be read.
+    for (key, referenced) in &checkpoints.referenced {
+        let last_read = checkpoints.read.get(key).copied().unwrap_or_default();
+        if last_read < *referenced {
+            all.insert(checkpoint_location(
+                data_dir,
+                checkpoints,
+                *key,
+                *referenced,
+            ));
+        }
+    }
     all.into_iter().collect()
 }
 
@@ -115,19 +158,24 @@ fn checkpoint_location(
     key: Key,
     number: u64,
 ) -> (PathBuf, u64) {
+    // The upper half of a checkpoint number is the file counter, which determines the file.
+    let (generation, shard) = key;
     let counter = (number >> 32).max(1);
-    let expected = directory(data_dir).join(file_name(key.0, key.1, slot(counter)));
+    let expected = directory(data_dir).join(file_name(generation, shard, slot(counter)));
+
+    // Prefer the invalid data in that file, and then any invalid data of the shard.
     let mut of_key = checkpoints
         .invalid_checkpoints
         .iter()
-        .filter(|d| (d.generation, d.shard) == key);
-    let exact = of_key.clone().find(|d| d.path == expected);
+        .filter(|invalid| (invalid.generation, invalid.shard) == key);
+    let exact = of_key.clone().find(|invalid| invalid.path == expected);
     match exact.or_else(|| of_key.next()) {
         Some(found) => (found.path.clone(), found.position),
         None => (expected, 0),
     }
 }
 
+/// Returns the LSN at which the last valid checkpoint starts the replay of a WAL.
 fn from_lsn(checkpoints: &Checkpoints, key: Key) -> u64 {
     checkpoints
         .known
@@ -145,13 +193,14 @@ fn has_freed(wals: &[OldWal], checkpoints: &Checkpoints, key: Key) -> bool {
 /// Returns whether the valid checkpoints still need an earlier generation's WAL that is missing, entirely or in part.
 /// The process may have crashed while deleting its files.
 fn is_previous_wal_missing(wals: &[OldWal], checkpoints: &Checkpoints, key: Key) -> bool {
-    checkpoints.seals.iter().any(|(sealed, end)| {
-        sealed.0 < key.0
-            && sealed.0 >= checkpoints.retired_below
+    let (generation, _) = key;
+    checkpoints.seals.iter().any(|(sealed, end_lsn)| {
+        let (sealed_generation, _) = *sealed;
+        (checkpoints.retired_below..generation).contains(&sealed_generation)
             && has_gap(
                 lsn_ranges(wals, *sealed),
                 from_lsn(checkpoints, *sealed),
-                *end,
+                *end_lsn,
             )
     })
 }

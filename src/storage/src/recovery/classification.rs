@@ -41,11 +41,13 @@ impl Classification {
 
     /// Classifies an invalid checkpoint by whether a WAL batch references it and whether files that it may have freed
     /// are missing.
-    pub(super) fn for_checkpoint(is_named: bool, has_freed: bool) -> Self {
-        match (is_named, has_freed) {
-            (_, true) => Self::Fatal,
-            (true, false) => Self::Corrupt,
-            (false, false) => Self::Torn,
+    pub(super) fn for_checkpoint(is_referenced: bool, has_freed: bool) -> Self {
+        if has_freed {
+            Self::Fatal
+        } else if is_referenced {
+            Self::Corrupt
+        } else {
+            Self::Torn
         }
     }
 }

@@ -20,10 +20,12 @@ use crate::error::StorageError;
 use crate::ids::Generation;
 use crate::restore::{begin_restore, check_not_restoring, check_restore_target};
 
+/// Interval between attempts to take a lock that another process holds.
 const LOCK_RETRY: Duration = Duration::from_millis(50);
 
 /// The file locks held during recovery.
 pub(super) struct DirLock {
+    /// The data directory's lock file.
     pub(super) lock: File,
     /// WAL and checkpoint files of previous generations.
     pub(super) previous: Vec<File>,
@@ -43,11 +45,13 @@ pub(super) async fn lock_and_load(
         let dir_meta = DataDirMeta::load(&config.data_dir).await?;
         check_dir_meta(config, node_id, mode, dir_meta.as_ref()).await?;
     }
+
     let lock = timed(&mut report.waited_ms, lock_directory(config)).await?;
     let held = DirLock {
         lock,
         previous: Vec::new(),
     };
+
     // Validate again under the lock, because another process may have changed the directory in the meantime.
     let mut dir_meta = None;
     if config.restore.is_some() {
@@ -56,11 +60,13 @@ pub(super) async fn lock_and_load(
         dir_meta = DataDirMeta::load(&config.data_dir).await?;
         check_dir_meta(config, node_id, mode, dir_meta.as_ref()).await?;
     }
+
     report.new_directory = dir_meta.is_none();
     let mut dir_meta = match dir_meta {
         Some(dir_meta) => dir_meta,
         None => new_dir_meta(config, node_id, mode).await?,
     };
+
     Box::pin(install_keys(config, &mut dir_meta)).await?;
     if mode == Mode::Standalone {
         // A standalone broker always uses the highest level.
@@ -69,15 +75,18 @@ pub(super) async fn lock_and_load(
     Ok((dir_meta, held))
 }
 
-/// Unwraps the directory's keys and installs them on this shard. Only if all of them can be unwrapped, rewrites those that
-/// are damaged or wrapped by a previous master key.
+/// Unwraps the directory's keys and installs them on this shard. Then rewrites the keys that are
+/// damaged or wrapped by a previous master key. Nothing is rewritten unless all keys can be
+/// unwrapped.
 async fn install_keys(
     config: &StorageConfig,
     dir_meta: &mut DataDirMeta,
 ) -> Result<(), StorageError> {
     let keys = StoredKeys::load(config, dir_meta).await?;
     Keyring::install(keys.as_ref().map(StoredKeys::keyring));
-    if let Some((keys, master)) = keys.zip(config.encryption.as_ref()) {
+    if let Some(keys) = keys
+        && let Some(master) = &config.encryption
+    {
         for corruption in keys.damaged_copies() {
             tracing::warn!(%corruption, "repairing a key file");
         }
@@ -95,6 +104,8 @@ pub(super) async fn timed<T>(sum_ms: &mut u64, future: impl Future<Output = T>) 
     outcome
 }
 
+/// Checks that this broker may use the directory whose root file is `dir_meta`. Without a root
+/// file, the directory must be empty.
 async fn check_dir_meta(
     config: &StorageConfig,
     node_id: i32,
@@ -108,6 +119,7 @@ async fn check_dir_meta(
     if dir_meta.is_restored {
         check_not_restoring(&config.data_dir).await?;
     }
+
     if dir_meta.mode.is_cluster_node() != mode.is_cluster_node() {
         let what = match dir_meta.mode {
             Mode::Standalone => {
@@ -123,6 +135,7 @@ async fn check_dir_meta(
             what: what.to_owned(),
         });
     }
+
     if dir_meta.node_id != node_id {
         return Err(StorageError::Foreign {
             path: dir_meta::path(&config.data_dir),
@@ -148,6 +161,7 @@ async fn new_dir_meta(
             Generation(0),
         ),
     };
+
     let mut wal_dir_id = Uuid::nil();
     if let Some(wal_dir) = &config.wal_dir {
         create_durably(wal_dir).await?;
@@ -166,6 +180,7 @@ async fn new_dir_meta(
         wal_dir_id = Uuid::from_bytes(tailwater_shards::random_uuid());
         dir_meta::store_wal_dir_id(wal_dir, cluster_id, wal_dir_id).await?;
     }
+
     Ok(DataDirMeta {
         mode,
         feature_level: config.feature_level_max,
@@ -185,16 +200,17 @@ async fn new_dir_meta(
 pub(crate) async fn lock_directory(config: &StorageConfig) -> Result<File, StorageError> {
     let data_dir = &config.data_dir;
     create_durably(data_dir).await?;
+
     let path = data_dir.join(LOCK_NAME);
     let file = File::open_or_create(&path).await;
     let file = file.map_err(StorageError::io("cannot open", &path))?;
     lock(&file, &path, config.lock_wait_ms).await?;
-    if file
+
+    let size = file
         .size()
         .await
-        .map_err(StorageError::io("cannot get the size of", &path))?
-        < BLOCK
-    {
+        .map_err(StorageError::io("cannot get the size of", &path))?;
+    if size < BLOCK {
         let block = DmaBuf::zeroed(tailwater_shards::BLOCK_BYTES).freeze();
         let written = file.write(IoClass::Maintenance, 0, &block).await;
         written.map_err(StorageError::io("cannot write", &path))?;
@@ -207,10 +223,13 @@ pub(super) async fn create_durably(path: &Path) -> Result<(), StorageError> {
     dir::create_all(path)
         .await
         .map_err(StorageError::io("cannot create", path))?;
+
     // An interrupted startup may have created a directory without syncing its entry, so sync all ancestors regardless
     // of who created them. Errors on higher ancestors are ignored, because the broker may lack permission for them.
-    for (index, made) in path.ancestors().enumerate() {
-        let Some(parent) = made.parent() else { break };
+    for (index, ancestor) in path.ancestors().enumerate() {
+        let Some(parent) = ancestor.parent() else {
+            break;
+        };
         let parent = if parent.as_os_str().is_empty() {
             Path::new(".")
         } else {
@@ -229,10 +248,10 @@ pub(super) async fn create_durably(path: &Path) -> Result<(), StorageError> {
 pub(super) async fn lock(file: &File, path: &Path, wait_ms: u64) -> Result<(), StorageError> {
     let until = now() + Duration::from_millis(wait_ms);
     loop {
-        if file
+        let is_locked = file
             .try_lock()
-            .map_err(StorageError::io("cannot lock", path))?
-        {
+            .map_err(StorageError::io("cannot lock", path))?;
+        if is_locked {
             return Ok(());
         }
         if now() >= until {
@@ -252,11 +271,12 @@ pub(super) async fn lock_checkpoints(
     if !all.is_empty() {
         // Sync the checkpoint files' directory entries too, because other files are deleted on the assumption that the
         // last checkpoint is durable.
-        let names = directory(&config.data_dir);
-        dir::sync(&names)
+        let checkpoint_dir = directory(&config.data_dir);
+        dir::sync(&checkpoint_dir)
             .await
-            .map_err(StorageError::io("cannot sync", &names))?;
+            .map_err(StorageError::io("cannot sync", &checkpoint_dir))?;
     }
+
     for path in all.into_values().flatten() {
         let file = File::open(&path, OpenOptions::WRITE)
             .await
@@ -282,39 +302,51 @@ pub(super) async fn check_wal_dir(
             what: what.to_owned(),
         })
     };
+
     let exists = dir::exists(&wal_dir).await;
     let exists = exists.map_err(StorageError::io("cannot check the existence of", &wal_dir))?;
-    match (&config.wal_dir, dir_meta.wal_dir_id.is_nil()) {
-        (None, false) => {
-            foreign("this data directory uses a separate WAL directory; set --wal-dir to its path")
-        }
-        (Some(_), true) => foreign("the WAL is stored inside the data directory; remove --wal-dir"),
-        // The WAL directory is created before the root file, so it must exist.
-        _ if !exists => {
-            foreign("the WAL directory is missing; check --wal-dir and that its disk is mounted")
-        }
-        (None, true) => Ok(()),
-        (Some(_), false) => match dir_meta::load_wal_dir_id(&wal_dir).await? {
-            Some(id) if id == dir_meta.wal_dir_id => Ok(()),
-            Some(_) => {
-                foreign("the WAL directory belongs to another data directory; check --wal-dir")
-            }
-            None => foreign(
-                "this is not the WAL directory of this data directory; check --wal-dir and that its disk is mounted. If the WAL is lost, replace the node or restore both directories from a backup",
-            ),
-        },
+    let is_recorded_as_separate = !dir_meta.wal_dir_id.is_nil();
+    let is_configured_as_separate = config.wal_dir.is_some();
+    if is_recorded_as_separate && !is_configured_as_separate {
+        return foreign(
+            "this data directory uses a separate WAL directory; set --wal-dir to its path",
+        );
+    }
+    if is_configured_as_separate && !is_recorded_as_separate {
+        return foreign("the WAL is stored inside the data directory; remove --wal-dir");
+    }
+    // The WAL directory is created before the root file, so it must exist.
+    if !exists {
+        return foreign(
+            "the WAL directory is missing; check --wal-dir and that its disk is mounted",
+        );
+    }
+    if !is_configured_as_separate {
+        return Ok(());
+    }
+
+    match dir_meta::load_wal_dir_id(&wal_dir).await? {
+        Some(id) if id == dir_meta.wal_dir_id => Ok(()),
+        Some(_) => foreign("the WAL directory belongs to another data directory; check --wal-dir"),
+        None => foreign(
+            "this is not the WAL directory of this data directory; check --wal-dir and that its disk is mounted. If the WAL is lost, replace the node or restore both directories from a backup",
+        ),
     }
 }
 
 /// Durably creates the WAL, checkpoint and staging directories. The data directory's own entry is already durable.
 pub(super) async fn make_directories(config: &StorageConfig) -> Result<(), StorageError> {
     let data_dir = config.data_dir.as_path();
-    let staging = config.staging_dir.iter().map(|dir| data_dir.join(dir));
-    let staging = staging.filter(|dir| dir.parent() == Some(data_dir));
-    for path in [config.wal_path(), directory(data_dir)]
-        .into_iter()
-        .chain(staging)
-    {
+    let mut paths = vec![config.wal_path(), directory(data_dir)];
+    if let Some(staging_dir) = &config.staging_dir {
+        let staging_dir = data_dir.join(staging_dir);
+        if staging_dir.parent() == Some(data_dir) {
+            paths.push(staging_dir);
+        }
+    }
+
+    // The direct children of the data directory share the one fsync at the end.
+    for path in paths {
         if path.parent() == Some(data_dir) {
             let made = dir::create_all(&path).await;
             made.map_err(StorageError::io("cannot create", &path))?;
@@ -322,6 +354,7 @@ pub(super) async fn make_directories(config: &StorageConfig) -> Result<(), Stora
             create_durably(&path).await?;
         }
     }
+
     let synced = dir::sync(data_dir).await;
     synced.map_err(StorageError::io("cannot sync", data_dir))
 }

@@ -16,13 +16,21 @@ use crate::replica_drop::{DELETED_SUFFIX, QUARANTINE_SUFFIX, move_away};
 /// Name of the marker file that stops recovery from ever deleting its directory.
 const KEPT_NAME: &str = "kept";
 
+/// A standalone broker's directories of topics that the metadata does not list.
+pub(super) struct UnknownTopics {
+    /// Directories of deleted topics.
+    pub(super) remove: Vec<PathBuf>,
+    /// Directories that must be marked as kept, because their topic's metadata may have been lost.
+    pub(super) uncertain: Vec<PathBuf>,
+}
+
 /// Returns a standalone broker's directories of unknown topics, split into those to delete and those to mark as kept. A
 /// directory is kept if the metadata entry that created its topic may have been lost to corruption.
 pub(super) async fn classify(
     config: &StorageConfig,
     topics: &BTreeMap<Uuid, RecoveryTopicInfo>,
     report: &mut RecoveryReport,
-) -> Result<(Vec<PathBuf>, Vec<PathBuf>), StorageError> {
+) -> Result<UnknownTopics, StorageError> {
     let mut remove = Vec::new();
     let mut kept = Vec::new();
     for name in subdirectories(&config.data_dir).await? {
@@ -35,6 +43,8 @@ pub(super) async fn classify(
             }
         }
     }
+
+    // After a loss that cannot be attributed, no topic is certain to have been deleted.
     let uncertain = if report.unknown_losses {
         std::mem::take(&mut remove)
     } else {
@@ -42,7 +52,7 @@ pub(super) async fn classify(
     };
     kept.extend_from_slice(&uncertain);
     report.kept_directories = kept;
-    Ok((remove, uncertain))
+    Ok(UnknownTopics { remove, uncertain })
 }
 
 /// Completes a cluster node's interrupted drops: moves away the partition directories that have no log. Returns the
@@ -75,6 +85,7 @@ pub(super) async fn move_orphans_away(
             }
         }
     }
+
     // After corruption, a directory may belong to a log that was lost rather than dropped.
     let is_uncertain = report.unknown_losses || !report.corruption.is_empty();
     remove.extend(move_away(&config.data_dir, &orphans, |_| is_uncertain).await?);
@@ -86,10 +97,10 @@ pub(super) async fn move_orphans_away(
 pub(super) async fn mark_kept(directories: &[PathBuf]) -> Result<(), StorageError> {
     for path in directories {
         let mark = path.join(KEPT_NAME);
-        let made = File::open_unencrypted(&mark, OpenOptions::CREATE).await;
-        made.map_err(StorageError::io("cannot create", &mark))?
-            .close()
-            .await;
+        let file = File::open_unencrypted(&mark, OpenOptions::CREATE)
+            .await
+            .map_err(StorageError::io("cannot create", &mark))?;
+        file.close().await;
         dir::sync(path)
             .await
             .map_err(StorageError::io("cannot sync", path))?;
@@ -110,6 +121,7 @@ fn topic_of(name: &str) -> Option<Uuid> {
     (topic.as_hyphenated().to_string() == name).then_some(topic)
 }
 
+/// Returns whether an earlier recovery has marked the directory as kept.
 async fn is_kept(directory: &Path) -> Result<bool, StorageError> {
     let mark = directory.join(KEPT_NAME);
     let exists = dir::exists(&mark).await;

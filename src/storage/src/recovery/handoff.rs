@@ -27,9 +27,11 @@ pub(crate) struct OldFileInfo {
 /// The state that all shards share: the startup milestones and the directory's mode.
 pub(crate) struct StartupCoordination {
     shards: u16,
+    /// The number of shards that have started.
     started: AtomicU16,
     /// Triggered when every shard has created and locked its own WAL file.
     pub(crate) all_started: Shutdown,
+    /// The number of shards that no longer need files of previous generations.
     retired: AtomicU16,
     /// Triggered when no shard needs files of previous generations.
     pub(crate) all_retired: Shutdown,
@@ -76,12 +78,14 @@ impl StartupCoordination {
         self.is_cluster_node.store(true, Ordering::Release);
     }
 
+    /// Records that the calling shard has created and locked its WAL file.
     pub(crate) fn started(&self) {
         if self.started.fetch_add(1, Ordering::AcqRel) + 1 == self.shards {
             self.all_started.trigger();
         }
     }
 
+    /// Records that the calling shard no longer needs files of previous generations.
     pub(crate) fn retired(&self) {
         if self.retired.fetch_add(1, Ordering::AcqRel) + 1 == self.shards {
             self.all_retired.trigger();
@@ -96,7 +100,9 @@ pub struct RecoveredShard {
     pub(crate) shard: u16,
     pub(crate) logs: Vec<(TopicPartition, RecoveredLog)>,
     pub(crate) old_files: Arc<Vec<OldFileInfo>>,
+    /// Where the shard's WAL of the new generation continues.
     pub(crate) stream: StreamStart,
+    /// Shard 0 only: the number of the next metadata entry.
     pub(crate) metadata_next: u64,
     /// Shard 0 only: the end LSNs of previous broker runs' WALs. Shard 0 records them in its checkpoints until those
     /// WALs are no longer needed.

@@ -47,6 +47,8 @@ pub(crate) async fn inspect(
     let keys = StoredKeys::load(config, &dir_meta).await?;
     Keyring::install(keys.as_ref().map(StoredKeys::keyring));
     dir_lock::check_wal_dir(config, &dir_meta).await?;
+
+    // Read the checkpoints and the end markers, which say how far each WAL must be valid.
     let (slots, invalid_checkpoints) =
         reader::read_all(&config.data_dir, dir_meta.cluster_id).await?;
     let checkpoints_read = slots.len();
@@ -56,6 +58,8 @@ pub(crate) async fn inspect(
     let retired = checkpoints.retired_below;
     let wal_dir = config.wal_path();
     checkpoints.end_markers = end_marker::read_all(&wal_dir, dir_meta.cluster_id, retired).await?;
+
+    // Scan the WALs.
     let opened = open::open_wals(config, &dir_meta, retired, None);
     let (mut wals, headerless) = Box::pin(opened).await?;
     let mut report = RecoveryReport::default();
@@ -68,15 +72,19 @@ pub(crate) async fn inspect(
         &mut report,
     ))
     .await?;
+
     let mut corruption = std::mem::take(&mut report.corruption);
     corruption.append(&mut replay.unattributed_losses);
     corruption.extend(keys.iter().flat_map(StoredKeys::damaged_copies));
+
     let is_cluster_node = dir_meta.mode.is_cluster_node();
     let topics = if is_cluster_node {
         None
     } else {
         topics_of(config, &mut replay, known_topics, &mut corruption)?
     };
+
+    // Assemble the logs of the existing topics.
     let now_ms = wall_clock_ms();
     let partitions = std::mem::take(&mut replay.partitions);
     let is_live = |tp| {
@@ -87,7 +95,7 @@ pub(crate) async fn inspect(
     let logs = partitions
         .into_iter()
         .filter(|(tp, _)| is_live(*tp))
-        .map(|(tp, found)| (tp, found.assemble(tp, now_ms, &replay)));
+        .map(|(tp, partition)| (tp, partition.assemble(tp, now_ms, &replay)));
     Ok(Inspection {
         logs: logs.collect(),
         wal_files: wals.iter().map(|wal| wal.files.len()).sum(),
@@ -113,6 +121,7 @@ fn topics_of(
         }
         Err(error) => return Err(error),
     };
+
     let snapshot = replay.metadata_snapshot.take().map(|(_, bytes)| bytes);
     let metadata = MetadataReplay { snapshot, entries };
     match known_topics.map(|known_topics| known_topics(&metadata)) {

@@ -30,6 +30,7 @@ pub(super) async fn check_replaced_segments(
     let Some((file, position)) = invalid_locations.first() else {
         return Ok(());
     };
+
     for (tp, log) in logs.iter().filter(|(_, log)| log.corruption.is_none()) {
         if let Some(name) = missing(config, *tp, log).await? {
             let paths = invalid_locations.iter().map(|(path, _)| path.as_path());
@@ -53,6 +54,7 @@ pub(super) async fn take_offline(
     let Some((file, position)) = invalid_locations.first() else {
         return Ok(());
     };
+
     for (tp, log) in logs.iter_mut().filter(|(_, log)| log.corruption.is_none()) {
         if let Some(name) = missing(config, *tp, log).await? {
             let corruption = Corrupt {
@@ -73,13 +75,17 @@ pub(super) async fn take_offline(
 
 /// Formats the possible reasons why a referenced segment file is missing.
 fn possible_causes(checkpoints: Vec<&Path>, wals: BTreeSet<&Path>) -> String {
-    let or = |paths: Vec<String>| paths.join(" or ");
-    let names = checkpoints.iter().map(|path| path.display().to_string());
-    let corrupted = or(names.collect());
-    let mut causes = format!("a previously durable checkpoint is corrupt ({corrupted})");
+    let checkpoints: Vec<_> = checkpoints
+        .iter()
+        .map(|path| path.display().to_string())
+        .collect();
+    let mut causes = format!(
+        "a previously durable checkpoint is corrupt ({})",
+        checkpoints.join(" or ")
+    );
     if !wals.is_empty() {
-        let names = wals.iter().map(|path| path.display().to_string());
-        causes += &format!(", or a topic deletion was lost ({})", or(names.collect()));
+        let wals: Vec<_> = wals.iter().map(|path| path.display().to_string()).collect();
+        causes += &format!(", or a topic deletion was lost ({})", wals.join(" or "));
     }
     causes
 }
@@ -100,6 +106,7 @@ async fn missing(
     if wanted.peek().is_none() {
         return Ok(None);
     }
+
     let directory = tp.directory(&config.data_dir);
     let entries = match dir::list(&directory).await {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),

@@ -1,10 +1,43 @@
 //! Crash recovery: builds each shard's initial state from the data directory.
 //!
-//! Recovery runs on shard 0 before any client is served. It locks the directory, fsyncs every WAL, reads the
-//! checkpoints and WALs, rebuilds each log, and durably increments the generation (the number of the broker run). It
-//! then writes seals, the records that fix where previous generations' WALs end, as the new generation's first WAL
-//! batch. Apart from staging buffer replay, no data is modified before the generation is incremented. Recovery reads no
-//! segments and opens no files of idle partitions. See [`classification`] for how each kind of corruption is handled.
+//! [`recover`] runs on shard 0 before any client is served. Its steps are:
+//!
+//! 1. Lock the directory, and fsync every checkpoint and WAL file ([`dir_lock`], [`open`]).
+//! 2. Read the checkpoints, and copy a killed process's staged batches into its WAL ([`previous`],
+//!    [`staging_replay`]).
+//! 3. Scan each WAL from its checkpoint to its end ([`scan`]), and rebuild each log ([`replay`]).
+//! 4. Durably increment the generation, the number of the broker run.
+//! 5. Copy the end of each WAL that may not have been fsynced ([`rewrite_tail`]).
+//! 6. Write the *seals*, the records that fix where the previous generations' WALs end, as the new
+//!    generation's first WAL batch ([`seal`]).
+//!
+//! Apart from staging buffer replay, no data is modified before the generation is incremented.
+//! Recovery reads no segments and opens no files of idle partitions.
+//!
+//! # Example
+//!
+//! Generation 4 has lost power. Its last checkpoint says that a log's segment file holds the
+//! offsets below 100. Each WAL batch's header says which batches were already durable when it was
+//! built:
+//!
+//! ```text
+//!   WAL batch        A          B          C          D
+//!   offsets          100..120   120..150   150..160   160..190
+//!   known durable    -          A          A, B       A, B
+//!   found on disk    valid      valid      valid      bad checksum
+//! ```
+//!
+//! - Nothing says that D was durable, so D is a *torn* write that was never acknowledged as
+//!   durable. The WAL ends after C, and the log at offset 160. The records from 100 on stay in the
+//!   old WAL file until a segment flush moves them.
+//! - C is valid, but nothing proves that it was fsynced. It is copied to a new file and fsynced
+//!   there before anyone can read it.
+//! - Generation 5 seals the WAL after C. Even if D is readable at a later startup, it cannot bring
+//!   back the offsets from 160 on, which generation 5 assigns to other records.
+//! - Had B been invalid instead, C's header would prove that B was once durable. That is
+//!   *corruption*: the partition goes offline rather than serve a log with a hole.
+//!
+//! See [`classification`] for how each kind of invalid data is handled.
 #![deny(clippy::indexing_slicing)]
 
 mod checkpoint_validation;
@@ -23,6 +56,7 @@ mod scan;
 mod seal;
 mod staging_replay;
 
+use self::directories::UnknownTopics;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -162,6 +196,7 @@ fn recover_boxed<'a>(
     Box::pin(recover_all(config, node_id, shards, known_topics))
 }
 
+/// Runs all steps of recovery, in the order that the module comment gives.
 async fn recover_all(
     config: &StorageConfig,
     node_id: i32,
@@ -176,11 +211,15 @@ async fn recover_all(
             has_loss_mark: false,
         },
     };
+
+    // Lock the directory, and read the checkpoints and WALs of the previous generations.
     let (mut dir_meta, mut held) =
         dir_lock::lock_and_load(config, node_id, mode, &mut report).await?;
     let reading =
         previous::read_previous_generations(config, &mut dir_meta, &mut held, &mut report);
     let mut state = Box::pin(reading).await?;
+
+    // Rebuild the logs, and decide which ones still exist.
     let selecting = select_logs(config, &mut state, known_topics, &mut report);
     let mut selected = Box::pin(selecting).await?;
     if let Some(keyring) = Keyring::current() {
@@ -188,17 +227,23 @@ async fn recover_all(
         keyring.forget(&selected.remove);
     }
 
-    // The root file of the new generation carries the mark, and no evidence of the loss is removed before it is durable.
+    // Begin the new generation. Its root file carries the loss mark, and no evidence of a loss is
+    // removed before that file is durable.
     let found_loss = report.unknown_losses || !report.offline_partitions.is_empty();
     if let Mode::ClusterNode { has_loss_mark } = &mut dir_meta.mode {
         *has_loss_mark |= found_loss && !mutant::is(Mutant::LossMarkNotSet);
     }
     let shards_before = begin_generation(config, &mut dir_meta, shards).await?;
+
+    // Deal with the directories that belong to no log.
     directories::mark_kept(&selected.uncertain).await?;
     if mode.is_cluster_node() {
         let moving = directories::move_orphans_away(config, &selected.logs, &mut report);
         selected.remove = Box::pin(moving).await?;
     }
+
+    // Write the recovered ends of the old WALs again, and then seal them, so that every later
+    // recovery finds the same data.
     let rewriting = rewrite_tail::rewrite_tail(
         config,
         dir_meta.cluster_id,
@@ -212,6 +257,7 @@ async fn recover_all(
     let previous = state.previous;
     let stream = seal::seal_previous_wals(config, &dir_meta, &previous.seals, &mut held).await?;
 
+    // Divide the recovered state among the shards.
     let has_previous = state.has_checkpoints || !previous.files.is_empty();
     let handoff = StartupCoordination::new(&dir_meta, has_previous, found_loss);
     dir_lock::hold_locks(held, Arc::clone(&handoff));
@@ -219,6 +265,8 @@ async fn recover_all(
     let timeline = state.replay.new_log_timeline;
     let mut shard_states = empty_shard_states(&dir_meta, &files, timeline, &handoff);
     assign_to_shards(selected.logs, shards_before, &mut shard_states);
+
+    // Shard 0 also gets the state that belongs to the whole directory.
     let first = shard_states
         .first_mut()
         .expect("there is at least one shard");
@@ -230,6 +278,7 @@ async fn recover_all(
     first.seals = previous.seals;
     first.remove = selected.remove;
     first.discarded = selected.discarded;
+
     Ok(Recovered {
         generation,
         cluster_id,
@@ -244,6 +293,7 @@ async fn recover_all(
 struct Selected {
     logs: Vec<(TopicPartition, RecoveredLog)>,
     metadata: MetadataReplay,
+    /// The number of the next metadata entry.
     metadata_next: u64,
     /// Logs of deleted topics.
     discarded: Vec<TopicPartition>,
@@ -270,6 +320,8 @@ async fn select_logs(
             ..Selected::default()
         });
     };
+
+    // Decode the metadata to learn which topics exist, and discard the logs of all others.
     let (entries, metadata_next) = replay.metadata_entries()?;
     let snapshot = replay.metadata_snapshot.take().map(|(_, bytes)| bytes);
     let metadata = MetadataReplay { snapshot, entries };
@@ -278,14 +330,18 @@ async fn select_logs(
         reassign_deleted_log(&mut replay.partitions, &topics);
     }
     let discarded = replay.discard(|tp| !is_live_partition(&topics, tp));
+
     let logs = assemble(replay, report);
-    let unknown = if report.unknown_losses {
+    let unattributed_corruption = if report.unknown_losses {
         report.corruption.as_slice()
     } else {
         &[]
     };
-    missing_segments::check_replaced_segments(config, checkpoints, &logs, unknown).await?;
-    let (remove, uncertain) = directories::classify(config, &topics, report).await?;
+    missing_segments::check_replaced_segments(config, checkpoints, &logs, unattributed_corruption)
+        .await?;
+    let UnknownTopics { remove, uncertain } =
+        directories::classify(config, &topics, report).await?;
+
     Ok(Selected {
         logs,
         metadata,
@@ -304,7 +360,9 @@ async fn begin_generation(
 ) -> Result<u16, StorageError> {
     dir_meta.generation = Generation(dir_meta.generation.0 + 1);
     let shards_before = std::mem::replace(&mut dir_meta.shards, shards);
-    // The old staging buffers have been replayed into the WAL, and the new root file will not reference them.
+
+    // Remove the old staging buffers, if they belong to this directory. They have been replayed
+    // into the WAL, and the new root file will not reference them.
     let lock = config.data_dir.join(LOCK_NAME);
     let owner = dir::identity(&lock).await;
     let owner = owner.map_err(StorageError::io("cannot stat", &lock))?;
@@ -316,6 +374,7 @@ async fn begin_generation(
     }
     let location = |dir: &PathBuf| StagingLocation::new(&config.data_dir.join(dir), owner);
     dir_meta.staging = config.staging_dir.as_ref().map(location);
+
     // Create the directories first, so that a root file never exists without them.
     dir_lock::make_directories(config).await?;
     dir_meta.store(&config.data_dir).await?;
@@ -329,7 +388,7 @@ fn empty_shard_states(
     new_log_timeline: Timeline,
     handoff: &Arc<StartupCoordination>,
 ) -> Vec<RecoveredShard> {
-    let seed = |shard| RecoveredShard {
+    let empty_state = |shard| RecoveredShard {
         generation: dir_meta.generation,
         cluster_id: dir_meta.cluster_id,
         shard,
@@ -349,9 +408,10 @@ fn empty_shard_states(
         keyring: Keyring::current(),
         handoff: Arc::clone(handoff),
     };
-    (0..dir_meta.shards).map(seed).collect()
+    (0..dir_meta.shards).map(empty_state).collect()
 }
 
+/// Gives each log to the shard that owns its partition.
 fn assign_to_shards<I>(logs: I, shards_before: u16, shard_states: &mut [RecoveredShard])
 where
     I: IntoIterator<Item = (TopicPartition, RecoveredLog)>,
@@ -361,10 +421,10 @@ where
         shards = shards_before.clamp(1, shards);
     }
     for (tp, log) in logs {
-        let seed = shard_states
+        let state = shard_states
             .get_mut(usize::from(owner(tp, shards).0))
             .expect("owner is a valid shard index");
-        seed.logs.push((tp, log));
+        state.logs.push((tp, log));
     }
 }
 
@@ -379,11 +439,11 @@ fn reassign_deleted_log(
     partitions: &mut BTreeMap<TopicPartition, Partition>,
     topics: &BTreeMap<Uuid, RecoveryTopicInfo>,
 ) {
-    let is_left = |tp: &TopicPartition, log: &mut Partition| {
+    let is_deleted = |tp: &TopicPartition, log: &mut Partition| {
         !is_live_partition(topics, *tp) && log.record.is_none()
     };
-    let left: Vec<_> = partitions.extract_if(.., is_left).collect();
-    for (TopicPartition { partition, .. }, log) in left {
+    let deleted: Vec<_> = partitions.extract_if(.., is_deleted).collect();
+    for (TopicPartition { partition, .. }, log) in deleted {
         let all = topics.keys();
         let mut all = all.map(|&topic| TopicPartition { topic, partition });
         if let Some(tp) =
@@ -394,6 +454,8 @@ fn reassign_deleted_log(
     }
 }
 
+/// Builds every log from its checkpoint entry and its replayed WAL entries, and adds the findings
+/// to `report`.
 fn assemble(
     replay: &mut Replay,
     report: &mut RecoveryReport,
@@ -403,6 +465,7 @@ fn assemble(
     let mut logs = Vec::with_capacity(partitions.len());
     for (tp, partition) in partitions {
         let log = partition.assemble(tp, now_ms, replay);
+
         report.replayed_bytes += log
             .extents
             .iter()
@@ -417,6 +480,7 @@ fn assemble(
         }
         logs.push((tp, log));
     }
+
     report.partitions = logs.len();
     report.unknown_losses = !replay.unattributed_losses.is_empty();
     report.corruption.append(&mut replay.unattributed_losses);

@@ -1,4 +1,8 @@
-//! Finds, locks and fsyncs the WAL files of previous generations and orders them by LSN. Modifies nothing.
+//! Finds, locks and fsyncs the WAL files of previous generations and orders them by LSN. Modifies
+//! nothing.
+//!
+//! [`open_wals`] *places* each file in its WAL, which means finding the range of LSNs that it
+//! covers. The range comes from the file's header, or else from its first batch.
 #![deny(clippy::indexing_slicing)]
 
 use std::path::PathBuf;
@@ -28,17 +32,22 @@ pub(super) async fn open_wals(
     retired_below: Generation,
     held: Option<&mut DirLock>,
 ) -> Result<(Vec<OldWal>, Vec<HeaderlessFile>), StorageError> {
-    // Readable data is not necessarily durable, so fsync before reading.
-    let syncs = held.is_some() && !mutant::is(Mutant::TailServedBeforeSync);
+    let must_sync = held.is_some() && !mutant::is(Mutant::TailServedBeforeSync);
     let found = find_files(config, dir_meta, retired_below, held).await?;
-    for (_, path, file) in found.iter().filter(|_| syncs) {
-        let synced = file.sync(IoClass::Maintenance).await;
-        synced.map_err(StorageError::io("cannot sync", path))?;
+
+    // Readable data is not necessarily durable, so fsync before reading.
+    if must_sync {
+        for FoundFile { path, file, .. } in &found {
+            let synced = file.sync(IoClass::Maintenance).await;
+            synced.map_err(StorageError::io("cannot sync", path))?;
+        }
     }
+
+    // Group the files into WALs. They are sorted by name, so each WAL's files are adjacent.
     let mut wals: Vec<OldWal> = Vec::new();
     let mut headerless = Vec::new();
     let mut unplaced = Vec::new();
-    for (name, path, file) in found {
+    for FoundFile { name, path, file } in found {
         let old = match open_old(dir_meta.cluster_id, name, path, file).await? {
             Opened::Whole(old) => old,
             Opened::HeaderlessFile(file) => {
@@ -62,13 +71,16 @@ pub(super) async fn open_wals(
             }),
         }
     }
+
+    // Each WAL remembers its files without an LSN range, for error messages.
     for (name, path) in unplaced {
         let is_same_wal =
-            |wal: &&mut OldWal| (wal.generation, wal.shard) == (name.generation, name.shard);
+            |wal: &&mut OldWal| wal.generation == name.generation && wal.shard == name.shard;
         if let Some(wal) = wals.iter_mut().find(is_same_wal) {
             wal.unplaced.push(path);
         }
     }
+
     if dir_meta.has_wal && wals.is_empty() {
         let what = "found no WAL files, although this data directory has written some; check that the WAL's disk is mounted".to_owned();
         return Err(StorageError::Foreign {
@@ -76,10 +88,18 @@ pub(super) async fn open_wals(
             what,
         });
     }
+
     for wal in &mut wals {
         wal.files.sort_unstable_by_key(|file| file.start_lsn);
     }
     Ok((wals, headerless))
+}
+
+/// An open WAL file whose header has not been read yet.
+struct FoundFile {
+    name: WalName,
+    path: PathBuf,
+    file: File,
 }
 
 /// Opens the WAL files of all unretired generations, and locks them if `held` is given. The result is sorted by name,
@@ -89,7 +109,7 @@ async fn find_files(
     dir_meta: &DataDirMeta,
     retired_below: Generation,
     mut held: Option<&mut DirLock>,
-) -> Result<Vec<(WalName, PathBuf, File)>, StorageError> {
+) -> Result<Vec<FoundFile>, StorageError> {
     let wal_dir = config.wal_path();
     let mut found = Vec::new();
     let exists = dir::exists(&wal_dir).await;
@@ -98,6 +118,7 @@ async fn find_files(
     }
     let entries = dir::list(&wal_dir).await;
     let entries = entries.map_err(StorageError::io("cannot list", &wal_dir))?;
+
     for entry in entries {
         let Some(name) = WalName::parse(&entry.name) else {
             continue;
@@ -105,6 +126,7 @@ async fn find_files(
         if name.generation < retired_below || name.generation > dir_meta.generation {
             continue;
         }
+
         let path = wal_dir.join(&entry.name);
         let options = OpenOptions {
             create_new: false,
@@ -117,7 +139,7 @@ async fn find_files(
             lock(&file, &path, config.lock_wait_ms).await?;
             held.previous.push(file.clone());
         }
-        found.push((name, path, file));
+        found.push(FoundFile { name, path, file });
     }
     Ok(found)
 }
@@ -130,9 +152,13 @@ pub(super) struct HeaderlessFile {
     end_lsn: u64,
 }
 
+/// The result of determining a WAL file's LSN range.
 enum Opened {
+    /// The range is known.
     Whole(OldFile),
+    /// The file holds batches, but its start is unreadable.
     HeaderlessFile(HeaderlessFile),
+    /// The file has no valid header and no sign of use, as after a crash during its creation.
     Unused(PathBuf),
 }
 
@@ -175,10 +201,13 @@ async fn open_old(
             return without_header(name, path, file, what, is_readable).await;
         }
     };
+
     if header.cluster_id != cluster_id || header.generation != name.generation {
         let what = "WAL file belongs to another data directory or generation".to_owned();
         return Err(StorageError::Foreign { path, what });
     }
+
+    // Accept the header's fields only if they match the file's name and are plausible.
     let wal_header = WalFileHeader::decode(&header.body);
     let wal_header = wal_header.filter(|wal_header| {
         let end_fits = wal_header.start_lsn.checked_add(wal_header.bytes).is_some();
@@ -190,6 +219,7 @@ async fn open_old(
     let Some(wal_header) = wal_header else {
         return Ok(Opened::Unused(path));
     };
+
     let size = file.size().await;
     let size = size.map_err(StorageError::io("cannot get the size of", &path))?;
     let old = OldFile::new(
@@ -203,8 +233,11 @@ async fn open_old(
     Ok(Opened::Whole(old))
 }
 
-/// Derives the LSN range of a file with an invalid header from its first batch. If the file was being recycled, that
-/// batch is stale and the file lies below the replay range.
+/// Derives the LSN range of a file with an invalid header from its first batch. If the file was
+/// being recycled, that batch is stale and the file lies below the replay range.
+///
+/// `what` describes the header's problem, and `is_readable` tells whether its block could be read
+/// at all.
 async fn without_header(
     name: WalName,
     path: PathBuf,
@@ -215,18 +248,21 @@ async fn without_header(
     let size = file.size().await;
     let size = size.map_err(StorageError::io("cannot get the size of", &path))?;
     let bytes = size / BLOCK * BLOCK;
+
     let len = tailwater_shards::BLOCK_BYTES;
     let mut read_retry = ReadRetry::default();
     let block = read_retry.read(&file, &path, BLOCK, len).await;
     let is_readable = is_readable && block.is_ok();
     let Some((first, _)) = WalBatchHeader::decode(&block.unwrap_or_default()) else {
-        // Recovery's copy of a WAL's unsynced tail is used only once that WAL's end LSN is recorded (sealed), so a copy
-        // never needs the check for a missing header.
+        // Search the rest of the file only if an I/O error may hide that it was in use. Recovery's
+        // copy of a WAL's unsynced tail never needs that search, because it is used only once its
+        // WAL is sealed.
         if is_readable || name.is_copy() || bytes <= BLOCK {
             return Ok(Opened::Unused(path));
         }
         return Ok(find_wal_batch(OldFile::new(name, path, 0, bytes, bytes, file)).await);
     };
+
     let is_same_wal = first.generation == name.generation && first.shard == name.shard;
     if !is_same_wal || first.lsn.checked_add(bytes).is_none() {
         return Ok(Opened::Unused(path));
@@ -242,12 +278,11 @@ async fn find_wal_batch(mut old: OldFile) -> Opened {
     let mut at = 0;
     while at < old.search_end() {
         let block = old.at(BLOCK + at, WAL_BATCH_HEADER_BYTES).await;
-        let found = block.and_then(|block| WalBatchHeader::decode(&block));
-        let matching = found.filter(|(found, _)| {
-            found.generation == old.name.generation && found.shard == old.name.shard
-        });
-        let start_lsn = matching.and_then(|(found, _)| found.lsn.checked_sub(at));
-        if let Some(start_lsn) = start_lsn {
+        if let Some((header, _)) = block.and_then(|block| WalBatchHeader::decode(&block))
+            && header.generation == old.name.generation
+            && header.shard == old.name.shard
+            && let Some(start_lsn) = header.lsn.checked_sub(at)
+        {
             return Opened::HeaderlessFile(HeaderlessFile {
                 end_lsn: start_lsn.saturating_add(old.bytes - BLOCK),
                 name: old.name,

@@ -1,4 +1,8 @@
 //! Reads the checkpoints and WALs of previous generations into the replay state.
+//!
+//! [`read_previous_generations`] first merges all checkpoints, which say where the replay of each
+//! WAL starts and how far that WAL was durable. It then scans the WALs one by one, oldest
+//! generation first, and passes their entries to the [`Replay`].
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::BTreeMap;
@@ -28,7 +32,9 @@ const METADATA_SHARD: u16 = 0;
 pub(super) struct Checkpoints {
     /// Known LSN bounds of each WAL, by generation and shard.
     pub(super) known: BTreeMap<(Generation, u16), KnownBounds>,
+    /// The end LSN of each WAL that a later generation has sealed.
     pub(super) seals: BTreeMap<(Generation, u16), u64>,
+    /// Files of generations below this one are obsolete, and are ignored.
     pub(super) retired_below: Generation,
     pub(super) end_markers: BTreeMap<(Generation, u16), WalEndMarker>,
     pub(super) invalid_checkpoints: Vec<InvalidCheckpoint>,
@@ -44,6 +50,7 @@ pub(super) struct PreviousState {
     pub(super) checkpoints: Checkpoints,
     pub(super) wals: Vec<OldWal>,
     pub(super) previous: PreviousGenerations,
+    /// Whether any valid checkpoint file exists.
     pub(super) has_checkpoints: bool,
 }
 
@@ -55,6 +62,8 @@ pub(super) async fn read_previous_generations(
     report: &mut RecoveryReport,
 ) -> Result<PreviousState, StorageError> {
     let mut replay = Replay::new(dir_meta.mode);
+
+    // Read the checkpoints, once the previous process can no longer write them.
     timed(
         &mut report.waited_ms,
         dir_lock::lock_checkpoints(config, held),
@@ -65,6 +74,8 @@ pub(super) async fn read_previous_generations(
     let has_checkpoints = !slots.is_empty();
     let mut checkpoints = take_checkpoints(slots, &mut replay);
     checkpoints.invalid_checkpoints = invalid_checkpoints;
+
+    // Open the WALs, and complete them from the staging buffers.
     let retired_below = checkpoints.retired_below;
     let wal_dir = config.wal_path();
     checkpoints.end_markers =
@@ -74,6 +85,7 @@ pub(super) async fn read_previous_generations(
     report.staging_replayed_bytes =
         staging_replay::replay_staging_rings(dir_meta, &mut wals).await?;
     dir_meta.has_wal |= !wals.is_empty();
+
     let previous = Box::pin(scan_all(
         config,
         &mut wals,
@@ -83,6 +95,7 @@ pub(super) async fn read_previous_generations(
         report,
     ))
     .await?;
+
     Ok(PreviousState {
         replay,
         checkpoints,
@@ -95,18 +108,19 @@ pub(super) async fn read_previous_generations(
 /// Puts the newest checkpoint entry of each partition into `replay`, and returns the known bounds of the WALs.
 pub(super) fn take_checkpoints(slots: Vec<CheckpointFile>, replay: &mut Replay) -> Checkpoints {
     let mut all = Checkpoints::default();
+
+    // Find the generation below which everything is retired, so that those files are skipped.
     for slot in &slots {
-        let newest = slot
-            .checkpoint_records
-            .iter()
-            .map(|checkpoint_record| checkpoint_record.retired_below)
-            .max();
-        all.retired_below = all.retired_below.max(newest.unwrap_or_default());
+        for checkpoint_record in &slot.checkpoint_records {
+            all.retired_below = all.retired_below.max(checkpoint_record.retired_below);
+        }
     }
-    for slot in slots
-        .into_iter()
-        .filter(|slot| slot.generation >= all.retired_below)
-    {
+
+    // Apply the records oldest first, so that newer entries replace older ones.
+    for slot in slots {
+        if slot.generation < all.retired_below {
+            continue;
+        }
         all.read
             .insert((slot.generation, slot.shard), slot.number());
         let known = all.known.entry((slot.generation, slot.shard)).or_default();
@@ -116,15 +130,17 @@ pub(super) fn take_checkpoints(slots: Vec<CheckpointFile>, replay: &mut Replay) 
             for seal in checkpoint_record.seals {
                 add_seal(&mut all.seals, seal);
             }
+
             if let Some((upto, bytes)) = checkpoint_record.metadata {
-                let newer = replay
+                let is_newest = replay
                     .metadata_snapshot
                     .as_ref()
                     .is_none_or(|(previous_upto, _)| *previous_upto <= upto);
-                if newer {
+                if is_newest {
                     replay.metadata_snapshot = Some((upto, bytes));
                 }
             }
+
             for record in checkpoint_record.partitions {
                 replay.take_checkpoint_entry(record);
             }
@@ -145,15 +161,19 @@ pub(super) fn add_seal(seals: &mut BTreeMap<(Generation, u16), u64>, seal: Seal)
 impl Checkpoints {
     /// Returns the end LSN that a later broker run recorded for this WAL in a seal, if any.
     pub(super) fn seal_of(&self, wal: &(Generation, u16)) -> Option<u64> {
-        let seal = self.seals.get(wal).copied();
-        seal.filter(|_| !mutant::is(Mutant::StaleBatchPastSeal))
+        if mutant::is(Mutant::StaleBatchPastSeal) {
+            return None;
+        }
+        self.seals.get(wal).copied()
     }
 }
 
 /// Result of scanning the WALs of previous generations.
 #[derive(Default)]
 pub(super) struct PreviousGenerations {
+    /// The end of each scanned WAL, to be sealed by the new generation.
     pub(super) seals: Vec<Seal>,
+    /// The files of all WALs. Recovered extents refer to them by index.
     pub(super) files: Vec<OldFileInfo>,
     pub(super) unsynced_tails: Vec<UnsyncedTail>,
 }
@@ -169,10 +189,14 @@ pub(super) async fn scan_all(
 ) -> Result<PreviousGenerations, StorageError> {
     seal::read_seals(wals, checkpoints).await?;
     open::reject_headerless(headerless, checkpoints)?;
+
     let mut previous = PreviousGenerations::default();
     for (index, wal) in wals.iter_mut().enumerate() {
-        previous.take(index, wal, checkpoints, replay, report).await;
+        previous
+            .scan_wal(index, wal, checkpoints, replay, report)
+            .await;
     }
+
     report.corruption.append(&mut replay.harmless_corruption);
     checkpoint_validation::classify(&config.data_dir, wals, checkpoints, replay, report)?;
     replay
@@ -183,8 +207,8 @@ pub(super) async fn scan_all(
 }
 
 impl PreviousGenerations {
-    /// Scans the WAL with this index.
-    async fn take(
+    /// Scans the WAL with this index into `replay`, and records its files and its end.
+    async fn scan_wal(
         &mut self,
         index: usize,
         wal: &mut OldWal,
@@ -192,6 +216,7 @@ impl PreviousGenerations {
         replay: &mut Replay,
         report: &mut RecoveryReport,
     ) {
+        // Collect what the checkpoints, the seals and the end marker say about this WAL.
         let key = (wal.generation, wal.shard);
         let mut known = checkpoints.known.get(&key).copied().unwrap_or_default();
         known.seal = checkpoints.seal_of(&key);
@@ -200,26 +225,35 @@ impl PreviousGenerations {
             known.durable_lsn = known.durable_lsn.max(end_marker.durable_lsn);
             known.marker_coverage = Some(end_marker.lsn_range());
         }
-        let needed = wal.files.iter().filter(|f| f.end_lsn() > known.from_lsn);
-        let corrupted = needed.filter_map(|file| {
-            Some(Corrupt {
-                file: file.path.clone(),
-                position: 0,
-                what: file.header_corruption?.to_owned(),
-            })
-        });
-        report.corruption.extend(corrupted);
+
+        // Report the corrupt headers of files that are still needed.
+        for file in wal
+            .files
+            .iter()
+            .filter(|file| file.end_lsn() > known.from_lsn)
+        {
+            if let Some(what) = file.header_corruption {
+                report.corruption.push(Corrupt {
+                    file: file.path.clone(),
+                    position: 0,
+                    what: what.to_owned(),
+                });
+            }
+        }
+
         replay.file_base = self.files.len();
         replay.has_metadata = wal.shard == METADATA_SHARD;
         let scanned = wal.scan(known, replay).await;
         replay.compare(end_marker, known.from_lsn);
-        self.unsynced_tails
-            .extend(scanned.unsynced_lsn.map(|from_lsn| UnsyncedTail {
+
+        if let Some(from_lsn) = scanned.unsynced_lsn {
+            self.unsynced_tails.push(UnsyncedTail {
                 wal: index,
                 file_base: replay.file_base,
                 from_lsn,
                 end_lsn: scanned.end_lsn,
-            }));
+            });
+        }
         checkpoints.referenced.insert(key, scanned.checkpoint);
         report.wal_batches += scanned.wal_batches;
         report.torn_tails += usize::from(scanned.torn);
@@ -238,23 +272,26 @@ impl PreviousGenerations {
 
 /// Reports WALs that have no files although a seal, checkpoint or end marker shows that they hold needed data.
 fn report_missing_wals(wals: &[OldWal], checkpoints: &Checkpoints, replay: &mut Replay) {
+    // Each of the three sources gives an LSN that a WAL is known to have reached.
     let sealed = checkpoints.seals.iter().map(|(key, end)| (*key, *end));
-    let checked = checkpoints
+    let checkpointed = checkpoints
         .known
         .iter()
         .map(|(key, known)| (*key, known.durable_lsn));
-    let marker_coverage = checkpoints
+    let marked = checkpoints
         .end_markers
         .iter()
         .map(|(key, end_marker)| (*key, end_marker.durable_lsn));
-    for (key, end) in sealed.chain(checked).chain(marker_coverage) {
+
+    for (key, end) in sealed.chain(checkpointed).chain(marked) {
+        let (generation, shard) = key;
         let known = checkpoints.known.get(&key);
         let is_needed = end > known.map_or(0, |known| known.from_lsn);
         let exists = wals.iter().any(|wal| (wal.generation, wal.shard) == key);
-        if !is_needed || exists || key.0 < checkpoints.retired_below {
+        if !is_needed || exists || generation < checkpoints.retired_below {
             continue;
         }
-        let (generation, shard) = key;
+
         let what = "all files of a WAL that is still needed are missing".to_owned();
         replay.unattributed_losses.push(Corrupt {
             file: format!("WAL of generation {generation}, shard {shard}").into(),

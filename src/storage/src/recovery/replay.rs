@@ -1,8 +1,22 @@
-//! Merges checkpoints and WAL entries into the cluster metadata and the recovered state of each log. This module does
-//! no I/O.
+//! Merges checkpoints and WAL entries into the cluster metadata and the recovered state of each
+//! log. This module does no I/O.
 //!
-//! Extents (runs of record batches) are ordered by offset, regardless of which file, shard or broker run wrote them.
-//! Relocation, which copies an extent to a newer WAL file, leaves duplicates; these are detected by offset and dropped.
+//! Replay has two phases. During the scans, [`Replay`] only collects each partition's entries, and
+//! what is known to be lost. Afterwards, [`Partition::assemble`] starts from the log's checkpoint
+//! entry and joins the extents (runs of record batches) to it. If the result ends before an offset
+//! that was durable, the log is corrupt.
+//!
+//! Extents are ordered by offset, regardless of which file, shard or broker run wrote them.
+//! Relocation, which copies extents to a newer WAL file, leaves duplicates, which are detected by
+//! offset and dropped:
+//!
+//! ```text
+//!   checkpoint    in segments below 100
+//!   WAL file 7    100..110  110..120
+//!   WAL file 8                        120..130
+//!   WAL file 9    100..............120            (relocated copy)
+//!   result        100..120 from file 9, and 120..130 from file 8
+//! ```
 #![deny(clippy::indexing_slicing)]
 
 mod extents;
@@ -24,6 +38,7 @@ use crate::wal::format::{EntryHeader, EntryKind};
 /// The checkpoint entry and WAL entries collected for one partition.
 #[derive(Default)]
 pub(crate) struct Partition {
+    /// The log's newest checkpoint entry, if it has one.
     pub(crate) record: Option<LogCheckpoint>,
     /// The timeline whose WAL entries belong to the log.
     timeline: Timeline,
@@ -32,19 +47,37 @@ pub(crate) struct Partition {
     last_blocks: BTreeMap<i64, (u64, Bytes)>,
     /// Leader epochs that start inside extents, with their start offsets.
     epochs: Vec<(i32, i64)>,
+    /// The batches in the extents that affect producer state.
     summaries: Vec<BatchSummary>,
     /// Leader epochs started by explicit WAL entries.
     epoch_starts: Vec<(i32, i64)>,
+    /// The end of the last offset gap in the extents.
     gaps_upto: i64,
     /// Whether a WAL or end marker shows a truncation that no checkpoint records.
     lacks_truncation: bool,
+    /// The highest log start offset in a WAL entry or an end marker.
     log_start: i64,
-    lost: Vec<(i64, i64, Corrupt)>,
-    /// Lower bound of the end offset according to an end marker, and the lost WAL range that may have held the last
-    /// records.
-    ended: Option<(i64, Option<Corrupt>)>,
+    lost: Vec<LostExtent>,
+    /// A lower bound of the log end offset.
+    marked_end: Option<MarkedEnd<i64>>,
 }
 
+/// A durable extent whose records are corrupt in the WAL. A copy may exist elsewhere.
+struct LostExtent {
+    /// The offset after the extent's last record.
+    end: i64,
+    corruption: Corrupt,
+}
+
+/// The end of a log or of the metadata, according to a WAL end marker.
+#[derive(Default)]
+struct MarkedEnd<T> {
+    end: T,
+    /// The unreadable WAL range that may have held the last entries before that end.
+    lost: Option<Corrupt>,
+}
+
+/// Everything that the checkpoints and the WAL scans have found so far.
 #[derive(Default)]
 pub(crate) struct Replay {
     pub(crate) partitions: BTreeMap<TopicPartition, Partition>,
@@ -53,7 +86,9 @@ pub(crate) struct Replay {
     /// A timeline above that of every entry that belongs to no log.
     pub(crate) new_log_timeline: Timeline,
     is_cluster_node: bool,
+    /// The bodies of the valid metadata entries, by entry number.
     pub(crate) metadata: BTreeMap<u64, Bytes>,
+    /// The newest metadata snapshot, and the number of entries that it covers.
     pub(crate) metadata_snapshot: Option<(u64, Bytes)>,
     /// Metadata entries with a valid header but a corrupt body, by entry number.
     lost_metadata: BTreeMap<u64, Corrupt>,
@@ -63,12 +98,12 @@ pub(crate) struct Replay {
     metadata_seen_end: u64,
     /// Corruption that caused no data loss.
     pub(crate) harmless_corruption: Vec<Corrupt>,
+    /// Corruption that may have lost data of unknown partitions.
     pub(crate) unattributed_losses: Vec<Corrupt>,
     /// Unreadable ranges of the WAL being scanned, in LSN order.
     lost_ranges: Vec<LostRange>,
-    /// The metadata entry number below which all entries were durable, and the unreadable WAL range that may have held
-    /// the last of those entries.
-    metadata_end: (u64, Option<Corrupt>),
+    /// The metadata entry number below which all entries were durable.
+    metadata_end: MarkedEnd<u64>,
     /// File and position to report for missing records whose location is unknown.
     pub(crate) fallback_location: Option<(PathBuf, u64)>,
     /// Offset added to file indexes, so that the files of all WALs are numbered consecutively.
@@ -87,18 +122,58 @@ struct Unread {
     corruption: Corrupt,
 }
 
-/// A range of missing offsets: its end, and the WAL locations of the extents before and after it.
+/// A position in the files of all WALs, ordered by file and then by byte.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct WalLocation {
+    file: usize,
+    position: u64,
+}
+
+impl WalLocation {
+    /// A location after all others.
+    const END: Self = Self {
+        file: usize::MAX,
+        position: u64::MAX,
+    };
+
+    fn of(extent: &RecoveredExtent) -> Self {
+        Self {
+            file: extent.file,
+            position: extent.position,
+        }
+    }
+}
+
+/// A range of missing offsets, which starts at the end of the log recovered so far.
 struct Gap {
+    /// The end of the range.
     until: i64,
-    before: Option<(usize, u64)>,
-    after: (usize, u64),
+    /// The location of the extent before the range, if there is one.
+    before: Option<WalLocation>,
+    /// The location of the extent after the range.
+    after: WalLocation,
+}
+
+impl Gap {
+    /// Returns the gap between the end of `log` and the extent `next`.
+    fn between(log: &RecoveredLog, next: &RecoveredExtent) -> Self {
+        Self {
+            until: next.span.base,
+            before: log.extents.last().map(WalLocation::of),
+            after: WalLocation::of(next),
+        }
+    }
 }
 
 impl Unread {
+    /// Returns whether the range may lie between the extents on both sides of `gap`. A missing file may lie anywhere.
     fn is_within(&self, gap: &Gap) -> bool {
-        let location = self.file.map(|file| (file, self.position));
-        let follows = |location| gap.before.is_none_or(|before| before < location);
-        location.is_none_or(|location| follows(location) && location < gap.after)
+        let Some(file) = self.file else { return true };
+        let location = WalLocation {
+            file,
+            position: self.position,
+        };
+        gap.before.is_none_or(|before| before < location) && location < gap.after
     }
 }
 
@@ -108,11 +183,19 @@ const LOCATIONS_MAX: usize = 4;
 /// Formats the other locations that may have held the lost data, listing at most [`LOCATIONS_MAX`].
 fn format_other_locations<'a>(locations: impl Iterator<Item = &'a Corrupt>) -> String {
     let locations: Vec<&Corrupt> = locations.collect();
-    let named = locations.iter().take(LOCATIONS_MAX);
-    let named = named.map(|at| format!(", or at byte {} of {}", at.position, at.file.display()));
-    let more = locations.len().saturating_sub(LOCATIONS_MAX);
-    let more = (more > 0).then(|| format!(", or at one of {more} other locations"));
-    named.chain(more).collect()
+    let mut text = String::new();
+    for location in locations.iter().take(LOCATIONS_MAX) {
+        text += &format!(
+            ", or at byte {} of {}",
+            location.position,
+            location.file.display()
+        );
+    }
+    if locations.len() > LOCATIONS_MAX {
+        let more = locations.len() - LOCATIONS_MAX;
+        text += &format!(", or at one of {more} other locations");
+    }
+    text
 }
 
 /// Explanation and remedy appended to the error for lost metadata.
@@ -122,12 +205,15 @@ const METADATA_REMEDY: &str = "they may define topics, so startup was aborted wi
 impl ScanSink for Replay {
     fn entry(&mut self, header: &EntryHeader, body: &[u8], file: usize, position: u64) {
         let file = self.file_base + file;
+
+        // An entry of an earlier timeline counts only up to the offset of the truncation.
         if let Some((partition, end)) = self.truncated_at(header) {
             return partition.add_below(end, header, body, file, position);
         }
         if !self.counts(header.tp, header.timeline) {
             return;
         }
+
         match header.kind {
             EntryKind::WalExtent | EntryKind::Relocated | EntryKind::External => {
                 self.partitions
@@ -145,8 +231,10 @@ impl ScanSink for Replay {
             }
             EntryKind::EpochStart => {
                 let partition = self.partitions.entry(header.tp).or_default();
-                let epoch = i32::try_from(header.segment).ok();
-                partition.epoch_starts.extend(epoch.zip(Some(header.base)));
+                // This kind of entry stores its epoch in the segment field.
+                if let Ok(epoch) = i32::try_from(header.segment) {
+                    partition.epoch_starts.push((epoch, header.base));
+                }
             }
             EntryKind::Truncated => {
                 let partition = self.partitions.entry(header.tp).or_default();
@@ -158,18 +246,23 @@ impl ScanSink for Replay {
 
     fn lost(&mut self, header: &EntryHeader, corruption: &Corrupt) {
         if let Some((partition, end)) = self.truncated_at(header) {
-            let lost = (header.base, header.end.min(end), corruption.clone());
-            return partition.lost.push(lost);
+            partition.lost.push(LostExtent {
+                end: header.end.min(end),
+                corruption: corruption.clone(),
+            });
+            return;
         }
         if !self.counts(header.tp, header.timeline) {
             return;
         }
+
         match header.kind {
             EntryKind::WalExtent | EntryKind::Relocated | EntryKind::External => {
                 let partition = self.partitions.entry(header.tp).or_default();
-                partition
-                    .lost
-                    .push((header.base, header.end, corruption.clone()));
+                partition.lost.push(LostExtent {
+                    end: header.end,
+                    corruption: corruption.clone(),
+                });
             }
             EntryKind::Metadata => {
                 let number = self.note_metadata_entry(header);
@@ -187,13 +280,14 @@ impl ScanSink for Replay {
     }
 
     fn lost_range(&mut self, lost: LostRange) {
-        let next = self.metadata_seen_end.max(self.metadata_from());
+        let next_metadata = self.metadata_seen_end.max(self.metadata_from());
         self.unread.push(Unread {
             file: lost.file.map(|file| self.file_base + file),
             position: lost.corruption.position,
-            metadata: self.has_metadata.then_some(next),
+            metadata: self.has_metadata.then_some(next_metadata),
             corruption: lost.corruption.clone(),
         });
+
         let list = if lost.accounted {
             &mut self.harmless_corruption
         } else {
@@ -207,10 +301,17 @@ impl ScanSink for Replay {
 impl Partition {
     /// Applies this log's row from the WAL end marker, which gives a lower bound of the log end offset. `lost` is the
     /// unreadable WAL range that may have held the log's last records.
-    fn ended(&mut self, row: &LogEndEntry, lost: Option<&Corrupt>) {
+    fn apply_marked_end(&mut self, row: &LogEndEntry, lost: Option<&Corrupt>) {
         self.log_start = self.log_start.max(row.log_start);
-        if self.ended.as_ref().is_none_or(|(end, _)| *end < row.end) {
-            self.ended = Some((row.end, lost.cloned()));
+        if self
+            .marked_end
+            .as_ref()
+            .is_none_or(|marked| marked.end < row.end)
+        {
+            self.marked_end = Some(MarkedEnd {
+                end: row.end,
+                lost: lost.cloned(),
+            });
         }
     }
 
@@ -221,6 +322,7 @@ impl Partition {
         now_ms: i64,
         replay: &Replay,
     ) -> RecoveredLog {
+        // Start from the checkpoint entry, with the log ending where its segment files end.
         let record = self.record.take();
         let mut log = RecoveredLog {
             timeline: self.timeline,
@@ -244,7 +346,9 @@ impl Partition {
             expected_end = record.end;
             epochs = record.epochs;
         }
-        // Sort by offset. Among duplicates prefer the longer extent, then the newer one, whose file is freed last.
+
+        // Join the extents in offset order. Among duplicates prefer the longer extent, then the
+        // newer one, whose file is freed last.
         self.extents.sort_by_key(|extent| {
             (
                 extent.span.base,
@@ -253,10 +357,12 @@ impl Partition {
             )
         });
         let gap = self.join(&mut log, now_ms);
-        log.segments
-            .iter_mut()
-            .for_each(|segment| segment.set_default_append_time(now_ms));
+        for segment in &mut log.segments {
+            segment.set_default_append_time(now_ms);
+        }
         self.take_epochs_and_producers(&mut log, epochs);
+
+        // Check that nothing durable is missing. A log that is offline already keeps its reason.
         if log.corruption.is_none() {
             log.corruption = self.corruption(tp, &log, gap, expected_end, replay);
         }
@@ -268,13 +374,17 @@ impl Partition {
                 what: format!("the length of the last segment of {tp} does not match its records"),
             });
         }
-        let elsewhere = self.lost.drain(..).filter(|(_, end, _)| *end <= log.end);
-        log.harmless_corruption = elsewhere.map(|(_, _, corruption)| corruption).collect();
+
+        // A corrupt extent within the recovered log had a valid copy elsewhere.
+        let copied_elsewhere = self.lost.drain(..).filter(|lost| lost.end <= log.end);
+        log.harmless_corruption = copied_elsewhere.map(|lost| lost.corruption).collect();
+
         log.log_start = log.log_start.max(self.log_start).min(log.end);
         log.gaps_upto = log.gaps_upto.max(self.gaps_upto);
         log.epochs.trim_start(log.log_start);
-        // The log is empty and its last segment's file may already be deleted, so the next append must start a new
-        // segment.
+
+        // If the log is empty, its last segment's file may already be deleted, so the next append
+        // must start a new segment.
         if log.local_start() == log.end
             && let Some(last) = log.segments.last_mut()
         {
@@ -285,21 +395,15 @@ impl Partition {
 
     /// Appends the extents to the log in order. Stops at the first gap and returns it.
     fn join(&self, log: &mut RecoveredLog, now_ms: i64) -> Option<Gap> {
-        let gap = |log: &RecoveredLog, extent: &RecoveredExtent| {
-            let before = log.extents.last();
-            Some(Gap {
-                until: extent.span.base,
-                before: before.map(|before| (before.file, before.position)),
-                after: (extent.file, extent.position),
-            })
-        };
         for extent in &self.extents {
+            // Skip a duplicate, or an extent that is already in a segment.
             if extent.span.end <= log.end {
                 continue;
             }
             if extent.span.base > log.end {
-                return gap(log, extent);
+                return Some(Gap::between(log, extent));
             }
+
             // Copying extents to a newer WAL file can merge them but never splits them, so a longer copy replaces the
             // extents that it covers.
             while log
@@ -309,16 +413,19 @@ impl Partition {
             {
                 log.extents.pop();
             }
+
+            // The extent must continue the log exactly, both in offsets and in segment positions.
             if log
                 .extents
                 .last()
                 .is_some_and(|last| last.span.end != extent.span.base)
             {
-                return gap(log, extent);
+                return Some(Gap::between(log, extent));
             }
             if !fits_segments(log, extent) {
-                return gap(log, extent);
+                return Some(Gap::between(log, extent));
             }
+
             extend_segments(log, extent, now_ms);
             log.extents.push(*extent);
             log.end = extent.span.end;
@@ -326,6 +433,9 @@ impl Partition {
         None
     }
 
+    /// Gives the log its leader epochs and producer batches: those of its checkpoint, followed by
+    /// those from the WAL that lie within the recovered offsets. `known` are the checkpoint's
+    /// epochs.
     fn take_epochs_and_producers(&mut self, log: &mut RecoveredLog, known: Vec<(i32, i64)>) {
         let end = log.end;
         log.epochs = Epochs::from_entries(known);
@@ -338,6 +448,9 @@ impl Partition {
         for (epoch, start) in &self.epochs {
             log.epochs.begin(*epoch, *start);
         }
+
+        // Keep the batches after the producer snapshot, each once, although relocation may have
+        // duplicated them.
         let upto = log.producers.snapshot.as_ref().map_or(0, |(upto, _)| *upto);
         let mut batches = std::mem::take(&mut log.producers.batches);
         let new = self.summaries.drain(..);
@@ -365,35 +478,41 @@ impl Partition {
                 what,
             });
         }
-        let named = self.lost.iter().find(|(_, end, _)| *end > log.end);
-        if let Some((_, _, corruption)) = named {
-            return Some(corruption.clone());
+
+        // A corrupt extent that was not recovered from elsewhere gives the exact location.
+        if let Some(lost) = self.lost.iter().find(|lost| lost.end > log.end) {
+            return Some(lost.corruption.clone());
         }
-        let ended = self.ended.as_ref();
-        let expected_end = expected_end.max(ended.map_or(0, |(end, _)| *end));
-        let at_the_end = || Gap {
-            until: expected_end,
-            before: log.extents.last().map(|last| (last.file, last.position)),
-            after: (usize::MAX, u64::MAX),
+
+        // Otherwise records are missing if there is a gap, or if the log is shorter than its checkpoint or end marker says.
+        let marked_end = self.marked_end.as_ref();
+        let expected_end = expected_end.max(marked_end.map_or(0, |marked| marked.end));
+        let is_at_end = gap.is_none();
+        let gap = match gap {
+            Some(gap) => gap,
+            None if log.end < expected_end => Gap {
+                until: expected_end,
+                before: log.extents.last().map(WalLocation::of),
+                after: WalLocation::END,
+            },
+            None => return None,
         };
-        let is_between = gap.is_some();
-        let is_short = log.end < expected_end;
-        let gap = gap.or_else(|| is_short.then(at_the_end))?;
-        let until = gap.until;
-        let mut unread = replay.unreadable_candidates(&gap).into_iter();
-        // The WAL end marker has the LSN of the log's last records, so prefer that location when records are missing
-        // from the end of the log.
-        let marker_coverage = ended.and_then(|(_, lost)| lost.as_ref());
-        let (lost, others) = match marker_coverage {
-            Some(lost) if !is_between => (Some(lost), String::new()),
-            _ => (
-                unread.next().or(marker_coverage),
-                format_other_locations(unread),
-            ),
+
+        // Name the unreadable WAL range that most likely held them. The end marker has the LSN of the log's last records, so prefer its range when records are missing from the end of the log.
+        let mut candidates = replay.unreadable_candidates(&gap).into_iter();
+        let mut likeliest = marked_end.and_then(|marked| marked.lost.as_ref());
+        let mut others = String::new();
+        if !is_at_end || likeliest.is_none() {
+            likeliest = candidates.next().or(likeliest);
+            others = format_other_locations(candidates);
+        }
+        let (file, position) = match likeliest {
+            Some(lost) => (lost.file.clone(), lost.position),
+            None => replay.fallback_location(),
         };
-        let location = lost.map(|lost| (lost.file.clone(), lost.position));
-        let (file, position) = location.unwrap_or_else(|| replay.fallback_location());
+
         let end = log.end;
+        let until = gap.until;
         Some(Corrupt {
             file,
             position,
@@ -410,19 +529,28 @@ impl Replay {
     pub(crate) fn compare(&mut self, end_marker: Option<&WalEndMarker>, from_lsn: u64) {
         let lost = std::mem::take(&mut self.lost_ranges);
         let Some(end_marker) = end_marker else { return };
-        let last = lost.last().map(|lost| &lost.corruption);
+        let last_lost = lost.last().map(|lost| &lost.corruption);
+
         for row in end_marker.rows.iter().filter(|row| row.lsn >= from_lsn) {
             if !self.counts(row.tp, row.timeline) {
                 continue;
             }
+
             // If the log's last WAL entry was lost, it was in the last unreadable range that starts at or before the
             // row's LSN.
             let cause = lost.iter().rev().find(|lost| lost.from <= row.lsn);
-            let cause = cause.map(|lost| &lost.corruption).or(last);
-            self.partitions.entry(row.tp).or_default().ended(row, cause);
+            let cause = cause.map(|lost| &lost.corruption).or(last_lost);
+            self.partitions
+                .entry(row.tp)
+                .or_default()
+                .apply_marked_end(row, cause);
         }
-        if end_marker.metadata_end > self.metadata_end.0 {
-            self.metadata_end = (end_marker.metadata_end, last.cloned());
+
+        if end_marker.metadata_end > self.metadata_end.end {
+            self.metadata_end = MarkedEnd {
+                end: end_marker.metadata_end,
+                lost: last_lost.cloned(),
+            };
         }
     }
 
@@ -465,9 +593,11 @@ impl Replay {
             entries.push(body.clone());
             next += 1;
         }
+
+        // Entries may also be missing from the end, as a corrupt entry or an end marker shows.
         let lost = self.lost_metadata.last_key_value();
         let lost_upto = lost.map_or(0, |(number, _)| number.saturating_add(1));
-        let upto = self.metadata_end.0.max(lost_upto);
+        let upto = self.metadata_end.end.max(lost_upto);
         if next < upto {
             Err(self.metadata_lost(next, upto))
         } else {
@@ -486,11 +616,14 @@ impl Replay {
             let unread = unread.filter(|unread| unread.metadata.is_some_and(is_between));
             locations.extend(unread.map(|unread| &unread.corruption));
         }
+
+        // Report the first candidate, or else the best remaining guess.
         let location = locations.first().copied();
-        let location = location.or(self.metadata_end.1.as_ref());
+        let location = location.or(self.metadata_end.lost.as_ref());
         let location = location.or(self.unattributed_losses.first());
         let location = location.map(|location| (location.file.clone(), location.position));
         let (file, position) = location.unwrap_or_else(|| self.fallback_location());
+
         let others = format_other_locations(locations.into_iter().skip(1));
         let what = format!(
             "previously durable metadata entries {from}..{upto} were lost here{others}: \

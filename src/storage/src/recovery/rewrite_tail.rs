@@ -33,8 +33,9 @@ const PIECE_BYTES: u64 = 1 << 20;
 /// A non-empty WAL tail that is not known to have been fsynced.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct UnsyncedTail {
-    /// Index of the WAL. `file_base` is the index of its first file among all previous WAL files.
+    /// Index of the WAL.
     pub(super) wal: usize,
+    /// Index of the WAL's first file among all previous WAL files.
     pub(super) file_base: usize,
     pub(super) from_lsn: u64,
     pub(super) end_lsn: u64,
@@ -42,8 +43,11 @@ pub(super) struct UnsyncedTail {
 
 /// Maps the tail of an original WAL file to its copy.
 struct Copied {
+    /// Index of the original among all previous WAL files.
     file: usize,
+    /// The position in the original at which the copied tail starts.
     position: u64,
+    /// Index of the copy among all previous WAL files.
     to: usize,
 }
 
@@ -55,6 +59,7 @@ pub(super) fn select_copies(wal: &mut OldWal, is_sealed: bool) {
         all.into_iter().partition(|file| file.name.is_copy());
     if is_sealed {
         for copy in copies {
+            // Shorten the original so that it ends where its copy starts.
             let original = files.iter_mut().find(|file| file.name.copy() == copy.name);
             if let Some(original) = original {
                 original.bytes = BLOCK + copy.start_lsn.saturating_sub(original.start_lsn);
@@ -82,19 +87,22 @@ pub(super) async fn rewrite_tail(
         return Ok(());
     }
     let removed = remove_unsealed(config, checkpoints).await?;
+
+    // Copy each tail. A tail can span several files, and each gets a copy of its own.
     let mut copies = Vec::new();
-    for end in std::mem::take(&mut previous.unsynced_tails) {
-        let files = wals.get(end.wal).map_or(&[][..], |wal| &wal.files);
+    for tail in std::mem::take(&mut previous.unsynced_tails) {
+        let files = wals.get(tail.wal).map_or(&[][..], |wal| &wal.files);
         for (index, file) in files.iter().enumerate() {
-            let from = end.from_lsn.max(file.start_lsn);
-            let upto = end.end_lsn.min(file.end_lsn());
+            let from = tail.from_lsn.max(file.start_lsn);
+            let upto = tail.end_lsn.min(file.end_lsn());
             if from >= upto {
                 continue;
             }
+
             held.previous
                 .push(copy(config, cluster_id, file, from, upto).await?);
             copies.push(Copied {
-                file: end.file_base + index,
+                file: tail.file_base + index,
                 position: file.position_of(from),
                 to: previous.files.len(),
             });
@@ -105,12 +113,15 @@ pub(super) async fn rewrite_tail(
             });
         }
     }
+
     if removed || !copies.is_empty() {
         let wal_dir = config.wal_path();
         dir::sync(&wal_dir)
             .await
             .map_err(StorageError::io("cannot sync", &wal_dir))?;
     }
+
+    // Point the extents in the copied ranges to the copies.
     for extent in logs.iter_mut().flat_map(|(_, log)| &mut log.extents) {
         let copied = copies
             .iter()
@@ -123,8 +134,8 @@ pub(super) async fn rewrite_tail(
     Ok(())
 }
 
-/// Deletes the copies of WAL tails left by a recovery that was interrupted before it recorded the WALs' end LSNs (the
-/// seals).
+/// Deletes the copies of WAL tails left by a recovery that was interrupted before it sealed their
+/// WALs. Returns whether it deleted any.
 async fn remove_unsealed(
     config: &StorageConfig,
     checkpoints: &Checkpoints,
@@ -163,18 +174,22 @@ async fn copy(
     let name = file.name.copy();
     let path = config.wal_path().join(name.file_name());
     let failed = |doing| StorageError::io(doing, &path);
-    let to = File::open(&path, OpenOptions::CREATE)
+    let target = File::open(&path, OpenOptions::CREATE)
         .await
         .map_err(failed("cannot create"))?;
-    if !to.try_lock().map_err(failed("cannot lock"))? {
+    if !target.try_lock().map_err(failed("cannot lock"))? {
         return Err(StorageError::Locked { path });
     }
+
     let bytes = BLOCK + (file.end_lsn() - from);
     // Size the copy from the data actually present, because a header may declare an impossibly large file.
     let file_len = BLOCK + (file.search_end().max(upto) - from);
-    to.truncate(file_len)
+    target
+        .truncate(file_len)
         .await
         .map_err(failed("cannot resize"))?;
+
+    // Copy the data in pieces, and then write the header.
     let mut read_retry = ReadRetry::default();
     let mut at = from;
     while at < upto {
@@ -193,11 +208,13 @@ async fn copy(
         }
         let mut piece = DmaBuf::zeroed(len);
         piece.copy_from_slice(read.split_at(len).0);
-        to.write(IoClass::Maintenance, BLOCK + (at - from), &piece.freeze())
+        target
+            .write(IoClass::Maintenance, BLOCK + (at - from), &piece.freeze())
             .await
             .map_err(failed("cannot write"))?;
         at += len as u64;
     }
+
     let header = WalFileHeader {
         shard: name.shard,
         seq: name.seq,
@@ -205,11 +222,13 @@ async fn copy(
         bytes,
     };
     let block = header.encode(cluster_id, name.generation).freeze();
-    to.write(IoClass::Maintenance, 0, &block)
+    target
+        .write(IoClass::Maintenance, 0, &block)
         .await
         .map_err(failed("cannot write"))?;
-    to.sync(IoClass::Maintenance)
+    target
+        .sync(IoClass::Maintenance)
         .await
         .map_err(failed("cannot sync"))?;
-    Ok(to)
+    Ok(target)
 }

@@ -1,7 +1,20 @@
 //! Scans one WAL of a previous generation, from its checkpoint's replay LSN to its end.
 //!
-//! An invalid WAL batch is corruption if a later valid batch, the checkpoint, the end marker or a seal proves that it
-//! was durable. The scan then reports it and continues. Otherwise it is a torn tail, and the WAL ends there.
+//! [`OldWal::scan`] follows the chain of batches: each header has the LSN and the checksum of its
+//! predecessor, so stale data in a recycled file is never taken for the next batch. Where the chain
+//! breaks, the scan searches ahead for valid headers, each of which says up to which LSN the WAL
+//! was durable when that batch was built.
+//!
+//! An invalid WAL batch is corruption if a later valid batch, the checkpoint, the end marker or a
+//! seal proves that it was durable. The scan then reports it and continues. Otherwise it is a torn
+//! tail, and the WAL ends there. A later valid batch is no proof by itself, because concurrent
+//! writes complete in any order:
+//!
+//! ```text
+//!   LSN 0    LSN 4096   LSN 8192
+//!   valid    invalid    valid, durable_lsn = 4096    torn: the WAL ends at 4096
+//!   valid    invalid    valid, durable_lsn = 8192    corrupt: reported, and the scan continues
+//! ```
 #![deny(clippy::indexing_slicing)]
 
 use std::path::PathBuf;
@@ -16,10 +29,13 @@ use crate::ids::Generation;
 use crate::wal::end_marker::LsnRange;
 use crate::wal::file::usize_of;
 use crate::wal::format::{
-    ENTRY_HEADER_BYTES, EntryHeader, EntryKind, WAL_BATCH_HEADER_BYTES, WalBatchHeader,
+    BatchLink, ENTRY_HEADER_BYTES, EntryHeader, EntryKind, WAL_BATCH_HEADER_BYTES, WalBatchHeader,
     entry_headers, repair_body, repair_entry_header, repair_header,
 };
 use crate::wal::reader::OldFile;
+
+/// The number of consecutive files without a valid batch after which no later file can have one.
+const EMPTY_FILES_MAX: usize = 2;
 
 /// The WAL of one generation and shard, with its files sorted by start LSN.
 pub(crate) struct OldWal {
@@ -66,6 +82,7 @@ impl KnownBounds {
 /// A range of lost WAL batches.
 #[derive(Debug, Clone)]
 pub(crate) struct LostRange {
+    /// The LSN at which the range starts.
     pub(crate) from: u64,
     /// Index of the WAL file that held the batches, or `None` if the file is missing.
     pub(crate) file: Option<usize>,
@@ -78,10 +95,13 @@ pub(crate) struct LostRange {
 struct ScanState {
     known: KnownBounds,
     scanned: ScanResult,
-    /// LSN and header checksum of the previous batch, if known.
-    before: Option<(u64, u32)>,
+    /// The previous batch, if known.
+    before: Option<BatchLink>,
+    /// The LSN at which the next batch is expected.
     lsn: u64,
+    /// Every batch that starts below this LSN is proven to have been durable.
     proven_lsn: u64,
+    /// The end LSN of the last batch that has entries other than seals.
     content_end: u64,
     /// The valid batches after the first invalid position. The search for them runs only once, and later invalid
     /// positions reuse the result.
@@ -93,6 +113,7 @@ struct ScanState {
 pub(crate) struct ScanResult {
     pub(crate) end_lsn: u64,
     pub(crate) wal_batches: u64,
+    /// Whether the WAL ends with the remains of an incomplete write.
     pub(crate) torn: bool,
     /// Number of the last checkpoint that a WAL batch references as durable.
     pub(crate) checkpoint: u64,
@@ -104,6 +125,7 @@ pub(crate) struct ScanResult {
 /// later batch.
 #[derive(Debug, Clone, Copy)]
 struct LaterBatch {
+    /// The batch's LSN.
     at: u64,
     durable_lsn: u64,
     checkpoint: u64,
@@ -119,6 +141,7 @@ struct Evidence {
 }
 
 impl Evidence {
+    /// Returns what `wal_batches`, which are in LSN order, prove about the position `lsn`.
     fn after(lsn: u64, wal_batches: &[LaterBatch]) -> Self {
         let first = wal_batches.partition_point(|seen| seen.at <= lsn);
         wal_batches
@@ -133,6 +156,7 @@ impl Evidence {
 
 /// Result of reading the WAL batch expected at an LSN.
 enum ReadOutcome {
+    /// A valid batch: its header, the header's checksum and its bytes.
     Whole(WalBatchHeader, u32, Bytes),
     /// The batch header is valid, but an entry is corrupt or unreadable.
     Broken(WalBatchHeader, u32, Option<Bytes>),
@@ -141,39 +165,44 @@ enum ReadOutcome {
     Nothing,
 }
 
+/// A WAL file whose first batch header is invalid.
+struct SuspectNextFile {
+    start_lsn: u64,
+    /// Whether nothing was ever written after the last valid batch of the preceding file, which confirms that the corruption is in this file.
+    is_confirmed: bool,
+}
+
 impl OldWal {
+    /// Returns the index of the file that covers `lsn`.
     fn index_of(&self, lsn: u64) -> Option<usize> {
         self.files.iter().position(|file| file.covers(lsn))
     }
 
-    async fn read_batch_at(&mut self, lsn: u64, before: Option<(u64, u32)>) -> ReadOutcome {
+    /// Reads the batch that follows `before`. It is expected at `lsn`, or else at the start of the
+    /// next file.
+    async fn read_batch_at(&mut self, lsn: u64, before: Option<BatchLink>) -> ReadOutcome {
         let Some(index) = self.index_of(lsn) else {
             return ReadOutcome::Nothing;
         };
         let Some(file) = self.files.get_mut(index) else {
             return ReadOutcome::Nothing;
         };
-        if let Some((header, sum)) = file.header_at(lsn).await {
-            let first = header.prev_lsn == lsn;
-            let follows = match before {
-                Some((prev_lsn, prev_crc)) => {
-                    header.prev_lsn == prev_lsn && header.prev_crc == prev_crc
+
+        if let Some((header, sum)) = file.header_at(lsn).await
+            && follows(&header, lsn, before)
+        {
+            return match file.wal_batch(&header).await {
+                Some(wal_batch) if is_whole(&header, &wal_batch) => {
+                    ReadOutcome::Whole(header, sum, wal_batch)
                 }
-                None => header.prev_lsn < lsn || first,
+                wal_batch => ReadOutcome::Broken(header, sum, wal_batch),
             };
-            if follows {
-                let wal_batch = file.wal_batch(&header).await;
-                return match wal_batch {
-                    Some(wal_batch) if is_whole(&header, &wal_batch) => {
-                        ReadOutcome::Whole(header, sum, wal_batch)
-                    }
-                    wal_batch => ReadOutcome::Broken(header, sum, wal_batch),
-                };
-            }
         }
+
+        // A batch that did not fit in the rest of this file starts the next file.
         let next_lsn = file.end_lsn();
         match self.first_of(next_lsn).await {
-            Some(next) if continues_in_next_file(&next, lsn, before) => ReadOutcome::Jump(next_lsn),
+            Some(next) if follows(&next, lsn, before) => ReadOutcome::Jump(next_lsn),
             _ => ReadOutcome::Nothing,
         }
     }
@@ -187,10 +216,12 @@ impl OldWal {
     /// Returns the batches after `lsn` that have valid headers, in LSN order.
     async fn batches_after(&mut self, lsn: u64) -> Vec<LaterBatch> {
         let mut seen = Vec::new();
-        let mut without = 0;
+        let mut empty_files = 0;
         for file in self.files.iter_mut().filter(|file| file.end_lsn() > lsn) {
             let began_after = file.start_lsn > lsn;
             let found_before = seen.len();
+
+            // Try every block, and skip over the bodies of the batches that are found.
             let mut at = if began_after {
                 file.start_lsn
             } else {
@@ -209,47 +240,52 @@ impl OldWal {
                     None => at += BLOCK,
                 }
             }
-            // Decide when to stop searching. Writes in flight at a crash can complete out of order, but a file is
-            // started only once some batch in the previous file is durable. One file without a valid batch does not end
-            // the search, because its only batch may be corrupt. After two such files there can be no more batches.
-            without = if began_after && seen.len() == found_before {
-                without + 1
+
+            // Decide when to stop searching. Writes in flight at a crash can complete out of order, but a file is started only once some batch in the previous file is durable. One file without a valid batch does not end the search, because its only batch may be corrupt. After two such files there can be no more batches.
+            if began_after && seen.len() == found_before {
+                empty_files += 1;
             } else {
-                0
-            };
-            if without == 2 {
+                empty_files = 0;
+            }
+            if empty_files == EMPTY_FILES_MAX {
                 break;
             }
         }
-        seen.sort_unstable_by_key(|seen| seen.at);
+
         // Give each batch the highest durable LSN and checkpoint number found in it or any later batch.
-        let mut highest = (0, 0);
-        for seen in seen.iter_mut().rev() {
-            highest = (
-                highest.0.max(seen.durable_lsn),
-                highest.1.max(seen.checkpoint),
-            );
-            (seen.durable_lsn, seen.checkpoint) = highest;
+        seen.sort_unstable_by_key(|batch| batch.at);
+        let mut durable_lsn = 0;
+        let mut checkpoint = 0;
+        for batch in seen.iter_mut().rev() {
+            durable_lsn = durable_lsn.max(batch.durable_lsn);
+            checkpoint = checkpoint.max(batch.checkpoint);
+            batch.durable_lsn = durable_lsn;
+            batch.checkpoint = checkpoint;
         }
         seen
     }
 
-    /// Reconstructs a batch whose header is corrupt. Its start LSN comes from the previous or next batch. Its length
-    /// comes from the entry headers, which have their own checksums and are directly followed by the bodies. Returns
+    /// Reconstructs the batch at `lsn`, whose header is corrupt. Its length comes from the entry
+    /// headers, which have their own checksums and are directly followed by the bodies. Returns
     /// `None` if the contents cannot be determined.
+    ///
+    /// `next` is the LSN of the next valid batch, if any, and `durable` is the highest LSN known to
+    /// be durable.
     async fn without_header(
         &mut self,
         lsn: u64,
         next: Option<u64>,
         durable: u64,
     ) -> Option<(WalBatchHeader, Bytes)> {
+        // The next valid batch must confirm that its predecessor started here.
         if let Some(next) = next {
-            let after = self.index_of(next)?;
-            let (after, _) = self.files.get_mut(after)?.header_at(next).await?;
-            if after.prev_lsn != lsn {
+            let next_index = self.index_of(next)?;
+            let (next_header, _) = self.files.get_mut(next_index)?.header_at(next).await?;
+            if next_header.prev_lsn != lsn {
                 return None;
             }
         }
+
         // If no later batch exists, the known durable LSN is an upper bound for the end of this batch.
         let upto = next.unwrap_or(durable);
         let index = self.index_of(lsn)?;
@@ -260,33 +296,17 @@ impl OldWal {
             // A valid header that belongs to another LSN is stale data, so the expected batch is gone.
             return None;
         }
+
         let rest = usize_of(upto.min(file.end_lsn()) - lsn);
-        let headers = block.get(WAL_BATCH_HEADER_BYTES..)?;
-        let (count, length) = if headers.iter().all(|byte| *byte == 0) {
-            // This may have been an empty batch. Accept that only if the header can be repaired, because a block of
-            // zeros could be any lost batch.
-            let (header, _) = repair_header(&block, WalBatchHeader::decode)?;
-            (header.lsn == lsn && header.entries == 0).then_some((0, block.len()))?
-        } else {
-            let first = EntryHeader::decode(headers.get(..ENTRY_HEADER_BYTES)?)?;
-            let end = usize::try_from(first.body_offset).ok()?;
-            let count = end.checked_sub(WAL_BATCH_HEADER_BYTES)? / ENTRY_HEADER_BYTES;
-            if end > rest || WAL_BATCH_HEADER_BYTES + count * ENTRY_HEADER_BYTES != end {
-                return None;
-            }
-            let headers = file.at(position, end).await?;
-            let last = EntryHeader::decode(headers.get(end - ENTRY_HEADER_BYTES..)?)?;
-            let bodies_end = usize_of(u64::from(last.body_offset) + u64::from(last.body_len));
-            if bodies_end < end {
-                return None;
-            }
-            (count, blocks(bodies_end))
-        };
+        let BatchShape { entries, length } = infer_shape(file, lsn, &block, rest).await?;
+
+        // The batch must end exactly at the next one if that is in the same file.
         let fits = if next.is_some_and(|next| file.covers(next)) {
             length == rest
         } else {
             length <= rest
         };
+
         let header = WalBatchHeader {
             generation: self.generation,
             shard: self.shard,
@@ -295,26 +315,32 @@ impl OldWal {
             prev_crc: 0,
             length: u32::try_from(length).ok()?,
             durable_lsn: 0,
-            entries: u32::try_from(count).ok()?,
+            entries: u32::try_from(entries).ok()?,
             checkpoint: 0,
         };
         let wal_batch = file.at(position, length).await?;
         fits.then_some((header, wal_batch))
     }
 
-    /// Returns the start LSN of the next file if that file's first batch header is invalid, since the corrupt batch may
-    /// be there instead of at `lsn`. The flag is `true` if nothing was ever written at `lsn`, which confirms that the
-    /// corruption is in the next file.
-    async fn find_corrupt_next_file(&mut self, lsn: u64) -> Option<(u64, bool)> {
+    /// Returns the next file if its first batch header is invalid, since the corrupt batch may be
+    /// there instead of at `lsn`.
+    async fn find_corrupt_next_file(&mut self, lsn: u64) -> Option<SuspectNextFile> {
         let index = self.index_of(lsn)?;
         let file = self.files.get_mut(index)?;
         if file.start_lsn == lsn {
             return None;
         }
-        let is_unused = file.is_unused(lsn).await;
-        let begin = file.end_lsn();
-        let exists = self.files.iter().any(|file| file.start_lsn == begin);
-        (exists && self.first_of(begin).await.is_none()).then_some((begin, is_unused))
+
+        let is_confirmed = file.is_unused(lsn).await;
+        let start_lsn = file.end_lsn();
+        let exists = self.files.iter().any(|file| file.start_lsn == start_lsn);
+        if !exists || self.first_of(start_lsn).await.is_some() {
+            return None;
+        }
+        Some(SuspectNextFile {
+            start_lsn,
+            is_confirmed,
+        })
     }
 
     /// Scans the WAL and passes every entry to `sink`, in order.
@@ -351,12 +377,16 @@ impl OldWal {
     ) -> bool {
         let known = walk.known;
         let lsn = walk.lsn;
+
+        // Gather the evidence of later batches.
         if walk.ahead.is_none() {
             walk.ahead = Some(self.batches_after(lsn).await);
         }
         let evidence = Evidence::after(lsn, walk.ahead.as_deref().unwrap_or_default());
         walk.scanned.checkpoint = walk.scanned.checkpoint.max(evidence.checkpoint);
         walk.proven_lsn = walk.proven_lsn.max(evidence.durable_lsn);
+
+        // Without proof that the batch was durable, the WAL ends here.
         let durable_lsns = [
             evidence.durable_lsn,
             known.durable_lsn,
@@ -371,12 +401,16 @@ impl OldWal {
             walk.scanned.torn = evidence.next.is_some() || matches!(found, ReadOutcome::Broken(..));
             return false;
         }
+
+        // The batch is corrupt. If its header is valid, only some entries are lost.
         if let ReadOutcome::Broken(header, sum, wal_batch) = found {
             self.emit_corrupt_batch(&header, wal_batch.as_ref(), known, sink);
             walk.advance_to(header.end_lsn());
-            walk.before = Some((lsn, sum));
+            walk.before = Some(BatchLink { lsn, crc: sum });
             return true;
         }
+
+        // Otherwise try to find its entries without the header.
         walk.before = None;
         if let Some((header, wal_batch)) = self.without_header(lsn, evidence.next, durable).await {
             let what = "WAL batch header is corrupt; its entries were recovered without it";
@@ -385,17 +419,18 @@ impl OldWal {
             walk.advance_to(header.end_lsn());
             return true;
         }
+
+        // Everything up to the next valid batch is lost, or up to the durable LSN if there is none.
         let mut next = evidence.next.unwrap_or(durable);
-        let next_file = self.find_corrupt_next_file(lsn).await;
-        if let Some((begin, is_unused)) = next_file.filter(|(begin, _)| *begin < durable) {
-            if is_unused {
-                walk.advance_to(begin);
+        if let Some(next_file) = self.find_corrupt_next_file(lsn).await
+            && next_file.start_lsn < durable
+        {
+            if next_file.is_confirmed {
+                walk.advance_to(next_file.start_lsn);
                 return true;
             }
-            // The invalid data here may only be stale data from an earlier use of the file, with the real corruption at
-            // the start of the next file. Report the two as separate lost ranges, so that a lookup by LSN finds the
-            // right one.
-            next = next.min(begin);
+            // The invalid data here may only be stale data from an earlier use of the file, with the real corruption at the start of the next file. Report the two as separate lost ranges, so that a lookup by LSN finds the right one.
+            next = next.min(next_file.start_lsn);
         }
         let what = "a previously durable WAL batch is corrupt";
         let lost = LostRange {
@@ -409,6 +444,7 @@ impl OldWal {
         true
     }
 
+    /// Describes corruption at `lsn`, with the file and position if a file covers that LSN.
     fn corruption_at(&self, lsn: u64, what: &str) -> Corrupt {
         let containing = self.index_of(lsn).and_then(|index| self.files.get(index));
         match containing {
@@ -431,6 +467,7 @@ impl OldWal {
         }
     }
 
+    /// Passes the batch's entries with valid headers and bodies to `sink`.
     fn emit_batch(&self, header: &WalBatchHeader, wal_batch: &Bytes, sink: &mut impl ScanSink) {
         let entries = entry_headers(header, wal_batch).flatten();
         self.emit_entries(entries, header, wal_batch, sink);
@@ -450,6 +487,7 @@ impl OldWal {
         let Some(file) = self.files.get(index) else {
             return;
         };
+
         let begin = file.position_of(header.lsn);
         for entry in entries {
             if let Some(body) = entry.body(wal_batch) {
@@ -478,6 +516,8 @@ impl OldWal {
         let Some(wal_batch) = wal_batch else {
             return sink.lost_range(lost());
         };
+
+        // Pass on the valid entries. Then try to repair each of the others.
         self.emit_batch(header, wal_batch, sink);
         for (index, entry) in entry_headers(header, wal_batch).enumerate() {
             let entry = entry.or_else(|| {
@@ -553,16 +593,21 @@ impl ScanState {
         if has_content {
             self.content_end = header.end_lsn();
         }
-        self.before = Some((header.lsn, sum));
+        self.before = Some(BatchLink {
+            lsn: header.lsn,
+            crc: sum,
+        });
         self.advance_to(header.end_lsn());
     }
 
+    /// Finishes the scan, and decides where the WAL ends.
     fn end(self) -> ScanResult {
         let mut scanned = self.scanned;
         let proven_lsn = self.proven_lsn.max(self.known.from_lsn);
         if let Some(seal) = self.known.seal {
             scanned.end_lsn = seal.max(self.known.from_lsn);
         } else if self.content_end > self.proven_lsn {
+            // The last batches may never have been fsynced. They are kept, and must be copied.
             scanned.unsynced_lsn = Some(proven_lsn);
         } else {
             // Exclude trailing empty batches: they are not proven durable and may be missing at the next startup.
@@ -572,6 +617,55 @@ impl ScanState {
     }
 }
 
+/// The size of a WAL batch, as inferred without its header.
+struct BatchShape {
+    entries: usize,
+    /// The length in bytes, including padding.
+    length: usize,
+}
+
+/// Infers the shape of the batch at `lsn`, whose header is corrupt. `block` is its first block, and its entry headers must end within `rest` bytes.
+async fn infer_shape(
+    file: &mut OldFile,
+    lsn: u64,
+    block: &Bytes,
+    rest: usize,
+) -> Option<BatchShape> {
+    let headers = block.get(WAL_BATCH_HEADER_BYTES..)?;
+    if headers.iter().all(|byte| *byte == 0) {
+        // This may have been an empty batch. Accept that only if the header can be repaired, because a block of zeros could be any lost batch.
+        let (header, _) = repair_header(block, WalBatchHeader::decode)?;
+        if header.lsn != lsn || header.entries != 0 {
+            return None;
+        }
+        return Some(BatchShape {
+            entries: 0,
+            length: block.len(),
+        });
+    }
+
+    // The first body starts where the entry headers end, which gives their number.
+    let first = EntryHeader::decode(headers.get(..ENTRY_HEADER_BYTES)?)?;
+    let headers_end = usize::try_from(first.body_offset).ok()?;
+    let entries = headers_end.checked_sub(WAL_BATCH_HEADER_BYTES)? / ENTRY_HEADER_BYTES;
+    if headers_end > rest || WAL_BATCH_HEADER_BYTES + entries * ENTRY_HEADER_BYTES != headers_end {
+        return None;
+    }
+
+    // The last body ends the batch.
+    let position = file.position_of(lsn);
+    let headers = file.at(position, headers_end).await?;
+    let last = EntryHeader::decode(headers.get(headers_end - ENTRY_HEADER_BYTES..)?)?;
+    let bodies_end = usize_of(u64::from(last.body_offset) + u64::from(last.body_len));
+    if bodies_end < headers_end {
+        return None;
+    }
+    Some(BatchShape {
+        entries,
+        length: blocks(bodies_end),
+    })
+}
+
 /// Returns whether the batch has any entry other than seals (end LSNs of earlier WALs). Seals do not count, because the
 /// next recovery can obtain them elsewhere.
 fn has_content(header: &WalBatchHeader, wal_batch: &Bytes) -> bool {
@@ -579,15 +673,16 @@ fn has_content(header: &WalBatchHeader, wal_batch: &Bytes) -> bool {
     entries.any(|entry| entry.kind != EntryKind::Seal)
 }
 
+/// Returns whether every entry of the batch has a valid header and a valid body.
 fn is_whole(header: &WalBatchHeader, wal_batch: &Bytes) -> bool {
     entry_headers(header, wal_batch)
         .all(|entry| entry.is_some_and(|entry| entry.body(wal_batch).is_some()))
 }
 
-/// Returns whether `next`, the first batch of the next file, directly follows the batch before `lsn`.
-fn continues_in_next_file(next: &WalBatchHeader, lsn: u64, before: Option<(u64, u32)>) -> bool {
+/// Returns whether `header` can be the successor of the batch `before`, which ends at `lsn`. If that batch is unknown, any predecessor below `lsn` is accepted, and so is a WAL's first batch, which links to itself.
+fn follows(header: &WalBatchHeader, lsn: u64, before: Option<BatchLink>) -> bool {
     match before {
-        Some((prev_lsn, prev_crc)) => next.prev_lsn == prev_lsn && next.prev_crc == prev_crc,
-        None => next.prev_lsn < lsn || next.prev_lsn == next.lsn,
+        Some(before) => header.prev_lsn == before.lsn && header.prev_crc == before.crc,
+        None => header.prev_lsn < lsn || header.prev_lsn == header.lsn,
     }
 }

@@ -3,6 +3,7 @@
 //! is served.
 #![deny(clippy::indexing_slicing)]
 
+use crate::wal::reader::OldFile;
 use tailwater_codec::disk::U62_END;
 use tailwater_shards::{File, IoClass, WriteDemand};
 
@@ -18,8 +19,10 @@ use crate::ids::{Generation, TopicPartition};
 use crate::wal::StreamStart;
 use crate::wal::batch::{BatchChain, BatchLayout, build_header_only_batch};
 use crate::wal::file::{Fill, WalFile, WalName};
-use crate::wal::format::{EntryHeader, EntryKind, entry_headers};
+use crate::wal::format::{BatchLink, EntryHeader, EntryKind, entry_headers};
 
+/// Encodes a seal as a WAL entry without a body: the shard is stored as the partition, the
+/// generation as the base offset, and the end LSN as the end offset.
 fn entry_of(seal: &Seal) -> EntryHeader {
     let partition = i32::from(seal.shard);
     let tp = TopicPartition::new(uuid::Uuid::nil(), partition);
@@ -28,12 +31,17 @@ fn entry_of(seal: &Seal) -> EntryHeader {
     EntryHeader::plain(EntryKind::Seal, tp, generation, end)
 }
 
+/// Decodes a seal from its WAL entry. Returns `None` if a field is out of range.
 fn seal_of(entry: &EntryHeader) -> Option<Seal> {
-    let counted = |number: i64| u64::try_from(number).ok().filter(|n| *n < U62_END);
+    let to_u62 = |number: i64| {
+        u64::try_from(number)
+            .ok()
+            .filter(|number| *number < U62_END)
+    };
     Some(Seal {
-        generation: Generation(counted(entry.base)?),
+        generation: Generation(to_u62(entry.base)?),
         shard: u16::try_from(entry.tp.partition).ok()?,
-        end_lsn: counted(entry.end).filter(|end| end.is_multiple_of(BLOCK))?,
+        end_lsn: to_u62(entry.end).filter(|end| end.is_multiple_of(BLOCK))?,
     })
 }
 
@@ -49,43 +57,33 @@ pub(super) async fn read_seals(
     // Go from newest to oldest: the end LSNs (seals) that a newer run recorded determine which copies of older WALs'
     // unsynced tails are valid.
     for index in (0..wals.len()).rev() {
-        if let Some(wal) = wals.get_mut(index) {
-            let key = (wal.generation, wal.shard);
-            rewrite_tail::select_copies(wal, checkpoints.seal_of(&key).is_some());
-        }
-        let Some(wal) = wals.get_mut(index).filter(|wal| wal.shard == 0) else {
+        let Some(wal) = wals.get_mut(index) else {
             continue;
         };
         let generation = wal.generation;
-        let mut seals = Vec::new();
-        let mut whole = false;
+        let is_sealed = checkpoints.seal_of(&(generation, wal.shard)).is_some();
+        rewrite_tail::select_copies(wal, is_sealed);
+        if wal.shard != 0 {
+            continue;
+        }
+
         let mut path = None;
         if let Some(file) = wal.files.iter_mut().find(|file| file.start_lsn == 0) {
             path = Some(file.path.clone());
-            if let Some((header, _)) = file.header_at(0).await
-                && let Some(wal_batch) = file.wal_batch(&header).await
-            {
-                let entries: Vec<_> = entry_headers(&header, &wal_batch).collect();
-                whole = entries.iter().all(Option::is_some);
-                let found = entries.iter().flatten();
-                seals.extend(
-                    found
-                        .filter(|e| e.kind == EntryKind::Seal)
-                        .filter_map(seal_of),
-                );
+            if let Some(seals) = seals_in_first_batch(file).await {
+                for seal in seals {
+                    add_seal(&mut checkpoints.seals, seal);
+                }
+                continue;
             }
         }
-        if whole {
-            seals
-                .into_iter()
-                .for_each(|seal| add_seal(&mut checkpoints.seals, seal));
-            continue;
-        }
-        let unsealed = wals.iter().any(|wal| {
+
+        // The seals are unreadable. That matters only if an earlier WAL has no seal from elsewhere, and this generation relied on its seals.
+        let has_unsealed_wal = wals.iter().any(|wal| {
             wal.generation < generation
                 && !checkpoints.seals.contains_key(&(wal.generation, wal.shard))
         });
-        if unsealed && has_served(wals, checkpoints, generation).await {
+        if has_unsealed_wal && has_served(wals, checkpoints, generation).await {
             let path = path.unwrap_or_else(|| format!("WAL of generation {generation}").into());
             return Err(StorageError::corrupt(
                 path,
@@ -95,6 +93,23 @@ pub(super) async fn read_seals(
         }
     }
     Ok(())
+}
+
+/// Returns the seals in the batch at LSN 0 of `file`, or `None` if any of its headers is invalid.
+async fn seals_in_first_batch(file: &mut OldFile) -> Option<Vec<Seal>> {
+    let (header, _) = file.header_at(0).await?;
+    let wal_batch = file.wal_batch(&header).await?;
+
+    let mut seals = Vec::new();
+    for entry in entry_headers(&header, &wal_batch) {
+        let entry = entry?;
+        if entry.kind == EntryKind::Seal
+            && let Some(seal) = seal_of(&entry)
+        {
+            seals.push(seal);
+        }
+    }
+    Some(seals)
 }
 
 /// Returns whether this broker run wrote any checkpoint or WAL batch after its first batch, which holds the seals, was
@@ -111,6 +126,7 @@ async fn has_served(
     {
         return true;
     }
+
     for wal in wals.iter_mut().filter(|wal| wal.generation == generation) {
         for file in &mut wal.files {
             let first = file.start_lsn;
@@ -136,6 +152,8 @@ pub(super) async fn seal_previous_wals(
             ..StreamStart::default()
         });
     }
+
+    // Create a file that is just large enough for the one batch.
     let mut plan = BatchLayout::from_headers(seals.iter().map(entry_of).collect());
     let name = WalName {
         generation: dir_meta.generation,
@@ -147,10 +165,13 @@ pub(super) async fn seal_previous_wals(
         &config.wal_path(),
         name,
         dir_meta.cluster_id,
-        (bytes, Fill::Whole(&|_| WriteDemand::URGENT)),
+        bytes,
+        Fill::Whole(&|_| WriteDemand::URGENT),
         0,
     )
     .await?;
+
+    // Write the seals as the first batch of the chain.
     let chain = BatchChain {
         generation: dir_meta.generation,
         shard: 0,
@@ -169,12 +190,16 @@ pub(super) async fn seal_previous_wals(
             "cannot write the WAL seals to",
             &file.path,
         ))?;
+
     held.previous.push(handle);
     let end = plan.length as u64;
     Ok(StreamStart {
         next_seq: 2,
         next_lsn: end,
-        before: Some((0, built.header_crc)),
+        before: Some(BatchLink {
+            lsn: 0,
+            crc: built.header_crc,
+        }),
         durable_lsn: end,
     })
 }

@@ -25,8 +25,11 @@ use crate::wal::staging::{Staged, StagingLocation, decrypt_ring, staged_batches}
 /// Maximum size of a staging buffer. A larger file was not written by the broker.
 const RING_BYTES_MAX: u64 = 64 << 20;
 
-/// A WAL file position and the block that belongs there.
-type Block<'a> = (u64, &'a [u8]);
+/// A staged block, and the WAL file position at which it belongs.
+struct Block<'a> {
+    position: u64,
+    bytes: &'a [u8],
+}
 
 /// Writes the staged WAL batches that are missing from the WAL files. Returns the number of bytes written.
 pub(super) async fn replay_staging_rings(
@@ -36,11 +39,16 @@ pub(super) async fn replay_staging_rings(
     let Some(location) = &dir_meta.staging else {
         return Ok(0);
     };
+
+    // Only the last generation can have staged batches.
     let mut bytes = 0;
-    let last = |wal: &&mut OldWal| wal.generation == dir_meta.generation;
-    for wal in wals.iter_mut().filter(last) {
+    for wal in wals
+        .iter_mut()
+        .filter(|wal| wal.generation == dir_meta.generation)
+    {
         let ring = location.path(wal.shard);
-        let staged = retain_chained(wal, read_staged(location, wal).await?).await;
+        let staged = read_staged(location, wal).await?;
+        let staged = retain_chained(wal, staged).await;
         for file in &mut wal.files {
             bytes += replay_into_file(file, &staged, &ring).await?;
         }
@@ -48,6 +56,7 @@ pub(super) async fn replay_staging_rings(
     Ok(bytes)
 }
 
+/// Reads the valid batches in the staging buffer of a WAL's shard.
 async fn read_staged(
     location: &StagingLocation,
     wal: &OldWal,
@@ -74,13 +83,13 @@ async fn read_staged(
 async fn retain_chained(wal: &mut OldWal, staged: Vec<Staged>) -> Vec<Staged> {
     let mut taken: Vec<Staged> = Vec::new();
     for wal_batch in staged {
-        let lsn = wal_batch.header.prev_lsn;
-        let crc = wal_batch.header.prev_crc;
-        let is_first = lsn == wal_batch.header.lsn;
+        let prev_lsn = wal_batch.header.prev_lsn;
+        let prev_crc = wal_batch.header.prev_crc;
+        let is_first = prev_lsn == wal_batch.header.lsn;
         let is_next = taken
             .last()
-            .is_some_and(|before| (before.header.lsn, before.crc) == (lsn, crc));
-        if is_first || is_next || is_batch_present(wal, lsn, crc).await {
+            .is_some_and(|before| before.header.lsn == prev_lsn && before.crc == prev_crc);
+        if is_first || is_next || is_batch_present(wal, prev_lsn, prev_crc).await {
             taken.push(wal_batch);
         }
     }
@@ -106,27 +115,28 @@ async fn replay_into_file(
     staged: &[Staged],
     ring: &Path,
 ) -> Result<u64, StorageError> {
-    let in_file = staged.iter().filter(|staged| {
-        file.covers(staged.header.lsn) && staged.header.end_lsn() <= file.end_lsn()
-    });
-    let blocks = in_file.flat_map(|staged| {
-        let begin = file.position_of(staged.header.lsn);
-        (begin..)
-            .step_by(BLOCK_BYTES)
-            .zip(staged.bytes.chunks(BLOCK_BYTES))
-    });
-    let blocks: Vec<Block<'_>> = blocks.collect();
+    // Compare each staged block with the file.
     let mut missing = Vec::new();
-    for (position, block) in blocks {
-        let on_disk = file.at(position, BLOCK_BYTES).await;
-        if on_disk.is_none_or(|on_disk| *on_disk != *block) {
-            missing.push((position, block));
+    for batch in staged {
+        if !file.covers(batch.header.lsn) || batch.header.end_lsn() > file.end_lsn() {
+            continue;
+        }
+        let mut position = file.position_of(batch.header.lsn);
+        for bytes in batch.bytes.chunks(BLOCK_BYTES) {
+            let on_disk = file.at(position, BLOCK_BYTES).await;
+            if on_disk.is_none_or(|on_disk| *on_disk != *bytes) {
+                missing.push(Block { position, bytes });
+            }
+            position += BLOCK_BYTES as u64;
         }
     }
     if missing.is_empty() {
         return Ok(0);
     }
-    let follows = |a: &Block<'_>, b: &Block<'_>| a.0 + BLOCK_BYTES as u64 == b.0;
+
+    // Write each run of consecutive blocks at once, and then fsync them all.
+    let follows =
+        |block: &Block<'_>, next: &Block<'_>| block.position + BLOCK_BYTES as u64 == next.position;
     for together in missing.chunk_by(follows) {
         write(file, together).await.inspect_err(|_| {
             tracing::error!(
@@ -142,13 +152,13 @@ async fn replay_into_file(
 
 /// Writes consecutive blocks.
 async fn write(file: &mut OldFile, blocks: &[Block<'_>]) -> Result<(), StorageError> {
-    let Some((position, _)) = blocks.first() else {
+    let Some(first) = blocks.first() else {
         return Ok(());
     };
     let mut buf = DmaBuf::zeroed(blocks.len() * BLOCK_BYTES);
-    for (to, (_, block)) in buf.chunks_mut(BLOCK_BYTES).zip(blocks) {
-        to.copy_from_slice(block);
+    for (to, block) in buf.chunks_mut(BLOCK_BYTES).zip(blocks) {
+        to.copy_from_slice(block.bytes);
     }
-    let written = file.write(*position, &buf.freeze()).await;
+    let written = file.write(first.position, &buf.freeze()).await;
     written.map_err(StorageError::io("cannot write", &file.path))
 }

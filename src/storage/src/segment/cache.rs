@@ -1,5 +1,9 @@
-//! Per-shard LRU cache for cold reads. Holds segment chunks, extents read from the WAL, indexes and open files. Data is
-//! limited by size and files by count. Read-ahead pins entries, which are then evicted last.
+//! Per-shard LRU cache for cold reads. Holds segment chunks, extents read from the WAL, indexes and
+//! open files. Data is limited by size and files by count. Read-ahead pins entries, which are then
+//! evicted last.
+//!
+//! On a miss, [`ReadCache::bytes_or_load`] gives one task a [`Loading`] guard. Other tasks that
+//! want the same key wait until the guard is dropped, so they share one disk read.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +20,7 @@ use crate::ids::{Timeline, TopicPartition};
 
 /// Size and alignment of cold reads.
 pub(crate) const CHUNK_BYTES: u64 = 256 << 10;
+/// The most segment files that stay open for reading.
 const FILES_MAX: usize = 128;
 /// Memory overhead of a cache entry in bytes.
 const ENTRY_BYTES: usize = 256;
@@ -23,6 +28,7 @@ const ENTRY_BYTES: usize = 256;
 /// outweigh the data.
 const COPIED_BYTES: usize = 64 << 10;
 
+/// The identity of a cache entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Key {
     /// The `n`-th chunk of a segment.
@@ -53,6 +59,7 @@ impl Value {
     }
 }
 
+/// The contents of the cache. Values and files are stored with the tick of their last use.
 #[derive(Default)]
 struct Entries {
     values: BTreeMap<Key, (u64, Value)>,
@@ -60,8 +67,11 @@ struct Entries {
     by_use: BTreeMap<(bool, u64), Key>,
     /// The number of pins of each pinned key, which need not have a value yet.
     pins: BTreeMap<Key, usize>,
+    /// The total number of pins.
     pin_count: usize,
+    /// The memory footprint of all values.
     bytes: usize,
+    /// A logical clock that advances with every use.
     tick: u64,
     files: BTreeMap<(TopicPartition, SegmentName), (u64, File)>,
 }
@@ -143,6 +153,7 @@ impl ReadCache {
         }
     }
 
+    /// Returns the value for `key`, and marks it as the most recently used.
     fn find(&self, key: Key) -> Option<Value> {
         let mut state = self.state.borrow_mut();
         state.tick += 1;
@@ -154,6 +165,7 @@ impl ReadCache {
         Some(value)
     }
 
+    /// Adds or replaces a value, and then evicts down to the capacity.
     fn insert(&self, key: Key, value: Value) {
         let mut state = self.state.borrow_mut();
         state.tick += 1;
@@ -166,6 +178,7 @@ impl ReadCache {
         self.evict();
     }
 
+    /// Removes the least recently used values until the cache is within its capacity.
     fn evict(&self) {
         let mut state = self.state.borrow_mut();
         while state.bytes > self.bytes_max.get() {
@@ -186,6 +199,7 @@ impl ReadCache {
         lent
     }
 
+    /// Restores the capacity that [`Self::lend`] has lent.
     pub(crate) fn take_back(&self, lent: usize) {
         self.bytes_max.set(self.bytes_max.get() + lent);
     }
@@ -217,6 +231,8 @@ impl ReadCache {
         self.find_or_load(key, cached).await
     }
 
+    /// Waits until `cached` finds a value, or until no other task is loading `key`, in which case
+    /// this task must load it.
     async fn find_or_load<T>(
         &self,
         key: Key,
@@ -299,20 +315,24 @@ impl ReadCache {
                 return Ok(file.clone());
             }
         }
+
+        // Open the file, and close the least recently used one if too many are open.
         let file = File::open(path, OpenOptions::READ).await?;
         let evicted = {
             let mut state = self.state.borrow_mut();
             state.tick += 1;
             let tick = state.tick;
             state.files.insert((tp, name), (tick, file.clone()));
-            let oldest = state
-                .files
-                .iter()
-                .min_by_key(|(_, (used, _))| *used)
-                .map(|(key, _)| *key);
-            oldest
-                .filter(|_| state.files.len() > FILES_MAX)
-                .and_then(|oldest| state.files.remove(&oldest))
+            if state.files.len() > FILES_MAX {
+                let oldest = state
+                    .files
+                    .iter()
+                    .min_by_key(|(_, (used, _))| *used)
+                    .map(|(key, _)| *key);
+                oldest.and_then(|oldest| state.files.remove(&oldest))
+            } else {
+                None
+            }
         };
         if let Some((_, file)) = evicted {
             file.close().await;
@@ -328,6 +348,7 @@ impl ReadCache {
         });
     }
 
+    /// Drops all values and files. Pins remain, because their guards may still exist.
     pub(crate) fn clear(&self) {
         let mut state = self.state.borrow_mut();
         *state = Entries {

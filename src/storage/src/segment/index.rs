@@ -22,11 +22,17 @@ use crate::config::blocks;
 use crate::file_header::{FileHeader, FileKind};
 use crate::ids::Generation;
 
+/// The initial distance between entries in the segment.
 const INTERVAL_BYTES: u64 = 8 << 10;
 /// Maximum number of entries, which limits the index to 64 KiB per segment. Above this number, every second entry is
 /// dropped and the interval between entries doubles.
 const ENTRIES_MAX: usize = 4096;
+/// Size of an entry in an index file.
 const ENTRY_BYTES: usize = 16;
+/// Size of a chunk checksum.
+const CHECKSUM_BYTES: usize = 4;
+/// Approximate memory of an index apart from its lists.
+const OVERHEAD_BYTES: usize = 96;
 
 /// Error message for a chunk of a compacted segment that fails its checksum.
 pub(crate) const CHUNK_CRC_MISMATCH: &str = "checksum mismatch in compacted segment";
@@ -40,9 +46,11 @@ pub(crate) struct IndexEntry {
     pub(crate) max_before: i64,
 }
 
+/// A segment's index in memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MemIndex {
     entries: Vec<IndexEntry>,
+    /// The current minimum distance between entries, in bytes.
     interval: u64,
     max_timestamp: i64,
     /// Checksum of each chunk. Only compacted segments have them.
@@ -67,8 +75,9 @@ impl MemIndex {
             .entries
             .last()
             .is_none_or(|last| position >= u64::from(last.position) + self.interval);
-        if let (true, Ok(relative), Ok(position)) =
-            (due, u32::try_from(relative), u32::try_from(position))
+        if due
+            && let Ok(relative) = u32::try_from(relative)
+            && let Ok(position) = u32::try_from(position)
         {
             let max_before = self.max_timestamp;
             self.entries.push(IndexEntry {
@@ -77,6 +86,7 @@ impl MemIndex {
                 max_before,
             });
             if self.entries.len() > ENTRIES_MAX {
+                // Keep the first, third, fifth entry and so on.
                 let mut index = 0;
                 self.entries.retain(|_| {
                     index += 1;
@@ -101,13 +111,15 @@ impl MemIndex {
     /// Returns the position of the first chunk that fails its checksum. `bytes` must be whole chunks that start at file
     /// position `from`.
     pub(crate) fn changed_chunk(&self, from: u64, bytes: &[u8]) -> Option<u64> {
-        let begins = (from..).step_by(CHUNK_BYTES as usize);
-        let mut chunks = begins.zip(bytes.chunks(CHUNK_BYTES as usize));
-        let is_changed = |(begin, chunk): &(u64, &[u8])| {
-            let sum = self.sums.get((begin / CHUNK_BYTES) as usize);
-            sum.is_some_and(|sum| *sum != crc32c(chunk))
-        };
-        chunks.find(is_changed).map(|(begin, _)| begin)
+        let mut position = from;
+        for chunk in bytes.chunks(CHUNK_BYTES as usize) {
+            let expected = self.sums.get((position / CHUNK_BYTES) as usize);
+            if expected.is_some_and(|expected| *expected != crc32c(chunk)) {
+                return Some(position);
+            }
+            position += CHUNK_BYTES;
+        }
+        None
     }
 
     /// Returns the last entry at or before the relative offset, or `None` if the offset precedes the first entry.
@@ -147,10 +159,13 @@ impl MemIndex {
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.entries.capacity() * size_of::<IndexEntry>() + self.sums.capacity() * 4 + 96
+        self.entries.capacity() * size_of::<IndexEntry>()
+            + self.sums.capacity() * CHECKSUM_BYTES
+            + OVERHEAD_BYTES
     }
 
-    /// Encodes the index file of a complete segment.
+    /// Encodes the index file of a complete segment: a header block, the entries, and the chunk
+    /// checksums.
     pub(crate) fn encode(
         &self,
         cluster_id: Uuid,
@@ -164,8 +179,11 @@ impl MemIndex {
             entries.u32(entry.position);
             entries.i64(entry.max_before);
         }
-        let mut sums = Writer::with_capacity(self.sums.len() * 4);
-        self.sums.iter().for_each(|sum| sums.u32(*sum));
+        let mut sums = Writer::with_capacity(self.sums.len() * CHECKSUM_BYTES);
+        for sum in &self.sums {
+            sums.u32(*sum);
+        }
+
         let mut body = Writer::default();
         body.i64(base);
         body.u64(segment_len);
@@ -175,6 +193,7 @@ impl MemIndex {
         body.u32(crc32c(entries.as_slice()));
         body.count(self.sums.len());
         body.u32(crc32c(sums.as_slice()));
+
         let lists = [entries.as_slice(), sums.as_slice()].concat();
         let mut buf = DmaBuf::zeroed(blocks(BLOCK_BYTES + lists.len()));
         FileHeader {
@@ -199,20 +218,24 @@ impl MemIndex {
         if indexed_base != base || indexed_len < segment_len {
             return None;
         }
+
         let max_timestamp = r.i64().ok()?;
         let interval = r.u62().ok()?.max(1);
         let count = usize::try_from(r.u32().ok()?).ok()?;
-        let sum = r.u32().ok()?;
+        let entries_crc = r.u32().ok()?;
         let chunks = usize::try_from(r.u32().ok()?).ok()?;
-        let sum_of_sums = r.u32().ok()?;
+        let sums_crc = r.u32().ok()?;
+
+        // Check both lists against their checksums.
         let (entries, rest) = bytes
             .get(BLOCK_BYTES..)?
             .split_at_checked(count.checked_mul(ENTRY_BYTES)?)?;
-        let sums = rest.get(..chunks.checked_mul(4)?)?;
-        let holds = crc32c(entries) == sum && (chunks == 0 || crc32c(sums) == sum_of_sums);
-        if !mutant::mutate(Mutant::CorruptIndexTrusted, holds, |_| true) {
+        let sums = rest.get(..chunks.checked_mul(CHECKSUM_BYTES)?)?;
+        let is_intact = crc32c(entries) == entries_crc && (chunks == 0 || crc32c(sums) == sums_crc);
+        if !mutant::mutate(Mutant::CorruptIndexTrusted, is_intact, |_| true) {
             return None;
         }
+
         let mut r = Reader::new(entries);
         let mut decoded: Vec<IndexEntry> = Vec::with_capacity(count);
         for _ in 0..count {
@@ -224,9 +247,14 @@ impl MemIndex {
         }
         let mut r = Reader::new(sums);
         let sums = (0..chunks).map(|_| r.u32().ok()).collect::<Option<_>>()?;
-        let rises = decoded
-            .windows(2)
-            .all(|w| matches!(w, [a, b] if a.relative < b.relative && a.position < b.position));
+
+        // Entries must ascend. Chunk checksums are valid only for the length that was indexed.
+        let is_ascending =
+            decoded.is_sorted_by(|a, b| a.relative < b.relative && a.position < b.position);
+        if !is_ascending || (chunks > 0 && indexed_len != segment_len) {
+            return None;
+        }
+
         let mut index = Self {
             entries: decoded,
             interval,
@@ -236,7 +264,7 @@ impl MemIndex {
         if indexed_len > segment_len {
             index.truncate(segment_len);
         }
-        (rises && (chunks == 0 || indexed_len == segment_len)).then_some(index)
+        Some(index)
     }
 
     /// Reads the index file at `path`. Returns `None` if it is missing, corrupt or belongs to another segment.

@@ -49,6 +49,7 @@ impl OpenSegment {
             }
             other => other?,
         };
+
         if size.is_none() {
             writer::truncate_uncheckpointed(&file, &path, durable_len).await?;
         }
@@ -64,10 +65,12 @@ impl OpenSegment {
         end: u64,
         segment_bytes: u64,
     ) -> Result<(), StorageError> {
-        // On tmpfs it would only use up memory.
+        // Nothing is needed within the allocated size. On tmpfs, preallocation would only use up
+        // memory.
         if end <= self.size || shared.config.in_memory_bytes.is_some() {
             return Ok(());
         }
+
         let ahead = end.clamp(EXTENSION_BYTES_MIN, PREALLOCATE_BYTES);
         let size = (end + ahead).min(segment_bytes).next_multiple_of(BLOCK);
         if size > end
@@ -86,6 +89,7 @@ impl OpenSegment {
 struct IdleFile {
     /// `None` if too many files were open.
     segment: Option<OpenSegment>,
+    /// The file is at least this long.
     size: u64,
     /// Whether the file was used since the last call of [`SegmentLocks::close_unused`].
     is_recent: bool,
@@ -96,6 +100,7 @@ struct IdleFile {
 pub(crate) struct SegmentLocks {
     locked: RefCell<BTreeSet<Key>>,
     released: Notify,
+    /// The number of times that a task had to wait for a lock.
     waits: Cell<u64>,
     idle: RefCell<BTreeMap<Key, IdleFile>>,
     /// Number of `idle` files that are open.
@@ -155,8 +160,9 @@ impl SegmentLock<'_> {
         let Some(idle) = self.locks.idle.borrow_mut().remove(&self.key) else {
             return (None, None);
         };
-        let closed = usize::from(idle.segment.is_some());
-        self.locks.idle_open.update(|open| open - closed);
+        if idle.segment.is_some() {
+            self.locks.idle_open.update(|open| open - 1);
+        }
         (idle.segment, Some(idle.size))
     }
 
@@ -167,19 +173,12 @@ impl SegmentLock<'_> {
         log: &Log,
         durable_len: u64,
     ) -> Result<OpenSegment, StorageError> {
-        match self.take_idle() {
-            (Some(segment), _) => Ok(segment),
-            (None, size) => {
-                Box::pin(OpenSegment::open(
-                    shared,
-                    log,
-                    self.key.1,
-                    durable_len,
-                    size,
-                ))
-                .await
-            }
+        let (segment, size) = self.take_idle();
+        if let Some(segment) = segment {
+            return Ok(segment);
         }
+        let (_, name) = self.key;
+        Box::pin(OpenSegment::open(shared, log, name, durable_len, size)).await
     }
 
     /// Leaves the file open for the next holder of this lock, or closes it if too many are open.

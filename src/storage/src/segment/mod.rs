@@ -44,10 +44,13 @@ impl SegmentName {
             timeline: Timeline(timeline.parse().ok()?),
             version: version.parse().ok()?,
         };
+
+        // Accept only the exact spelling that `stem` produces.
         (parsed.stem() == stem).then_some(parsed)
     }
 
-    /// Returns the file name without its extension. The base offset comes before the first dot, where Kafka expects it.
+    /// Returns the file name without its extension: `<base>[.<version>][.t<timeline>]`. The base
+    /// offset comes before the first dot, where Kafka expects it.
     pub(crate) fn stem(self) -> String {
         let mut stem = format!("{:020}", self.base);
         if self.version > 0 {

@@ -1,7 +1,12 @@
 //! Flushes one log's durable WAL data to its segment files, in large writes of whole blocks.
 //!
-//! A closed segment is completed by writing its last block padded, truncating the file to its exact length and writing
-//! its index. A block is never written again once it holds the only durable copy of acknowledged data.
+//! [`flush_segments`] asks the log for its next unflushed range, gathers those bytes from memory or
+//! the WAL, writes them in paced steps, and fsyncs the file. Only then does it tell the log that
+//! the range is flushed. The last partial block of an open segment stays in the WAL.
+//!
+//! A closed segment is completed by writing its last block padded, truncating the file to its exact
+//! length and writing its index. A block is never written again once it holds the only durable copy
+//! of acknowledged data.
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -28,10 +33,13 @@ use crate::wal::file::usize_of;
 const SYNC_BYTES: u64 = 1 << 20;
 /// Maximum size of one preallocation.
 pub(super) const PREALLOCATE_BYTES: u64 = 16 << 20;
+/// A segment whose first flush is smaller than this is not preallocated.
+const PREALLOCATE_FROM_BYTES: u64 = PREALLOCATE_BYTES / 16;
 
 /// Number of retries for creating a directory whose parent is removed concurrently.
 const CREATE_RETRIES: u32 = 16;
 
+/// Interval between attempts to take a file lock that another process holds.
 const LOCK_RETRY: Duration = Duration::from_millis(20);
 
 /// Flushes the log's currently durable whole blocks and the remainder of its closed segments. Data that arrives
@@ -44,10 +52,13 @@ pub(crate) async fn flush_segments(
     while let Some(name) = log.next_flush().map(|next| next.name) {
         let mut lock = shared.segment_locks.lock(log, name).await;
         lock.close_idle().await;
-        // The bypass may have written part of the range meanwhile.
+
+        // Get the range again, because the bypass may have written part of it during the wait for
+        // the lock.
         let Some(next) = log.next_flush().filter(|next| next.name == name) else {
             continue;
         };
+
         written += write_segment(shared, log, &next).await?;
         if !next.completes {
             break;
@@ -56,6 +67,7 @@ pub(crate) async fn flush_segments(
     Ok(written)
 }
 
+/// Writes and fsyncs one range, and marks it as flushed. Returns the bytes written.
 async fn write_segment(
     shared: &Rc<StorageShard>,
     log: &Log,
@@ -69,12 +81,15 @@ async fn write_segment(
         }
         other => other?,
     };
+
     if !write_range(shared, log, next, &file, &path).await? {
         file.close().await;
         return Ok(0);
     }
     sync(&file, &path).await?;
     file.close().await;
+
+    // A segment counts as complete only once its indexes are durable too.
     if next.completes {
         if let Some(index) = &next.index {
             write_index(shared, log, next.name, index, next.upto).await?;
@@ -85,8 +100,9 @@ async fn write_segment(
     Ok(next.upto - next.from)
 }
 
-/// Writes the range to its open segment file and gives a completed one its exact length, without the final fsync. Returns
-/// `false` if the log was trimmed or dropped concurrently.
+/// Writes the range to its open segment file, without the final fsync. A segment that the range
+/// completes is cut to its exact length. Returns `false` if the log was trimmed or dropped
+/// concurrently.
 pub(crate) async fn write_range(
     shared: &StorageShard,
     log: &Log,
@@ -96,21 +112,14 @@ pub(crate) async fn write_range(
 ) -> Result<bool, StorageError> {
     truncate_uncheckpointed(file, path, next.from).await?;
     if !next.completes {
-        let ahead = (next.upto / PREALLOCATE_BYTES + 1) * PREALLOCATE_BYTES;
-        let step = ahead.min(next.segment_bytes_max).next_multiple_of(BLOCK);
-        // Preallocation is only an optimization; without it the file grows with each write.
-        let small = next.from == 0 && next.upto < PREALLOCATE_BYTES / 16;
-        let due = next.from == 0 || next.from / PREALLOCATE_BYTES != next.upto / PREALLOCATE_BYTES;
-        let more = step.saturating_sub(next.upto);
-        // On tmpfs it would only use up memory.
-        let is_on_disk = shared.config.in_memory_bytes.is_none();
-        if due && !small && is_on_disk && shared.disk_budget.try_take_optional(more) {
-            drop(file.preallocate(step).await);
-        }
+        preallocate_if_due(shared, next, file).await;
     }
+
     if !write_steps(shared, log, next, file, path).await? {
         return Ok(false);
     }
+
+    // Cut off the padding of the last block, and any preallocated space.
     if next.completes {
         let mut exact = next.upto;
         if mutant::is(Mutant::RecordLostAtRoll) {
@@ -121,6 +130,30 @@ pub(crate) async fn write_range(
             .map_err(StorageError::io("cannot truncate", path))?;
     }
     Ok(true)
+}
+
+/// Preallocates the file up to the next multiple of [`PREALLOCATE_BYTES`], when a range starts the file or crosses such a multiple. This is only an optimization; without it the file grows with each write.
+async fn preallocate_if_due(shared: &StorageShard, range: &FlushRange, file: &File) {
+    let is_due = if range.from == 0 {
+        range.upto >= PREALLOCATE_FROM_BYTES
+    } else {
+        range.from / PREALLOCATE_BYTES != range.upto / PREALLOCATE_BYTES
+    };
+    // On tmpfs it would only use up memory.
+    if !is_due || shared.config.in_memory_bytes.is_some() {
+        return;
+    }
+
+    let next_multiple = (range.upto / PREALLOCATE_BYTES + 1) * PREALLOCATE_BYTES;
+    let size = next_multiple
+        .min(range.segment_bytes_max)
+        .next_multiple_of(BLOCK);
+    if shared
+        .disk_budget
+        .try_take_optional(size.saturating_sub(range.upto))
+    {
+        drop(file.preallocate(size).await);
+    }
 }
 
 /// Writes the range in paced steps. Returns `false` if the log was trimmed or dropped concurrently.
@@ -134,7 +167,7 @@ async fn write_steps(
     let mut at = next.from;
     let mut synced = next.from;
     while at < next.upto {
-        // An append that bypasses the WAL may be waiting for this segment.
+        // Do not pace the flush if an append that bypasses the WAL may be waiting for this segment.
         let demand = if log.is_bypassing_wal() {
             WriteDemand::URGENT
         } else {
@@ -142,6 +175,7 @@ async fn write_steps(
         };
         let step = file.write_step(demand, next.upto - next.from);
         let end = next.upto.min(at + step.bytes);
+
         let Some(buf) = collect(log, next.name.base, at, end).await? else {
             return Ok(false);
         };
@@ -150,7 +184,9 @@ async fn write_steps(
             .map_err(StorageError::io("cannot write", path))?;
         step.pause().await;
         at = end;
-        // The last part is covered by the caller's final fsync.
+
+        // Fsync along the way, so that no single fsync stalls the WAL for long. The last part is
+        // covered by the caller's final fsync.
         if demand != WriteDemand::URGENT
             && at - synced >= SYNC_BYTES
             && next.upto - at >= SYNC_BYTES
@@ -200,9 +236,11 @@ pub(super) fn report_missing(log: &Log, path: PathBuf, position: u64) -> Storage
     StorageError::Offline(corruption)
 }
 
-/// Truncates segment data that an earlier process wrote but no checkpoint or external entry covers, before that range is written again.
-/// If the earlier process's fsync failed, no later fsync persists the file size it had reached, so data overwritten in
-/// place could lie beyond the durable file size.
+/// Truncates segment data that an earlier process wrote but no checkpoint or external entry covers,
+/// before that range is written again.
+///
+/// If the earlier process's fsync failed, no later fsync persists the file size that it had
+/// reached. Data overwritten in place could then lie beyond the durable file size.
 pub(super) async fn truncate_uncheckpointed(
     file: &File,
     path: &Path,
@@ -241,6 +279,8 @@ pub(crate) async fn collect_pieces(
     mut at: u64,
     end: u64,
 ) -> Result<Option<Vec<Bytes>>, StorageError> {
+    // Take the bytes from the log's extents. Of an external extent, only the last block can be
+    // unflushed.
     let mut pieces = Vec::new();
     while at < end
         && let Some(extent) = log.extent_at_position(base, at)
@@ -252,12 +292,16 @@ pub(crate) async fn collect_pieces(
                 .await?
                 .map(|bytes| bytes.slice(usize_of(at - extent.span.position)..))
         };
+
         match rest {
             Some(rest) => pieces.push(advance(&mut at, end, rest)),
             None if log.is_dropped() => return Ok(None),
+            // The extent has moved. Look it up again.
             None => {}
         }
     }
+
+    // The remaining bytes may belong to appends that are still in the WAL's write queue.
     if at < end {
         for (position, bytes) in log.shared()?.wal.queued_records(&*log.wal_listener(), base) {
             if at < end && (position..position + bytes.len() as u64).contains(&at) {
@@ -346,6 +390,7 @@ pub(crate) async fn open_unsynced(
         }
         other => other,
     };
+
     let file = file.map_err(StorageError::io("cannot open", path))?;
     lock(shared, &file, path).await?;
     Ok(file)
@@ -428,6 +473,7 @@ pub(crate) async fn write_index_unsynced(
     let Some(buf) = encode_index(shared, range.name, &index.borrow(), range.upto) else {
         return remove_torn_index(&path).await.map(|()| None);
     };
+
     let file = open_empty(&path).await;
     let file = file.map_err(StorageError::io("cannot open", &path))?;
     let written = file.write(IoClass::SegmentFlush, 0, &buf).await;
@@ -436,14 +482,17 @@ pub(crate) async fn write_index_unsynced(
     Ok(Some(path))
 }
 
+/// Encodes a segment's index file. Returns `None` if the index lacks the start of the segment.
 fn encode_index(
     shared: &StorageShard,
     name: SegmentName,
     index: &MemIndex,
     segment_len: u64,
 ) -> Option<SharedBuf> {
-    let encode = || index.encode(shared.cluster_id, shared.generation, name.base, segment_len);
-    index.is_whole().then(encode)
+    if !index.is_whole() {
+        return None;
+    }
+    Some(index.encode(shared.cluster_id, shared.generation, name.base, segment_len))
 }
 
 /// Durably replaces a file's contents with a single write.
@@ -489,26 +538,27 @@ pub(crate) async fn remove_segment(
 ) -> Result<(), StorageError> {
     let tp = log.topic_partition();
     shared.cache.forget(tp, Some(name));
-    let path = log_path(&shared.config.data_dir, tp, name);
 
     let data_dir = &shared.config.data_dir;
-    let indexes = [
+    let path = log_path(data_dir, tp, name);
+    check_removed(remove_large_file(&path).await, &path)?;
+    for path in [
         index_path(data_dir, tp, name),
         aborted_path(data_dir, tp, name),
-    ];
-    for (index, path) in [path].into_iter().chain(indexes).enumerate() {
-        let removed = match index {
-            0 => remove_large_file(&path).await,
-            _ => dir::remove_file(&path).await,
-        };
-        match removed {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(StorageError::io("cannot remove", &path)(error));
-            }
-            _ => {}
-        }
+    ] {
+        check_removed(dir::remove_file(&path).await, &path)?;
     }
     Ok(())
+}
+
+/// Converts the result of removing a file. A file that does not exist counts as removed.
+fn check_removed(result: std::io::Result<()>, path: &Path) -> Result<(), StorageError> {
+    match result {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(StorageError::io("cannot remove", path)(error))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Frees the blocks of a segment's file after its first `len` bytes. The last block stays as it is, because shortening it
@@ -516,7 +566,7 @@ pub(crate) async fn remove_segment(
 pub(crate) async fn shrink_segment(shared: &StorageShard, log: &Log, name: SegmentName, len: u64) {
     let path = log_path(&shared.config.data_dir, log.topic_partition(), name);
     if let Ok(file) = File::open_unencrypted(&path, OpenOptions::WRITE).await {
-        // The replica cannot fetch again until this is done.
+        // Shrink without pauses, because the replica cannot fetch again until this is done.
         drop(file.shrink(len.next_multiple_of(BLOCK), || true).await);
         file.close().await;
     }

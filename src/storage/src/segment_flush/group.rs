@@ -1,9 +1,11 @@
-//! Group flush: writes the segments of many logs and then syncs them together, because an fsync for each would cost
-//! more than its small write. See docs/decisions/many-partitions.md.
+//! Group flush: writes the segments of many logs and then syncs them together, because an fsync for
+//! each would cost more than its small write. See docs/decisions/many-partitions.md.
 //!
-//! It only takes work off the ordinary segment flush, which handles every log that is skipped here.
+//! [`flush_in_groups`] is only an optimization. The ordinary segment flush handles every log that
+//! is skipped here.
 //!
-//! Invariant: no range counts as flushed before the files and new directory entries of its whole group are durable.
+//! Invariant: no range counts as flushed before the files and new directory entries of its whole
+//! group are durable.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -56,17 +58,20 @@ pub(super) async fn flush_in_groups(
     Ok(())
 }
 
-/// Flushes the first logs as one group, and returns how many. If some segment writes fail, completes the others before it
-/// returns the first error.
+/// Flushes the first logs as one group, and returns how many logs it handled. If some segment
+/// writes fail, completes the others before it returns the first error.
 async fn flush_group(shared: &StorageShard, logs: &[&Log]) -> Result<usize, StorageError> {
     let _permit = shared.writer().await;
     let lock_waits = shared.segment_locks.waits();
-    // Truncations and deletions wait for the permit, and appends that bypass the WAL for a segment lock.
+    // End the group early if another task is waiting. Truncations and deletions wait for the
+    // permit, and appends that bypass the WAL wait for a segment lock.
     let is_awaited = || {
         shared.stopping.get()
             || shared.has_flush_waiters()
             || shared.segment_locks.waits() > lock_waits
     };
+
+    // Write each log's range, without an fsync. The first log is always handled.
     let group = logs.iter().take(GROUP_LOGS_MAX).enumerate();
     let mut writes = stream::iter(group.take_while(|(index, _)| *index == 0 || !is_awaited()))
         .map(|(_, log)| write(shared, log))
@@ -81,13 +86,23 @@ async fn flush_group(shared: &StorageShard, logs: &[&Log]) -> Result<usize, Stor
             Err(error) => result = result.and(Err(error)),
         }
     }
+
+    // Sync all files at once.
     if !mutant::is(Mutant::GroupFlushNotSynced) {
         sync_segments(&shared.config.data_dir, &written).await?;
     }
-    let (closed, open): (Vec<_>, Vec<_>) = written.into_iter().partition(|it| it.range.completes);
-    open.into_iter().for_each(UnsyncedRange::complete);
+
+    // A closed segment needs its indexes before it counts as flushed.
+    let (closed, open): (Vec<_>, Vec<_>) = written
+        .into_iter()
+        .partition(|unsynced| unsynced.range.completes);
+    for unsynced in open {
+        unsynced.complete();
+    }
     write_indexes(shared, &closed).await?;
-    closed.into_iter().for_each(UnsyncedRange::complete);
+    for unsynced in closed {
+        unsynced.complete();
+    }
     result.map(|()| handled)
 }
 
@@ -100,7 +115,9 @@ async fn write_indexes(
         log.write_aborted(shared, range.name, range.end).await?;
         write_index_unsynced(shared, log, range).await
     });
-    // No write may still be in flight when an error releases the locks.
+
+    // Wait for all writes before checking for errors. No write may still be in flight when an error
+    // releases the locks.
     let results: Vec<_> = writes.buffer_unordered(WRITERS).collect().await;
     let files = results.into_iter().filter_map(Result::transpose);
     let files = files.collect::<Result<Vec<_>, _>>()?;
@@ -113,15 +130,24 @@ async fn write<'a>(
     shared: &'a StorageShard,
     log: &'a Log,
 ) -> Result<Option<UnsyncedRange<'a>>, StorageError> {
-    let next_range = || log.next_flush().filter(|_| !log.is_bypassing_wal());
+    let next_range = || {
+        if log.is_bypassing_wal() {
+            None
+        } else {
+            log.next_flush()
+        }
+    };
     let Some(name) = next_range().map(|range| range.name) else {
         return Ok(None);
     };
+
+    // Lock the segment, and get the range again, because it may have changed during the wait.
     let mut lock = shared.segment_locks.lock(log, name).await;
     lock.close_idle().await;
     let Some(range) = next_range().filter(|range| range.name == name) else {
         return Ok(None);
     };
+
     let path = log_path(&shared.config.data_dir, log.topic_partition(), name);
     let file = match open_unsynced(shared, &path, range.from == 0).await {
         Err(error) if error.is_not_found() => return Ok(None),
@@ -139,11 +165,14 @@ async fn write<'a>(
 
 /// Makes the ranges durable, and the directories of new files up to `data_dir`.
 async fn sync_segments(data_dir: &Path, written: &[UnsyncedRange<'_>]) -> Result<(), StorageError> {
-    let files: Vec<PathBuf> = written.iter().map(|next| next.path.clone()).collect();
+    let files: Vec<PathBuf> = written
+        .iter()
+        .map(|unsynced| unsynced.path.clone())
+        .collect();
     let directories = written
         .iter()
-        .filter(|next| next.range.from == 0)
-        .flat_map(|next| next.path.ancestors().skip(1))
+        .filter(|unsynced| unsynced.range.from == 0)
+        .flat_map(|unsynced| unsynced.path.ancestors().skip(1))
         .filter(|path| path.starts_with(data_dir));
     sync(data_dir, &files, directories.collect()).await
 }
@@ -160,6 +189,7 @@ async fn sync(
             return Ok(());
         }
     }
+
     stream::iter(files.iter().map(Ok))
         .try_for_each_concurrent(WRITERS, |path| sync_file(path))
         .await?;

@@ -1,4 +1,10 @@
-//! Moves a shard's data out of the files of previous generations (broker runs), and deletes those files.
+//! Moves a shard's data out of the files of previous generations (broker runs), and deletes those
+//! files.
+//!
+//! After startup, the recovered logs still read their unflushed records from the old WAL files.
+//! Each shard flushes or relocates those records and takes a checkpoint
+//! ([`retire_previous_generations`]). When all shards have done so, shard 0 records that in another
+//! checkpoint and deletes the files ([`remove_previous_generations`]).
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -47,6 +53,7 @@ pub(super) async fn retire_previous_generations(
         // Keep the old WAL for now: until a metadata snapshot can be taken, it holds the only copy of the metadata.
         return Ok(());
     }
+
     let current = shared.generation;
     let is_old = |file: &WalFile| file.name.generation < current;
     let logs: Vec<Log> = shared.logs.borrow().values().cloned().collect();
@@ -54,16 +61,23 @@ pub(super) async fn retire_previous_generations(
         // Copying old records into the current WAL needs space there, so return and let WAL files be freed first.
         return Ok(());
     }
+
+    // Move out the live data. This may take several calls, because the space for relocation is
+    // limited.
     Box::pin(clear(shared, &logs, true, is_old)).await?;
     if any_log_depends_on(&logs, is_old) {
         shared.wal.signals.needs_segment_flush.notify_one();
         return Ok(());
     }
+
+    // After this checkpoint, recovery needs none of the old files for this shard.
     if !Box::pin(checkpoint(shared, None, false)).await? {
         return Ok(());
     }
     shared.previous.is_needed.set(false);
     shared.previous.handoff.retired();
+
+    // Shard 0 deletes the files once the last shard is done.
     if shared.wal.shard == 0 {
         let shared = Rc::clone(shared);
         tailwater_shards::spawn("retire-generations", async move {
@@ -86,29 +100,37 @@ pub(super) async fn remove_previous_generations(
     shared.previous.is_removable.set(false);
     shared.previous.handoff.clear_has_previous();
     shared.checkpoints.seals.borrow_mut().clear();
+
+    // Collect the old WAL files, end markers and checkpoint files.
     let wal_dir = shared.config.wal_path();
     let entries = dir::list(&wal_dir)
         .await
         .map_err(StorageError::io("cannot list", &wal_dir))?;
-    let mut old: Vec<_> = entries
-        .iter()
-        .filter(|entry| {
-            let file = WalName::parse(&entry.name).map(|name| name.generation);
-            let generation = file.or_else(|| Some(end_marker::parse_name(&entry.name)?.0));
-            generation.is_some_and(|generation| generation < shared.generation)
-        })
-        .map(|entry| wal_dir.join(&entry.name))
-        .collect();
-    let is_previous = |generation: &Generation| *generation < shared.generation;
+    let mut old = Vec::new();
+    for entry in &entries {
+        if generation_of(&entry.name).is_some_and(|generation| generation < shared.generation) {
+            old.push(wal_dir.join(&entry.name));
+        }
+    }
     for ((generation, _), paths) in reader::list(&shared.config.data_dir).await? {
-        if is_previous(&generation) {
+        if generation < shared.generation {
             old.extend(paths);
         }
     }
+
     for path in old {
         dir::remove_file(&path)
             .await
             .map_err(StorageError::io("cannot remove", &path))?;
     }
     Ok(())
+}
+
+/// Returns the generation in the name of a WAL file or an end marker file.
+fn generation_of(file_name: &str) -> Option<Generation> {
+    if let Some(name) = WalName::parse(file_name) {
+        return Some(name.generation);
+    }
+    let (generation, _) = end_marker::parse_name(file_name)?;
+    Some(generation)
 }

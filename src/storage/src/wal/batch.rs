@@ -1,5 +1,15 @@
-//! Builds a WAL batch from queued appends. Computes the exact size, allocates one buffer, and copies each record batch
-//! once, patching its base offset and leader epoch.
+//! Builds a WAL batch from queued appends.
+//!
+//! There are two steps. A [`BatchLayout`] first computes the entries and the exact size, so that
+//! the flusher can find room in a file. [`build_append_batch`] then allocates one buffer and copies
+//! each record batch once, patching its base offset and leader epoch.
+//!
+//! Consecutive batches of one log become a single entry, even if other logs appended in between:
+//!
+//! ```text
+//!   queue   A1 B1 A2
+//!   batch   | batch header | header A | header B | A1 A2 | B1 | padding |
+//! ```
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -36,9 +46,12 @@ pub(crate) struct BatchLayout {
     pub(crate) entries: Entries,
     /// For each queued item, the index of the entry that receives its body.
     entry_of_item: PerAppend<usize>,
+    /// The size of the batch in bytes, padded to whole blocks.
     pub(crate) length: usize,
 }
 
+/// Returns the header of an extent with a body of `len` bytes. The body's position and checksum are
+/// filled in later.
 fn extent_header(kind: EntryKind, tp: TopicPartition, span: &LogSpan, len: usize) -> EntryHeader {
     EntryHeader {
         kind,
@@ -64,6 +77,7 @@ fn is_continued(header: &EntryHeader, tp: TopicPartition, span: &LogSpan) -> boo
         && header.segment == span.segment
 }
 
+/// Returns the header of a mark. An epoch start stores its epoch in the segment field.
 fn mark_header(log: &dyn WalListener, mark: Mark, offset: i64) -> EntryHeader {
     let (kind, segment) = match mark {
         Mark::LogStart => (EntryKind::LogStart, 0),
@@ -87,19 +101,24 @@ impl BatchLayout {
                 PendingEntry::Batch {
                     log, body, span, ..
                 } => {
+                    // Extend the log's last entry if this batch continues it. The log's remembered
+                    // index may be from an earlier WAL batch, which `is_continued` detects.
                     let tp = log.topic_partition();
-                    let last = log.entry_in_plan();
-                    let open = entries.get_mut(last.get()).map(|entry| &mut entry.header);
+                    let last_entry = log.entry_in_plan();
+                    let open = entries
+                        .get_mut(last_entry.get())
+                        .map(|entry| &mut entry.header);
                     if let Some(header) = open.filter(|header| is_continued(header, tp, span)) {
                         header.end = span.end;
                         header.body_len +=
                             u32::try_from(body.len()).expect("size is far below 4 GiB");
                         header.max_timestamp = header.max_timestamp.max(span.max_timestamp);
                         header.appended_ms = span.appended_ms;
-                        entry_of_item.push(last.get());
+                        entry_of_item.push(last_entry.get());
                         continue;
                     }
-                    last.set(entries.len());
+
+                    last_entry.set(entries.len());
                     let header = extent_header(EntryKind::WalExtent, tp, span, body.len());
                     PlannedEntry {
                         header,
@@ -181,6 +200,7 @@ impl BatchLayout {
         head_bytes(self.entries.len())
     }
 
+    /// Completes a layout by placing the bodies one after another, behind the headers.
     fn placed(mut entries: Entries, entry_of_item: PerAppend<usize>) -> Self {
         let mut at = head_bytes(entries.len());
         for entry in &mut entries {
@@ -233,6 +253,8 @@ pub(crate) fn build_append_batch(
         order.sort_by_key(|(entry, _)| *entry);
         placed = order.into_iter().map(|(_, item)| item).collect();
     }
+
+    // Copy the bodies, then patch the record batches in the copy, and finally write the headers.
     let bodies = placed.iter().filter_map(|item| item.body());
     let (buf, header_crc) = spares.gathered(plan.length, plan.head_bytes(), bodies, |buf| {
         let mut at = plan.head_bytes();
@@ -279,6 +301,7 @@ fn finish(plan: &mut BatchLayout, buf: &mut [u8], chain: BatchChain) -> u32 {
             .header
             .encode_into(&mut buf[at..at + ENTRY_HEADER_BYTES]);
     }
+
     let header = WalBatchHeader {
         generation: chain.generation,
         shard: chain.shard,

@@ -64,21 +64,22 @@ enum Weight {
 
 /// Guard that counts a shared chunk against the cache's memory until no cached batch uses the chunk.
 struct Chunk {
-    all: Rc<Cell<usize>>,
+    /// The cache's total size of total chunks.
+    total: Rc<Cell<usize>>,
     bytes: usize,
 }
 
 impl Chunk {
-    fn new(all: &Rc<Cell<usize>>, bytes: usize) -> Rc<Self> {
-        all.set(all.get() + bytes);
-        let all = Rc::clone(all);
-        Rc::new(Self { all, bytes })
+    fn new(total: &Rc<Cell<usize>>, bytes: usize) -> Rc<Self> {
+        total.set(total.get() + bytes);
+        let total = Rc::clone(total);
+        Rc::new(Self { total, bytes })
     }
 }
 
 impl Drop for Chunk {
     fn drop(&mut self) {
-        self.all.set(self.all.get() - self.bytes);
+        self.total.set(self.total.get() - self.bytes);
     }
 }
 
@@ -99,6 +100,7 @@ impl BatchMemory {
     }
 }
 
+/// A WAL batch whose records are in the cache.
 struct CachedWalBatch {
     lsn: u64,
     weight: Weight,
@@ -119,13 +121,15 @@ impl CachedWalBatch {
     }
 }
 
+/// A shard's tail cache.
 pub(crate) struct TailCache {
+    /// The cached batches, oldest first.
     wal_batches: PagedDeque<CachedWalBatch>,
     /// Memory charged for the cached batches, excluding shared chunks.
     bytes: usize,
-    /// Total size of all shared chunks.
+    /// Total size of total shared chunks.
     chunk_bytes: Rc<Cell<usize>>,
-    /// `None` if the cache is too small for shared chunks.
+    /// The allocator of shared chunks, or `None` if the cache is too small for them.
     pack: Option<Arena>,
     /// The chunk that is being filled.
     open: Option<Rc<Chunk>>,
@@ -136,12 +140,12 @@ pub(crate) struct TailCache {
 
 impl TailCache {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        let chunk = CHUNK_BYTES.min(bytes_max / CHUNK_DIVISOR / BLOCK_BYTES * BLOCK_BYTES);
+        let chunk_bytes = CHUNK_BYTES.min(bytes_max / CHUNK_DIVISOR / BLOCK_BYTES * BLOCK_BYTES);
         Self {
             wal_batches: PagedDeque::default(),
             bytes: 0,
             chunk_bytes: Rc::default(),
-            pack: (chunk > 0).then(|| Arena::new(chunk)),
+            pack: (chunk_bytes > 0).then(|| Arena::new(chunk_bytes)),
             open: None,
             bytes_max,
             lent: 0,
@@ -152,14 +156,18 @@ impl TailCache {
     pub(crate) fn memory_of(&mut self, plan: &BatchLayout, built: &EncodedBatch) -> BatchMemory {
         let extents = plan.extents_range();
         let begin = extents.start;
-        let small = |pack: &&mut Arena| (1..=pack.part_bytes_max()).contains(&extents.len());
-        let Some(pack) = self.pack.as_mut().filter(small) else {
+        let is_small_enough =
+            |pack: &&mut Arena| (1..=pack.part_bytes_max()).contains(&extents.len());
+        let Some(pack) = self.pack.as_mut().filter(is_small_enough) else {
             return BatchMemory {
                 bytes: built.buf.bytes(),
                 begin: 0,
                 weight: Weight::Dedicated(footprint(plan.length)),
             };
         };
+
+        // Copy the records to the open chunk. If they start a new chunk, account for that one
+        // instead.
         let packed = pack.put(&built.buf[extents]);
         if packed.is_first {
             self.open = None;

@@ -55,6 +55,7 @@ pub(crate) struct LogEndEntry {
 /// The contents of one end marker slot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct WalEndMarker {
+    /// The number of slots written so far. The slot with the higher number is the newer one.
     seq: u64,
     /// Every WAL batch that starts below this LSN was durable.
     pub(crate) durable_lsn: u64,
@@ -72,8 +73,9 @@ pub(crate) fn file_name(generation: Generation, shard: u16) -> String {
 /// Returns the generation and shard of an end marker file name.
 pub(crate) fn parse_name(name: &str) -> Option<(Generation, u16)> {
     let (generation, shard) = name.strip_suffix(".ends")?.split_once('-')?;
-    let parsed = (Generation(generation.parse().ok()?), shard.parse().ok()?);
-    (file_name(parsed.0, parsed.1) == name).then_some(parsed)
+    let generation = Generation(generation.parse().ok()?);
+    let shard = shard.parse().ok()?;
+    (file_name(generation, shard) == name).then_some((generation, shard))
 }
 
 /// The LSN range whose WAL batches an end marker fully covers.
@@ -84,6 +86,7 @@ pub(crate) struct LsnRange {
 }
 
 impl LsnRange {
+    /// Returns whether this range contains all of `from..upto`.
     pub(crate) fn accounts_for(&self, from: u64, upto: u64) -> bool {
         self.from <= from && upto <= self.upto
     }
@@ -97,16 +100,18 @@ impl WalEndMarker {
         }
     }
 
-    fn encode(&self, cluster_id: Uuid, key: (Generation, u16)) -> DmaBuf {
+    /// Encodes a slot of the file of this generation and shard.
+    fn encode(&self, cluster_id: Uuid, (generation, shard): (Generation, u16)) -> DmaBuf {
         let mut w = Writer::default();
         w.u32(SLOT_MAGIC);
         w.uuid(cluster_id);
-        w.u64(key.0.0);
-        w.u16(key.1);
+        w.u64(generation.0);
+        w.u16(shard);
         w.u64(self.seq);
         w.u64(self.durable_lsn);
         w.u64(self.complete_from);
         w.u64(self.metadata_end);
+
         w.count(self.rows.len());
         for row in &self.rows {
             w.uuid(row.tp.topic);
@@ -115,18 +120,23 @@ impl WalEndMarker {
             w.i64(row.log_start);
             w.u64(row.lsn);
         }
-        self.rows.iter().for_each(|row| w.u32(row.timeline.0));
+        for row in &self.rows {
+            w.u32(row.timeline.0);
+        }
         assert!(SUM_BYTES + w.len() <= SLOT_BYTES, "rows must fit in a slot");
+
+        // Put the length and the checksum before the contents.
         let mut buf = DmaBuf::zeroed(blocks(SUM_BYTES + w.len()));
-        let (sum, rest) = buf.split_at_mut(SUM_BYTES);
+        let (prefix, rest) = buf.split_at_mut(SUM_BYTES);
         let len = u32::try_from(w.len()).expect("slot size fits in u32");
-        sum.copy_from_slice(
-            &(u64::from(crc32c(w.as_slice())) << 32 | u64::from(len)).to_le_bytes(),
-        );
-        rest.split_at_mut(w.len()).0.copy_from_slice(w.as_slice());
+        let len_and_crc = u64::from(crc32c(w.as_slice())) << 32 | u64::from(len);
+        prefix.copy_from_slice(&len_and_crc.to_le_bytes());
+        let (contents, _) = rest.split_at_mut(w.len());
+        contents.copy_from_slice(w.as_slice());
         buf
     }
 
+    /// Decodes a slot. Returns `None` if it is invalid or belongs to another file.
     fn decode(slot: &[u8], cluster_id: Uuid, key: (Generation, u16)) -> Option<Self> {
         let mut r = Reader::new(slot);
         let len = r.u32().ok()?;
@@ -141,15 +151,16 @@ impl WalEndMarker {
     fn read(
         r: &mut Reader<'_>,
         cluster_id: Uuid,
-        key: (Generation, u16),
+        (generation, shard): (Generation, u16),
     ) -> Result<Self, DecodeError> {
         let belongs_to_file = r.u32()? == SLOT_MAGIC
             && r.uuid()? == cluster_id
-            && Generation(r.u62()?) == key.0
-            && r.u16()? == key.1;
+            && Generation(r.u62()?) == generation
+            && r.u16()? == shard;
         if !belongs_to_file {
             return Err(r.error(MalformedReason::Invalid("end marker identity")));
         }
+
         let mut found = Self {
             seq: r.u62()?,
             durable_lsn: r.u62()?,
@@ -157,6 +168,7 @@ impl WalEndMarker {
             metadata_end: r.u62()?,
             rows: Vec::new(),
         };
+
         for _ in 0..r.count(ROW_BYTES)? {
             let row = LogEndEntry {
                 tp: TopicPartition::new(r.uuid()?, r.i32()?),
@@ -171,6 +183,8 @@ impl WalEndMarker {
             }
             found.rows.push(row);
         }
+
+        // The timelines follow the rows, except in files from early versions.
         for row in &mut found.rows {
             row.timeline = Timeline(r.u32().unwrap_or(0));
         }
@@ -180,20 +194,26 @@ impl WalEndMarker {
 
 /// Fuzzing support: sets a slot's identity fields to match its file, and recomputes its checksum.
 #[cfg(feature = "fuzzing")]
-pub(crate) fn forge_slot(slot: &mut [u8], cluster_id: Uuid, key: (Generation, u16)) -> Option<()> {
+pub(crate) fn forge_slot(
+    slot: &mut [u8],
+    cluster_id: Uuid,
+    (generation, shard): (Generation, u16),
+) -> Option<()> {
     let (sum, covered) = slot.split_at_mut_checked(SUM_BYTES)?;
     let len = usize::try_from(Reader::new(sum).u32().ok()?).ok()?;
     let covered = covered.get_mut(..len)?;
+
     let mut identity = Writer::default();
     identity.u32(SLOT_MAGIC);
     identity.uuid(cluster_id);
-    identity.u64(key.0.0);
-    identity.u16(key.1);
+    identity.u64(generation.0);
+    identity.u16(shard);
     covered
         .get_mut(..identity.len())?
         .copy_from_slice(identity.as_slice());
-    let right = u64::from(crc32c(covered)) << 32 | len as u64;
-    sum.copy_from_slice(&right.to_le_bytes());
+
+    let len_and_crc = u64::from(crc32c(covered)) << 32 | len as u64;
+    sum.copy_from_slice(&len_and_crc.to_le_bytes());
     Some(())
 }
 
@@ -208,9 +228,10 @@ pub(crate) async fn read_all(
     if !exists.map_err(StorageError::io("cannot check the existence of", wal_dir))? {
         return Ok(found);
     }
+
     let entries = dir::list(wal_dir).await;
     for entry in entries.map_err(StorageError::io("cannot list", wal_dir))? {
-        let key = parse_name(&entry.name).filter(|key| key.0 >= retired_below);
+        let key = parse_name(&entry.name).filter(|(generation, _)| *generation >= retired_below);
         let Some(key) = key else { continue };
         let path = wal_dir.join(&entry.name);
         let bytes = read_whole(&path).await?;
@@ -220,16 +241,21 @@ pub(crate) async fn read_all(
         {
             return Err(error);
         }
+
         let slots = bytes.get(BLOCK_BYTES..).unwrap_or_default();
-        let read = slots.chunks(SLOT_BYTES).take(2);
-        let newest = read
+        let newest = slots
+            .chunks(SLOT_BYTES)
+            .take(2)
             .filter_map(|slot| WalEndMarker::decode(slot, cluster_id, key))
             .max_by_key(|marker| marker.seq);
-        found.extend(newest.map(|marker| (key, marker)));
+        if let Some(marker) = newest {
+            found.insert(key, marker);
+        }
     }
     Ok(found)
 }
 
+/// A [`LogEndEntry`] without its partition, which is its key.
 #[derive(Debug, Clone, Copy)]
 struct LogEnd {
     timeline: Timeline,
@@ -249,6 +275,7 @@ struct LogEnds {
 }
 
 impl LogEnds {
+    /// Applies a WAL batch that has become durable.
     fn note(&mut self, batch: &InFlightBatch) {
         for log_updates in &batch.log_updates {
             let tp = log_updates.log.topic_partition();
@@ -265,13 +292,19 @@ impl LogEnds {
             let span = &relocated.item.span;
             self.note_log(tp, span.timeline, Some(span.end), None, batch.lsn);
         }
+
         self.metadata_end = self.metadata_end.max(batch.metadata_end);
         self.durable_lsn = self.durable_lsn.max(batch.end_lsn);
+
+        // Let rows accumulate beyond a slot's capacity, so that they are not sorted for every
+        // batch.
         if self.rows.len() > 2 * ROWS_MAX {
             self.drop_oldest_rows();
         }
     }
 
+    /// Raises a log's offsets for a change in the WAL batch at `lsn`. A newer timeline resets the
+    /// offsets, and an older one is ignored.
     fn note_log(
         &mut self,
         tp: TopicPartition,
@@ -280,18 +313,19 @@ impl LogEnds {
         log_start: Option<i64>,
         lsn: u64,
     ) {
-        let unknown = LogEnd {
+        let empty_row = LogEnd {
             timeline,
             end: 0,
             log_start: 0,
             lsn,
         };
-        let row = self.rows.entry(tp).or_insert(unknown);
+        let row = self.rows.entry(tp).or_insert(empty_row);
         match timeline.cmp(&row.timeline) {
             Ordering::Less => return,
             Ordering::Equal => {}
-            Ordering::Greater => *row = unknown,
+            Ordering::Greater => *row = empty_row,
         }
+
         row.log_start = row.log_start.max(log_start.unwrap_or(0));
         // Records below the log start offset must have been appended earlier, so the log end offset is at least the log
         // start offset.
@@ -304,13 +338,15 @@ impl LogEnds {
         if self.rows.len() <= ROWS_MAX {
             return;
         }
+
+        // Drop all rows of a WAL batch together. The marker then covers only later batches.
         let mut lsns: Vec<u64> = self.rows.values().map(|row| row.lsn).collect();
         lsns.sort_unstable_by(|a, b| b.cmp(a));
-        let Some(&last_out) = lsns.get(ROWS_MAX) else {
+        let Some(&newest_dropped_lsn) = lsns.get(ROWS_MAX) else {
             return;
         };
-        self.rows.retain(|_, row| row.lsn > last_out);
-        self.complete_from = self.complete_from.max(last_out + 1);
+        self.rows.retain(|_, row| row.lsn > newest_dropped_lsn);
+        self.complete_from = self.complete_from.max(newest_dropped_lsn + 1);
     }
 
     /// Builds the next end marker. Rows below `replay_lsn` are dropped, because the checkpoint covers them.
@@ -318,6 +354,7 @@ impl LogEnds {
         self.rows.retain(|_, row| row.lsn >= replay_lsn);
         self.drop_oldest_rows();
         self.seq += 1;
+
         let row = |(tp, row): (&TopicPartition, &LogEnd)| LogEndEntry {
             tp: *tp,
             timeline: row.timeline,
@@ -337,7 +374,8 @@ impl LogEnds {
 
 /// Writer of a shard's end marker file for this generation.
 pub(super) struct EndMarkerFile {
-    key: (Generation, u16),
+    generation: Generation,
+    shard: u16,
     cluster_id: Uuid,
     dir: PathBuf,
     /// Created on the first write.
@@ -349,7 +387,9 @@ pub(super) struct EndMarkerFile {
     unsynced: Cell<bool>,
     /// Whether an immediate durable write has been requested.
     pub(super) now: Cell<bool>,
+    /// Wakes the task that writes the marker.
     pub(super) notified: Notify,
+    /// Serializes writes and the closing of the file.
     writing: Semaphore,
 }
 
@@ -357,7 +397,7 @@ impl EndMarkerFile {
     pub(super) fn new(
         wal_dir: &Path,
         cluster_id: Uuid,
-        key: (Generation, u16),
+        (generation, shard): (Generation, u16),
         durable_lsn: u64,
     ) -> Self {
         let ends = LogEnds {
@@ -366,7 +406,8 @@ impl EndMarkerFile {
             ..LogEnds::default()
         };
         Self {
-            key,
+            generation,
+            shard,
             cluster_id,
             dir: wal_dir.into(),
             file: RefCell::new(None),
@@ -402,12 +443,13 @@ impl EndMarkerFile {
 
     /// Writes the end marker if it has changed, with an fsync if `durably` is set. Rows below `replay_lsn` are omitted.
     pub(super) async fn persist(&self, replay_lsn: u64, durably: bool) {
-        let _one = self.writing.acquire(1).await;
+        let _writing = self.writing.acquire(1).await;
         self.now.set(false);
         let is_new = self.since.take().is_some() || (durably && self.unsynced.get());
         if !is_new || mutant::is(Mutant::EndMarkerNotWritten) {
             return;
         }
+
         self.unsynced.set(!durably);
         if let Err(error) = self.write(replay_lsn, durably).await {
             if !error.is_no_space() {
@@ -418,15 +460,19 @@ impl EndMarkerFile {
         }
     }
 
+    /// Writes the current marker to the older of the two slots.
     async fn write(&self, replay_lsn: u64, durably: bool) -> Result<(), StorageError> {
         let opened = self.file.borrow().clone();
         let file = match opened {
             Some(file) => file,
             None => self.create().await?,
         };
+
         let marker = self.ends.borrow_mut().marker(replay_lsn);
         let slot = BLOCK_BYTES as u64 + marker.seq % 2 * SLOT_BYTES as u64;
-        let buf = marker.encode(self.cluster_id, self.key).freeze();
+        let buf = marker
+            .encode(self.cluster_id, (self.generation, self.shard))
+            .freeze();
         let written = if durably {
             file.write_durable(IoClass::Maintenance, slot, &buf).await
         } else {
@@ -440,16 +486,17 @@ impl EndMarkerFile {
 
     /// Durably creates the file. This is deferred to the first write, so that startup on a full disk works without it.
     async fn create(&self) -> Result<File, StorageError> {
-        let path = self.dir.join(file_name(self.key.0, self.key.1));
+        let path = self.dir.join(file_name(self.generation, self.shard));
         let file = File::open(&path, OpenOptions::CREATE)
             .await
             .map_err(StorageError::io("cannot create", &path))?;
+
         let mut body = Writer::default();
-        body.u16(self.key.1);
+        body.u16(self.shard);
         let header = FileHeader {
             kind: FileKind::EndMarkerFile,
             cluster_id: self.cluster_id,
-            generation: self.key.0,
+            generation: self.generation,
             body: body.into_vec(),
         };
         // Write the whole file now, so that later fsyncs do not have to allocate blocks.
@@ -464,6 +511,7 @@ impl EndMarkerFile {
             removed.map_err(StorageError::io("cannot remove", &path))?;
             return Err(StorageError::io("cannot write", &path)(error));
         }
+
         dir::sync(&self.dir)
             .await
             .map_err(StorageError::io("cannot sync", &self.dir))?;
@@ -472,7 +520,7 @@ impl EndMarkerFile {
     }
 
     pub(super) async fn close(&self) {
-        let _one = self.writing.acquire(1).await;
+        let _writing = self.writing.acquire(1).await;
         let file = self.file.borrow_mut().take();
         if let Some(file) = file {
             file.close().await;

@@ -24,11 +24,19 @@ use crate::config::{BATCH_BYTES_MAX, BLOCK};
 /// Maximum number of record batches in one external entry.
 pub(crate) const EXTERNAL_BATCHES_MAX: usize = 512;
 
+/// Size of the count of record batches, which starts the body.
+const COUNT_BYTES: usize = 2;
+/// Size of the checksum, which ends the body.
+const CRC_BYTES: usize = 4;
+/// Size of a batch's marker: its code and the coordinator epoch.
+const MARKER_BYTES: usize = 5;
+
 /// Size of the description of one record batch.
-pub(crate) const BATCH_DESCRIPTION_BYTES: usize = HEADER_BYTES + 5;
+pub(crate) const BATCH_DESCRIPTION_BYTES: usize = HEADER_BYTES + MARKER_BYTES;
 
 const _: () = assert!(
-    6 + EXTERNAL_BATCHES_MAX * BATCH_DESCRIPTION_BYTES + BLOCK_BYTES <= u16::MAX as usize,
+    COUNT_BYTES + EXTERNAL_BATCHES_MAX * BATCH_DESCRIPTION_BYTES + BLOCK_BYTES + CRC_BYTES
+        <= u16::MAX as usize,
     "the length of a body is stored in 16 bits"
 );
 
@@ -54,19 +62,29 @@ pub(crate) fn body_len(len: usize) -> NonZeroU16 {
 /// Encodes the body for `records`: at most [`EXTERNAL_BATCHES_MAX`] valid batches that start at `position` of their
 /// segment and are longer than a block.
 pub(crate) fn encode(records: &[u8], position: u64) -> Bytes {
-    let mut body = Vec::with_capacity(6 + BATCH_DESCRIPTION_BYTES + BLOCK_BYTES);
+    let mut body =
+        Vec::with_capacity(COUNT_BYTES + BATCH_DESCRIPTION_BYTES + BLOCK_BYTES + CRC_BYTES);
     let found: Vec<_> = batches(records).map_while(Result::ok).collect();
     assert!(found.len() <= EXTERNAL_BATCHES_MAX && records.len() > BLOCK_BYTES);
+
     body.put_u16_le(found.len() as u16);
     for batch in found {
         let bytes = records.get(batch.range).expect("the batch is complete");
-        body.put_slice(bytes.split_at(HEADER_BYTES).0);
+        let (header_bytes, _) = bytes.split_at(HEADER_BYTES);
+        body.put_slice(header_bytes);
+
         let marker = EndTxnMarker::of_batch(&batch.header, bytes);
-        body.put_u8(marker.map_or(NO_MARKER, |m| if m.commits { COMMIT } else { ABORT }));
+        body.put_u8(match marker {
+            None => NO_MARKER,
+            Some(marker) if marker.commits => COMMIT,
+            Some(_) => ABORT,
+        });
         body.put_i32_le(marker.map_or(0, |marker| marker.coordinator_epoch));
     }
-    let in_segment = last_block_position(position + records.len() as u64) - position;
-    body.put_slice(records.split_at(in_segment as usize).1);
+
+    let before_last_block = last_block_position(position + records.len() as u64) - position;
+    let (_, last_block) = records.split_at(before_last_block as usize);
+    body.put_slice(last_block);
     body.put_u32_le(crc32c(&body));
     body.into()
 }
@@ -83,18 +101,24 @@ pub(crate) struct ExternalBody<'a> {
 impl<'a> ExternalBody<'a> {
     /// Decodes the body of an entry whose batches start at `position` of their segment. Returns `None` if it is invalid.
     pub(crate) fn decode(body: &'a [u8], position: u64) -> Option<Self> {
-        let (covered, sum) = body.split_last_chunk::<4>()?;
+        let (covered, sum) = body.split_last_chunk::<CRC_BYTES>()?;
         let mut r = Reader::new(covered);
         let count = usize::from(r.u16().ok()?);
         if *sum != crc32c(covered).to_le_bytes() || !(1..=EXTERNAL_BATCHES_MAX).contains(&count) {
             return None;
         }
+
         let batches = (0..count).map(|_| decode_batch(&mut r));
         let batches: Vec<_> = batches.collect::<Option<_>>()?;
         let lengths = batches.iter().map(|(header, _)| header.total_bytes());
-        let len = Some(lengths.sum::<usize>()).filter(|len| *len <= BATCH_BYTES_MAX)?;
+        let len: usize = lengths.sum();
+        if len > BATCH_BYTES_MAX {
+            return None;
+        }
+
+        // The rest of the body must be exactly the batches' part of their last block.
         let end_position = position.checked_add(len as u64)?;
-        let last_block = covered.get(2 + count * BATCH_DESCRIPTION_BYTES..)?;
+        let last_block = covered.get(COUNT_BYTES + count * BATCH_DESCRIPTION_BYTES..)?;
         let last_block_position = last_block_position(end_position);
         let is_valid = last_block_position > position
             && last_block_position + last_block.len() as u64 == end_position;

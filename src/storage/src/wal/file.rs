@@ -1,4 +1,8 @@
 //! A single WAL file: its name, its header block, and the set of logs with entries in it.
+//!
+//! The header gives the LSN of the block that follows it, and LSNs grow with the file position from
+//! there. A new file is zero-filled before use. A freed file is recycled by [writing a new
+//! header](WalFile::write_header) only.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -28,6 +32,7 @@ const COPY: u64 = 1 << 32;
 pub(crate) struct WalName {
     pub(crate) generation: Generation,
     pub(crate) shard: u16,
+    /// The file's number among the files that the shard has created in this generation.
     pub(crate) seq: u64,
 }
 
@@ -70,7 +75,9 @@ impl WalName {
 pub(crate) struct WalFileHeader {
     pub(crate) shard: u16,
     pub(crate) seq: u64,
+    /// The LSN of the first block after the header.
     pub(crate) start_lsn: u64,
+    /// The size of the file, including the header block.
     pub(crate) bytes: u64,
 }
 
@@ -139,6 +146,7 @@ impl std::fmt::Debug for WalFile {
     }
 }
 
+/// Size of a [`Window`].
 const WINDOW_BYTES: usize = 64 << 10;
 
 /// The part of a new file that is zero-filled before it is used.
@@ -156,20 +164,22 @@ impl WalFile {
         dir_path: &Path,
         name: WalName,
         cluster_id: Uuid,
-        (bytes, fill): (u64, Fill<'_>),
+        bytes: u64,
+        fill: Fill<'_>,
         start_lsn: u64,
     ) -> Result<Rc<Self>, StorageError> {
         assert!(
             bytes.is_multiple_of(BLOCK) && bytes >= 2 * BLOCK,
             "a WAL file must be block-aligned and at least two blocks long"
         );
-        let (first, demand): (_, &dyn Fn(u64) -> WriteDemand) = match fill {
+        let (fill_bytes, demand): (_, &dyn Fn(u64) -> WriteDemand) = match fill {
             Fill::Whole(demand) => (bytes, demand),
             Fill::Prefix => {
-                let first = (bytes / 8).next_multiple_of(BLOCK).max(2 * BLOCK);
-                (first, &|_| WriteDemand::URGENT)
+                let prefix_bytes = (bytes / 8).next_multiple_of(BLOCK).max(2 * BLOCK);
+                (prefix_bytes, &|_| WriteDemand::URGENT)
             }
         };
+
         let path = dir_path.join(name.file_name());
         let file = File::open(&path, OpenOptions::CREATE)
             .await
@@ -180,7 +190,8 @@ impl WalFile {
         if !locked {
             return Err(StorageError::Locked { path });
         }
-        let filled = match fill_first(&file, bytes, first, demand).await {
+
+        let filled = match fill_first(&file, bytes, fill_bytes, demand).await {
             Ok(filled) => filled,
             Err(error) => {
                 file.close().await;
@@ -190,7 +201,8 @@ impl WalFile {
                 return Err(StorageError::io("cannot zero-fill", &path)(error));
             }
         };
-        let this = Rc::new(Self {
+
+        let wal_file = Rc::new(Self {
             name,
             path,
             bytes,
@@ -201,17 +213,19 @@ impl WalFile {
             metadata_end: Cell::new(0),
             window: None,
         });
-        if let Err(error) = this.write_header(cluster_id, start_lsn).await {
-            this.remove_incomplete(dir_path).await?;
+
+        // Make the header durable, and then the directory entry.
+        if let Err(error) = wal_file.write_header(cluster_id, start_lsn).await {
+            wal_file.remove_incomplete(dir_path).await?;
             return Err(error);
         }
         if mutant::is(Mutant::WalDirectoryNotSynced) {
-            return Ok(this);
+            return Ok(wal_file);
         }
         dir::sync(dir_path)
             .await
             .map_err(StorageError::unsynced(dir_path))?;
-        Ok(this)
+        Ok(wal_file)
     }
 
     /// Returns whether the file is zero-filled, and so writable, up to `position`.
@@ -230,6 +244,7 @@ impl WalFile {
         if from == self.bytes {
             return Ok(None);
         }
+
         let file = self.handle();
         let demand = WriteDemand::for_backlog(0, from.saturating_sub(position));
         let step = file.write_step(demand, self.bytes - from);
@@ -290,6 +305,7 @@ impl WalFile {
             file.write_durable(IoClass::Maintenance, 0, &block).await
         };
         written.map_err(StorageError::io("cannot write the header of", &self.path))?;
+
         self.start_lsn.set(start_lsn);
         self.logs.borrow_mut().clear();
         self.metadata_end.set(0);
@@ -343,14 +359,20 @@ impl WalFile {
                 file
             }
         };
-        let Some(window) = self.window.as_ref().filter(|_| len < WINDOW_BYTES / 2) else {
-            return read_unaligned(&file, class, position, len).await;
+
+        // Only small reads from a previous generation's file go through the window.
+        let window = match &self.window {
+            Some(window) if len < WINDOW_BYTES / 2 => window,
+            _ => return read_unaligned(&file, class, position, len).await,
         };
         if let Some(found) = window.borrow().get(position, len) {
             return Ok(Bytes::copy_from_slice(found));
         }
+
+        // Move the window to the requested position.
         let begin = position - position % BLOCK;
-        // The unreadable block may be outside the requested range, so retry with just that range.
+        // If that fails, the unreadable block may be outside the requested range, so retry with
+        // just that range.
         let Ok(bytes) = file.read(class, begin, WINDOW_BYTES).await else {
             return read_unaligned(&file, class, position, len).await;
         };
@@ -392,6 +414,8 @@ async fn fill_first(
     Ok(filled)
 }
 
+/// Writes zeros to a range of the file in paced steps. The zeros are stored as they are, even in an
+/// encrypted directory.
 async fn fill_with_zeros(
     file: &File,
     range: Range<u64>,
@@ -404,6 +428,8 @@ async fn fill_with_zeros(
         let left = range.end - at;
         let step = file.write_step(demand(left), left);
         let len = usize_of(left.min(step.bytes));
+
+        // Reuse the buffer while the step size stays the same.
         let zeros = match zeros.take().filter(|zeros| zeros.len() == len) {
             Some(same) => zeros.insert(same),
             None => zeros.insert(DmaBuf::zeroed(len).freeze()),

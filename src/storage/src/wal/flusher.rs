@@ -1,8 +1,17 @@
-//! The flusher task, which turns queued appends into a WAL batch as soon as a write can be issued (group commit).
+//! The flusher task, which turns queued appends into a WAL batch as soon as a write can be issued
+//! (group commit).
 //!
-//! At most `wal_in_flight_max` writes are in flight, and appends queued in the meantime form the next batch. The
-//! flusher delays a batch only while the device is at its limit ([`reserve_wal_write`]). Beyond the in-flight
-//! limit, it builds batches only for the staging buffer. [`super::writer`] writes the batches.
+//! The task is a loop around `next_step`, which decides synchronously whether to wait or to build a
+//! batch. Building takes the items from the write queue, allocates space in the ring, encodes the
+//! batch, and tells the logs where their records are. [`super::writer`] then writes the batch.
+//!
+//! At most `wal_in_flight_max` writes are in flight, and appends queued in the meantime form the
+//! next batch. The flusher delays a batch only while the device is at its limit
+//! ([`reserve_wal_write`]). Beyond the in-flight limit, it builds batches only for the staging
+//! buffer.
+//!
+//! An idle WAL ends with a *no-op batch*, which has no entries. Its header proves to recovery that
+//! the last real batch was durable.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -18,7 +27,7 @@ use super::batch::{
     build_relocation_batch,
 };
 use super::cache::{BatchMemory, CachedExtents};
-use super::format::EntryKind;
+use super::format::{BatchLink, EntryKind};
 use super::listener::{WalExtent, WalPosition};
 use super::progress::{InFlightBatch, LogUpdate, RelocatedExtent};
 use super::ring::{Placement, Purpose};
@@ -32,6 +41,7 @@ use crate::config::blocks;
 /// collects more appends. Measured with 64 clients: without that delay, each record took a whole WAL block until the
 /// WAL ran out of files; with a value of zero, the clients had to wait for the disk.
 const HELD_UNDELAYED_MAX: usize = 2;
+/// The minimum time between two such batches, once [`HELD_UNDELAYED_MAX`] are waiting.
 const HELD_BATCH_INTERVAL: Duration = Duration::from_micros(250);
 
 /// The flusher's next action.
@@ -46,9 +56,10 @@ enum FlusherAction {
     Stop,
 }
 
-/// The state changes to apply when a WAL batch completes.
+/// The state changes to apply when a WAL batch completes. See [`InFlightBatch`] for the fields.
 struct BatchEffects {
     completes: u64,
+    /// Whether the batch must be fsynced as soon as it is written.
     urgent: bool,
     cached: bool,
     log_updates: SmallVec<[LogUpdate; 1]>,
@@ -85,6 +96,7 @@ impl Wal {
         }
     }
 
+    /// Runs the flusher until shutdown.
     async fn flush(self: Rc<Self>) {
         loop {
             let notified = self.signals.work.notified();
@@ -110,6 +122,8 @@ impl Wal {
                 FlusherAction::Stop => break,
             }
         }
+
+        // Everything is durable. Write the final end marker, and wake all tasks so that they exit.
         self.end_marker.persist(self.replay_lsn(), true).await;
         self.stopped.set(true);
         self.signals.waiting.notify_one();
@@ -130,42 +144,60 @@ impl Wal {
             let extents = updates.filter(|update| update.end.is_some() && update.log.is_replica());
             extents.map(|update| Rc::clone(&update.log)).collect()
         };
-        replicas.iter().for_each(|log| log.observe());
+        for log in &replicas {
+            log.observe();
+        }
     }
 
-    /// Returns until when the device's limits delay the next batch. One that only has to be staged is not delayed.
+    /// Returns until when the device's limits delay the next batch. A batch that only has to be staged is not delayed.
     fn delayed_until(&self) -> Option<Instant> {
         let bytes = self.write_queue.borrow().front()?.bytes;
-        reserve_wal_write(bytes).filter(|_| !self.stages_next())
+        let until = reserve_wal_write(bytes)?;
+        if self.stages_next() {
+            None
+        } else {
+            Some(until)
+        }
     }
 
     /// Writes the end marker periodically, and immediately when the WAL becomes idle.
     async fn write_end_markers(self: Rc<Self>) {
         while !self.stopped.get() {
             let notified = self.end_marker.notified.notified();
-            let due = self.end_marker.since.get();
-            match due.map(|since| since + self.limits.end_marker_interval) {
-                None if !self.end_marker.now.get() => notified.await,
-                Some(due) if !self.end_marker.now.get() && now() < due => {
+            let is_requested = self.end_marker.now.get();
+            if !is_requested {
+                let Some(since) = self.end_marker.since.get() else {
+                    // Nothing has changed since the last write.
+                    notified.await;
+                    continue;
+                };
+                let due = since + self.limits.end_marker_interval;
+                if now() < due {
                     let notified = std::pin::pin!(notified);
                     let due = std::pin::pin!(sleep_until(due));
                     futures_util::future::select(due, notified).await;
-                }
-                _ => {
-                    let durably = self.end_marker.now.get();
-                    self.end_marker.persist(self.replay_lsn(), durably).await;
+                    continue;
                 }
             }
+
+            // Only a requested write is fsynced.
+            self.end_marker
+                .persist(self.replay_lsn(), is_requested)
+                .await;
         }
     }
 
+    /// Decides what the flusher does next, and builds the batch if that is a write.
     fn next_step(&self) -> FlusherAction {
         let is_empty = self.write_queue.borrow().is_empty();
+
         // Wait if the queue is empty but some batch is not durable yet, or if unwritten batches are at their limit. In
         // both cases, the completion of an in-flight write wakes the flusher.
         if (is_empty && !self.progress.borrow().is_all_durable()) || self.is_unwritten_at_limit() {
             return FlusherAction::Wait;
         }
+
+        // With all write slots busy, build a batch only to stage it, and not too often.
         if self.writes.in_flight.get() >= self.limits.wal_in_flight_max {
             if !self.stages_next() {
                 return FlusherAction::Wait;
@@ -175,6 +207,7 @@ impl Wal {
                 return FlusherAction::WaitUntil(next);
             }
         }
+
         if is_empty {
             return self.step_when_idle();
         }
@@ -190,14 +223,20 @@ impl Wal {
 
     /// Returns the next action when the queue is empty and every batch is durable.
     fn step_when_idle(&self) -> FlusherAction {
-        match (self.needs_noop(&self.chain.get()), self.stopping.get()) {
-            (true, true) => self
-                .build_noop_batch()
-                .map_or(FlusherAction::Stop, FlusherAction::Write),
-            (true, false) => FlusherAction::NoopWhenIdle,
-            (false, true) => FlusherAction::Stop,
-            (false, false) => FlusherAction::Wait,
+        let needs_noop = self.needs_noop(&self.chain.get());
+        if !self.stopping.get() {
+            return if needs_noop {
+                FlusherAction::NoopWhenIdle
+            } else {
+                FlusherAction::Wait
+            };
         }
+
+        // At shutdown, write the no-op batch without waiting for the idle time.
+        if needs_noop && let Some(outgoing) = self.build_noop_batch() {
+            return FlusherAction::Write(outgoing);
+        }
+        FlusherAction::Stop
     }
 
     /// Returns whether the unwritten batches queued behind a slow write have reached their memory limit.
@@ -216,6 +255,7 @@ impl Wal {
         let Some(next) = write_queue.front() else {
             return false;
         };
+
         let progress = self.progress.borrow();
         let wanted = next.cached || !progress.written_waiters.is_empty();
         wanted && staging.holds(progress.unwritten_bytes() + blocks(next.bytes) as u64)
@@ -224,36 +264,29 @@ impl Wal {
     /// Builds the next WAL batch, alternating between relocations and appends. If one kind does not fit in the ring,
     /// tries the other.
     fn next_wal_batch(&self) -> Option<InFlightWrite> {
-        let relocations_first = !self.placement_state.relocated_last.get();
-        let first = if relocations_first {
-            self.next_relocation_batch()
-        } else {
+        if self.placement_state.relocated_last.get() {
             self.next_append_batch()
-        };
-        first.or_else(|| {
-            if relocations_first {
-                self.next_append_batch()
-            } else {
-                self.next_relocation_batch()
-            }
-        })
+                .or_else(|| self.next_relocation_batch())
+        } else {
+            self.next_relocation_batch()
+                .or_else(|| self.next_append_batch())
+        }
     }
 
+    /// Builds a WAL batch from the oldest pending batch of the write queue. Returns `None`, and leaves the queue as it was, if that batch cannot be placed yet.
     fn next_append_batch(&self) -> Option<InFlightWrite> {
-        let (list, mut plan) = {
-            let mut write_queue = self.write_queue.borrow_mut();
-            let list = write_queue.pop()?;
-            let plan = BatchLayout::from_entries(&list.items);
-            (list, plan)
-        };
+        let pending = self.write_queue.borrow_mut().pop()?;
+        let mut plan = BatchLayout::from_entries(&pending.items);
+
+        // Find space in the ring. Zero-filling and the first fsync of a file end by themselves, but a full ring needs the other tasks to prepare or free a file.
         let awaits_zero_fill = self.ring.borrow().awaits_zero_fill(plan.length as u64);
         if awaits_zero_fill || self.must_wait_to_roll(&plan) {
-            self.write_queue.borrow_mut().put_back(list);
+            self.write_queue.borrow_mut().put_back(pending);
             return None;
         }
-        let purpose = self.purpose_of(list.seq);
+        let purpose = self.purpose_of(pending.seq);
         let Some(placement) = self.ring.borrow_mut().allocate(plan.length as u64, purpose) else {
-            self.write_queue.borrow_mut().put_back(list);
+            self.write_queue.borrow_mut().put_back(pending);
             if !self.placement_state.starved.replace(true) {
                 count(Counter::BackpressureWalFile);
             }
@@ -264,31 +297,35 @@ impl Wal {
         };
         self.placement_state.starved.set(false);
         self.placement_state.relocated_last.set(false);
+
+        // Encode the batch, and tell the file and the logs what it holds.
         let built = build_append_batch(
             &mut plan,
-            &list.items,
+            &pending.items,
             self.chain_at(&placement),
             &mut self.writes.spares.borrow_mut(),
         );
         let mut metadata_end = 0;
-        for item in &list.items {
+        for item in &pending.items {
             if let PendingEntry::Metadata { number, .. } = item {
                 metadata_end = number + 1;
                 placement.file.metadata_end.set(metadata_end);
             }
         }
-        let log_updates = self.place_extents(&plan, &list.items, &placement, &built);
-        self.write_queue.borrow_mut().recycle(list.items);
+        let log_updates = self.place_extents(&plan, &pending.items, &placement, &built);
+
+        self.write_queue.borrow_mut().recycle(pending.items);
         self.signals.capacity_freed.notify_all();
-        let content = BatchEffects {
-            completes: list.seq,
-            urgent: list.urgent,
-            cached: list.cached,
+
+        let effects = BatchEffects {
+            completes: pending.seq,
+            urgent: pending.urgent,
+            cached: pending.cached,
             log_updates,
             relocated: Vec::new(),
             metadata_end,
         };
-        Some(self.outgoing(content, placement, plan.length, built))
+        Some(self.outgoing(effects, placement, plan.length, built))
     }
 
     /// Returns whether the batch would start a new WAL file while nothing in the current file is durable. The batch
@@ -307,6 +344,8 @@ impl Wal {
         true
     }
 
+    /// Returns the purpose of the append batch `seq`, which determines the reserves that it may
+    /// use.
     fn purpose_of(&self, seq: u64) -> Purpose {
         if seq <= self.placement_state.drain_upto.get() {
             Purpose::Freeing
@@ -319,10 +358,13 @@ impl Wal {
         }
     }
 
+    /// Builds a WAL batch from queued relocations. Returns `None` if there are none, or if they
+    /// cannot be placed yet.
     fn next_relocation_batch(&self) -> Option<InFlightWrite> {
         if !self.write_queue.borrow().has_relocations() {
             return None;
         }
+
         let items = self
             .write_queue
             .borrow_mut()
@@ -339,6 +381,8 @@ impl Wal {
             return None;
         };
         self.placement_state.relocated_last.set(true);
+
+        // Encode the batch. The logs switch to the copies only once the batch is durable.
         let built = build_relocation_batch(&mut plan, &items, self.chain_at(&placement));
         let memory = self.tail_cache.borrow_mut().memory_of(&plan, &built);
         let to_extent = |(item, entry): (Relocation, &super::batch::PlannedEntry)| {
@@ -355,11 +399,12 @@ impl Wal {
             .zip(&plan.entries)
             .map(to_extent)
             .collect();
-        let content = BatchEffects {
+
+        let effects = BatchEffects {
             relocated,
             ..BatchEffects::none(self.chain.get().last_completes)
         };
-        Some(self.outgoing(content, placement, plan.length, built))
+        Some(self.outgoing(effects, placement, plan.length, built))
     }
 
     /// Returns whether the last batch header is out of date: a later LSN or a newer checkpoint has since become
@@ -376,15 +421,17 @@ impl Wal {
         if !idle || self.writes.in_flight.get() > 0 || !self.needs_noop(&chain) {
             return None;
         }
+
         let mut plan = BatchLayout::from_headers(Vec::new());
         let placement = self
             .ring
             .borrow_mut()
             .allocate(plan.length as u64, Purpose::Appends)?;
         let built = build_header_only_batch(&mut plan, self.chain_at(&placement));
+
         let last_end_lsn = chain.last_end_lsn;
-        let content = BatchEffects::none(chain.last_completes);
-        let outgoing = self.outgoing(content, placement, plan.length, built);
+        let effects = BatchEffects::none(chain.last_completes);
+        let outgoing = self.outgoing(effects, placement, plan.length, built);
         // A no-op batch holds no acknowledged data, so it needs no further no-op batch to prove that it was durable.
         self.chain.set(ChainState {
             last_end_lsn,
@@ -393,20 +440,26 @@ impl Wal {
         Some(outgoing)
     }
 
+    /// Returns the header fields that link a batch at `placement` to the stream. The first batch
+    /// links to itself.
     fn chain_at(&self, placement: &Placement) -> BatchChain {
-        let (prev_lsn, prev_crc) = self.chain.get().before.unwrap_or((placement.lsn, 0));
+        let previous = self.chain.get().before.unwrap_or(BatchLink {
+            lsn: placement.lsn,
+            crc: 0,
+        });
         BatchChain {
             generation: self.generation,
             shard: self.shard,
             lsn: placement.lsn,
-            prev_lsn,
-            prev_crc,
+            prev_lsn: previous.lsn,
+            prev_crc: previous.crc,
             durable_lsn: self.progress.borrow().durable_lsn,
             checkpoint: self.checkpoint.get(),
         }
     }
 
-    /// Tells each log where its newly appended records are in the WAL, and adds their memory to the tail cache.
+    /// Tells each log where its newly appended records are in the WAL, and adds their memory to the
+    /// tail cache. Returns the changes that take effect when the batch completes.
     fn place_extents(
         &self,
         plan: &BatchLayout,
@@ -418,10 +471,13 @@ impl Wal {
         let mut cached = CachedExtents::with_capacity(plan.entries.len());
         let memory = self.tail_cache.borrow_mut().memory_of(plan, built);
         let mut externals = items.iter().filter_map(PendingEntry::external);
+
         for entry in &plan.entries {
             let Some(log) = &entry.log else { continue };
             let header = &entry.header;
             placement.file.note(header.tp);
+
+            // A mark has no records to place.
             if !header.kind.is_extent() {
                 log_updates.push(LogUpdate {
                     log: log.clone(),
@@ -431,6 +487,7 @@ impl Wal {
                 });
                 continue;
             }
+
             let mut extent = WalExtent {
                 span: LogSpan::of(header),
                 len: header.body_len,
@@ -458,6 +515,7 @@ impl Wal {
             });
             log.placed(extent);
         }
+
         self.tail_cache
             .borrow_mut()
             .insert(placement.lsn, &memory, cached);
@@ -474,9 +532,10 @@ impl Wal {
         tail_cache.insert(extent.lsn, &BatchMemory::of_external(entry), cached);
     }
 
+    /// Registers a built batch as in flight, makes it the end of the chain, and returns its write.
     fn outgoing(
         &self,
-        content: BatchEffects,
+        effects: BatchEffects,
         placement: Placement,
         length: usize,
         built: EncodedBatch,
@@ -488,26 +547,33 @@ impl Wal {
             log_updates,
             relocated,
             metadata_end,
-        } = content;
+        } = effects;
+
         let mut progress = self.progress.borrow_mut();
         let end_lsn = placement.lsn + length as u64;
         self.chain.set(ChainState {
-            before: Some((placement.lsn, built.header_crc)),
+            before: Some(BatchLink {
+                lsn: placement.lsn,
+                crc: built.header_crc,
+            }),
             last_end_lsn: end_lsn,
             recorded_durable_lsn: progress.durable_lsn,
             recorded_checkpoint: self.checkpoint.get(),
             last_completes: completes,
         });
+
         // Combine the write and the fsync in one operation, with two exceptions: a caller is waiting for the write
         // alone, or an earlier batch still needs an fsync, which the combined operation might not provide.
         let with_fsync =
             urgent && progress.written_waiters.is_empty() && !progress.has_deferred_fsync();
+
         let id = progress.next_id();
         let built_at = now();
         self.times.built(id, completes, built_at);
         if urgent {
             progress.sync_wanted = id;
         }
+
         let batch = InFlightBatch {
             id,
             completes,
@@ -529,6 +595,7 @@ impl Wal {
             self.end_marker.note(&batch);
         }
         progress.push(batch);
+
         InFlightWrite {
             ids: id..=id,
             placement,

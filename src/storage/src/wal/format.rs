@@ -19,6 +19,14 @@ pub(crate) const ENTRY_HEADER_BYTES: usize = 96;
 const WAL_BATCH_MAGIC: u32 = 0x5457_434d;
 const FORMAT: u16 = 1;
 
+/// The identity of a WAL batch, as the next batch's header refers to it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct BatchLink {
+    pub(crate) lsn: u64,
+    /// The checksum of the batch's header.
+    pub(crate) crc: u32,
+}
+
 /// Header of a WAL batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct WalBatchHeader {
@@ -34,6 +42,7 @@ pub(crate) struct WalBatchHeader {
     pub(crate) length: u32,
     /// Every batch that starts below this LSN was durable when this batch was built.
     pub(crate) durable_lsn: u64,
+    /// The number of entries.
     pub(crate) entries: u32,
     /// Number of the shard's last durable checkpoint when this batch was built; 0 if there was none.
     pub(crate) checkpoint: u64,
@@ -293,9 +302,12 @@ const REPAIR_BODY_BYTES_MAX: usize = 512;
 pub(crate) fn repair_body(entry: &EntryHeader, wal_batch: &[u8]) -> Option<Vec<u8>> {
     let begin = usize::try_from(entry.body_offset).ok()?;
     let len = usize::try_from(entry.body_len).ok()?;
-    let is_repairable = entry.kind == EntryKind::Metadata && len <= REPAIR_BODY_BYTES_MAX;
-    let body = wal_batch.get(begin..begin.checked_add(len)?)?;
-    let mut body = is_repairable.then(|| body.to_vec())?;
+    if entry.kind != EntryKind::Metadata || len > REPAIR_BODY_BYTES_MAX {
+        return None;
+    }
+
+    // Flip each bit in turn, and see whether the checksum then matches.
+    let mut body = wal_batch.get(begin..begin.checked_add(len)?)?.to_vec();
     for bit in 0..8 * len {
         let mask = 1 << (bit % 8);
         *body.get_mut(bit / 8)? ^= mask;

@@ -24,7 +24,8 @@ pub(crate) trait WalListener {
     /// Called when a run of the log's record batches (an extent) has been placed in a WAL batch.
     fn placed(&self, extent: WalExtent);
 
-    /// Returns whether the log's placed extents are readable at once, so that [`WalListener::observe`] is wanted then.
+    /// Returns whether the log's extents are readable as soon as they are placed, so that
+    /// [`WalListener::observe`] must be called at that point too.
     fn is_replica(&self) -> bool;
 
     /// Called when all data below offset `end` survives a process crash.
@@ -71,6 +72,7 @@ pub(crate) struct WalExtent {
     pub(crate) external_body_len: Option<NonZeroU16>,
     /// LSN of the WAL batch whose memory `mem` references.
     pub(crate) lsn: u64,
+    /// The records, while they are in the tail cache.
     pub(crate) mem: Option<Bytes>,
     /// Whether the extent is completely and durably flushed to its segment, so that its WAL copy is no longer needed.
     pub(crate) in_segment: bool,
@@ -81,12 +83,13 @@ impl WalExtent {
         self.external_body_len.is_some()
     }
 
-    /// Returns the bytes at `location`.
+    /// Returns the size of the entry's body at `location`.
     pub(crate) fn wal_bytes(&self) -> u64 {
         let external = self.external_body_len.map(|len| u32::from(len.get()));
         u64::from(external.unwrap_or(self.len))
     }
 
+    /// Returns the segment position after the extent's last byte.
     pub(crate) fn end_position(&self) -> u64 {
         self.span.position + u64::from(self.len)
     }

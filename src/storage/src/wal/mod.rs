@@ -1,12 +1,20 @@
 //! A shard's write-ahead log, shared by all its partitions.
 //!
-//! The WAL owns the order of appends, the WAL batches and their progress, the ring of files, and the tail cache, which
-//! reuses the batches' memory. It sees a log only as a [`listener`] to notify of extent locations and offset changes,
-//! and knows nothing about segment files or the contents of checkpoints.
+//! The WAL owns the order of appends, the WAL batches and their progress, the ring of files, and
+//! the tail cache, which reuses the batches' memory. It sees a log only as a [`listener`] to notify
+//! of extent locations and offset changes, and knows nothing about segment files or the contents of
+//! checkpoints.
 //!
-//! Write path: [`write_queue`] holds the data in its request frame, [`batch`] copies it once into a WAL batch when the
-//! [`flusher`] decides to, [`writer`] writes and fsyncs it, and [`progress`] advances the written and durable
-//! positions.
+//! [`Wal::push`] is the entry point of the write path. It returns the sequence number of the item's
+//! WAL batch, for which the caller can wait with [`Wal::written`] or [`Wal::durable`].
+//!
+//! 1. [`write_queue`] holds the data in its request frame.
+//! 2. [`batch`] copies it once into a WAL batch, when the [`flusher`] decides to.
+//! 3. [`writer`] writes and fsyncs the batch.
+//! 4. [`progress`] advances the written and durable positions, in order.
+//!
+//! The WAL is *starved* while its next batch fits in no file. The [segment flush
+//! task](crate::segment_flush) then has to free the oldest file of the [`ring`].
 
 mod append_group;
 pub(crate) mod batch;
@@ -28,6 +36,7 @@ mod wait;
 pub(crate) mod write_queue;
 mod writer;
 
+use self::format::BatchLink;
 use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -57,7 +66,8 @@ use crate::config::StorageConfig;
 use crate::error::StorageError;
 use crate::ids::Generation;
 
-/// Small appends may exceed the limit on pending bytes by this fraction of it, while large ones use it up.
+/// While large appends use up the limit on pending bytes, small appends may exceed that limit by
+/// itself divided by this.
 const OVERTAKING_DIVISOR: usize = 32;
 
 /// Sequence number of a WAL batch, used to wait for an append. Within a shard, sequence numbers follow append order.
@@ -72,10 +82,11 @@ impl WalSeq {
 /// The position of a WAL stream before this process writes its first batch.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct StreamStart {
+    /// The sequence number of the next WAL file.
     pub(crate) next_seq: u64,
     pub(crate) next_lsn: u64,
-    /// LSN and header checksum of the previous batch, if there is one.
-    pub(crate) before: Option<(u64, u32)>,
+    /// The previous batch, if there is one.
+    pub(crate) before: Option<BatchLink>,
     pub(crate) durable_lsn: u64,
 }
 
@@ -100,8 +111,11 @@ pub(crate) struct Wal {
     /// Number of the last durable checkpoint. Every batch header records it, so that recovery can distinguish a torn
     /// checkpoint from a corrupt one.
     checkpoint: Cell<u64>,
+    /// The number of the next metadata entry.
     metadata_next: Cell<u64>,
+    /// Whether shutdown has begun, so that nothing more may be appended.
     stopping: Cell<bool>,
+    /// Whether the flusher has written everything and exited.
     stopped: Cell<bool>,
     backpressure_waits: Cell<u64>,
     /// Bytes that bypass the WAL and are not durable yet. They count as pending, because they may end up in the WAL.
@@ -172,7 +186,8 @@ impl WalLimits {
         let wal_batch_bytes_max = config.wal_batch_bytes_max.min(body_bytes_max);
         Self {
             wal_batch_bytes_max,
-            // A larger batch would be allowed to use the ring's reserves.
+            // Keep a group within this fraction of a file, because a larger batch would be allowed
+            // to use the ring's reserves.
             group_bytes_max: (GROUP_SIZE_FACTOR * wal_batch_bytes_max)
                 .min(body_bytes_max / file::usize_of(ring::RESERVE_DIVISOR))
                 .max(wal_batch_bytes_max),
@@ -189,14 +204,18 @@ impl WalLimits {
     }
 }
 
+/// What the next WAL batch needs to know about its predecessors.
 #[derive(Debug, Clone, Copy)]
 struct ChainState {
-    before: Option<(u64, u32)>,
+    /// The last batch built, if there is one.
+    before: Option<BatchLink>,
     /// End LSN of the last batch other than a no-op batch.
     last_end_lsn: u64,
     /// The `durable_lsn` in the header of the last batch built.
     recorded_durable_lsn: u64,
+    /// The checkpoint number in the header of the last batch built.
     recorded_checkpoint: u64,
+    /// The sequence number up to which the batches built so far cover the write queue.
     last_completes: u64,
 }
 
@@ -219,10 +238,13 @@ impl Wal {
         };
         let key = (generation, shard);
         let end_marker = EndMarkerFile::new(&dir, cluster_id, key, start.durable_lsn);
+
+        // Create the first file and the staging buffer concurrently.
         let first = first_file(config, cluster_id, name, start.next_lsn);
         let staging = make_staging(staging, shard, config.staging_ring_bytes());
         let (first, staging) = futures_util::future::join(first, staging).await;
         let first = first?;
+
         let ring = Ring::new(config, first);
         let wal = Rc::new(Self {
             generation,
@@ -256,6 +278,7 @@ impl Wal {
             has_replicas: Cell::new(false),
             signals: WalSignals::default(),
         });
+
         wal.spawn_tasks();
         Ok(wal)
     }
@@ -268,7 +291,7 @@ impl Wal {
             urgent: cached.is_none_or(|delay| delay.is_zero()),
             cached: cached.is_some(),
         };
-        let may_delete = matches!(
+        let may_free_space = matches!(
             item,
             PendingEntry::Metadata { .. } | PendingEntry::Mark { .. }
         );
@@ -279,8 +302,12 @@ impl Wal {
         if !need.cached {
             self.writes.has_new_uncached.set(true);
         }
+
+        // Start the fsync timer for write-cached data, unless it is due earlier already.
         let cached = mutant::mutate(Mutant::CachedNeverFlushed, cached, |_| None);
-        if let Some(delay) = cached.filter(|delay| !delay.is_zero()) {
+        if let Some(delay) = cached
+            && !delay.is_zero()
+        {
             let due = poll_began() + delay;
             if self
                 .writes
@@ -292,13 +319,16 @@ impl Wal {
                 self.signals.cached.notify_one();
             }
         }
-        if may_delete {
+
+        // An entry that may delete data must not be blocked by a full disk.
+        if may_free_space {
             self.placement_state.exempt_upto.set(seq);
         }
         self.signals.work.notify_one();
         WalSeq(seq)
     }
 
+    /// Queues a metadata entry, and gives it the next entry number.
     pub(crate) fn push_metadata(&self, body: Bytes) {
         let number = self.metadata_next.get();
         self.metadata_next.set(number + 1);
@@ -314,20 +344,29 @@ impl Wal {
     /// disk does not block that batch.
     pub(crate) fn wal_seq_of_marks(&self) -> Option<WalSeq> {
         let last = self.placement_state.exempt_upto.get();
-        (last > self.progress.borrow().durable_seq).then_some(WalSeq(last))
+        if last > self.progress.borrow().durable_seq {
+            Some(WalSeq(last))
+        } else {
+            None
+        }
     }
 
     /// Like [`Self::wal_seq_of_marks`], but returns `None` once all metadata entries are durable.
     pub(crate) fn wal_seq_of_metadata(&self) -> Option<WalSeq> {
         let is_pending = self.progress.borrow().durable_metadata_end < self.metadata_next();
-        self.wal_seq_of_marks().filter(|_| is_pending)
+        if is_pending {
+            self.wal_seq_of_marks()
+        } else {
+            None
+        }
     }
 
+    /// Queues copies of extents from an older WAL file.
     pub(crate) fn push_relocations(&self, items: Vec<Relocation>) {
         let mut write_queue = self.write_queue.borrow_mut();
-        items
-            .into_iter()
-            .for_each(|item| write_queue.push_relocation(item));
+        for item in items {
+            write_queue.push_relocation(item);
+        }
         drop(write_queue);
         self.signals.work.notify_one();
     }
@@ -372,6 +411,7 @@ impl Wal {
         if !is_full() {
             return;
         }
+
         self.backpressure_waits
             .set(self.backpressure_waits.get() + 1);
         loop {
@@ -401,6 +441,7 @@ impl Wal {
         self.bypassing_bytes.update(|before| before + bytes);
     }
 
+    /// Undoes [`Self::charge_bypassing`], and wakes the appenders that wait for capacity.
     pub(crate) fn release_bypassing(&self, bytes: usize) {
         self.bypassing_bytes.update(|before| before - bytes);
         self.signals.capacity_freed.notify_all();
@@ -439,10 +480,12 @@ impl Wal {
         self.ring.borrow().oldest()
     }
 
+    /// Returns the start LSN of the oldest file in use, at which recovery would begin.
     pub(crate) fn replay_lsn(&self) -> u64 {
         self.ring.borrow().replay_lsn()
     }
 
+    /// Returns what [`Self::replay_lsn`] will be once the oldest file is freed.
     pub(crate) fn replay_lsn_without_oldest(&self) -> u64 {
         self.ring.borrow().replay_lsn_without_oldest()
     }
@@ -512,6 +555,7 @@ impl Wal {
         self.write_queue.borrow_mut().make_urgent(u64::MAX);
         self.signals.work.notify_one();
         self.sync_everything();
+
         while !self.stopped.get() {
             let ended = self.signals.ended.notified();
             if self.stopped.get() {
@@ -519,6 +563,8 @@ impl Wal {
             }
             ended.await;
         }
+
+        // The flusher has stopped. Wake the other tasks so that they exit, and close the files.
         self.signals.preallocate.notify_one();
         self.signals.cached.notify_one();
         self.signals.needs_segment_flush.notify_all();
@@ -530,10 +576,14 @@ impl Wal {
         if let Some(staging) = &self.staging {
             staging.remove().await;
         }
+
+        // Free the memory, and wake the remaining waiters.
         self.tail_cache.borrow_mut().clear();
         self.write_queue.borrow_mut().clear();
         let wakers = self.progress.borrow_mut().clear();
-        wakers.into_iter().for_each(std::task::Waker::wake);
+        for waker in wakers {
+            waker.wake();
+        }
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
@@ -563,9 +613,10 @@ impl Wal {
 
     /// Returns the maximum tail cache memory used by unwritten batches. The last batch may be as large as a WAL file.
     pub(crate) fn unwritten_bytes_max(&self) -> usize {
-        let last = file::usize_of(self.ring.borrow().file_bytes);
-        let last = cache::cost_of_one(last).max(cache::cost_max(self.limits.group_bytes_max));
-        cache::cost_max(self.ahead_bytes_max()) + last
+        let file_bytes = file::usize_of(self.ring.borrow().file_bytes);
+        let last_batch_bytes =
+            cache::cost_of_one(file_bytes).max(cache::cost_max(self.limits.group_bytes_max));
+        cache::cost_max(self.ahead_bytes_max()) + last_batch_bytes
     }
 
     pub(crate) fn is_staged(&self) -> bool {
@@ -580,12 +631,16 @@ impl Wal {
     }
 }
 
+/// Creates the shard's staging buffer. Returns `None` if staging is disabled or unavailable.
 async fn make_staging(
     location: Option<StagingLocation>,
     shard: u16,
     bytes: usize,
 ) -> Option<Staging> {
-    Staging::create(&location.filter(|_| bytes > 0)?, shard, bytes).await
+    if bytes == 0 {
+        return None;
+    }
+    Staging::create(&location?, shard, bytes).await
 }
 
 /// Minimum size of the first WAL file on a full disk, enough to log deletions.
@@ -602,7 +657,7 @@ async fn first_file(
     let dir = config.wal_path();
     let mut bytes = config.wal_first_bytes();
     loop {
-        match WalFile::create(&dir, name, cluster_id, (bytes, Fill::Prefix), start_lsn).await {
+        match WalFile::create(&dir, name, cluster_id, bytes, Fill::Prefix, start_lsn).await {
             Err(error) if error.is_no_space() && bytes > FIRST_FILE_BYTES_MIN => {
                 tracing::warn!(%error, bytes, "not enough disk space for the first WAL file; retrying with a smaller size");
                 bytes = (bytes / 2).next_multiple_of(crate::config::BLOCK);

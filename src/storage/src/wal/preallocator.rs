@@ -15,14 +15,15 @@ impl Wal {
     /// `started`, because this much I/O would slow down startup.
     pub(crate) fn start_preallocator(self: &Rc<Self>, started: Shutdown) {
         let wal = Rc::clone(self);
-        let keeping = async move {
+        let task = async move {
             started.triggered().await;
             wal.fill_first().await;
             wal.preallocate_files().await;
         };
-        spawn("wal-preallocator", keeping).detach();
+        spawn("wal-preallocator", task).detach();
     }
 
+    /// Zero-fills the rest of the first file, ahead of the WAL's writes.
     async fn fill_first(&self) {
         let first = Rc::clone(self.ring.borrow().current());
         while !self.stopped.get() {
@@ -38,28 +39,28 @@ impl Wal {
         }
     }
 
+    /// Creates, recycles and removes files as the ring requests, until shutdown.
     async fn preallocate_files(&self) {
         while !self.stopping.get() {
             let requested = self.signals.preallocate.notified();
             let next = self.ring.borrow_mut().prepare();
-            match next {
-                Prepare::Nothing => requested.await,
-                other => {
-                    let grows = matches!(other, Prepare::Create { .. });
-                    match self.prepare_file(other).await {
-                        Ok(()) => {}
-                        Err(error) if grows && error.is_no_space() => {
-                            tracing::warn!(%error, "not enough disk space for another WAL file");
-                            self.ring.borrow_mut().on_prepare_failed();
-                        }
-                        Err(error) => {
-                            fatal(&format!("failed to prepare the next WAL file: {error}"))
-                        }
-                    }
-                    self.signals.work.notify_one();
-                    self.signals.preallocate.notify_one();
-                }
+            if matches!(next, Prepare::Nothing) {
+                requested.await;
+                continue;
             }
+
+            // Only a new file needs disk space, so only its failure can be tolerated.
+            let is_new_file = matches!(next, Prepare::Create { .. });
+            match self.prepare_file(next).await {
+                Ok(()) => {}
+                Err(error) if is_new_file && error.is_no_space() => {
+                    tracing::warn!(%error, "not enough disk space for another WAL file");
+                    self.ring.borrow_mut().on_prepare_failed();
+                }
+                Err(error) => fatal(&format!("failed to prepare the next WAL file: {error}")),
+            }
+            self.signals.work.notify_one();
+            self.signals.preallocate.notify_one();
         }
     }
 
@@ -73,9 +74,8 @@ impl Wal {
         self.placement_state.starved.get()
     }
 
-    /// Returns the demand for zero-filling the next WAL file, with `left` bytes to go. Appends block if that file is
-    /// not ready in time. `had` is the number of bytes that could still be appended at `began`, when filling started.
-    fn fill_demand(&self, left: u64, began: Instant, had: u64) -> WriteDemand {
+    /// Returns the demand for zero-filling the next WAL file, with `left` bytes to go. Appends block if that file is not ready in time. `room_at_start` is the number of bytes that could still be appended at `began`, when filling started.
+    fn fill_demand(&self, left: u64, began: Instant, room_at_start: u64) -> WriteDemand {
         if self.is_starved() || self.stopping.get() {
             return WriteDemand::URGENT;
         }
@@ -83,11 +83,15 @@ impl Wal {
         if self.ring.borrow().is_first() {
             return WriteDemand::AT_STARTUP;
         }
-        let ahead = self.ring.borrow().left_without_next();
-        let took = u64::try_from((now() - began).as_millis()).unwrap_or(u64::MAX);
-        WriteDemand::for_deadline(left, ahead, had.saturating_sub(ahead) / took.max(1))
+
+        // Finish before the appends, at their rate so far, use up the current file.
+        let room = self.ring.borrow().left_without_next();
+        let elapsed_ms = u64::try_from((now() - began).as_millis()).unwrap_or(u64::MAX);
+        let appended_per_ms = room_at_start.saturating_sub(room) / elapsed_ms.max(1);
+        WriteDemand::for_deadline(left, room, appended_per_ms)
     }
 
+    /// Carries out one of the ring's requests.
     async fn prepare_file(&self, next: Prepare) -> Result<(), StorageError> {
         let file = match next {
             Prepare::Nothing => return Ok(()),
@@ -106,13 +110,14 @@ impl Wal {
                     seq,
                 };
                 let began = now();
-                let had = self.ring.borrow().left_without_next();
-                let step = |left| self.fill_demand(left, began, had);
+                let room_at_start = self.ring.borrow().left_without_next();
+                let demand = |left| self.fill_demand(left, began, room_at_start);
                 WalFile::create(
                     &self.dir,
                     name,
                     self.cluster_id,
-                    (bytes, Fill::Whole(&step)),
+                    bytes,
+                    Fill::Whole(&demand),
                     start_lsn,
                 )
                 .await?
@@ -127,6 +132,7 @@ impl Wal {
                     .map_err(StorageError::io("cannot sync", &self.dir));
             }
         };
+
         self.ring.borrow_mut().prepared(file);
         Ok(())
     }

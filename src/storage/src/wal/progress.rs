@@ -1,11 +1,22 @@
-//! Tracks the WAL batches that are not durable yet, the contiguous written and durable prefixes, and the tasks that
-//! wait for them. This module does no I/O.
+//! Tracks the WAL batches that are not durable yet, the contiguous written and durable prefixes,
+//! and the tasks that wait for them. This module does no I/O.
 //!
-//! A batch survives a process crash once its write has completed or it is in the staging buffer. Higher layers call both
-//! states "written".
+//! A batch survives a process crash once its write has completed or it is in the staging buffer.
+//! Higher layers call both states "written"; here such a batch is *kept*. Each completion sets a
+//! flag on its batches, and then the prefixes advance as far as the flags allow:
 //!
-//! Invariant: the durable prefix never passes the written prefix, and neither passes a batch that has not reached that
-//! state, regardless of the order in which I/O completes.
+//! ```text
+//!   batch    1         2        3          4        5
+//!   state    written   staged   durable    built    written
+//!            |-------| written prefix
+//!            |--------------------------| kept prefix
+//! ```
+//!
+//! No batch has left the queue here, because batch 1 is not durable yet. Batch 3 is acknowledged as
+//! durable only when 1 and 2 are durable too.
+//!
+//! Invariant: the durable prefix never passes the written prefix, and neither passes a batch that
+//! has not reached that state, regardless of the order in which I/O completes.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -44,6 +55,8 @@ pub(crate) struct RelocatedExtent {
 
 /// A WAL batch that is built but not yet durable.
 pub(crate) struct InFlightBatch {
+    /// The batch's number among all built batches. Unlike sequence numbers, IDs also count
+    /// relocation and no-op batches.
     pub(crate) id: u64,
     /// The WAL sequence number that is reached once this batch and all earlier ones have completed.
     pub(crate) completes: u64,
@@ -82,7 +95,9 @@ type Wakers = SmallVec<[Waker; 8]>;
 /// no longer borrowed.
 #[derive(Default)]
 pub(crate) struct Advance {
+    /// The changes of the batches that now survive a process crash.
     pub(crate) written: SmallVec<[LogUpdate; 1]>,
+    /// The batches that have joined the durable prefix.
     pub(crate) durable: SmallVec<[InFlightBatch; 1]>,
     pub(crate) wakers: Wakers,
     pub(crate) durable_seq: u64,
@@ -96,13 +111,28 @@ pub(crate) struct Waiters {
     waiting: VecDeque<Waiter>,
 }
 
+/// The sort key of a waiter.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct WaiterKey {
+    wal_seq: u64,
+    id: u64,
+}
+
 struct Waiter {
-    key: (u64, u64),
+    key: WaiterKey,
     waker: Waker,
 }
 
+/// The fsyncs that make a set of written batches durable.
+pub(crate) struct PendingSync {
+    /// The batches' IDs, in ascending order.
+    pub(crate) ids: Vec<u64>,
+    pub(crate) files: Vec<Rc<WalFile>>,
+}
+
 impl Waiters {
-    fn index_of(&self, key: (u64, u64)) -> Result<usize, usize> {
+    /// Returns the waiter's index like a binary search: `Err` has the index at which to insert it.
+    fn index_of(&self, key: WaiterKey) -> Result<usize, usize> {
         if self.waiting.back().is_none_or(|last| last.key < key) {
             return Err(self.waiting.len());
         }
@@ -115,7 +145,8 @@ impl Waiters {
             self.next_id += 1;
             self.next_id
         });
-        let key = (wal_seq, id);
+
+        let key = WaiterKey { wal_seq, id };
         match self.index_of(key) {
             Ok(at) => {
                 if let Some(waiter) = self.waiting.get_mut(at) {
@@ -134,13 +165,14 @@ impl Waiters {
         id
     }
 
+    /// Removes a waiter, if it is still registered.
     pub(crate) fn forget(&mut self, wal_seq: u64, id: u64) {
         // Fast path: usually the waiter has already been woken and removed, with all earlier ones.
         if self
             .waiting
             .front()
-            .is_some_and(|first| first.key.0 <= wal_seq)
-            && let Ok(at) = self.index_of((wal_seq, id))
+            .is_some_and(|first| first.key.wal_seq <= wal_seq)
+            && let Ok(at) = self.index_of(WaiterKey { wal_seq, id })
         {
             self.waiting.remove(at);
         }
@@ -150,13 +182,18 @@ impl Waiters {
         self.waiting.is_empty()
     }
 
+    /// Removes the waiters up to `wal_seq`, and adds their wakers to `into`.
     fn take_upto(&mut self, wal_seq: u64, into: &mut Wakers) {
-        while let Some(first) = self.waiting.pop_front_if(|first| first.key.0 <= wal_seq) {
+        while let Some(first) = self
+            .waiting
+            .pop_front_if(|first| first.key.wal_seq <= wal_seq)
+        {
             into.push(first.waker);
         }
     }
 }
 
+/// The state of a WAL's batches between being built and being durable.
 #[derive(Default)]
 pub(crate) struct Progress {
     /// Batches in LSN order. They are removed from the front once durable.
@@ -165,7 +202,9 @@ pub(crate) struct Progress {
     kept_prefix: usize,
     /// Number of leading batches whose writes have completed. Never exceeds `kept_prefix`.
     written_prefix: usize,
+    /// The sequence number up to which all appends survive a process crash.
     pub(crate) written_seq: u64,
+    /// The sequence number up to which all appends are durable.
     pub(crate) durable_seq: u64,
     pub(crate) durable_lsn: u64,
     /// This process has made the metadata entries below this number durable.
@@ -179,7 +218,15 @@ pub(crate) struct Progress {
 
 impl std::fmt::Debug for Progress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let batch = |f: &InFlightBatch| (f.id, f.completes, f.written, f.covered, f.durable);
+        let batch = |batch: &InFlightBatch| {
+            (
+                batch.id,
+                batch.completes,
+                batch.written,
+                batch.covered,
+                batch.durable,
+            )
+        };
         let batches: Vec<_> = self.batches.iter().map(batch).collect();
         f.debug_struct("Progress")
             .field("in_flight_batches", &batches)
@@ -226,14 +273,17 @@ impl Progress {
 
     /// Returns the LSN of the first batch whose write has not completed. Data from there on may exist only in memory.
     pub(crate) fn unwritten_lsn(&self) -> Option<u64> {
-        self.batches.get(self.written_prefix).map(|f| f.lsn)
+        self.batches.get(self.written_prefix).map(|batch| batch.lsn)
     }
 
     /// Returns the LSN distance from the first unwritten batch to the end of the last batch.
     pub(crate) fn unwritten_bytes(&self) -> u64 {
-        let last = self.batches.back().map(|f| f.end_lsn);
-        let first = self.unwritten_lsn();
-        last.zip(first).map_or(0, |(last, first)| last - first)
+        let Some(first_lsn) = self.unwritten_lsn() else {
+            return 0;
+        };
+        self.batches
+            .back()
+            .map_or(0, |last| last.end_lsn - first_lsn)
     }
 
     /// Returns when the oldest write or fsync that has not completed began.
@@ -311,12 +361,10 @@ impl Progress {
         self.advance()
     }
 
-    /// Marks the written batches that an fsync submitted now covers. Returns their IDs and the files to fsync.
-    pub(crate) fn begin_sync(
-        &mut self,
-        for_id: u64,
-        now: Instant,
-    ) -> Option<(Vec<u64>, Vec<Rc<WalFile>>)> {
+    /// Marks the written batches that an fsync submitted now covers. Returns `None` if no batch up
+    /// to `for_id` needs one.
+    pub(crate) fn begin_sync(&mut self, for_id: u64, now: Instant) -> Option<PendingSync> {
+        // Find the files of the batches that need the fsync.
         let mut files: Vec<Rc<WalFile>> = Vec::new();
         let wanted = |batch: &&InFlightBatch| batch.id <= for_id && batch.written && !batch.covered;
         for batch in self.batches.iter().filter(wanted) {
@@ -324,9 +372,12 @@ impl Progress {
                 files.push(Rc::clone(&batch.file));
             }
         }
+
         if files.is_empty() {
             return None;
         }
+
+        // An fsync of those files also covers their later batches that are already written.
         let mut ids = Vec::new();
         for batch in self
             .batches
@@ -339,16 +390,17 @@ impl Progress {
                 ids.push(batch.id);
             }
         }
-        Some((ids, files))
+        Some(PendingSync { ids, files })
     }
 
     /// Records that the fsync for these batches has completed.
     pub(crate) fn end_sync(&mut self, ids: &[u64]) -> Advance {
         if mutant::is(Mutant::SyncCoversLaterWrites) {
-            self.batches
-                .iter_mut()
-                .for_each(|batch| batch.durable |= batch.written);
+            for batch in &mut self.batches {
+                batch.durable |= batch.written;
+            }
         }
+
         let batches = self.batches.iter_mut();
         for batch in batches.filter(|batch| ids.binary_search(&batch.id).is_ok()) {
             assert!(batch.written && batch.covered);
@@ -357,8 +409,11 @@ impl Progress {
         self.advance()
     }
 
+    /// Advances the prefixes over the batches that have completed, and returns the notifications to
+    /// deliver.
     fn advance(&mut self) -> Advance {
         let mut advance = Advance::default();
+
         while let Some(batch) = self.batches.get_mut(self.kept_prefix) {
             if !batch.outlives_process() {
                 break;
@@ -367,10 +422,13 @@ impl Progress {
             self.written_seq = batch.completes;
             advance.written.extend(batch.log_updates.iter().cloned());
         }
+
         let on_disk = |batch: &InFlightBatch| batch.written;
         while self.batches.get(self.written_prefix).is_some_and(on_disk) {
             self.written_prefix += 1;
         }
+
+        // Durable batches leave the queue, which shifts the other two prefixes.
         while self.batches.front().is_some_and(|batch| batch.durable) {
             let batch = self
                 .batches
@@ -387,6 +445,7 @@ impl Progress {
             self.durable_metadata_end = self.durable_metadata_end.max(batch.metadata_end);
             advance.durable.push(batch);
         }
+
         self.written_waiters
             .take_upto(self.written_seq, &mut advance.wakers);
         self.durable_waiters

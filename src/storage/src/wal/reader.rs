@@ -12,6 +12,7 @@ use super::format::{WAL_BATCH_HEADER_BYTES, WalBatchHeader};
 use crate::config::BLOCK;
 use crate::read_retry::ReadRetry;
 
+/// Minimum size of a read, unless the file ends earlier.
 const WINDOW_BYTES: u64 = 1 << 20;
 
 /// An open WAL file of a previous generation.
@@ -26,6 +27,7 @@ pub(crate) struct OldFile {
     pub(crate) file: File,
     /// Why the header is invalid, if it is. The LSN range was then derived from the first batch.
     pub(crate) header_corruption: Option<&'static str>,
+    /// The file position and the bytes of the last read.
     window: Option<(u64, Bytes)>,
     /// The last window that could not be read. Reading ahead from within it would meet the same block again.
     failed_window: Range<u64>,
@@ -57,7 +59,7 @@ impl OldFile {
         }
     }
 
-    /// Writes blocks that the previous process did not get to write.
+    /// Writes blocks that the previous process had staged but not written.
     pub(crate) async fn write(&mut self, position: u64, blocks: &SharedBuf) -> std::io::Result<()> {
         self.window = None;
         self.file
@@ -85,6 +87,7 @@ impl OldFile {
 
     /// Reads `len` bytes at an aligned position. Returns `None` if they are unreadable or past the end of the file.
     pub(crate) async fn at(&mut self, position: u64, len: usize) -> Option<Bytes> {
+        // Serve the read from the window if possible.
         if let Some((begin, bytes)) = &self.window
             && let Some(from) = position.checked_sub(*begin)
         {
@@ -93,19 +96,28 @@ impl OldFile {
                 return Some(bytes.slice(from..from + len));
             }
         }
+
+        // Otherwise read a new window, which starts at the position.
         let rest = self.readable_bytes.checked_sub(position)?;
         if rest < len as u64 {
             return None;
         }
-        let want = WINDOW_BYTES.max(len as u64).min(rest);
-        let want = usize::try_from(want).ok()?.next_multiple_of(BLOCK_BYTES);
+        let window_len = WINDOW_BYTES.max(len as u64).min(rest);
+        let window_len = usize::try_from(window_len)
+            .ok()?
+            .next_multiple_of(BLOCK_BYTES);
         if !self.failed_window.contains(&position) {
-            if let Ok(bytes) = self.file.read(IoClass::Maintenance, position, want).await {
+            if let Ok(bytes) = self
+                .file
+                .read(IoClass::Maintenance, position, window_len)
+                .await
+            {
                 self.window = Some((position, bytes.clone()));
                 return (bytes.len() >= len).then(|| bytes.slice(..len));
             }
-            self.failed_window = position..position + want as u64;
+            self.failed_window = position..position + window_len as u64;
         }
+
         // Some block in the window is unreadable. Retry with only the requested blocks.
         let exact = len.next_multiple_of(BLOCK_BYTES);
         let read = self

@@ -1,8 +1,16 @@
-//! The ring of a shard's WAL files: those in use, those ready for use, and those just freed. This module does no I/O.
+//! The ring of a shard's WAL files: those in use, those ready for use, and those just freed. This
+//! module does no I/O.
 //!
-//! A WAL batch never spans files. If it does not fit in the current file, the next ready file becomes current; its
-//! header, with its start LSN, is already durable. Some files are reserved for the writes needed to free a file,
-//! because a full ring could otherwise never be freed.
+//! ```text
+//!   create --> ready --allocate--> in use --free_oldest--> freed
+//!                ^                                           |
+//!                '--------------- new header ----------------'
+//! ```
+//!
+//! A WAL batch never spans files. If it does not fit in the current file, the next ready file
+//! becomes current; its header, with its start LSN, is already durable. Some files are reserved for
+//! the writes needed to free a file, because a full ring could otherwise never be freed. See
+//! [`crate::segment_flush`] for how a file is freed.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -47,17 +55,24 @@ pub(crate) enum Purpose {
 /// this.
 pub(crate) const RESERVE_DIVISOR: u64 = 4;
 
+/// A shard's WAL files, and the position of the next batch.
 pub(crate) struct Ring {
     /// Oldest first; the last is the current one.
     in_use: VecDeque<Rc<WalFile>>,
     /// Files with durable headers, in start LSN order.
     ready: VecDeque<Rc<WalFile>>,
+    /// Files whose data is obsolete, and that await a new header.
     freed: Vec<Rc<WalFile>>,
+    /// The position of the next batch in the current file.
     position: u64,
+    /// The size of every file except the generation's first.
     pub(crate) file_bytes: u64,
+    /// The total size of all files, including one that is being created.
     bytes: u64,
     bytes_max: u64,
+    /// The sequence number of the next file to be created.
     next_seq: u64,
+    /// The start LSN of the next file to be prepared.
     next_start_lsn: u64,
     /// Whether a file is being created or recycled.
     preparing: bool,
@@ -144,8 +159,8 @@ impl Ring {
 
     /// Returns the bytes that appends can use before they need the next file. They leave half a file in reserve.
     pub(crate) fn left_without_next(&self) -> u64 {
-        let file = self.file_bytes.min(self.current().bytes);
-        self.left_in_current().saturating_sub(file / 2)
+        let file_bytes = self.file_bytes.min(self.current().bytes);
+        self.left_in_current().saturating_sub(file_bytes / 2)
     }
 
     /// Returns whether `len` bytes fit in the current file.
@@ -163,6 +178,8 @@ impl Ring {
         if !self.leaves_reserve(len, purpose) {
             return None;
         }
+
+        // Move on to the next ready file if necessary.
         if !self.fits_current(len) {
             if self.ready.front().is_none_or(|next| next.capacity() < len) {
                 return None;
@@ -174,6 +191,7 @@ impl Ring {
             self.in_use.push_back(next);
             self.position = BLOCK;
         }
+
         if self.awaits_zero_fill(len) {
             return None;
         }
@@ -194,19 +212,25 @@ impl Ring {
     /// file. The exception is a WAL with only one file in use, which has nothing to free. Appends also leave half a
     /// file of already allocated space, so that deletions can be logged after another process fills the disk.
     fn leaves_reserve(&self, len: u64, purpose: Purpose) -> bool {
-        let file = self.file_bytes.min(self.current().bytes);
-        let at_hand = (self.ready.len() + self.freed.len()) as u64 * self.file_bytes;
-        let left = self.current().bytes - self.position + at_hand;
-        // A batch almost as large as a file would need two files in order to leave the reserve, so a large batch may
-        // use any existing space.
-        let large = len > file / RESERVE_DIVISOR;
-        let single = self.in_use.len() == 1;
+        let file_bytes = self.file_bytes.min(self.current().bytes);
+        let unused_file_bytes = (self.ready.len() + self.freed.len()) as u64 * self.file_bytes;
+        let left = self.left_in_current() + unused_file_bytes;
+        // A batch almost as large as a file would need two files in order to leave the reserve, so a large batch may use any existing space.
+        let is_large = len > file_bytes / RESERVE_DIVISOR;
+        let is_only_file = self.in_use.len() == 1;
+
         match purpose {
             Purpose::Freeing => true,
-            Purpose::Deletions => single || large || left >= len + file / 8,
+            Purpose::Deletions => is_only_file || is_large || left >= len + file_bytes / 8,
             Purpose::Appends => {
-                let kept = RESERVED_FILES + usize::from(!self.fits_current(len));
-                (single || self.spare() >= kept) && (large || left >= len + file / 2)
+                let files_needed = if self.fits_current(len) {
+                    RESERVED_FILES
+                } else {
+                    RESERVED_FILES + 1
+                };
+                let leaves_files = is_only_file || self.spare() >= files_needed;
+                let leaves_bytes = is_large || left >= len + file_bytes / 2;
+                leaves_files && leaves_bytes
             }
         }
     }
@@ -218,11 +242,12 @@ impl Ring {
         } else {
             self.bytes_max - self.bytes
         };
-        let growth = usize::try_from(growth / self.file_bytes).unwrap_or(usize::MAX);
-        let at_hand = self.ready.len() + self.freed.len() + usize::from(self.preparing);
-        at_hand.saturating_add(growth)
+        let creatable = usize::try_from(growth / self.file_bytes).unwrap_or(usize::MAX);
+        let existing = self.ready.len() + self.freed.len() + usize::from(self.preparing);
+        existing.saturating_add(creatable)
     }
 
+    /// Returns whether another file may be created.
     fn can_grow(&self) -> bool {
         // If the WAL has only one file, a second may be created from the disk reserve, because the first could
         // otherwise never be freed.
@@ -231,32 +256,34 @@ impl Ring {
             && self.bytes + self.file_bytes <= self.bytes_max
     }
 
-    /// Returns the bytes in use, counting whole files and the used part of the current one, and the total bytes
-    /// available to appends.
-    fn taken(&self) -> (u64, u64) {
-        let full: u64 = self.in_use.iter().map(|file| file.bytes).sum();
-        let for_freeing = RESERVED_FILES as u64 * self.file_bytes;
-        (full - self.left_in_current(), self.bytes_max - for_freeing)
+    /// Returns the bytes in use, counting whole files and the used part of the current one.
+    fn used_bytes(&self) -> u64 {
+        let in_use: u64 = self.in_use.iter().map(|file| file.bytes).sum();
+        in_use - self.left_in_current()
     }
 
-    /// Returns the used percentage of the space available to appends. Basing it on that space lets freeing start before
-    /// appends block.
+    /// Returns the total bytes available to appends, which excludes the reserved files.
+    fn append_bytes_max(&self) -> u64 {
+        self.bytes_max - RESERVED_FILES as u64 * self.file_bytes
+    }
+
+    /// Returns the used percentage of the space available to appends. Basing it on that space lets freeing start before appends block.
     pub(crate) fn used_percent(&self) -> u64 {
-        let (used, all) = self.taken();
-        used * 100 / all
+        self.used_bytes() * 100 / self.append_bytes_max()
     }
 
     /// Returns the bytes that can be appended before a file must be freed.
     pub(crate) fn left_for_appends(&self) -> u64 {
-        let (used, all) = self.taken();
-        all.saturating_sub(used)
+        self.append_bytes_max().saturating_sub(self.used_bytes())
     }
 
     /// Returns the oldest file in use, unless it is the current one.
     pub(crate) fn oldest(&self) -> Option<Rc<WalFile>> {
-        (self.in_use.len() > 1)
-            .then(|| self.in_use.front().cloned())
-            .flatten()
+        if self.in_use.len() > 1 {
+            self.in_use.front().cloned()
+        } else {
+            None
+        }
     }
 
     /// Returns the end LSN of the last allocated batch.
@@ -314,6 +341,8 @@ impl Ring {
         if self.preparing {
             return Prepare::Nothing;
         }
+
+        // The generation's small first file is removed instead of recycled.
         if let Some(index) = self
             .freed
             .iter()
@@ -323,6 +352,7 @@ impl Ring {
             self.bytes -= file.bytes;
             return Prepare::Remove(file);
         }
+
         if let Some(file) = self.freed.pop() {
             self.preparing = true;
             return Prepare::Recycle {
@@ -330,6 +360,7 @@ impl Ring {
                 start_lsn: self.next_start_lsn,
             };
         }
+
         if self.ready.is_empty() && self.can_grow() {
             self.preparing = true;
             self.bytes += self.file_bytes;

@@ -147,6 +147,9 @@ impl Staging {
         if !self.holds(end_lsn - unwritten_lsn) || wal_batch.len() > self.ring_bytes {
             return false;
         }
+
+        // Clear the table words of the blocks that are overwritten, copy the batch, which may wrap
+        // around, and only then mark its start.
         let at = usize_of(lsn % self.ring_bytes as u64);
         for covered in (0..wal_batch.len()).step_by(BLOCK_BYTES) {
             self.set_table_word((at + covered) % self.ring_bytes, NONE);
@@ -170,7 +173,7 @@ impl Staging {
         }
     }
 
-    /// Writes the table word for a block.
+    /// Writes the table word for the block at the ring position `block`.
     fn set_table_word(&self, block: usize, word: u64) {
         let at = self.ring_bytes + block / BLOCK_BYTES * WORD_BYTES;
         self.memory.write(at, &word.to_le_bytes());
@@ -197,11 +200,8 @@ pub(crate) struct Staged {
 pub(crate) fn decrypt_ring(path: &Path, mut contents: Vec<u8>) -> Vec<u8> {
     if let Some(cipher) = staging_cipher(path) {
         let blocks = contents.len() / (BLOCK_BYTES + WORD_BYTES);
-        let ring = contents
-            .as_chunks_mut::<BLOCK_BYTES>()
-            .0
-            .iter_mut()
-            .take(blocks);
+        let (all_blocks, _) = contents.as_chunks_mut::<BLOCK_BYTES>();
+        let ring = all_blocks.iter_mut().take(blocks);
         for (at, block) in (0..).step_by(BLOCK_BYTES).zip(ring) {
             let encrypted = *block;
             cipher.decrypt(at, &encrypted, block);
@@ -211,29 +211,38 @@ pub(crate) fn decrypt_ring(path: &Path, mut contents: Vec<u8>) -> Vec<u8> {
 }
 
 /// Returns the complete batches of one WAL from the contents of its staging buffer, in LSN order.
-pub(crate) fn staged_batches(left: &[u8], generation: Generation, shard: u16) -> Vec<Staged> {
-    let blocks = left.len() / (BLOCK_BYTES + WORD_BYTES);
-    let Some((ring, table)) = left.split_at_checked(blocks * BLOCK_BYTES) else {
+pub(crate) fn staged_batches(contents: &[u8], generation: Generation, shard: u16) -> Vec<Staged> {
+    let blocks = contents.len() / (BLOCK_BYTES + WORD_BYTES);
+    let Some((ring, table)) = contents.split_at_checked(blocks * BLOCK_BYTES) else {
         return Vec::new();
     };
-    let words = table.as_chunks::<WORD_BYTES>().0.iter();
-    let begins = words.map(|word| u64::from_le_bytes(*word));
-    let mut found: Vec<_> = begins
-        .zip((0..ring.len()).step_by(BLOCK_BYTES))
-        .filter(|(word, _)| word & BEGINS != 0)
-        .filter_map(|(word, at)| staged_batch_at(ring, at, word & !BEGINS))
-        .filter(|staged| (staged.header.generation, staged.header.shard) == (generation, shard))
-        .collect();
+
+    // Look for a batch at each block that the table marks as a start.
+    let (words, _) = table.as_chunks::<WORD_BYTES>();
+    let mut found = Vec::new();
+    for (block, word) in words.iter().take(blocks).enumerate() {
+        let word = u64::from_le_bytes(*word);
+        if word & BEGINS != 0
+            && let Some(staged) = staged_batch_at(ring, block * BLOCK_BYTES, word & !BEGINS)
+            && staged.header.generation == generation
+            && staged.header.shard == shard
+        {
+            found.push(staged);
+        }
+    }
+
     found.sort_unstable_by_key(|staged| staged.header.lsn);
     found
 }
 
+/// Returns the batch at the ring position `at`, if it has this LSN and all its checksums match.
 fn staged_batch_at(ring: &[u8], at: usize, lsn: u64) -> Option<Staged> {
     let (header, crc) = WalBatchHeader::decode(ring.get(at..)?)?;
     let len = usize::try_from(header.length).ok()?;
     let first = ring.get(at..ring.len().min(at.checked_add(len)?))?;
     let wrapped = ring.get(..len.checked_sub(first.len())?)?;
     let bytes = [first, wrapped].concat();
+
     let is_whole = header.lsn == lsn
         && entry_headers(&header, &bytes)
             .all(|entry| entry.is_some_and(|entry| entry.body(&bytes).is_some()));

@@ -75,17 +75,22 @@ impl BatchTimeHistory {
 
     /// Returns the timestamps of the batch with this sequence number.
     pub(super) fn of(&self, wal_seq: u64) -> WalBatchTimes {
-        if self.last.get().0 == wal_seq {
-            return self.last.get().1;
+        let (last_seq, last_times) = self.last.get();
+        if last_seq == wal_seq {
+            return last_times;
         }
-        let entries = self.entries.borrow();
+
         // Search backwards, because the batch is usually among the latest.
+        let entries = self.entries.borrow();
         let before = entries.iter().rposition(|entry| entry.completes < wal_seq);
-        let at = before.map_or(0, |before| before + 1);
-        // The batch may be older than the history.
-        let is_known = at > 0 || entries.len() < ENTRIES_MAX;
-        let entry = entries.get(at).filter(|_| is_known);
-        let times = entry.map_or_else(WalBatchTimes::default, |entry| entry.times);
+        let index = before.map_or(0, |before| before + 1);
+        // Without an earlier entry, a full history may already have dropped the batch.
+        let is_known = index > 0 || entries.len() < ENTRIES_MAX;
+        let times = match entries.get(index) {
+            Some(entry) if is_known => entry.times,
+            _ => WalBatchTimes::default(),
+        };
+
         if times.durable_ns > 0 {
             self.last.set((wal_seq, times));
         }

@@ -18,6 +18,7 @@ pub struct WalWait {
     /// `None` if the storage was already dropped.
     wal: Option<Rc<Wal>>,
     wal_seq: u64,
+    /// Whether to wait until the batch is durable, rather than written.
     durable: bool,
     /// ID in the waiter list, once registered.
     id: Option<u64>,
@@ -40,7 +41,8 @@ impl WalWait {
         }
     }
 
-    /// Creates a wait for the WAL batch that `wal_seq` resolves to, which must be fsynced without being asked to.
+    /// Creates a wait for the WAL batch that `wal_seq` resolves to. This wait requests no fsync, so
+    /// the batch must be fsynced anyway.
     pub(crate) fn deferred(
         wal: &Rc<Wal>,
         wal_seq: LocalBoxFuture<'static, Result<WalSeq, StorageError>>,
@@ -81,6 +83,8 @@ impl Future for WalWait {
         let Some(wal) = &this.wal else {
             return Poll::Ready(Err(StorageError::ShuttingDown));
         };
+
+        // If the data is in a bypass queue, first wait for it to reach the WAL.
         if let Some(deferred) = &mut this.deferred {
             let wal_seq = ready!(deferred.as_mut().poll(cx));
             this.deferred = None;
@@ -97,6 +101,7 @@ impl Future for WalWait {
                 wal.stage_upto(wal_seq);
             }
         }
+
         let mut progress = wal.progress.borrow_mut();
         let (reached, waiters) = if this.durable {
             (progress.durable_seq, &mut progress.durable_waiters)
@@ -109,6 +114,8 @@ impl Future for WalWait {
         if wal.stopped.get() {
             return Poll::Ready(Err(StorageError::ShuttingDown));
         }
+
+        // Register the waker. The first waiter also starts the periodic wake-ups.
         if waiters.is_empty() {
             wal.signals.waiting.notify_one();
         }
@@ -138,7 +145,9 @@ impl Wal {
             if wakers.is_empty() {
                 self.signals.waiting.notified().await;
             }
-            wakers.into_iter().for_each(std::task::Waker::wake);
+            for waker in wakers {
+                waker.wake();
+            }
             if !self.stopped.get() {
                 let _is_due = timeout(WalWait::WAKE_INTERVAL, self.signals.ended.notified()).await;
             }

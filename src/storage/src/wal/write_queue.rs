@@ -1,5 +1,9 @@
-//! The queue of appends that are not yet in a WAL batch. Queueing fixes an append's order but copies nothing: the bytes
-//! stay in the request frame until the WAL batch's size is known.
+//! The queue of appends that are not yet in a WAL batch. Queueing fixes an append's order but
+//! copies nothing: the bytes stay in the request frame until the WAL batch's size is known.
+//!
+//! The queue is already divided into the [`PendingBatch`]es that will become WAL batches, so an
+//! append knows its batch's sequence number at once. Relocations wait in a queue of their own, and
+//! have no sequence numbers.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -13,6 +17,7 @@ use super::format::{ENTRY_HEADER_BYTES, EntryHeader, WAL_BATCH_HEADER_BYTES};
 use super::listener::WalListener;
 use crate::ids::Timeline;
 
+/// The largest capacity that is kept for reuse by the next pending batch.
 const SPARE_ITEMS_MAX: usize = 256;
 
 /// The offsets and segment position of a record batch or extent.
@@ -22,8 +27,9 @@ pub(crate) struct LogSpan {
     /// The log end offset before the append. A gap before the first record batch is part of the span.
     pub(crate) base: i64,
     pub(crate) end: i64,
-    /// Base offset of the segment. `position` is the byte position within it.
+    /// Base offset of the segment.
     pub(crate) segment: i64,
+    /// Byte position within the segment.
     pub(crate) position: u64,
     pub(crate) max_timestamp: i64,
     /// Append time of the last record batch, in Unix milliseconds; 0 if unknown.
@@ -82,8 +88,9 @@ pub(crate) struct ExternalEntry {
     pub(crate) span: LogSpan,
     /// See [`super::external`].
     pub(crate) body: Bytes,
-    /// The batches, for the tail cache, and the size of the allocation that they keep alive.
+    /// The batches, for the tail cache.
     pub(crate) records: Bytes,
+    /// The size of the allocation that `records` keeps alive.
     pub(crate) memory_bytes: usize,
 }
 
@@ -134,6 +141,7 @@ impl PendingEntry {
         }
     }
 
+    /// Returns the size of the entry in a WAL batch, including its header.
     fn bytes(&self) -> usize {
         ENTRY_HEADER_BYTES + self.body().map_or(0, <[u8]>::len)
     }
@@ -176,6 +184,7 @@ impl RelocationGroup {
         }
     }
 
+    /// Waits until all relocations of the group are durable.
     pub(crate) async fn finished(&self) {
         while self.left.get() > 0 {
             self.done.notified().await;
@@ -197,6 +206,7 @@ pub(crate) struct PendingBatch {
     /// Sequence number of the WAL batch.
     pub(crate) seq: u64,
     pub(crate) items: Vec<PendingEntry>,
+    /// The size of the WAL batch without padding.
     pub(crate) bytes: usize,
     /// Whether some item must be fsynced immediately.
     pub(crate) urgent: bool,
@@ -207,11 +217,12 @@ pub(crate) struct PendingBatch {
 /// Pending WAL batches and extents waiting for relocation.
 #[derive(Default)]
 pub(crate) struct WriteQueue {
-    lists: VecDeque<PendingBatch>,
+    batches: VecDeque<PendingBatch>,
     relocations: VecDeque<Relocation>,
     /// Reused allocation for the next pending batch, capped at [`SPARE_ITEMS_MAX`] items.
     spare: Vec<PendingEntry>,
-    next_seq: u64,
+    /// The sequence number of the latest pending batch.
+    last_seq: u64,
     /// Batches up to this sequence number are fsynced as soon as they are written.
     urgent_upto: u64,
     bytes: usize,
@@ -219,40 +230,44 @@ pub(crate) struct WriteQueue {
 
 impl WriteQueue {
     /// Queues an item and returns the sequence number of its WAL batch. Starts a new batch if the current one would
-    /// exceed `list_bytes_max`.
+    /// exceed `batch_bytes_max`.
     pub(crate) fn push(
         &mut self,
         item: PendingEntry,
         need: WriteRequirement,
-        list_bytes_max: usize,
+        batch_bytes_max: usize,
     ) -> u64 {
         let bytes = item.bytes();
-        let fits = |list: &&mut PendingBatch| list.bytes + bytes <= list_bytes_max;
-        if self.lists.back_mut().filter(fits).is_none() {
-            self.next_seq += 1;
-            let seq = self.next_seq;
-            let list = PendingBatch {
+        let fits = self
+            .batches
+            .back()
+            .is_some_and(|last| last.bytes + bytes <= batch_bytes_max);
+        if !fits {
+            self.last_seq += 1;
+            let seq = self.last_seq;
+            let pending = PendingBatch {
                 seq,
                 items: std::mem::take(&mut self.spare),
                 bytes: WAL_BATCH_HEADER_BYTES,
                 urgent: false,
                 cached: false,
             };
-            self.lists.push_back(list);
+            self.batches.push_back(pending);
         }
-        let list = self.lists.back_mut().expect("a pending batch exists");
-        list.items.push(item);
-        list.bytes += bytes;
-        list.urgent |= need.urgent;
-        list.cached |= need.cached;
+
+        let pending = self.batches.back_mut().expect("a pending batch exists");
+        pending.items.push(item);
+        pending.bytes += bytes;
+        pending.urgent |= need.urgent;
+        pending.cached |= need.cached;
         self.bytes += bytes;
-        list.seq
+        pending.seq
     }
 
     /// Returns the queued record batches of one segment of a log, as they will be written, with their positions.
-    pub(crate) fn records_of(&self, of: &dyn WalListener, base: i64) -> Vec<(u64, Bytes)> {
+    pub(crate) fn records_of(&self, wanted_log: &dyn WalListener, base: i64) -> Vec<(u64, Bytes)> {
         let is_wanted = |log: &Rc<dyn WalListener>, span: &LogSpan| {
-            std::ptr::addr_eq(Rc::as_ptr(log), of) && span.segment == base
+            std::ptr::addr_eq(Rc::as_ptr(log), wanted_log) && span.segment == base
         };
         let records = |item: &PendingEntry| match item {
             PendingEntry::Batch {
@@ -270,20 +285,21 @@ impl WriteQueue {
             }
             _ => None,
         };
-        let items = self.lists.iter().flat_map(|list| &list.items);
+        let items = self.batches.iter().flat_map(|pending| &pending.items);
         items.filter_map(records).collect()
     }
 
     /// Returns the next pending batch.
     pub(crate) fn front(&self) -> Option<&PendingBatch> {
-        self.lists.front()
+        self.batches.front()
     }
 
+    /// Removes the next pending batch.
     pub(crate) fn pop(&mut self) -> Option<PendingBatch> {
-        let mut list = self.lists.pop_front()?;
-        list.urgent |= list.seq <= self.urgent_upto;
-        self.bytes -= list.bytes - WAL_BATCH_HEADER_BYTES;
-        Some(list)
+        let mut pending = self.batches.pop_front()?;
+        pending.urgent |= pending.seq <= self.urgent_upto;
+        self.bytes -= pending.bytes - WAL_BATCH_HEADER_BYTES;
+        Some(pending)
     }
 
     /// Drops the items of a batch that has been encoded, and keeps the allocation for reuse.
@@ -294,9 +310,9 @@ impl WriteQueue {
     }
 
     /// Requeues a batch that did not fit in the WAL.
-    pub(crate) fn put_back(&mut self, list: PendingBatch) {
-        self.bytes += list.bytes - WAL_BATCH_HEADER_BYTES;
-        self.lists.push_front(list);
+    pub(crate) fn put_back(&mut self, pending: PendingBatch) {
+        self.bytes += pending.bytes - WAL_BATCH_HEADER_BYTES;
+        self.batches.push_front(pending);
     }
 
     pub(crate) fn push_relocation(&mut self, item: Relocation) {
@@ -330,7 +346,7 @@ impl WriteQueue {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.lists.is_empty() && self.relocations.is_empty()
+        self.batches.is_empty() && self.relocations.is_empty()
     }
 
     /// Returns the queued bytes.
@@ -340,17 +356,17 @@ impl WriteQueue {
 
     /// Requires an immediate fsync for all pending batches up to `seq`.
     pub(crate) fn make_urgent(&mut self, seq: u64) {
-        self.urgent_upto = self.urgent_upto.max(seq.min(self.next_seq));
+        self.urgent_upto = self.urgent_upto.max(seq.min(self.last_seq));
     }
 
     /// Returns the sequence number of the latest batch, whether still pending or not.
     pub(crate) fn last_seq(&self) -> u64 {
-        self.next_seq
+        self.last_seq
     }
 
     /// Drops all queued items at shutdown, so that they do not keep their logs alive.
     pub(crate) fn clear(&mut self) {
-        self.lists.clear();
+        self.batches.clear();
         self.relocations.clear();
     }
 }

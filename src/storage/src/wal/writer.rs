@@ -1,11 +1,16 @@
 //! Writes and fsyncs WAL batches, and applies their completions.
 //!
-//! With a staging buffer, batches are also built and staged while `wal_in_flight_max` writes are in flight, and they
-//! linger while no caller needs them on disk. Such batches are held here and later coalesced into one write.
+//! The flusher [sends](Wal::send) each batch here. It is *held* until one of the
+//! `wal_in_flight_max` writer tasks is free. Every completed write or fsync is reported to
+//! [`super::progress`], and `apply_advance` passes the result on to the logs and the waiters.
 //!
-//! A batch for which no caller needs durability is written without an fsync, until its deadline or until another fsync
-//! covers it. A failed write or fsync terminates the process: the kernel may have dropped the dirty pages, so a retry
-//! is not safe.
+//! With a staging buffer, batches are also built and staged while all writes are in flight, and
+//! they *linger* while no caller needs them on disk. Such batches are later coalesced into one
+//! write.
+//!
+//! A batch for which no caller needs durability is written without an fsync, until its deadline or
+//! until another fsync covers it. A failed write or fsync terminates the process: the kernel may
+//! have dropped the dirty pages, so a retry is not safe.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -20,7 +25,7 @@ use tailwater_shards::{
 };
 
 use super::listener::WalPosition;
-use super::progress::Advance;
+use super::progress::{Advance, InFlightBatch, PendingSync};
 use super::ring::{FREE_FROM_PERCENT, Placement};
 use super::{Wal, WalSeq};
 
@@ -40,9 +45,11 @@ pub(super) struct InFlightWrites {
     pub(super) held: RefCell<VecDeque<InFlightWrite>>,
     /// Writes that are ready for a writer task.
     ready: RefCell<VecDeque<InFlightWrite>>,
+    /// The number of write slots in use.
     pub(super) in_flight: Cell<usize>,
     /// When the last batch was built.
     pub(super) last_built: Cell<Instant>,
+    /// Buffers that are reused for new batches.
     pub(super) spares: RefCell<BufferPool>,
     /// Whether the linger timer is running.
     lingers: Cell<bool>,
@@ -72,11 +79,13 @@ impl InFlightWrites {
 
 /// One disk write: a WAL batch, or several consecutive ones.
 pub(super) struct InFlightWrite {
+    /// The IDs of the batches.
     pub(super) ids: RangeInclusive<u64>,
     pub(super) placement: Placement,
     pub(super) buf: SharedBuf,
     /// Whether to write and fsync in a single operation.
     pub(super) with_fsync: bool,
+    /// When the first batch was built.
     pub(super) built: Instant,
 }
 
@@ -142,6 +151,8 @@ impl Wal {
                 notified.await;
                 continue;
             }
+
+            // Keep the write slot for as long as further writes are due.
             while let Some(outgoing) = next {
                 self.write(outgoing).await;
                 next = self.next_due();
@@ -168,13 +179,17 @@ impl Wal {
         let held = self.writes.held.borrow();
         let first = held.front()?;
         let progress = self.progress.borrow();
-        let is_little = held.len() <= LINGERING_MAX
+        let is_small = held.len() <= LINGERING_MAX
             && progress.unwritten_bytes() < self.limits.wal_batch_bytes_max as u64;
         let until = first.built + LINGER;
-        (is_little && progress.is_only_staged_from(*first.ids.start()) && now() < until)
-            .then_some(until)
+        if is_small && progress.is_only_staged_from(*first.ids.start()) && now() < until {
+            Some(until)
+        } else {
+            None
+        }
     }
 
+    /// Runs the linger timer, which submits the held batches at `until`.
     async fn linger(self: Rc<Self>, until: Instant) {
         sleep_until(until).await;
         self.writes.lingers.set(false);
@@ -187,6 +202,7 @@ impl Wal {
         if held.len() < 2 {
             return held.pop_front();
         }
+
         let mut bytes = 0;
         let mut parts: Vec<InFlightWrite> = Vec::new();
         while let Some(next) = held.front() {
@@ -202,6 +218,7 @@ impl Wal {
         InFlightWrite::coalesce(parts)
     }
 
+    /// Performs one write, and the fsync that its batches need, if any.
     async fn write(&self, outgoing: InFlightWrite) {
         let InFlightWrite {
             ids,
@@ -210,11 +227,21 @@ impl Wal {
             with_fsync,
             ..
         } = outgoing;
+
         let file = placement.file.handle();
-        let noted = |at| ids.clone().for_each(|id| self.times.written(id, at));
+        let record_write_time = |at| {
+            for id in ids.clone() {
+                self.times.written(id, at);
+            }
+        };
         let written = if mutant::mutate(Mutant::AckBeforeSync, with_fsync, |_| false) {
-            file.write_durable_with_callback(IoClass::Wal, placement.position, &buf, noted)
-                .await
+            file.write_durable_with_callback(
+                IoClass::Wal,
+                placement.position,
+                &buf,
+                record_write_time,
+            )
+            .await
         } else {
             file.write(IoClass::Wal, placement.position, &buf).await
         };
@@ -225,12 +252,14 @@ impl Wal {
                 placement.file.path.display()
             ));
         }
+
         count(Counter::WalWrites);
         if with_fsync {
             count(Counter::WalFsyncs);
         } else {
-            noted(now());
+            record_write_time(now());
         }
+
         let advance = self.progress.borrow_mut().written(ids.clone(), with_fsync);
         self.apply_advance(advance);
         if !with_fsync {
@@ -266,6 +295,8 @@ impl Wal {
         }
     }
 
+    /// Copies the built batches to the staging buffer as far as they fit, and reports them as
+    /// written.
     fn stage(&self) {
         let Some(staging) = &self.staging else { return };
         let put = |unwritten_lsn, lsn, wal_batch: &[u8]| staging.put(unwritten_lsn, lsn, wal_batch);
@@ -285,12 +316,16 @@ impl Wal {
                 progress.begin_sync(last_wanted, poll_began())
             }
         };
-        let Some((ids, files)) = sync else { return };
+
+        let Some(PendingSync { ids, files }) = sync else {
+            return;
+        };
         for file in files {
             if let Err(error) = file.handle().sync(IoClass::Wal).await {
                 fatal(&format!("cannot sync {}: {error}", file.path.display()));
             }
         }
+
         count(Counter::WalFsyncs);
         let advance = self.progress.borrow_mut().end_sync(&ids);
         self.apply_advance(advance);
@@ -299,66 +334,46 @@ impl Wal {
 
     /// Applies progress in order: first all log offsets advance, then observers are notified, then waiters are woken.
     fn apply_advance(&self, advance: Advance) {
-        for log_updates in &advance.written {
-            if let Some(end) = log_updates.end {
-                log_updates.log.written(end);
+        for update in &advance.written {
+            if let Some(end) = update.end {
+                update.log.written(end);
             }
         }
         for batch in &advance.durable {
             self.times.durable(batch.id);
             self.end_marker.note(batch);
-            for log_updates in &batch.log_updates {
-                if let Some(end) = log_updates.end {
-                    log_updates
+            for update in &batch.log_updates {
+                if let Some(end) = update.end {
+                    update
                         .log
-                        .durable(end, log_updates.bytes, WalSeq(advance.durable_seq));
+                        .durable(end, update.bytes, WalSeq(advance.durable_seq));
                 }
-                if let Some(log_start) = log_updates.log_start {
-                    log_updates.log.durable_log_start(log_start);
+                if let Some(log_start) = update.log_start {
+                    update.log.durable_log_start(log_start);
                 }
             }
         }
-        for log_updates in &advance.written {
-            log_updates.log.observe();
-        }
-        // Shrink the tail cache after writes too: write-cached batches may not become durable for a long time.
+
+        // Observers may append and read, so they run only once all offsets have advanced.
         let any_written = !advance.written.is_empty();
-        let mut any_durable = false;
+        let any_durable = !advance.durable.is_empty();
+        for update in &advance.written {
+            update.log.observe();
+        }
         for batch in advance.durable {
-            any_durable = true;
-            for log_updates in batch.log_updates {
-                log_updates.log.observe();
-            }
-            let extents = batch
-                .relocated
-                .iter()
-                .map(|c| (c.item.log.clone(), c.item.span.base));
-            if let Some(first) = batch.relocated.first() {
-                self.tail_cache
-                    .borrow_mut()
-                    .insert(batch.lsn, &first.memory, extents.collect());
-            }
-            for relocated in batch.relocated {
-                let location = WalPosition {
-                    file: Rc::clone(&batch.file),
-                    position: relocated.position,
-                };
-                relocated.item.log.relocated(
-                    &relocated.item.span,
-                    location,
-                    batch.lsn,
-                    relocated.mem,
-                );
-                relocated.item.group.finish_one();
-            }
+            self.finish_durable(batch);
         }
         for waker in advance.wakers {
             waker.wake();
         }
+
+        // Shrink the tail cache after writes too: write-cached batches may not become durable for a long time.
         if any_written || any_durable {
             let unwritten_lsn = self.progress.borrow().unwritten_lsn();
             self.tail_cache.borrow_mut().shrink(unwritten_lsn);
         }
+
+        // The segment flush task may have been waiting for these batches to become durable.
         if any_durable
             && (!self.signals.flush_task_idle.get() || self.used_percent() >= FREE_FROM_PERCENT)
         {
@@ -366,20 +381,53 @@ impl Wal {
         }
     }
 
+    /// Notifies the observers of a durable batch's logs, and switches its relocated extents to their new location.
+    #[inline]
+    fn finish_durable(&self, batch: InFlightBatch) {
+        for update in batch.log_updates {
+            update.log.observe();
+        }
+
+        if let Some(first) = batch.relocated.first() {
+            let extents = batch
+                .relocated
+                .iter()
+                .map(|relocated| (relocated.item.log.clone(), relocated.item.span.base));
+            self.tail_cache
+                .borrow_mut()
+                .insert(batch.lsn, &first.memory, extents.collect());
+        }
+        for relocated in batch.relocated {
+            let location = WalPosition {
+                file: Rc::clone(&batch.file),
+                position: relocated.position,
+            };
+            relocated
+                .item
+                .log
+                .relocated(&relocated.item.span, location, batch.lsn, relocated.mem);
+            relocated.item.group.finish_one();
+        }
+    }
+
     /// Requests that this batch be made durable now, even if it is write-cached.
     pub(super) fn want_durable(self: &Wal, wal_seq: WalSeq) {
+        // A batch that is not built yet gets its fsync together with its write.
         if wal_seq.0 > self.chain.get().last_completes {
             return self.write_queue.borrow_mut().make_urgent(wal_seq.0);
         }
-        let kick = {
+
+        let is_new_request = {
             let mut progress = self.progress.borrow_mut();
             if progress.durable_seq >= wal_seq.0 {
                 return;
             }
-            let before = progress.sync_wanted;
-            progress.want_sync_of(wal_seq.0).filter(|id| *id > before)
+            let wanted_before = progress.sync_wanted;
+            progress
+                .want_sync_of(wal_seq.0)
+                .is_some_and(|id| id > wanted_before)
         };
-        if kick.is_some() {
+        if is_new_request {
             self.wake_fsync_timer();
         }
     }
@@ -413,6 +461,9 @@ impl Wal {
                 .await;
                 continue;
             }
+
+            // The deadline has passed. Request an fsync of all built and queued batches, and issue
+            // it for those that are already written.
             self.writes.cached_due.set(None);
             let last = {
                 let mut progress = self.progress.borrow_mut();

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tailwater_record::{EndTxnMarker, batches};
 
-use super::Partition;
+use super::{LostExtent, Partition};
 use crate::config::BLOCK;
 use crate::error::Corrupt;
 use crate::log::{BatchSummary, RecoveredExtent, RecoveredExternal};
@@ -22,10 +22,12 @@ fn describe(body: &[u8]) -> impl Iterator<Item = BatchDescription> {
 impl Partition {
     /// Adds an extent whose body is at `position` of the WAL file with index `file`.
     pub(super) fn add(&mut self, header: &EntryHeader, body: &[u8], file: usize, position: u64) {
-        let below = self.record.as_ref().map_or(0, |record| record.tail_offset);
-        if header.end <= below {
+        // Skip an extent that the checkpoint already has in a segment.
+        let tail_offset = self.record.as_ref().map_or(0, |record| record.tail_offset);
+        if header.end <= tail_offset {
             return;
         }
+
         let found = match header.kind {
             EntryKind::External => self.take_external(header, body),
             _ => self
@@ -40,8 +42,13 @@ impl Partition {
                 position,
                 what: what.to_owned(),
             };
-            return self.lost.push((header.base, header.end, corruption));
+            self.lost.push(LostExtent {
+                end: header.end,
+                corruption,
+            });
+            return;
         };
+
         self.extents.push(RecoveredExtent {
             span: LogSpan::of(header),
             len,
@@ -60,16 +67,22 @@ impl Partition {
     ) -> Option<(u32, Option<RecoveredExternal>)> {
         let decoded = ExternalBody::decode(body, header.position)?;
         let len = self.take_batches(header, decoded.batches_below(header.end))?;
-        let last_block = decoded.last_block_position;
+
+        // Keep each segment's last block with the highest position, which only the WAL may have.
+        let last_block_position = decoded.last_block_position;
         let end_position = header.position + len as u64;
         let known = self.last_blocks.get(&header.segment);
-        if last_block < end_position && known.is_none_or(|(known, _)| *known < last_block) {
+        if last_block_position < end_position
+            && known.is_none_or(|(known, _)| *known < last_block_position)
+        {
             let bytes = Bytes::copy_from_slice(decoded.last_block);
-            self.last_blocks.insert(header.segment, (last_block, bytes));
+            self.last_blocks
+                .insert(header.segment, (last_block_position, bytes));
         }
+
         let external = RecoveredExternal {
             body_len: external::body_len(body.len()),
-            durable_len: last_block.min(end_position / BLOCK * BLOCK),
+            durable_len: last_block_position.min(end_position / BLOCK * BLOCK),
         };
         Some((u32::try_from(len).ok()?, Some(external)))
     }
@@ -82,16 +95,17 @@ impl Partition {
         batches: impl Iterator<Item = BatchDescription>,
     ) -> Option<usize> {
         let mut last_epoch = None;
-        let mut next = header.base;
+        let mut next_offset = header.base;
         let mut len = 0;
         for (batch, marker) in batches {
-            if batch.base_offset < next || batch.last_offset_delta < 0 {
+            if batch.base_offset < next_offset || batch.last_offset_delta < 0 {
                 break;
             }
-            if batch.base_offset > next {
+            if batch.base_offset > next_offset {
                 self.gaps_upto = self.gaps_upto.max(batch.base_offset);
             }
-            next = batch.next_offset();
+
+            next_offset = batch.next_offset();
             len += batch.total_bytes();
             if last_epoch != Some(batch.partition_leader_epoch) {
                 last_epoch = Some(batch.partition_leader_epoch);
@@ -101,7 +115,9 @@ impl Partition {
             self.summaries
                 .extend(BatchSummary::with_marker(&batch, marker));
         }
-        let is_valid = next == header.end && header.base >= 0 && header.segment <= header.base;
+
+        let is_valid =
+            next_offset == header.end && header.base >= 0 && header.segment <= header.base;
         is_valid.then_some(len)
     }
 }

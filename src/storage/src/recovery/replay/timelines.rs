@@ -22,6 +22,8 @@ impl Partition {
             let end = end.min(header.end);
             return self.add(&EntryHeader { end, ..*header }, body, file, position);
         }
+
+        // An ordinary extent has its batches in its body, so shorten the body too.
         let Some((end, len)) = whole_batches_below(body, end) else {
             return;
         };
@@ -85,19 +87,21 @@ impl Replay {
     /// Returns whether a WAL entry with this timeline belongs to the partition's log. If the entry's timeline is newer
     /// than the log's, records that the checkpoint of a truncation or a drop is missing.
     pub(super) fn counts(&mut self, tp: TopicPartition, timeline: Timeline) -> bool {
-        if let Some(returns_from) = self.dropped.get(&tp)
-            && (!self.is_cluster_node
-                || *returns_from == Timeline::FIRST
-                || timeline < *returns_from)
-        {
-            return false;
+        // A tombstone rules out all entries, except those of a new log that a cluster node has created since.
+        if let Some(returns_from) = self.dropped.get(&tp) {
+            let can_return = self.is_cluster_node && *returns_from != Timeline::FIRST;
+            if !can_return || timeline < *returns_from {
+                return false;
+            }
         }
+
         let known = self.partitions.get(&tp).map(|partition| partition.timeline);
         if known.is_none() && self.is_cluster_node && timeline > Timeline::FIRST {
             // A cluster node's new log can start in any timeline, and has no checkpoint entry at first.
             self.partitions.entry(tp).or_default().timeline = timeline;
             return true;
         }
+
         let known = known.unwrap_or(Timeline::FIRST);
         if timeline > known {
             self.partitions.entry(tp).or_default().lacks_truncation = true;
