@@ -1,4 +1,8 @@
 //! The per-shard broker: its state and its public entry points.
+//!
+//! [`Broker::start`] builds one shard's state, a `BrokerShard`, and starts the shard's background
+//! tasks. [`Broker`] is the public handle to that state. The other modules of this crate add their
+//! own methods to both types.
 
 use crate::clamp_warning::ClampWarning;
 use crate::control_plane::LocalControlPlane;
@@ -53,7 +57,8 @@ pub(crate) const CHANGES_MAX: u64 = 16;
 /// Limit on cross-shard requests in flight that may wait for disk I/O (timestamp lookups, DeleteRecords), so that they
 /// cannot take all mesh credits (the slots for cross-shard requests).
 pub(crate) const DISK_REQUESTS_MAX: u64 = 64;
-/// The same limit for offset lookups in the bucket. Further ones wait until their timeout.
+/// Limit on offset lookups in flight that wait for the bucket. Further lookups wait for a slot
+/// until their timeout.
 const REMOTE_LOOKUPS_MAX: u64 = 16;
 
 /// Creates the mesh for `shards` shards and returns the endpoints of each shard.
@@ -87,11 +92,12 @@ pub struct RecoveredMetadata {
 
 /// Returns what storage recovery needs to know about the topics that exist in `metadata`.
 pub fn recovery_topics(metadata: &MetadataState) -> BTreeMap<Uuid, RecoveryTopicInfo> {
-    let info = |partitions| RecoveryTopicInfo { partitions };
-    let topics = metadata.image().topics();
+    let mut topics = BTreeMap::new();
+    for topic in metadata.image().topics() {
+        let partitions = topic.partitions;
+        topics.insert(topic.id, RecoveryTopicInfo { partitions });
+    }
     topics
-        .map(|topic| (topic.id, info(topic.partitions)))
-        .collect()
 }
 
 /// Handle to one shard's broker; cheap to clone. Methods must be called on that shard. They forward work for other
@@ -118,7 +124,9 @@ impl WeakBroker {
 
 /// The per-shard state that all broker modules share.
 pub(crate) struct BrokerShard {
+    /// This shard's ID.
     pub(crate) shard: ShardId,
+    /// The number of shards in the process.
     pub(crate) shards: u16,
     pub(crate) nodes: Nodes,
     pub(crate) cluster_id: Uuid,
@@ -128,6 +136,7 @@ pub(crate) struct BrokerShard {
     pub(crate) storage: Storage,
     pub(crate) partitions: RefCell<PartitionTable>,
     pub(crate) fetches: Fetches,
+    /// The state of share groups (KIP-932) on this shard.
     pub(crate) shares: Box<Shares>,
     pub(crate) traffic: TopicTraffic,
     /// The group coordinators for the `__consumer_offsets` partitions that this shard owns.
@@ -138,11 +147,12 @@ pub(crate) struct BrokerShard {
     pub(crate) transaction_channel: OnceCell<Rc<dyn TransactionChannel>>,
     /// The memory budget shared by this shard's coordinators.
     pub(crate) coordinator_memory: Rc<CoordinatorMemory>,
+    /// Scratch memory for validating record batches.
     pub(crate) workspace: RefCell<Workspace>,
     /// The workspaces that a validation may keep across yields.
     pub(crate) yielding_workspaces: [futures_util::lock::Mutex<Workspace>; 2],
     pub(crate) append_queue: crate::produce::AppendQueue,
-    /// Used on shard 0, which sees every metadata change first.
+    /// Used only on shard 0, which sees every metadata change first.
     pub(crate) clamp_warning: ClampWarning,
     /// Limits the metadata changes in flight to the controller.
     pub(crate) changes: Semaphore,
@@ -165,6 +175,7 @@ pub(crate) struct BrokerShard {
     pub(crate) journal_views: RefCell<JournalViews>,
     /// Present if the broker has a bucket.
     pub(crate) remote: Option<RemoteStorage>,
+    /// Wakes background tasks when the shutdown begins.
     pub(crate) stopping: Notify,
     is_stopping: Cell<bool>,
     pub(crate) image: RefCell<Arc<MetadataImage>>,
@@ -188,6 +199,7 @@ impl Broker {
         let fetches = Fetches::new(image.settings().fetch_sessions_max, shard, shards);
         let context = ReplicaContext::new(config.nodes.id(shard), image.clone());
         let partitions = PartitionTable::new(config.is_cluster_node.then(|| context.clone()));
+
         let inner = Rc::new(BrokerShard {
             shard,
             shards,
@@ -226,17 +238,23 @@ impl Broker {
             is_stopping: Cell::new(false),
             image: RefCell::new(image),
         });
+
+        // Start the source of metadata. A cluster node gets its control plane later, from
+        // `set_control_plane`. A standalone broker runs its own controller on shard 0.
         if config.is_cluster_node {
             inner.mesh.reserve_credits(CONTROL_CREDITS);
             inner.replica_manager.start_replication(&inner);
         } else if shard == ShardId(0) {
             LocalControlPlane::start(&inner, seed.metadata);
         }
+
+        // Open the logs before serving other shards, whose requests may already be queued.
         inner.open_recovered_replicas()?;
         crate::cross_shard::serve(&inner);
         crate::remote::start(&inner);
         coordinator::start::<GroupCoordinatorShard>(&inner);
         coordinator::start::<TransactionCoordinatorShard>(&inner);
+
         Ok(Self {
             inner,
             routing: Routing::AnyShard,
@@ -253,6 +271,7 @@ impl Broker {
         WeakBroker(Rc::downgrade(&self.inner))
     }
 
+    /// Returns a handle to `shard` that forwards work to other shards.
     pub(crate) fn of(shard: &Rc<BrokerShard>) -> Self {
         Self {
             inner: Rc::clone(shard),
@@ -363,13 +382,16 @@ impl Broker {
     /// Stops accepting appends and completes delayed fetches. The caller shuts down the shard's storage afterwards,
     /// once the brokers of all shards have stopped.
     pub async fn shutdown(&self) {
+        // Set the flag first, so that the tasks woken below see it.
         self.inner.is_stopping.set(true);
         self.inner.stopping.notify_all();
         self.inner.schema_ids.wake();
+
         self.inner.shares.stop();
         self.inner.replica_manager.stop();
         coordinator::stop::<GroupCoordinatorShard>(&self.inner);
         coordinator::stop::<TransactionCoordinatorShard>(&self.inner);
+
         for partition in self.inner.partitions.borrow().all() {
             partition.stop();
         }
@@ -380,6 +402,8 @@ impl Broker {
         let inner = &self.inner;
         inner.image.borrow().check_invariants();
         inner.fetches.check_invariants();
+
+        // The memory that the coordinators and share groups report must add up to the shared total.
         let bytes = inner.groups.check_invariants()
             + inner.transactions.check_invariants()
             + inner.shares.bytes.get();
@@ -388,6 +412,7 @@ impl Broker {
             inner.coordinator_memory.bytes(),
             "coordinator memory accounting is inconsistent"
         );
+
         for partition in inner.partitions.borrow().all() {
             assert_eq!(
                 inner.owner(partition.tp()),
@@ -416,11 +441,12 @@ impl BrokerShard {
     pub(crate) fn own_partitions(&self, topic: &Topic) -> impl Iterator<Item = TopicPartition> {
         let id = topic.id;
         let shards = i32::from(self.shards);
+
         // Partitions are assigned round-robin, starting at the owner of partition 0.
-        let start = self.owner(TopicPartition::new(id, 0));
-        let first = (i32::from(self.shard.0) - i32::from(start.0)).rem_euclid(shards);
-        let own = (first..topic.partitions).step_by(usize::from(self.shards));
-        own.map(move |partition| TopicPartition::new(id, partition))
+        let owner_of_zero = self.owner(TopicPartition::new(id, 0));
+        let first = (i32::from(self.shard.0) - i32::from(owner_of_zero.0)).rem_euclid(shards);
+        let indexes = (first..topic.partitions).step_by(usize::from(self.shards));
+        indexes.map(move |partition| TopicPartition::new(id, partition))
     }
 
     /// Returns the broker ID under which this shard is advertised. In a cluster it is the node ID.
@@ -436,6 +462,8 @@ impl BrokerShard {
         if let Some(state) = topic.state(partition) {
             return state.clone();
         }
+
+        // The metadata has no state for this partition, so the owning shard is its only replica.
         let owner = self.owner(TopicPartition::new(topic.id, partition));
         PartitionState::unreplicated(topic, partition, self.generation.0, self.nodes.id(owner))
     }

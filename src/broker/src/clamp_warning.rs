@@ -12,6 +12,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// A rate-limited warning about clamped batch size limits.
 #[derive(Default)]
 pub(crate) struct ClampWarning {
+    /// When the last warning was logged.
     last: Cell<Option<Instant>>,
 }
 
@@ -21,6 +22,9 @@ impl ClampWarning {
         if self.last.get().is_some_and(|last| now() - last < INTERVAL) {
             return;
         }
+
+        // Find the first clamped setting of each change. A change to the broker's settings has no
+        // topic.
         let settings = image.settings();
         let mut clamped = changes.iter().filter_map(|change| {
             let (topic, configs) = match change {
@@ -32,8 +36,11 @@ impl ClampWarning {
                 MetadataRecord::SetBrokerValues { values, .. } => (None, values),
                 _ => return None,
             };
-            Some((topic, settings.clamped(configs).next()?))
+            let first_clamped = settings.clamped(configs).next()?;
+            Some((topic, first_clamped))
         });
+
+        // Log the first such change in full, and only count the rest.
         if let Some((topic, (key, value))) = clamped.next() {
             self.last.set(Some(now()));
             tracing::warn!(

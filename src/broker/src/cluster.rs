@@ -66,28 +66,23 @@ impl Broker {
         changes: Option<Vec<MetadataRecord>>,
     ) -> LocalBoxFuture<'_, ()> {
         Box::pin(async move {
-            // The first image does not follow from the empty one that the node starts with.
-            let changes = changes.filter(|_| self.image().cluster().is_some());
+            // Ignore the changes that come with the first image. They do not lead to it from the empty image that the node starts with.
+            let is_first_image = self.image().cluster().is_none();
+            let changes = if is_first_image { None } else { changes };
+
+            // Report settings that this node cannot honour. The metadata is applied regardless.
             if changes.is_none()
                 && let Some(warning) = image.clamped_limits_warning()
             {
                 tracing::warn!("{warning}");
             }
-            let sets_tiering = |change: &MetadataRecord| match change {
-                MetadataRecord::CreateTopic { overrides, .. }
-                | MetadataRecord::SetTopicOverrides { overrides, .. } => {
-                    overrides.contains_key(REMOTE_STORAGE_CONFIG)
-                        || overrides.contains_key(STORAGE_MODE_CONFIG)
-                }
-                _ => false,
-            };
-            if changes
+            let tiering_may_have_changed = changes
                 .as_ref()
-                .is_none_or(|changes| changes.iter().any(sets_tiering))
-                && let Err(error) = image.check_remote_storage()
-            {
+                .is_none_or(|changes| changes.iter().any(sets_tiering));
+            if tiering_may_have_changed && let Err(error) = image.check_remote_storage() {
                 tracing::error!(%error, "this node cannot upload or read remote data");
             }
+
             self.inner
                 .publish_metadata(image, changes, LogDrops::InBackground)
                 .await;
@@ -105,9 +100,23 @@ impl Broker {
         all.filter_map(|partition| partition.replication_stats())
     }
 
-    /// Waits until this shard's replicas have changed, and returns those that were opened or closed, went offline or got a new
-    /// [`PartitionState`](tailwater_metadata::PartitionState) since the previous call. For the replica fetchers only.
+    /// Waits until a replica on this shard has changed, and returns the replicas that were opened
+    /// or closed, went offline or got a new [`PartitionState`](tailwater_metadata::PartitionState)
+    /// since the previous call. Only the replica fetchers may call this method, because it consumes
+    /// the changes.
     pub async fn changed_replicas(&self) -> Vec<TopicPartition> {
         self.inner.replica_manager.changed.take(usize::MAX).await
+    }
+}
+
+/// Returns whether `change` sets a topic configuration that can move the topic's data to the bucket.
+fn sets_tiering(change: &MetadataRecord) -> bool {
+    match change {
+        MetadataRecord::CreateTopic { overrides, .. }
+        | MetadataRecord::SetTopicOverrides { overrides, .. } => {
+            overrides.contains_key(REMOTE_STORAGE_CONFIG)
+                || overrides.contains_key(STORAGE_MODE_CONFIG)
+        }
+        _ => false,
     }
 }

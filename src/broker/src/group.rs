@@ -45,15 +45,17 @@ impl CoordinatorKind for GroupCoordinatorShard {
         let Request::Commit(commit) = request else {
             return None;
         };
-        let of = commit.transaction?;
+
+        // Only a transactional commit can be rejected, if its transaction has changed since it was verified.
+        let transaction = commit.transaction?;
         let guard = VerificationGuard {
-            taken_ns: of.verified_ns,
-            coordinator_epoch: of.coordinator_epoch,
+            taken_ns: transaction.verified_ns,
+            coordinator_epoch: transaction.coordinator_epoch,
         };
-        let error = match partition
-            .check_transaction(of.producer_id, of.epoch, guard)
-            .err()?
-        {
+        let checked =
+            partition.check_transaction(transaction.producer_id, transaction.epoch, guard);
+
+        let error = match checked.err()? {
             // The client retries, and the retry is verified again.
             ProducerError::VerificationExpired => GroupError::CoordinatorNotAvailable,
             _ => GroupError::TransactionEnded,
@@ -67,14 +69,17 @@ impl CoordinatorKind for GroupCoordinatorShard {
         job: AssignmentJob,
         _: i64,
     ) {
-        let (broker, runtime, load_count) = (
-            Rc::downgrade(broker),
-            Rc::downgrade(runtime),
-            runtime.load_count(),
-        );
+        let broker = Rc::downgrade(broker);
+        let load_count = runtime.load_count();
+        let runtime = Rc::downgrade(runtime);
+
         spawn("group assignment", async move {
+            // Compute the assignment off the shard's thread.
             let (computed, job) = offload(move || (job.run(), job)).await;
-            if let Some((broker, runtime)) = broker.upgrade().zip(runtime.upgrade())
+
+            // Apply the result, unless the coordinator was closed or reloaded in the meantime.
+            if let Some(broker) = broker.upgrade()
+                && let Some(runtime) = runtime.upgrade()
                 && runtime.load_count() == load_count
             {
                 let step_ok = runtime.step(|groups, context| {
@@ -82,7 +87,8 @@ impl CoordinatorKind for GroupCoordinatorShard {
                 });
                 Coordinators::after_step(&broker, &runtime, step_ok);
             }
-            // It has the last references to the previous targets.
+
+            // Free the job off the shard's thread too. It has the last references to the previous target assignments.
             offload(move || drop(job)).await;
         })
         .detach();
@@ -148,6 +154,7 @@ impl Broker {
         let routing = self.routing;
         let replies =
             call_all::<GroupCoordinatorShard>(broker, routing, Request::List(filters)).await?;
+
         let listed = replies.into_iter().map(|reply| match reply {
             Reply::Listed(listed) => listed,
             other => unreachable!("unexpected reply to ListGroups: {other:?}"),

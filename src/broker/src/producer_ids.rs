@@ -24,7 +24,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The unused part of a shard's producer ID block.
 pub(crate) struct ProducerIds {
+    /// The next ID to assign.
     next: Cell<i64>,
+    /// The first ID after the current block.
     end: Cell<i64>,
     /// Allows one block request at a time.
     block_request: Semaphore,
@@ -47,12 +49,14 @@ impl ProducerIds {
         }
     }
 
+    /// Takes the next ID, or returns `None` if the current block is used up.
     fn take(&self) -> Option<i64> {
         let id = self.next.get();
-        (id < self.end.get()).then(|| {
-            self.next.set(id + 1);
-            id
-        })
+        if id >= self.end.get() {
+            return None;
+        }
+        self.next.set(id + 1);
+        Some(id)
     }
 
     /// Allocates a producer ID that has never been used. `request_block` gets a new block from the controller and returns
@@ -65,10 +69,14 @@ impl ProducerIds {
             if let Some(id) = self.take() {
                 return Ok(id);
             }
+
+            // The block is used up. Another task may fetch a new block while this one waits for the
+            // permit.
             let _permit = self.block_request.acquire(1).await;
             if self.next.get() < self.end.get() {
                 continue;
             }
+
             let first = request_block().await?;
             self.next.set(first);
             self.end.set(first + PRODUCER_ID_BLOCK);
@@ -87,12 +95,14 @@ impl Broker {
         if !broker.is_cluster_node {
             return ids.allocate(async || request_block(broker).await).await;
         }
-        // After a recovery, another copy of the cluster may have allocated the blocks of earlier generations too.
-        let first_valid = broker.image().next_producer_id() / PRODUCER_IDS_PER_GENERATION
-            * PRODUCER_IDS_PER_GENERATION;
+
+        // Discard the IDs from earlier generations. After a recovery, another copy of the cluster may have allocated the same blocks.
+        let generation = broker.image().next_producer_id() / PRODUCER_IDS_PER_GENERATION;
+        let first_valid = generation * PRODUCER_IDS_PER_GENERATION;
         ids.next.update(|next| next.max(first_valid));
         ids.spare
             .update(|spare| spare.filter(|first| *first >= first_valid));
+
         let allocated = ids.allocate(async || Ok(take_spare(broker).await));
         let allocated = Box::pin(timeout(BLOCK_WAIT_MAX, allocated)).await;
         allocated.unwrap_or(Err(BrokerError::Transaction(
@@ -101,6 +111,7 @@ impl Broker {
     }
 }
 
+/// Requests a new block from the controller, and returns the block's first ID.
 async fn request_block(broker: &BrokerShard) -> Result<i64, BrokerError> {
     let limit = &broker.producer_id_requests;
     Ok(broker
@@ -108,7 +119,7 @@ async fn request_block(broker: &BrokerShard) -> Result<i64, BrokerError> {
         .await??)
 }
 
-/// Waits for the spare block, and starts to fetch the next one. Returns its first ID.
+/// Waits for the spare block and returns its first ID. Also starts to fetch the next spare block.
 async fn take_spare(broker: &Rc<BrokerShard>) -> i64 {
     loop {
         let arrived = broker.producer_ids.spare_arrived.notified();
@@ -126,6 +137,7 @@ pub(crate) fn fetch_ahead(broker: &Rc<BrokerShard>) {
     if broker.producer_ids.is_fetching_ahead.replace(true) {
         return;
     }
+
     let broker = broker.clone();
     spawn("producer ID block", async move {
         let ids = &broker.producer_ids;

@@ -1,17 +1,20 @@
-//! A shard's memory budget for fetched records and other large responses, between the log and the socket.
+//! A shard's memory budget for fetched records and other large responses, between the log and the
+//! socket.
 //!
-//! This module must not depend on connections. The sender of a response keeps its [`ResponseReservation`] until the last byte is
-//! written, and shrinks it after copying the remainder into an exactly sized buffer.
+//! A fetch takes a [`ResponseReservation`] from [`ResponseMemory`] right before it reads, and holds
+//! no reservation while it waits for records or for a prefetch. The sender of the response keeps
+//! the reservation until the last byte is written, and shrinks it after copying the remainder into
+//! an exactly sized buffer. Retained records are charged by allocation, because a slice keeps its
+//! whole WAL batch or read chunk alive.
 //!
-//! A fetch reserves memory right before it reads and holds none while it waits for records or for a prefetch.
-//! Retained records are charged by allocation, because a slice keeps its whole WAL batch or read chunk alive.
-//!
-//! The budget has two FIFO halves: one for clients that keep up, and one for lagging clients, which have not read
-//! earlier responses yet. Clients that do not read thus cannot starve those that do. At the limit a fetch waits, which
-//! is counted in a metric; dropping the future cancels the wait. A client that keeps up waits only if it has data to
-//! read and no batch fits in [`FETCH_BYTES_FREE`], so a long queue does not delay small reads.
+//! The budget has two FIFO halves: one for clients that keep up, and one for lagging clients, which
+//! have not read earlier responses yet. Clients that do not read thus cannot starve clients that
+//! do. At the limit a fetch waits, which is counted in a metric; dropping the future cancels the
+//! wait. A client that keeps up waits only if it has data to read and no batch fits in
+//! [`FETCH_BYTES_FREE`], so a long queue does not delay small reads.
 //!
 //! Invariant: no task waits for memory while holding some, so every holder can finish or be closed.
+//! This module must not depend on connections.
 
 use crate::Parts;
 use bytes::Bytes;
@@ -41,8 +44,12 @@ const FETCH_DIVISOR: u64 = 4;
 /// A shard's response memory budget. Clones share the same budget.
 #[derive(Clone, Debug)]
 pub struct ResponseMemory {
+    /// The two halves, indexed by `usize::from(lags)`: 0 for clients that keep up, 1 for lagging
+    /// clients.
     budget: Budget,
+    /// The size of each half, in bytes.
     half: u64,
+    /// The queued requests of each half, indexed like `budget`.
     queued: Rc<[Queue; 2]>,
 }
 
@@ -89,13 +96,14 @@ impl ResponseMemory {
     pub fn waiters(&self, lags: bool) -> (usize, u64) {
         let half = usize::from(lags);
         let queue = &self.queued[half];
-        match self.budget.waiters(half) {
-            0 => (0, 0),
-            waiting => (
-                waiting + queue.count.get(),
-                self.budget.wanted(half) + queue.bytes.get(),
-            ),
+        let waiting = self.budget.waiters(half);
+        if waiting == 0 {
+            return (0, 0);
         }
+
+        let requests = waiting + queue.count.get();
+        let bytes = self.budget.wanted(half) + queue.bytes.get();
+        (requests, bytes)
     }
 
     /// Registers a queued request that will later reserve about `bytes`.
@@ -130,8 +138,8 @@ impl ResponseMemory {
 
     /// Returns the bytes to reserve for a fetch of up to `bytes_max` record bytes.
     pub(crate) fn reservation(&self, bytes_max: usize) -> u64 {
-        let share = (self.half / FETCH_DIVISOR).max(FETCH_BYTES_MIN as u64);
-        let wanted = (bytes_max as u64).clamp(FETCH_BYTES_MIN as u64, share);
+        let fetch_bytes_max = (self.half / FETCH_DIVISOR).max(FETCH_BYTES_MIN as u64);
+        let wanted = (bytes_max as u64).clamp(FETCH_BYTES_MIN as u64, fetch_bytes_max);
         (wanted + SLACK_BYTES as u64).min(self.half)
     }
 
@@ -152,8 +160,9 @@ impl ResponseMemory {
         ResponseReservation { lags, permit }
     }
 
-    /// Returns whether a reservation for a single batch would take most of a half of the budget. It then belongs in the
-    /// half for lagging clients, so that its transfer does not delay the clients that keep up.
+    /// Returns whether a reservation for a single batch would take most of a half of the budget.
+    /// Such a reservation belongs in the half for lagging clients, so that its transfer does not
+    /// delay the clients that keep up.
     pub(crate) fn needs_lagging_half(&self, bytes: u64) -> bool {
         bytes > self.reservation(usize::MAX).max(self.half / 2)
     }
@@ -197,12 +206,21 @@ impl ResponseReservation {
     }
 }
 
-/// Tracks the allocations that one shard's part of a response keeps alive, on the shard that owns the memory.
+/// Tracks the allocations that one shard's part of a response keeps alive, on the shard that owns
+/// the memory.
 ///
-/// Invariant: they total at most `bytes_max + slack_max`, apart from a first batch that exceeds `bytes_max`.
+/// A slice of records keeps its whole allocation alive. The bytes of the allocation outside the
+/// slice are its slack: a 1 KiB slice of a 256 KiB WAL batch has 255 KiB of slack.
+/// [`RetainedBuffers::keep`] copies a slice when its slack does not fit.
+///
+/// Invariant: the allocations total at most `bytes_max + slack_max`, apart from a first batch that
+/// exceeds `bytes_max`.
 pub(crate) struct RetainedBuffers {
+    /// The address and size of each allocation that has been charged in full.
     allocations: Parts<(usize, usize)>,
+    /// The limit on record bytes.
     bytes_max: usize,
+    /// The memory that may be retained in addition to the record bytes.
     slack_max: usize,
     /// The unused bytes that small slices may still keep alive.
     slack_left: usize,
@@ -231,13 +249,14 @@ impl RetainedBuffers {
         self.retained_bytes
     }
 
-    /// Leaves room from now on as if a large read had been made, unless that would take most of the limit.
+    /// Shortens later reads as if a large read had been made (see [`Self::bytes_left`]), unless the
+    /// room that this leaves would take most of the limit.
     pub(crate) fn expect_large_read(&mut self) {
         self.leaves_room |= self.bytes_max + self.slack_max >= 2 * SLACK_BYTES;
     }
 
-    /// Returns the byte limit of the next read. After a large read it leaves room for the buffers around the next, so
-    /// that a response is shortened instead of copied.
+    /// Returns the byte limit of the next read. After a large read, the limit leaves room for the
+    /// slack of the next read, so that a response is shortened instead of copied.
     pub(crate) fn bytes_left(&self) -> usize {
         let left = self.bytes_max.saturating_sub(self.record_bytes);
         if !self.leaves_room {
@@ -247,17 +266,23 @@ impl RetainedBuffers {
         left.min(room.saturating_sub(SLACK_BYTES))
     }
 
-    /// Returns the slices of one partition's read, replacing a slice with a copy if its whole allocation does not fit.
-    /// Large slices, and the ends of a large read, may use all of the reservation. Others share `slack_max`.
+    /// Charges the slices of one partition's read and returns them, replacing a slice with a copy
+    /// if its whole allocation does not fit. Large slices, and the first and last slice of a large
+    /// read, may use all of the reservation. Other slices share `slack_max`.
+    ///
+    /// `allocation_of` returns the address and size of the allocation that a slice keeps alive, if
+    /// it knows one.
     pub(crate) fn keep(
         &mut self,
         mut slices: Parts<Bytes>,
         allocation_of: impl Fn(&[u8]) -> Option<(usize, usize)>,
     ) -> Parts<Bytes> {
+        // Charge the records themselves, which are retained whether or not they are copied.
         let bytes: usize = slices.iter().map(Bytes::len).sum();
         self.record_bytes += bytes;
         self.retained_bytes += bytes;
         let retained_max = self.bytes_max.max(self.record_bytes) + self.slack_max;
+
         let count = slices.len();
         for (index, slice) in slices.iter_mut().enumerate() {
             let Some(allocation) = allocation_of(slice) else {
@@ -268,14 +293,22 @@ impl RetainedBuffers {
                 self.retained_bytes -= slice.len();
                 continue;
             }
-            let is_end = index == 0 || index + 1 == count;
-            let is_large = LARGE_READ_BYTES <= if is_end { bytes } else { slice.len() };
-            let slack = allocation.1 - slice.len();
-            if self.retained_bytes + slack > retained_max || !is_large && slack > self.slack_left {
+
+            // Copy the slice if its slack does not fit.
+            let is_first_or_last = index == 0 || index + 1 == count;
+            let compared_bytes = if is_first_or_last { bytes } else { slice.len() };
+            let is_large = compared_bytes >= LARGE_READ_BYTES;
+            let (_, allocation_bytes) = allocation;
+            let slack = allocation_bytes - slice.len();
+            let fits = self.retained_bytes + slack <= retained_max
+                && (is_large || slack <= self.slack_left);
+            if !fits {
                 count_many(Counter::FetchBytesCopied, slice.len() as u64);
                 *slice = Bytes::copy_from_slice(slice);
                 continue;
             }
+
+            // Keep the slice, and charge its slack.
             if is_large {
                 self.leaves_room = true;
             } else {

@@ -25,12 +25,15 @@ pub(crate) type ByShard<T> = Parts<(ShardId, Parts<T>)>;
 
 /// Returns the items of `shard`, first adding an empty group if it has none.
 pub(crate) fn items_of<T>(by_shard: &mut ByShard<T>, shard: ShardId) -> &mut Parts<T> {
-    let known = by_shard.binary_search_by_key(&shard, |(shard, _)| *shard);
-    let at = known.unwrap_or_else(|at| {
-        by_shard.insert(at, (shard, Parts::new()));
-        at
-    });
-    &mut by_shard[at].1
+    let position = match by_shard.binary_search_by_key(&shard, |(shard, _)| *shard) {
+        Ok(position) => position,
+        Err(position) => {
+            by_shard.insert(position, (shard, Parts::new()));
+            position
+        }
+    };
+    let (_, items) = &mut by_shard[position];
+    items
 }
 
 /// Returns the topic, or an error if it is unknown, unauthorized or has no partition `index`.
@@ -47,6 +50,7 @@ pub(crate) fn topic_with_partition(
         TopicTarget::Denied => return Err(BrokerError::TopicDenied),
         TopicTarget::DeniedTransaction => return Err(BrokerError::TransactionalIdDenied),
     };
+
     match image.topic_by_id(id) {
         Some(topic) if (0..topic.partitions).contains(&index) => Ok(topic),
         _ => Err(MetadataError::UnknownTopicOrPartition.into()),

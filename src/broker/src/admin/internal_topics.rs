@@ -14,7 +14,8 @@ use crate::coordinator::{CoordinatorKind, InternalTopic};
 /// The timeout for creating the topic during a FindCoordinator request.
 const CREATE_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The same in a cluster, which may have no controller for a long time. The client retries.
+/// The timeout for creating the topic in a cluster. It is short because a cluster may have no
+/// controller for a long time, and the client retries.
 const CLUSTER_CREATE_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The internal topics of all kinds of coordinator.
@@ -23,6 +24,7 @@ pub(super) const INTERNAL_TOPICS: &[&InternalTopic] = &[
     TransactionCoordinatorShard::TOPIC,
 ];
 
+/// The cleanup policy of every internal topic.
 const POLICY: (&str, &str) = ("cleanup.policy", "compact");
 
 impl Broker {
@@ -43,6 +45,7 @@ pub(super) fn internal_topic(topic: &InternalTopic, settings: &BrokerSettings) -
     let configs = topic.configs.iter().copied().chain([POLICY]);
     let configs = configs.map(|(name, value)| (name, Some(value)));
     let configs = configs.chain([("segment.bytes", segment_bytes)]);
+
     CreateTopic {
         name: topic.name.to_owned(),
         num_partitions: settings.number(topic.partitions_key),
@@ -60,12 +63,14 @@ async fn ensure(broker: &Broker, definition: &'static InternalTopic) -> Result<(
     if broker.image().topic(definition.name).is_some() {
         return Ok(());
     }
+
     let topic = internal_topic(definition, &broker.inner.settings());
     let wait_max = if broker.is_cluster_node() {
         CLUSTER_CREATE_WAIT_MAX
     } else {
         CREATE_WAIT_MAX
     };
+
     let mut outcomes = broker.create_topics(vec![topic], false, wait_max).await;
     match outcomes.pop() {
         Some((_, Ok(_) | Err(BrokerError::Metadata(MetadataError::TopicAlreadyExists(_))))) => {

@@ -1,4 +1,9 @@
-//! Administrative requests: topic, partition and configuration changes that are forwarded to the controller.
+//! Administrative requests: topic, partition and configuration changes that are forwarded to the
+//! controller.
+//!
+//! Each method builds one controller request, waits for the response and converts it to one result
+//! per topic or resource. If the request fails as a whole, every item gets that error.
+//! DescribeConfigs is served from this shard's metadata image, without the controller.
 
 mod internal_topics;
 
@@ -90,13 +95,11 @@ impl Broker {
 
     /// Returns whether a replica of the partition is assigned to this process.
     pub fn is_assigned(&self, topic: &Topic, partition: i32) -> bool {
-        let is_local = |id: &i32| self.inner.nodes.has(*id);
-        (0..topic.partitions).contains(&partition)
-            && self
-                .partition_state(topic, partition)
-                .replicas
-                .iter()
-                .any(is_local)
+        if !(0..topic.partitions).contains(&partition) {
+            return false;
+        }
+        let state = self.partition_state(topic, partition);
+        state.replicas.iter().any(|id| self.inner.nodes.has(*id))
     }
 
     /// Creates topics. Returns once they are durable and known to all shards. A name that is repeated in the request
@@ -110,16 +113,15 @@ impl Broker {
         Box::pin(async move {
             let names = topics.iter().map(|topic| topic.name.clone());
             let names: BTreeSet<String> = names.collect_yielding().await;
+
             let topics = topics.into_iter().map(|topic| (topic, new_topic_id()));
             let request = CreateTopicsRequest {
                 topics: topics.collect_yielding().await,
                 validate_only,
             };
-            item_results(
-                names,
-                within(wait_max, self.inner.send_to_controller(request)).await,
-            )
-            .await
+
+            let response = within(wait_max, self.inner.send_to_controller(request)).await;
+            item_results(names, response).await
         })
     }
 
@@ -131,6 +133,8 @@ impl Broker {
     ) -> Vec<(Arc<str>, Result<(), BrokerError>)> {
         let broker = &self.inner;
         let enabled = broker.settings().auto_create_topics && broker.read_only_config().is_none();
+
+        // Reject the names that may not be created, and build one request for each other name.
         let mut rejected = BTreeMap::new();
         let mut topics = Vec::new();
         let mut seen = BTreeSet::new();
@@ -150,7 +154,7 @@ impl Broker {
                     Some(internal) => internal_topic(internal, &broker.settings()),
                     None => CreateTopic {
                         name: name.to_string(),
-                        num_partitions: -1,
+                        num_partitions: -1, // The broker's default, as in the next field.
                         replication_factor: -1,
                         assignments: Vec::new(),
                         configs: Vec::new(),
@@ -158,11 +162,13 @@ impl Broker {
                 });
             }
         }
+
+        // Create the topics, and add the failures to the rejected names.
         if !topics.is_empty() {
-            for (name, outcome) in self
+            let outcomes = self
                 .create_topics(topics, false, AUTO_CREATE_WAIT_MAX)
-                .await
-            {
+                .await;
+            for (name, outcome) in outcomes {
                 work.spend(1).await;
                 match outcome {
                     Ok(_) => crate::state_log::log_auto_creation(&name),
@@ -174,9 +180,10 @@ impl Broker {
                 }
             }
         }
-        let outcome = |name: Arc<str>| {
-            let rejection = rejected.get(&*name).cloned();
-            (name, rejection.map_or(Ok(()), Err))
+
+        let outcome = |name: Arc<str>| match rejected.get(&*name) {
+            Some(error) => (name, Err(error.clone())),
+            None => (name, Ok(())),
         };
         names.into_iter().map(outcome).collect_yielding().await
     }
@@ -192,6 +199,7 @@ impl Broker {
             let broker = &self.inner;
             let requested: BTreeSet<TopicKey> = keys.iter().cloned().collect_yielding().await;
             let request = DeleteTopicsRequest { topics: keys };
+
             match within(wait_max, broker.send_to_controller(request)).await {
                 Ok(deleted) => {
                     deleted
@@ -223,11 +231,9 @@ impl Broker {
                 topics,
                 validate_only,
             };
-            item_results(
-                names,
-                within(wait_max, broker.send_to_controller(request)).await,
-            )
-            .await
+
+            let response = within(wait_max, broker.send_to_controller(request)).await;
+            item_results(names, response).await
         })
     }
 
@@ -248,6 +254,7 @@ impl Broker {
         validate_only: bool,
     ) -> LocalBoxFuture<'_, Vec<ConfigOutcome>> {
         Box::pin(async move {
+            // A change to a cluster link may stand for an action on the link. Run those actions here, and collect the other changes.
             let mut outcomes = Vec::new();
             let mut others = Vec::new();
             let mut work = YieldBudget::default();
@@ -266,15 +273,16 @@ impl Broker {
             if others.is_empty() {
                 return outcomes;
             }
-            let resources = others.iter().map(|one| one.resource.clone());
+
+            // Send the ordinary changes to the controller.
+            let resources = others.iter().map(|change| change.resource.clone());
             let resources = resources.collect_yielding().await;
             let request = AlterConfigsRequest {
                 changes: others,
                 validate_only,
             };
-            outcomes.extend(
-                item_results(resources, self.inner.send_to_controller(request).await).await,
-            );
+            let response = self.inner.send_to_controller(request).await;
+            outcomes.extend(item_results(resources, response).await);
             outcomes
         })
     }
@@ -303,6 +311,7 @@ impl Broker {
         self.inner.nodes.has(id)
     }
 
+    /// Returns the configuration entries of one resource, from this shard's metadata image.
     fn entries_of(
         &self,
         resource: &ConfigResource,
@@ -324,6 +333,7 @@ impl Broker {
                 let entries = broker_entries(image.settings(), scope, listing);
                 match resource.name.parse() {
                     Ok(id) => self.of_node(id, entries),
+                    // A name that is not a broker ID selects the defaults of all brokers.
                     Err(_) => Ok(entries),
                 }
             }
@@ -349,6 +359,7 @@ impl Broker {
         if self.routing == Routing::LocalOnly && id != local_id {
             return Err(unexpected_broker_id(&local_id.to_string(), &id.to_string()).into());
         }
+
         for (name, value) in self.inner.nodes.configs(id) {
             for entry in entries.iter_mut().filter(|entry| entry.name == *name) {
                 entry.value = Some(value.clone());

@@ -33,6 +33,7 @@ pub(crate) struct LocalControlPlane {
     broker: Weak<BrokerShard>,
     /// Shared with the checkpoints, which snapshot its state.
     controller: Rc<RefCell<Controller>>,
+    /// Has one permit, so that changes run one at a time.
     turn: Semaphore,
 }
 
@@ -57,8 +58,9 @@ impl LocalControlPlane {
         control_plane.downcast_ref()
     }
 
-    /// Has the controller `handle` a request, on a worker thread if it `is_large`. Logs and publishes the resulting
-    /// records. Requests run in the order of the calls.
+    /// Passes `request` and the controller to `handle`, then writes the resulting records to the
+    /// WAL and publishes them. `handle` runs on a worker thread if `is_large` returns true for the
+    /// request. Requests run in the order of the calls.
     pub(crate) async fn change_metadata<R: Send + 'static, T: Send + 'static>(
         &self,
         request: R,
@@ -67,6 +69,8 @@ impl LocalControlPlane {
     ) -> Result<T, BrokerError> {
         let broker = self.broker()?;
         let _permit = self.turn.acquire(1).await;
+
+        // Decide the change, which updates the controller's state, and encode its records.
         let is_large = is_large(&request, self.controller.borrow().state().image());
         let decide = move |controller: &mut Controller| {
             let decision = handle(controller, request);
@@ -87,6 +91,8 @@ impl LocalControlPlane {
         } else {
             decide(&mut self.controller.borrow_mut())
         };
+
+        // Make the records durable.
         // There must be no await between changing the state and these appends, so that a checkpoint never contains a
         // change that has not been appended to the WAL.
         for entry in entries {
@@ -95,6 +101,8 @@ impl LocalControlPlane {
         if !records.is_empty() && !records.iter().any(responds_early) {
             broker.storage.wait_metadata_durable().await?;
         }
+
+        // Apply the records on every shard before responding.
         if records.iter().any(affects_shards) {
             let image = Arc::new(self.controller.borrow().state().image().clone());
             broker
@@ -125,6 +133,7 @@ impl ControlPlane for LocalControlPlane {
     }
 }
 
+/// Returns whether the shards need a new metadata image after `change`.
 fn affects_shards(change: &MetadataRecord) -> bool {
     !matches!(change, MetadataRecord::GrantProducerIds { .. })
 }

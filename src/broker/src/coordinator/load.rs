@@ -13,7 +13,7 @@ use tailwater_record::{EndTxnMarker, Limits, RecordStream, Workspace, batches};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{now, sleep, yield_now};
 
-use super::runtime::CoordinatorRuntime;
+use super::runtime::{CoordinatorRuntime, LoadedBytes};
 use super::{CoordinatorKind, Coordinators};
 use crate::BrokerError;
 use crate::broker::BrokerShard;
@@ -67,8 +67,9 @@ pub(crate) async fn load<M: CoordinatorKind>(
 async fn read<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
     runtime: &CoordinatorRuntime<M>,
-) -> Result<(M, (u64, u64)), BrokerError> {
+) -> Result<(M, LoadedBytes), BrokerError> {
     let partition = runtime.partition();
+
     // Wait until the whole log is committed, including the appends of the previous state machine or leader, so that
     // the new state machine acts on nothing that could still be lost.
     if !mutant::is(Mutant::CoordinatorServesUncommittedTail) {
@@ -76,8 +77,11 @@ async fn read<M: CoordinatorKind>(
             .wait_committed_indefinitely(partition.log_end())
             .await?;
     }
+
     // If corruption removed all data, no read would report it.
     partition.check_online()?;
+
+    // Try the snapshot, followed by the rest of the log.
     let mut workspace = Workspace::new();
     let mut loaded = None;
     let mut snapshot_bytes = 0;
@@ -89,13 +93,16 @@ async fn read<M: CoordinatorKind>(
             &mut restored.machine,
         )
         .await?;
-        // A follower may have copied these records from a leader that had compacted them, and so may have missed the
-        // tombstone of a key in the snapshot.
+        // Use the snapshot only if no later record is missing. A follower may have copied these
+        // records from a leader that had compacted them, and so may have missed the tombstone of a
+        // key in the snapshot.
         if replayed.is_complete {
             loaded = Some((restored.machine, replayed));
             snapshot_bytes = restored.bytes;
         }
     }
+
+    // Without a usable snapshot, replay the whole log.
     let (mut machine, Replayed { records, bytes, .. }) = match loaded {
         Some(loaded) => loaded,
         None => {
@@ -105,9 +112,12 @@ async fn read<M: CoordinatorKind>(
             (machine, replayed)
         }
     };
+
+    // Let the state machine prepare for serving, one time slice at a time.
     while runtime.prepare(&mut machine, &*broker.image()) {
         yield_now().await;
     }
+
     if records > 0 || snapshot_bytes > 0 {
         let partition = partition.name();
         tracing::info!(
@@ -118,7 +128,11 @@ async fn read<M: CoordinatorKind>(
             "loaded coordinator state"
         );
     }
-    Ok((machine, (snapshot_bytes, bytes)))
+    let loaded_bytes = LoadedBytes {
+        snapshot: snapshot_bytes,
+        log: bytes,
+    };
+    Ok((machine, loaded_bytes))
 }
 
 /// The result of replaying a part of the log.
@@ -126,7 +140,7 @@ struct Replayed {
     /// The number of records, including transaction markers.
     records: u64,
     bytes: u64,
-    /// Whether every offset had a record, which means that compaction has removed none.
+    /// Whether every offset had a record, which means that compaction has not removed any.
     is_complete: bool,
 }
 
@@ -138,32 +152,38 @@ async fn replay_log<M: CoordinatorKind>(
     machine: &mut M,
 ) -> Result<Replayed, BrokerError> {
     let partition = runtime.partition();
-    let mut at = from;
-    let upto = partition.log_end();
+    let log_end = partition.log_end();
+    let mut offset = from;
     let mut records = 0_u64;
     let mut bytes = 0_u64;
-    while at < upto {
+
+    while offset < log_end {
         if runtime.is_closed() {
             return Err(BrokerError::NotLeaderOrFollower);
         }
-        let found = partition.replay(at, upto, READ_BYTES).await?;
-        if found.next == at {
+
+        let found = partition.replay(offset, log_end, READ_BYTES).await?;
+        if found.next == offset {
             return Err(BrokerError::Storage {
-                detail: format!("no batch found at offset {at}, below the log end offset {upto}"),
+                detail: format!(
+                    "no batch found at offset {offset}, below the log end offset {log_end}"
+                ),
             });
         }
+
         bytes += found.bytes as u64;
         for slice in joined(found.slices.into_vec()) {
-            let from = partition.log_start();
-            records += replay_batches(workspace, partition, &slice, from, machine).await?;
+            let log_start = partition.log_start();
+            records += replay_batches(workspace, partition, &slice, log_start, machine).await?;
         }
         runtime.note_loading(machine.bytes());
-        at = found.next;
+        offset = found.next;
     }
+
     Ok(Replayed {
         records,
         bytes,
-        is_complete: records >= upto.abs_diff(from),
+        is_complete: records >= log_end.abs_diff(from),
     })
 }
 
@@ -186,10 +206,11 @@ async fn from_snapshot<M: CoordinatorKind>(
     if partition.log_end() == 0 {
         return None;
     }
+
     let mut snapshot = partition.open_snapshot().await?;
     let mut machine = M::new(M::config(broker));
     loop {
-        let taken = match snapshot.next().await {
+        let replayed = match snapshot.next().await {
             Ok(None) => break,
             Ok(Some(piece)) => {
                 // Snapshot batches have their own offsets, starting at 0.
@@ -197,7 +218,7 @@ async fn from_snapshot<M: CoordinatorKind>(
             }
             Err(error) => Err(corrupt(&error)),
         };
-        if let Err(error) = taken {
+        if let Err(error) = replayed {
             let partition = partition.name();
             let error = error.log_message();
             tracing::warn!(
@@ -210,6 +231,7 @@ async fn from_snapshot<M: CoordinatorKind>(
         }
         runtime.note_loading(machine.bytes());
     }
+
     Some(RestoredSnapshot {
         machine,
         from: snapshot.from(),
@@ -242,6 +264,8 @@ pub(crate) async fn replay_batches<M: CoordinatorKind>(
         }
         let batch = bytes.get(found.range).unwrap_or_default();
         let attributes = found.header.attributes;
+
+        // A transaction marker commits or aborts the producer's earlier records.
         if attributes.is_control() {
             if let Some(marker) = EndTxnMarker::of_batch(&found.header, batch) {
                 machine.replay_txn_marker(found.header.producer_id, marker.commits);
@@ -249,11 +273,14 @@ pub(crate) async fn replay_batches<M: CoordinatorKind>(
             }
             continue;
         }
+
         let transaction = attributes
             .is_transactional()
             .then_some(found.header.producer_id);
         let mut stream = RecordStream::new(batch, &found.header, &Limits::default(), workspace)
             .map_err(|error| corrupt(&error))?;
+
+        // Replay the batch's records, and yield after each time slice.
         let mut began = now();
         while let Some(record) = stream.next().map_err(|error| corrupt(&error))? {
             // Copy the record so that the state machine does not keep whole batches in memory.
@@ -272,10 +299,12 @@ pub(crate) async fn replay_batches<M: CoordinatorKind>(
             }
         }
     }
+
     yield_now().await;
     Ok(records)
 }
 
+/// Converts a decoding error to a storage error.
 fn corrupt(error: &impl std::fmt::Display) -> BrokerError {
     BrokerError::Storage {
         detail: error.to_string(),

@@ -45,9 +45,9 @@ impl CoordinatorMemory {
         self.bytes.get()
     }
 
-    /// Returns the memory left for a state machine that may grow until total usage reaches 1/`part` of the limit.
-    pub(crate) fn room(&self, part: u64) -> MemoryBudget {
-        MemoryBudget::remaining(self.bytes.get(), self.bytes_max.get() / part)
+    /// Returns the memory left for a state machine that may grow until total usage reaches 1/`divisor` of the limit.
+    pub(crate) fn room(&self, divisor: u64) -> MemoryBudget {
+        MemoryBudget::remaining(self.bytes.get(), self.bytes_max.get() / divisor)
     }
 
     /// Returns whether the disk is too full to accept writes.
@@ -55,11 +55,12 @@ impl CoordinatorMemory {
         self.storage.is_full()
     }
 
-    fn moved(&self, before: u64, now: u64) {
-        if before == now {
+    /// Updates the total after one reservation has changed, and tells the tail cache how much memory to lend.
+    fn resize_reservation(&self, old_bytes: u64, new_bytes: u64) {
+        if old_bytes == new_bytes {
             return;
         }
-        let bytes = self.bytes.get() - before + now;
+        let bytes = self.bytes.get() - old_bytes + new_bytes;
         self.bytes.set(bytes);
         self.storage
             .lend(usize::try_from(bytes).unwrap_or(usize::MAX));
@@ -68,14 +69,13 @@ impl CoordinatorMemory {
     /// Counts a request rejected at the memory limit and logs a rate-limited warning.
     pub(crate) fn record_rejection(&self) {
         count(Counter::RejectedCoordinatorMemory);
-        if self
-            .last_warning
-            .get()
-            .is_some_and(|last_warning| last_warning.elapsed() < WARNING_INTERVAL)
-        {
+
+        let last_warning = self.last_warning.get();
+        if last_warning.is_some_and(|last| last.elapsed() < WARNING_INTERVAL) {
             return;
         }
         self.last_warning.set(Some(now()));
+
         let bytes = self.bytes.get();
         let bytes_max = self.bytes_max.get();
         tracing::warn!(
@@ -110,7 +110,8 @@ impl MemoryReservation {
 
     /// Records the state machine's current usage.
     pub(crate) fn set(&self, bytes: u64) {
-        self.memory.moved(self.bytes.replace(bytes), bytes);
+        let old_bytes = self.bytes.replace(bytes);
+        self.memory.resize_reservation(old_bytes, bytes);
     }
 }
 

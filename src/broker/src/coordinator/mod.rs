@@ -1,8 +1,15 @@
-//! Hosts the group and transaction coordinators: one per partition of their internal topic, on the shard that leads it.
+//! Hosts the group and transaction coordinators: one per partition of their internal topic, on the
+//! shard that leads the partition.
 //!
-//! This module manages a shard's coordinators and their timers, and routes requests by group or transactional ID. The
-//! protocol logic is in the state machines ([`CoordinatorShard`]), which get their clock, log and requests from here.
-//! [`CoordinatorKind`] holds what differs between the kinds of coordinator.
+//! The protocol logic is in state machines ([`CoordinatorShard`]), which get their clock, log and
+//! requests from this module. [`CoordinatorKind`] holds what differs between the kinds of
+//! coordinator.
+//!
+//! - [`follow_leadership`] opens and closes a shard's coordinators, and [`start`] spawns the task
+//!   that runs their timers.
+//! - `load` rebuilds a state machine from its partition, and `snapshot` keeps loads short.
+//! - `routing` takes a request to the coordinator of its group or transactional ID.
+//! - `runtime` passes one event to a state machine (a step) and appends the resulting records.
 
 mod load;
 mod memory;
@@ -36,8 +43,8 @@ pub(crate) use routing::{
 };
 pub(crate) use runtime::{CoordinatorRuntime, since_start};
 
-/// Limit on a shard's parked requests: those in a long wait (such as JoinGroup) at another shard's coordinator. The
-/// limit exceeds the number of connections that a shard can have.
+/// Limit on a shard's parked requests, which are requests in a long wait (such as JoinGroup) at
+/// another shard's coordinator. The limit exceeds the number of connections that a shard can have.
 const PARKED_MAX: usize = 1 << 20;
 
 /// The timer task's sleep when there is no deadline.
@@ -50,8 +57,9 @@ const BLOCKED_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct InternalTopic {
     pub(crate) name: &'static str,
-    /// The broker key that sets the topic's partition count. The next field is the key for its segment size.
+    /// The broker setting that gives the topic's partition count.
     pub(crate) partitions_key: &'static str,
+    /// The broker setting that gives the topic's segment size.
     pub(crate) segment_bytes_key: &'static str,
     /// Additional topic configuration.
     pub(crate) configs: &'static [(&'static str, &'static str)],
@@ -99,6 +107,7 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
 
 /// A shard's coordinators of one kind.
 pub(crate) struct Coordinators<M: CoordinatorKind> {
+    /// The coordinators, by partition index.
     runtimes: RefCell<BTreeMap<i32, Rc<CoordinatorRuntime<M>>>>,
     /// This shard's requests that are parked (in a long wait) at other shards' coordinators, by ID.
     parked: PendingRequests<M::Reply>,
@@ -141,6 +150,7 @@ impl<M: CoordinatorKind> Coordinators<M> {
         for (work, end_offset) in runtime.take_work() {
             M::run_follow_up(broker, runtime, work, end_offset);
         }
+
         if !step_ok {
             spawn(
                 "coordinator load",
@@ -149,13 +159,14 @@ impl<M: CoordinatorKind> Coordinators<M> {
             .detach();
             return;
         }
+
+        // Wake the timer task if the step set a deadline before the task's next wake-up.
         let coordinators = M::coordinators(broker);
-        if runtime
-            .deadline()
-            .is_some_and(|due| due < coordinators.armed.get())
-        {
+        let next_wake_up = coordinators.armed.get();
+        if runtime.deadline().is_some_and(|due| due < next_wake_up) {
             coordinators.earlier.notify_one();
         }
+
         snapshot::begin_if_due(runtime);
     }
 
@@ -186,6 +197,7 @@ impl<M: CoordinatorKind> Coordinators<M> {
 /// Starts the coordinators of a broker that has just opened its partitions.
 pub(crate) fn start<M: CoordinatorKind>(broker: &Rc<BrokerShard>) {
     follow_leadership::<M>(broker);
+
     let weak = Rc::downgrade(broker);
     spawn("coordinator timers", async move {
         while let Some(broker) = weak.upgrade() {
@@ -223,34 +235,35 @@ pub(crate) fn stop<M: CoordinatorKind>(broker: &BrokerShard) {
     coordinators.earlier.notify_one();
 }
 
-/// Makes the coordinators match the partitions of the internal topic that this shard leads: closes those whose partition
-/// is deleted or whose leader epoch has ended, and loads one for each partition that is led here and has none.
+/// Makes this shard's coordinators match the partitions of the internal topic that the shard leads.
 pub(crate) fn follow_leadership<M: CoordinatorKind>(broker: &Rc<BrokerShard>) {
     if broker.is_stopping() {
         return;
     }
+
     let coordinators = M::coordinators(broker);
-    let led = |tp| {
-        broker
-            .partitions
-            .borrow()
-            .find(tp)
-            .ok()
-            .filter(|partition| partition.is_leader())
+    let led_partition = |tp| {
+        let partition = broker.partitions.borrow().find(tp).ok();
+        partition.filter(|partition| partition.is_leader())
     };
+
+    // Close the coordinators whose partition was deleted or whose leader epoch has ended.
     for runtime in coordinators.all() {
         let tp = runtime.partition().tp();
-        let is_replaced = led(tp).is_none_or(|led| !Rc::ptr_eq(&led, runtime.partition()));
+        let is_replaced =
+            led_partition(tp).is_none_or(|led| !Rc::ptr_eq(&led, runtime.partition()));
         if is_replaced || runtime.is_closed() {
             coordinators.runtimes.borrow_mut().remove(&tp.partition);
             runtime.close();
         }
     }
+
+    // Load a coordinator for each partition that this shard leads and that has no coordinator.
     let image = broker.image();
     let Some(topic) = image.topic(M::TOPIC.name) else {
         return;
     };
-    for partition in broker.own_partitions(topic).filter_map(led) {
+    for partition in broker.own_partitions(topic).filter_map(led_partition) {
         let index = partition.tp().partition;
         if coordinators.find(index).is_none() {
             let runtime = CoordinatorRuntime::new(partition, broker.coordinator_memory.clone());
@@ -276,16 +289,20 @@ async fn tick<M: CoordinatorKind>(broker: &Rc<BrokerShard>) -> Duration {
         // tasks.
         yield_now().await;
     }
-    let all = coordinators.all();
-    let at = since_start(now());
-    let waits = all.iter().filter_map(|runtime| {
-        let wait = runtime.deadline()?.saturating_sub(at);
-        Some(match runtime.is_write_blocked() {
-            true => wait.max(BLOCKED_PAUSE),
-            false => wait,
-        })
+
+    // Find the next deadline. A coordinator that cannot write leaves its timers expired, so it gets a minimum wait to avoid a busy loop.
+    let runtimes = coordinators.all();
+    let current_time = since_start(now());
+    let waits = runtimes.iter().filter_map(|runtime| {
+        let wait = runtime.deadline()?.saturating_sub(current_time);
+        if runtime.is_write_blocked() {
+            Some(wait.max(BLOCKED_PAUSE))
+        } else {
+            Some(wait)
+        }
     });
     let wait = waits.min().unwrap_or(IDLE_SLEEP);
-    coordinators.armed.set(at + wait);
+
+    coordinators.armed.set(current_time + wait);
     wait
 }

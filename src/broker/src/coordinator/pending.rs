@@ -15,6 +15,7 @@ pub(crate) type ReplyResult<R> = Result<R, CoordinatorError>;
 #[derive(Debug)]
 pub(crate) struct CompletedReply<R> {
     pub(crate) result: ReplyResult<R>,
+    /// `None` if the reply can be sent immediately.
     pub(crate) end_offset: Option<i64>,
 }
 
@@ -60,7 +61,9 @@ impl<R> Slot<R> {
 /// A bounded table of pending requests, keyed by IDs that are never reused.
 pub(crate) struct PendingRequests<R> {
     slots: RefCell<BTreeMap<u64, Rc<Slot<R>>>>,
+    /// The most recently assigned ID.
     last: RefCell<u64>,
+    /// The limit on pending requests.
     max: usize,
 }
 
@@ -79,6 +82,7 @@ impl<R> PendingRequests<R> {
         if slots.len() >= self.max {
             return None;
         }
+
         let mut last = self.last.borrow_mut();
         *last += 1;
         let slot = Rc::new(Slot::default());

@@ -1,10 +1,21 @@
-//! Routes a request to the coordinator of its group or transactional ID, on whichever shard that coordinator runs.
+//! Routes a request to the coordinator of its group or transactional ID, on whichever shard that
+//! coordinator runs.
 //!
-//! A request that completes as soon as it is committed is sent as one message per owning shard, and holds a mesh credit
-//! (a slot for one cross-shard request) until the response arrives. A request that can wait for other clients for
-//! minutes (JoinGroup, SyncGroup) is parked instead and holds no credit: the owner acknowledges it at once and later
-//! sends the response as a separate message, under an ID that the requesting shard chose. A requester that gives up
-//! earlier sends a cancellation.
+//! Most requests complete as soon as their records are committed. [`call_one`] and [`call_each`]
+//! send them in one message per owning shard, which holds a mesh credit (a slot for one cross-shard
+//! request) until the response arrives.
+//!
+//! JoinGroup and SyncGroup can wait for other clients for minutes. [`call_parked`] parks such a
+//! request, so that it holds no credit: the owner acknowledges the request at once and later sends
+//! the response as a separate message, under an ID that the requesting shard chose.
+//!
+//! ```text
+//!   requesting shard                    owning shard
+//!   call_parked      -- request, ID --> handle_parked
+//!                    <-- acknowledged --
+//!   complete_parked  <-- reply, ID ---- (when the reply is ready)
+//!   (caller gave up) -- ID -----------> cancel_parked
+//! ```
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -34,7 +45,8 @@ struct AddressedRequest<M: CoordinatorShard> {
     request: M::Request,
 }
 
-/// Requests of other shards that are parked on this shard, each with its cancellation signal.
+/// Requests of other shards that are parked on this shard, by requesting shard and request ID. The
+/// value is the request's cancellation signal.
 pub(super) type RemoteWaits = BTreeMap<(ShardId, u64), Rc<Notify>>;
 
 /// Sends one request to the coordinator of `id` and returns its reply.
@@ -127,11 +139,15 @@ pub(crate) async fn call_parked<M: CoordinatorKind>(
 ) -> ReplyResult<M::Reply> {
     let (partition, owner) = route_to_coordinator::<M>(broker, routing, id)?;
     let request = AddressedRequest { partition, request };
+
+    // A request to a local coordinator needs no mesh credit, so it waits in place.
     if owner == broker.shard {
         let wait = begin(broker, request);
         taken();
         return finish(wait).await;
     }
+
+    // Register a slot for the reply, which arrives in a message of its own.
     let parked = &M::coordinators(broker).parked;
     let (number, slot) = parked.begin().ok_or(CoordinatorError::NotAvailable)?;
     // This guard is dropped when the reply arrives or the caller gives up.
@@ -141,11 +157,14 @@ pub(crate) async fn call_parked<M: CoordinatorKind>(
         number,
         kind: std::marker::PhantomData,
     };
+
+    // Hand the request to the owning shard.
     let from = broker.shard;
     let park =
         async move |broker: &Rc<BrokerShard>| handle_parked::<M>(broker, from, number, request);
     broker.invoke_on(owner, CallKind::Client, park).await?;
     taken();
+
     slot.completed().await.result
 }
 
@@ -180,6 +199,8 @@ impl<M: CoordinatorKind> Drop for RemoteWaitGuard<'_, M> {
         if !parked.forget(self.number) || self.broker.is_stopping() {
             return;
         }
+
+        // The caller gave up before the reply arrived. Tell the owning shard to cancel the request.
         let broker = self.broker.clone();
         let owner = self.owner;
         let number = self.number;
@@ -209,6 +230,7 @@ where
         let handle = async move |broker: &Rc<BrokerShard>| handle_all::<M>(broker, request).await;
         broker.invoke_on(shard, CallKind::Client, handle)
     });
+
     let mut all = Vec::new();
     for replies in join_all(calls).await {
         all.extend(replies??);
@@ -224,7 +246,10 @@ async fn handle_each<M: CoordinatorKind>(
 ) -> Vec<ReplyResult<M::Reply>> {
     /// The number of reply bytes that count as one unit of work when deciding whether to yield.
     const BYTES_PER_UNIT: usize = 256;
+
     let mut work = YieldBudget::default();
+
+    // Run each request, and charge its reply to the budget.
     let mut handled = Vec::with_capacity(requests.len());
     for request in requests {
         let mut bytes = 0;
@@ -244,6 +269,7 @@ async fn handle_each<M: CoordinatorKind>(
         handled.push(outcome.await);
         work.spend(1 + bytes / BYTES_PER_UNIT).await;
     }
+
     // Wait for the commit only after all requests are handled, so that their records can share WAL writes.
     let mut responses = Vec::with_capacity(handled.len());
     for outcome in handled {
@@ -266,6 +292,7 @@ where
 {
     let coordinators = M::coordinators(broker);
     let partitions: Vec<i32> = coordinators.runtimes.borrow().keys().copied().collect();
+
     // Yield after each coordinator, because one may have thousands of groups.
     let mut waits = Vec::new();
     for partition in partitions {
@@ -273,6 +300,8 @@ where
         waits.push(begin::<M>(broker, AddressedRequest { partition, request }));
         yield_now().await;
     }
+
+    // Collect the replies.
     let responses = waits.into_iter().map(|wait| finish(wait));
     let mut all = Vec::new();
     for result in join_all(responses).await {
@@ -295,13 +324,17 @@ fn handle_parked<M: CoordinatorKind>(
     request: AddressedRequest<M>,
 ) {
     let wait = begin(broker, request);
+
+    // Register the signal through which `cancel_parked` ends the wait.
     let cancelled = Rc::new(Notify::new());
     let remote = &M::coordinators(broker).remote;
     remote
         .borrow_mut()
         .insert((from, number), cancelled.clone());
+
     let broker = broker.clone();
     spawn("coordinator reply", async move {
+        // Wait for the reply or the cancellation. Dropping `finished` cancels the request at the coordinator.
         let result = {
             let finished = pin!(finish(wait));
             match select(finished, pin!(cancelled.notified())).await {
@@ -309,8 +342,10 @@ fn handle_parked<M: CoordinatorKind>(
                 Either::Right(_) => None,
             }
         };
+
         let remote = &M::coordinators(&broker).remote;
         remote.borrow_mut().remove(&(from, number));
+
         if let Some(result) = result {
             let complete =
                 async move |broker: &Rc<BrokerShard>| complete_parked::<M>(broker, number, result);
@@ -364,9 +399,11 @@ fn begin<M: CoordinatorKind>(
     if broker.is_stopping() {
         return Err(CoordinatorError::NotAvailable);
     }
+
     let runtime = M::coordinators(broker)
         .find(partition)
         .ok_or(CoordinatorError::NotCoordinator)?;
+
     let (submission, step_ok) = runtime.submit(request, &*broker.image());
     Coordinators::after_step(broker, &runtime, step_ok);
     match submission {

@@ -1,21 +1,22 @@
 //! Runs one coordinator state machine on its partition of the internal topic.
 //!
-//! Owns the state machine, its load state and its pending requests. It must not depend on connections or other shards.
+//! A [`CoordinatorRuntime`] owns the state machine, its load state and its pending requests. It
+//! belongs to one leader epoch of its partition, and closes when that epoch ends. It must not
+//! depend on connections or other shards.
 //!
-//! A step is synchronous: the state machine handles an event, and the resulting records are appended as one batch.
-//! Replies are sent once everything appended so far is committed. That includes replies without records of their own,
+//! All work happens in [`CoordinatorRuntime::step`]. A step is synchronous: the state machine
+//! handles an event, and the resulting records are appended as one batch. Replies are sent once
+//! everything appended so far is committed. That includes replies without records of their own,
 //! because they may reveal state that is not committed yet.
 //!
-//! Records are appended without waiting for WAL space, because the step has fixed their order. The excess over the
-//! WAL's limit is bounded by the request frames that caused it, which stay charged until the response is sent, and by
-//! the state machine's memory limit.
+//! Records are appended without waiting for WAL space, because the step has fixed their order. The
+//! excess over the WAL's limit is bounded by the request frames that caused it, which stay charged
+//! until the response is sent, and by the state machine's memory limit.
 //!
-//! While the disk is full or replication has stalled, requests that may write are rejected and timers are postponed.
-//!
-//! A runtime belongs to one leader epoch of its partition, and closes when that ends.
-//!
-//! If an append fails anyway, the state machine is ahead of its log. It is discarded, all pending requests fail with
-//! COORDINATOR_NOT_AVAILABLE, and the state is reloaded from the log.
+//! While the disk is full or replication has stalled, requests that may write are rejected and
+//! timers are postponed. If an append fails anyway, the state machine is ahead of its log. The
+//! state machine is then discarded, all pending requests fail with COORDINATOR_NOT_AVAILABLE, and
+//! the state is reloaded from the log.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -45,11 +46,11 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most bytes that a record adds to a batch beyond its key and value: lengths, offset and timestamp.
 const RECORD_OVERHEAD_BYTES: usize = 40;
 
+/// The stage of a coordinator's life cycle.
 enum Phase<M> {
     /// The log is being replayed and requests are rejected. `failed` is set if the last attempt failed.
-    Loading {
-        failed: bool,
-    },
+    Loading { failed: bool },
+    /// The state machine is loaded and handles requests.
     Serving(Box<M>),
     /// The leader epoch has ended, the partition was removed from this shard, or the broker is shutting down.
     Closed,
@@ -61,9 +62,11 @@ pub(crate) struct CoordinatorRuntime<M: CoordinatorKind> {
     leader_epoch: i32,
     /// Whether the partition may have other replicas.
     is_in_cluster: bool,
-    /// The end offset of the last commit wait that timed out. Replication counts as stalled until it is committed.
+    /// The end offset of the last commit wait that timed out. Replication counts as stalled until
+    /// the high watermark reaches this offset.
     overdue_end: Cell<i64>,
     state: RefCell<Phase<M>>,
+    /// The requests that the state machine has not replied to yet.
     waiting: PendingRequests<M::Reply>,
     /// Follow-up work from the state machine, each item with the offset up to which the log must be committed first.
     work: RefCell<Vec<(M::Work, i64)>>,
@@ -85,7 +88,14 @@ struct Snapshots {
     in_progress: Cell<bool>,
     /// The snapshot bytes and log bytes that the last load read.
     #[cfg(test)]
-    loaded: Cell<(u64, u64)>,
+    loaded: Cell<LoadedBytes>,
+}
+
+/// The bytes that a load read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LoadedBytes {
+    pub(crate) snapshot: u64,
+    pub(crate) log: u64,
 }
 
 /// The result of submitting a request.
@@ -129,6 +139,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         if self.is_closed() {
             return Err(CoordinatorError::NotCoordinator);
         }
+
         let mut wait = self.partition.wait_committed(end_offset, Acks::Durable);
         if self.is_in_cluster && end_offset > self.partition.high_watermark().0 {
             if self.is_replication_stalled() {
@@ -136,6 +147,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             }
             wait = wait.with_deadline(now() + COMMIT_TIMEOUT);
         }
+
         match wait.await {
             Ok(()) => Ok(()),
             Err(PartitionError::WrongRole) => Err(CoordinatorError::NotCoordinator),
@@ -196,23 +208,32 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
 
     /// Reads the state machine, which may be ahead of its committed records. Returns `None` unless it is active.
     pub(crate) fn inspect<T>(&self, read: impl FnOnce(&M) -> T) -> Option<T> {
-        match (self.rejection(), &*self.state.borrow()) {
-            (None, Phase::Serving(machine)) => Some(read(machine)),
-            _ => None,
+        if self.rejection().is_some() {
+            return None;
+        }
+        match &*self.state.borrow() {
+            Phase::Serving(machine) => Some(read(machine)),
+            Phase::Loading { .. } | Phase::Closed => None,
         }
     }
 
-    /// Activates a fully loaded state machine. `read` is the number of snapshot bytes and log bytes that were read.
-    pub(crate) fn serve(&self, machine: M, read: (u64, u64), topics: &dyn Topics) -> bool {
+    /// Activates a fully loaded state machine. Returns false if the records that it writes on
+    /// activation could not be appended, in which case it must be reloaded.
+    pub(crate) fn serve(&self, machine: M, read: LoadedBytes, topics: &dyn Topics) -> bool {
         assert!(self.is_loading(), "coordinator is not in the loading state");
-        let (snapshot, log) = read;
         self.load_count.set(self.load_count.get() + 1);
-        let (_, least) = machine.batch_and_snapshot_bytes();
-        self.snapshots.due.set(snapshot.max(least));
-        self.snapshots.since.set(log);
+
+        // Count the replayed log towards the next snapshot.
+        let (_, snapshot_bytes_min) = machine.batch_and_snapshot_bytes();
+        self.snapshots
+            .due
+            .set(read.snapshot.max(snapshot_bytes_min));
+        self.snapshots.since.set(read.log);
         #[cfg(test)]
         self.snapshots.loaded.set(read);
+
         *self.state.borrow_mut() = Phase::Serving(Box::new(machine));
+
         let step_ok = self.step(|machine, context| machine.loaded(context, topics));
         if mutant::is(Mutant::DecisionForgotten) {
             self.take_work();
@@ -263,6 +284,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         let Some((number, slot)) = self.waiting.begin() else {
             return (Submission::Rejected(CoordinatorError::NotAvailable), true);
         };
+
+        // A request that arrived too late or too early gets its error reply without a step.
         if let Some(reply) = M::rejection(&self.partition, topics, &request) {
             let result = Ok(reply);
             let end_offset = None;
@@ -270,7 +293,12 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
                 .complete(number, CompletedReply { result, end_offset });
             return (Submission::Accepted(number, slot), true);
         }
-        let guard = PendingGuard(&self.waiting, number);
+
+        // The guard removes the pending request if the step panics.
+        let guard = PendingGuard {
+            waiting: &self.waiting,
+            number,
+        };
         let step_ok =
             self.step(|machine, context| machine.handle(context, topics, ReplyTo(number), request));
         std::mem::forget(guard);
@@ -325,6 +353,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         self.work.take()
     }
 
+    /// Returns the clocks, limits and randomness for one step.
     fn step_context(&self) -> StepContext {
         let memory = self.reservation.memory();
         StepContext {
@@ -344,6 +373,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         self.reservation.memory().is_disk_full() || self.is_replication_stalled()
     }
 
+    /// Returns whether an earlier commit wait is still overdue, or the ISR is below its minimum
+    /// size.
     fn is_replication_stalled(&self) -> bool {
         self.partition.high_watermark().0 < self.overdue_end.get()
             || self.partition.is_below_min_isr()
@@ -357,6 +388,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         if self.is_closed() {
             self.close();
         }
+
+        // Pass the event to the state machine.
         let outcome = {
             let mut state = self.state.borrow_mut();
             let Phase::Serving(machine) = &mut *state else {
@@ -366,6 +399,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             self.reservation.set(machine.bytes());
             outcome
         };
+
+        // Append the step's records.
         let records = mutant::mutate(
             Mutant::GroupEpochNotWritten,
             outcome.records,
@@ -377,15 +412,23 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             self.discard_state(&error, outcome.replies);
             return false;
         }
-        let early = mutant::is(Mutant::GroupAckedEarly);
+
+        // Queue the follow-up work and complete the requests. Both take effect only once the log is
+        // committed up to the offset that they carry.
+        let is_acked_early = mutant::is(Mutant::GroupAckedEarly);
         let end = self.partition.log_end();
         let work = outcome.work.into_iter().map(|work| (work, end));
         self.work.borrow_mut().extend(work);
+
         for (to, reply) in outcome.replies {
             if M::is_at_limit(&reply) {
                 self.reservation.memory().record_rejection();
             }
-            let end_offset = (!early).then(|| M::required_commit_offset(&reply, end));
+            let end_offset = if is_acked_early {
+                None
+            } else {
+                Some(M::required_commit_offset(&reply, end))
+            };
             let result = Ok(reply);
             self.waiting
                 .complete(to.0, CompletedReply { result, end_offset });
@@ -401,19 +444,24 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         records: Vec<Record>,
         transaction: Option<(i64, i16)>,
     ) -> Result<(), PartitionError> {
-        let max = match &*self.state.borrow() {
-            Phase::Serving(machine) => machine.batch_and_snapshot_bytes().0.saturating_mul(2),
+        let batch_bytes_max = match &*self.state.borrow() {
+            Phase::Serving(machine) => {
+                let (batch_bytes, _) = machine.batch_and_snapshot_bytes();
+                batch_bytes.saturating_mul(2)
+            }
             Phase::Loading { .. } | Phase::Closed => u64::MAX,
         };
+
         let mut rest = &records[..];
         while !rest.is_empty() {
-            let (batch, others) = rest.split_at(fitting(rest, max));
+            let (batch, others) = rest.split_at(fitting(rest, batch_bytes_max));
             self.append(batch, transaction)?;
             rest = others;
         }
         Ok(())
     }
 
+    /// Appends `records` as one batch, and counts its size towards the next snapshot.
     fn append(
         &self,
         records: &[Record],
@@ -435,7 +483,9 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         tracing::warn!(partition, %error, coordinator = M::NAME, "failed to append coordinator records; reloading state");
         *self.state.borrow_mut() = Phase::Loading { failed: false };
         self.reservation.set(0);
-        // A request that can never be written gets a non-retriable error.
+
+        // Fail the requests that the failed step replied to, and then all others. A request that
+        // can never be written gets a non-retriable error.
         let rejection = match error {
             PartitionError::BatchTooLarge(_) => CoordinatorError::TooLarge,
             PartitionError::WrongRole => CoordinatorError::NotCoordinator,
@@ -465,10 +515,14 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     /// Returns true if a snapshot is due and none is in progress. The caller must then take the snapshot.
     pub(super) fn begin_snapshot(&self) -> bool {
         let snapshots = &self.snapshots;
-        let serves = matches!(&*self.state.borrow(), Phase::Serving(_));
-        serves
-            && snapshots.since.get() >= snapshots.due.get()
-            && !snapshots.in_progress.replace(true)
+        let is_serving = matches!(&*self.state.borrow(), Phase::Serving(_));
+        let is_due = snapshots.since.get() >= snapshots.due.get();
+        if !is_serving || !is_due || snapshots.in_progress.get() {
+            return false;
+        }
+
+        snapshots.in_progress.set(true);
+        true
     }
 
     /// Records that a snapshot has finished. `bytes` is its size, and `covered` is the number of appended bytes that
@@ -480,13 +534,14 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         let Phase::Serving(machine) = &*self.state.borrow() else {
             return;
         };
-        let (_, least) = machine.batch_and_snapshot_bytes();
+
+        let (_, snapshot_bytes_min) = machine.batch_and_snapshot_bytes();
         match bytes {
             Some(bytes) => {
                 since.set(since.get().saturating_sub(covered));
-                due.set(bytes.max(least));
+                due.set(bytes.max(snapshot_bytes_min));
             }
-            None => due.set(since.get() + least),
+            None => due.set(since.get() + snapshot_bytes_min),
         }
     }
 
@@ -507,7 +562,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
 
     /// Returns the snapshot bytes and log bytes that the last load read.
     #[cfg(test)]
-    pub(crate) fn loaded(&self) -> (u64, u64) {
+    pub(crate) fn loaded(&self) -> LoadedBytes {
         self.snapshots.loaded.get()
     }
 
@@ -537,6 +592,7 @@ pub(super) fn batch_of(records: &[Record], transaction: Option<(i64, i16)>) -> B
             .producer(producer_id, producer_epoch, 0)
             .transactional(true);
     }
+
     for record in records {
         builder.push(NewRecord {
             timestamp,
@@ -557,14 +613,16 @@ fn drop_group_records<M: CoordinatorKind>(mut records: Vec<Record>) -> Vec<Recor
     records
 }
 
-/// Returns how many records fit in a batch of `max` bytes, but at least one.
+/// Returns how many records fit in a batch of `max` bytes, but at snapshot_bytes_min one.
 fn fitting(records: &[Record], max: u64) -> usize {
     let mut bytes = 0;
-    let fits = records.iter().take_while(|record| {
+    for (index, record) in records.iter().enumerate() {
         bytes += (record.bytes() + RECORD_OVERHEAD_BYTES) as u64;
-        bytes <= max
-    });
-    fits.count().max(1)
+        if bytes > max {
+            return index.max(1);
+        }
+    }
+    records.len().max(1)
 }
 
 /// Converts an instant to the time scale of state machine deadlines.
@@ -573,10 +631,13 @@ pub(crate) fn since_start(at: Instant) -> Duration {
 }
 
 /// Guard that removes a pending request if its step panics.
-struct PendingGuard<'a, R>(&'a PendingRequests<R>, u64);
+struct PendingGuard<'a, R> {
+    waiting: &'a PendingRequests<R>,
+    number: u64,
+}
 
 impl<R> Drop for PendingGuard<'_, R> {
     fn drop(&mut self) {
-        self.0.forget(self.1);
+        self.waiting.forget(self.number);
     }
 }

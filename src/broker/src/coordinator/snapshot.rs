@@ -24,6 +24,7 @@ pub(super) fn begin_if_due<M: CoordinatorKind>(runtime: &Rc<CoordinatorRuntime<M
     }
 }
 
+/// Writes a snapshot and schedules the next one.
 async fn take<M: CoordinatorKind>(runtime: Rc<CoordinatorRuntime<M>>) {
     let covered = runtime.since_snapshot();
     let written = write(&runtime).await;
@@ -41,6 +42,8 @@ async fn write<M: CoordinatorKind>(
 ) -> Result<Option<u64>, PartitionError> {
     let load_count = runtime.load_count();
     let mut writer = runtime.partition().begin_snapshot().await?;
+
+    // Write the state in pieces. The state machine keeps serving requests between them.
     let mut after = None;
     loop {
         let taken = runtime.snapshot_after(load_count, after.as_ref(), PIECE_BYTES);
@@ -56,12 +59,15 @@ async fn write<M: CoordinatorKind>(
         after = next;
         yield_now().await;
     }
-    // The snapshot may reflect any record appended so far, and a later leader may lack those that are not committed.
+
+    // Wait for the commit before finishing. The snapshot may reflect any record appended so far,
+    // and a later leader may lack the records that are not committed.
     if runtime.is_in_cluster() && !mutant::is(Mutant::SnapshotAboveHighWatermark) {
         let end_offset = runtime.partition().log_end();
         if runtime.wait_committed(end_offset).await.is_err() {
             return Ok(None);
         }
     }
+
     Ok(Some(writer.finish().await?))
 }

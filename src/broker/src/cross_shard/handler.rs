@@ -19,6 +19,8 @@ pub(crate) fn serve(broker: &Rc<BrokerShard>) {
         });
 }
 
+/// Starts to handle one request. An append or read that completes without waiting is replied to
+/// immediately.
 fn handle(broker: &Rc<BrokerShard>, request: ShardRequest) -> MeshReply<ShardReply> {
     match request {
         // The append happens, or joins the WAL queue, before this returns, which fixes its order.
@@ -32,10 +34,10 @@ fn handle(broker: &Rc<BrokerShard>, request: ShardRequest) -> MeshReply<ShardRep
         }
         ShardRequest::Read(request) => {
             let mut outcomes = read(broker, *request);
-            let read = |outcomes: Parts<_>| ShardReply::Read(outcomes.into_vec());
+            let to_reply = |outcomes: Parts<_>| ShardReply::Read(outcomes.into_vec());
             match (&mut outcomes).now_or_never() {
-                Some(outcomes) => MeshReply::Now(read(outcomes)),
-                None => MeshReply::Later(outcomes.map(read).boxed_local()),
+                Some(outcomes) => MeshReply::Now(to_reply(outcomes)),
+                None => MeshReply::Later(outcomes.map(to_reply).boxed_local()),
             }
         }
         // The mesh polls the future once before it handles the next message.

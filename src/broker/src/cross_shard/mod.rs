@@ -1,14 +1,16 @@
 //! Calls between the brokers of different shards.
 //!
-//! A call is an async closure that runs on the target shard and returns its result to the caller, like Seastar's
-//! `invoke_on`. Appends and reads have messages of their own instead, because a call allocates its closure, its future
-//! and its result.
+//! A call ([`BrokerShard::invoke_on`]) is an async closure that runs on the target shard and
+//! returns its result to the caller, like Seastar's `invoke_on`. Appends and reads have messages of
+//! their own instead, because a call allocates its closure, its future and its result.
 //!
-//! Calls from one shard to another start in the order in which they were sent, and each runs up to its first pending
-//! await before the next message is handled. Only a call that is still pending by then gets a task.
+//! Calls from one shard to another start in the order in which they were sent, and each runs up to
+//! its first pending await before the next message is handled. Only a call that is still pending by
+//! then gets a task.
 //!
-//! A call to another shard holds a mesh credit (a slot for one cross-shard request) until it returns. Callers must
-//! limit the calls that can take long, so that produce requests still get credits.
+//! A call to another shard holds a mesh credit (a slot for one cross-shard request) until it
+//! returns. Callers must limit the calls that can take long, so that produce requests still get
+//! credits.
 
 mod handler;
 
@@ -78,8 +80,9 @@ pub(crate) enum CallKind {
     Client,
     /// A follow-up to a client request. Not counted.
     Internal,
-    /// Metadata, a health check or a controller request. Not counted. In a cluster it may use reserved mesh credits,
-    /// because produce requests that wait for a failed follower hold all others until new metadata releases them.
+    /// Metadata, a health check or a controller request. Not counted. In a cluster such a call may
+    /// use the reserved mesh credits, because produce requests that wait for a failed follower can
+    /// hold all other credits until new metadata releases them.
     Control,
 }
 
@@ -89,6 +92,7 @@ pub(crate) struct ShardCall {
     start: Box<StartCall>,
 }
 
+/// A closure that starts a call on the target shard's broker.
 type StartCall = dyn FnOnce(Rc<BrokerShard>) -> LocalBoxFuture<'static, ShardReply> + Send;
 
 impl ShardCall {
@@ -146,7 +150,8 @@ impl BrokerShard {
         if shard == self.shard {
             return Ok(call(self).await);
         }
-        self.submit_to(shard, kind, call).await.await
+        let reply = self.submit_to(shard, kind, call).await;
+        reply.await
     }
 
     /// Runs a `call` that may take long on `shard`, even if that is this shard. Waits first for a permit of `limit`,
@@ -159,7 +164,8 @@ impl BrokerShard {
         call: impl AsyncFnOnce(&Rc<BrokerShard>) -> T + Send + 'static,
     ) -> Result<T, ShardStopped> {
         let permit = limit.acquire(1).await;
-        hold_until_reply(permit, self.submit_to(shard, kind, call).await).await
+        let reply = self.submit_to(shard, kind, call).await;
+        hold_until_reply(permit, reply).await
     }
 
     /// Runs `call` on every shard concurrently and returns the results in shard order. Every call that has been sent
@@ -221,6 +227,9 @@ pub(crate) fn hold_until_reply<T: 'static>(
     reply: impl Future<Output = T> + 'static,
 ) -> impl Future<Output = T> {
     let slot = Rc::new((Cell::new(None), Notify::new()));
+
+    // A detached task owns the permit and the reply, so dropping the returned future affects
+    // neither.
     let sender = Rc::clone(&slot);
     spawn("call reply", async move {
         let (value, arrived) = &*sender;
@@ -229,6 +238,7 @@ pub(crate) fn hold_until_reply<T: 'static>(
         drop(permit);
     })
     .detach();
+
     async move {
         let (value, arrived) = &*slot;
         loop {
@@ -248,6 +258,7 @@ pub(crate) async fn scatter_gather<I, T, E: Clone>(
     items: impl Iterator<Item = Result<(ShardId, I), E>>,
     call: impl AsyncFn(ShardId, Vec<I>) -> Result<Vec<Result<T, E>>, E>,
 ) -> Vec<Result<T, E>> {
+    // Group the items by shard, and remember each item's position in `results`.
     let mut results = Vec::new();
     let mut by_shard: BTreeMap<ShardId, (Vec<usize>, Vec<I>)> = BTreeMap::new();
     let mut work = YieldBudget::default();
@@ -263,11 +274,16 @@ pub(crate) async fn scatter_gather<I, T, E: Clone>(
             }
         }
     }
+
+    // Call all shards concurrently.
     let (indexes, calls): (Vec<_>, Vec<_>) = by_shard
         .into_iter()
         .map(|(owner, (indexes, shard_items))| (indexes, call(owner, shard_items)))
         .unzip();
-    for (indexes, returned) in indexes.into_iter().zip(join_all(calls).await) {
+
+    // Put each result in the position of its item.
+    let replies = join_all(calls).await;
+    for (indexes, returned) in indexes.into_iter().zip(replies) {
         let shard_results =
             returned.unwrap_or_else(|error| indexes.iter().map(|_| Err(error.clone())).collect());
         assert_eq!(
@@ -279,6 +295,7 @@ pub(crate) async fn scatter_gather<I, T, E: Clone>(
             results[index] = Some(result);
         }
     }
+
     let unwrap = |result: Option<_>| result.expect("every item has a result");
     results.into_iter().map(unwrap).collect()
 }

@@ -1,14 +1,16 @@
-//! The long-poll loop of a fetch: reserve memory, read, and decide whether to respond.
+//! The long-poll loop of a fetch, [`read_until_complete`]. Each round of the loop reserves memory,
+//! reads, and decides whether to respond.
 //!
-//! A fetch registers a watch (a request to be notified of new records) on each partition, then reads, and only then
-//! waits, so it cannot miss an append that follows the read. There is no polling: a waiting fetch wakes when enough
-//! bytes were signalled, on an urgent signal (an error or a deletion), at its deadline, or at shutdown.
+//! A fetch registers a watch (a request to be notified of new records) on each partition, then
+//! reads, and only then waits, so it cannot miss an append that follows the read. There is no
+//! polling: a waiting fetch wakes when enough bytes were signalled, on an urgent signal (an error
+//! or a deletion), at its deadline, or at shutdown.
 //!
-//! A round that would wait for a segment file gives up, and the data is prefetched into the read cache. The next round
-//! reads from the disk only what the cache had no room for.
+//! A round that would wait for a segment file gives up, and the data is prefetched into the read
+//! cache. The next round reads from the disk only what the cache had no room for.
 //!
-//! A round never waits for tiered storage. A partition whose records are being downloaded returns nothing, and sends an
-//! urgent signal when the download ends.
+//! A round never waits for tiered storage. A partition whose records are being downloaded returns
+//! nothing, and sends an urgent signal when the download ends.
 //!
 //! Invariant: between read rounds, a fetch holds neither records nor response memory.
 
@@ -16,7 +18,6 @@ use super::read::{
     PassLimits, ReadMode, ReadOutcome, ReadResults, ReadRetryReason, prefetch_partitions,
     read_partitions,
 };
-use super::replica::ReplicaParams;
 use super::session::{FetchPartitions, SlotIndexes};
 use super::{FetchParams, FetchedPartition};
 use crate::Parts;
@@ -61,11 +62,13 @@ pub(super) async fn read_until_complete(
     // Without a session, the first round does not watch the partitions for new records, because most fetches find
     // enough data immediately.
     let mut watch = params.in_session;
-    let mut needed = None;
+    let mut needed_bytes = None;
     let mut mode = ReadMode::Prefetched;
     let mut results = ReadResults::default();
+
     loop {
-        let plan = ReadPlan::new(memory, params, needed.take(), lags(), mode).await;
+        // Reserve memory and read the ready partitions.
+        let plan = ReadPlan::new(memory, params, needed_bytes.take(), lags(), mode).await;
         let decision = match read_partitions(broker, partitions, params, plan.limits, watch).await {
             Ok(found) => {
                 results.update(found);
@@ -80,20 +83,26 @@ pub(super) async fn read_until_complete(
             }
             Err(ReadRetryReason::NeedsPrefetch) => FetchDecision::Prefetch,
         };
+
         match decision {
             FetchDecision::Respond => {
                 let reservation = plan.into_reservation(&mut results);
                 return (results, reservation);
             }
-            FetchDecision::Reserve(bytes) => needed = Some(bytes),
+            FetchDecision::Reserve(bytes) => needed_bytes = Some(bytes),
             FetchDecision::Prefetch => {
+                // Release the reservation during the prefetch, and ask for the same amount in the
+                // next round. That round may read from the disk.
                 let bytes_max = plan.limits.bytes_max;
-                needed = plan.reservation.as_ref().map(ResponseReservation::bytes);
+                needed_bytes = plan.reservation.as_ref().map(ResponseReservation::bytes);
                 drop(plan);
                 Box::pin(prefetch_partitions(broker, partitions, params, bytes_max)).await;
                 mode = ReadMode::Reserved;
             }
+            // The partitions are not watched yet. Register the watches and read once more before
+            // waiting, so that no append is missed.
             FetchDecision::Wait(_) if !watch => watch = true,
+
             FetchDecision::Wait(bytes) => {
                 mark_idle(partitions, params, &results);
                 // Release the records and the reservation before waiting.
@@ -103,40 +112,53 @@ pub(super) async fn read_until_complete(
                 mode = ReadMode::Prefetched;
             }
         }
+
         results.forget_records();
     }
 }
 
 impl ReadPlan {
-    /// Plans a read round. Reserves the response memory that the previous round asked for (`needed`), or else the
-    /// default amount. If the default amount is not available and the client has read its earlier responses, plans a
-    /// small read without a reservation instead of waiting. A follower's first round never waits, because it records the
-    /// follower's acknowledgements. `mode` applies if there is a reservation.
+    /// Plans a read round. Reserves the response memory that the previous round asked for
+    /// (`needed_bytes`), or else the default amount. If the default amount is not available and the
+    /// client has read its earlier responses, plans a small read without a reservation instead of
+    /// waiting. A follower's first round never waits, because it records the follower's
+    /// acknowledgements. `mode` applies if there is a reservation.
     async fn new(
         memory: &ResponseMemory,
         params: &FetchParams,
-        needed: Option<u64>,
+        needed_bytes: Option<u64>,
         lags: bool,
         mode: ReadMode,
     ) -> Self {
-        let bytes = needed.unwrap_or_else(|| memory.reservation(params.bytes_max));
-        let uses_lagging_half =
-            lags || params.replica.is_none() && memory.needs_lagging_half(bytes);
-        let reservation = if needed.is_some() || lags && params.replica.is_none() {
+        let bytes = needed_bytes.unwrap_or_else(|| memory.reservation(params.bytes_max));
+        let is_consumer = params.replica.is_none();
+        let uses_lagging_half = lags || (is_consumer && memory.needs_lagging_half(bytes));
+        let waits_for_memory = needed_bytes.is_some() || (lags && is_consumer);
+        let reservation = if waits_for_memory {
             Some(memory.reserve(bytes, uses_lagging_half).await)
         } else {
             memory.try_reserve(bytes, uses_lagging_half)
         };
-        let (mode, record_bytes_max, first_batch_bytes_max) = match &reservation {
-            // A batch that is larger than its half of the budget is read while no other fetch uses that half.
-            Some(all) if memory.fills_half(all) => (mode, all.record_bytes(), usize::MAX),
-            Some(part) => (mode, part.record_bytes(), part.record_bytes()),
-            None => (ReadMode::SmallCached, FETCH_BYTES_FREE, 0),
-        };
-        let limits = PassLimits {
-            mode,
-            bytes_max: params.bytes_max.min(record_bytes_max),
-            first_batch_bytes_max,
+
+        let limits = match &reservation {
+            Some(reservation) => {
+                // A batch that is larger than its half of the budget is read while no other fetch uses that half.
+                let first_batch_bytes_max = if memory.fills_half(reservation) {
+                    usize::MAX
+                } else {
+                    reservation.record_bytes()
+                };
+                PassLimits {
+                    mode,
+                    bytes_max: params.bytes_max.min(reservation.record_bytes()),
+                    first_batch_bytes_max,
+                }
+            }
+            None => PassLimits {
+                mode: ReadMode::SmallCached,
+                bytes_max: params.bytes_max.min(FETCH_BYTES_FREE),
+                first_batch_bytes_max: 0,
+            },
         };
         Self {
             limits,
@@ -147,12 +169,15 @@ impl ReadPlan {
     /// Shrinks the reservation to fit the response's records and returns it. Without a reservation, copies the records.
     fn into_reservation(self, results: &mut ReadResults) -> Option<ResponseReservation> {
         let Some(mut reservation) = self.reservation else {
-            let records = results
-                .values_mut()
-                .flat_map(|outcome| &mut outcome.records);
-            records.for_each(|slice| *slice = Bytes::copy_from_slice(slice));
+            // A slice would keep its whole buffer alive, and nothing is reserved for that.
+            for outcome in results.values_mut() {
+                for slice in &mut outcome.records {
+                    *slice = Bytes::copy_from_slice(slice);
+                }
+            }
             return None;
         };
+
         let bytes = results.bytes();
         reservation.shrink_to(results.retained_bytes().max(bytes + SLACK_BYTES) as u64);
         (bytes > 0).then_some(reservation)
@@ -166,18 +191,26 @@ fn may_wait(
     params: &FetchParams,
     results: &ReadResults,
 ) -> bool {
-    let has_news = |replica: &ReplicaParams| replica.has_new_offsets(partitions, results);
-    partitions.len() > 0 && !broker.is_stopping() && !params.replica.as_ref().is_some_and(has_news)
+    if partitions.len() == 0 || broker.is_stopping() {
+        return false;
+    }
+    match &params.replica {
+        Some(replica) => !replica.has_new_offsets(partitions, results),
+        None => true,
+    }
 }
 
+/// Decides, after a successful read, whether to respond or to wait for more bytes.
 fn try_complete(results: &ReadResults, params: &FetchParams, may_wait: bool) -> FetchDecision {
     let bytes = results.bytes();
     let missing = params.bytes_min.saturating_sub(bytes as u64);
+
     // Respond at once if the available data did not all fit in the response, so that the client fetches the rest.
     // As in Kafka, records from tiered storage do not wait for `min_bytes` either.
     let cannot_wait = |outcome: &ReadOutcome| {
         outcome.is_rejected() || ((outcome.more || outcome.is_tiered) && bytes > 0)
     };
+
     let waits = missing > 0 && may_wait && !results.values().any(cannot_wait);
     if waits && now() < params.deadline.get() {
         FetchDecision::Wait(missing)
@@ -190,11 +223,13 @@ fn try_complete(results: &ReadResults, params: &FetchParams, may_wait: bool) -> 
 fn mark_idle(partitions: &RefCell<FetchPartitions>, params: &FetchParams, results: &ReadResults) {
     let mut partitions = partitions.borrow_mut();
     for (slot_index, outcome) in results.iter() {
-        if let (Some(tail_snapshot), Some(slot)) =
-            (&outcome.tail_snapshot, partitions.slot_mut(*slot_index))
+        // Remember the tail snapshot, so that later reads can avoid a message to the owning shard.
+        if let Some(tail_snapshot) = &outcome.tail_snapshot
+            && let Some(slot) = partitions.slot_mut(*slot_index)
         {
             slot.tail_snapshot = Some(tail_snapshot.clone());
         }
+
         let has_no_more = match params.replica {
             Some(_) => outcome.is_caught_up,
             None => has_reached_high_watermark(&partitions, *slot_index, outcome),
@@ -205,6 +240,7 @@ fn mark_idle(partitions: &RefCell<FetchPartitions>, params: &FetchParams, result
     }
 }
 
+/// Returns whether a consumer's fetch offset is at or above the partition's high watermark.
 fn has_reached_high_watermark(
     partitions: &FetchPartitions,
     slot_index: usize,
@@ -215,20 +251,22 @@ fn has_reached_high_watermark(
         .is_none_or(|slot| slot.request.fetch_offset >= outcome.high_watermark)
 }
 
-/// Waits for `needed` bytes, an urgent signal, the deadline or shutdown.
+/// Waits for `needed_bytes` more bytes, an urgent signal, the deadline or shutdown.
 async fn park(
     broker: &Rc<BrokerShard>,
     partitions: &RefCell<FetchPartitions>,
     params: &FetchParams,
-    needed: u64,
+    needed_bytes: u64,
 ) {
     let set = partitions.borrow_mut().set();
-    set.set_needed(needed);
+    set.set_needed(needed_bytes);
+
     let marked = set.wait();
     let stopped = broker.stopping.notified();
     futures_util::pin_mut!(marked, stopped);
     let left = params.deadline.get() - now();
-    // The next round reads again, whether signalled or timed out.
+    // The result is ignored, because the next round reads again after a signal and after a timeout
+    // alike.
     let _ = timeout(left, select(marked, stopped)).await;
 }
 
@@ -242,6 +280,7 @@ pub(super) fn build_response(
     changes_only: bool,
 ) -> Parts<FetchedPartition> {
     mark_idle(partitions, params, &results);
+
     let mut partitions = partitions.borrow_mut();
     let mut response = Parts::with_capacity(results.len());
     let mut served = SlotIndexes::new();
@@ -249,16 +288,21 @@ pub(super) fn build_response(
         let Some(slot) = partitions.slot_mut(slot_index) else {
             continue;
         };
+
+        // Compare with the previous response, and remember what this one reports.
         let changed = outcome.high_watermark != slot.sent_high_watermark
             || outcome.log_start_offset != slot.sent_log_start;
         let is_error = outcome.is_rejected();
         if outcome.error.is_some() {
-            // The replica may be missing, and one that is opened later has no watch.
+            // Register the watch again in the next read. The replica may be missing, and a replica
+            // that is opened later has no watch.
             slot.watched_epoch = None;
         }
         // An error is repeated in every response until it clears.
         slot.sent_high_watermark = if is_error { -1 } else { outcome.high_watermark };
         slot.sent_log_start = outcome.log_start_offset;
+
+        // Note the returned records, and count a consumer's records in the topic's metrics.
         if outcome.bytes > 0 {
             served.push(slot_index);
             slot.sent_end = Some(outcome.next_offset);
@@ -275,6 +319,7 @@ pub(super) fn build_response(
                 broker.count_traffic(tp, traffic);
             }
         }
+
         if !changes_only || changed || is_error || outcome.bytes > 0 {
             response.push(FetchedPartition {
                 topic: slot.request.topic.clone(),
@@ -291,6 +336,7 @@ pub(super) fn build_response(
             });
         }
     }
+
     partitions.serve_last(&served);
     response
 }

@@ -1,10 +1,20 @@
-//! Fetch requests. A fetch passes through three modules:
+//! Fetch requests. A consumer's fetch enters through `fetch` and passes through three modules:
 //!
 //! - `session` resolves its partitions, from the request or from a fetch session (KIP-227).
-//! - `delayed_fetch` reserves response memory, and decides after each read whether to respond or to wait.
+//! - `delayed_fetch` reserves response memory, and decides after each read whether to respond or to
+//!   wait.
 //! - `read` reads the ready partitions on the shards that own them.
 //!
-//! A follower's fetch enters through `replica`, which has its own sessions and memory, and is limited by `throttle`.
+//! A follower's fetch enters through `replica`, which has its own sessions and memory, and is
+//! limited by `throttle`.
+//!
+//! # Terms
+//!
+//! - A *slot* is a fetch's state for one of its partitions.
+//! - A *watch* asks the shard that owns a partition to signal the fetch when the partition changes.
+//!   A *watch set* is all the watches of one fetch or session.
+//! - A partition is *ready* if it must be read. It is *idle* if it had nothing to return and its
+//!   watch has not signalled since.
 
 mod delayed_fetch;
 mod read;
@@ -46,6 +56,12 @@ pub(crate) const FORWARDED_FETCHES_MAX: u64 = 64;
 
 /// A shard's response memory limit until one is configured.
 const RESPONSE_BYTES_DEFAULT: u64 = 256 << 20;
+
+/// Fetch sessions get 1/`SESSION_MEMORY_DIVISOR` of a shard's fetch memory.
+const SESSION_MEMORY_DIVISOR: u64 = 16;
+
+/// The position of the shard ID in a watch set ID. The bits below it are a per-shard counter.
+const WATCH_SET_SHARD_SHIFT: u32 = 48;
 
 /// A Fetch request.
 #[derive(Clone, Debug)]
@@ -168,11 +184,13 @@ impl From<BrokerError> for FetchOutcome {
 /// The state shared by all fetches of a shard.
 pub(crate) struct Fetches {
     sessions: RefCell<SessionCache>,
+    /// Limits the fetches that are being forwarded, to [`FORWARDED_FETCHES_MAX`].
     forwarded: Semaphore,
     memory: RefCell<ResponseMemory>,
     replica_memory: ReplicaMemory,
     /// The broker's replication throttles; used on shard 0 only.
     throttles: Throttles,
+    /// The most recently assigned watch set ID.
     watch_set_last: Cell<u64>,
     /// Created by the first read from tiered storage.
     remote_reader: OnceCell<Rc<RemoteReader>>,
@@ -199,14 +217,14 @@ impl Fetches {
             memory: RefCell::new(ResponseMemory::new(RESPONSE_BYTES_DEFAULT)),
             replica_memory: ReplicaMemory::default(),
             throttles: Throttles::default(),
-            watch_set_last: Cell::new(u64::from(shard.0) << 48),
+            watch_set_last: Cell::new(u64::from(shard.0) << WATCH_SET_SHARD_SHIFT),
             remote_reader: OnceCell::new(),
         }
     }
 
     /// Divides `bytes_max` between fetch sessions (a sixteenth) and response memory.
     pub(crate) fn set_limit(&self, bytes_max: u64) {
-        let sessions = bytes_max / 16;
+        let sessions = bytes_max / SESSION_MEMORY_DIVISOR;
         self.sessions.borrow_mut().set_limit(sessions);
         self.memory
             .replace(ResponseMemory::new(bytes_max - sessions));
@@ -234,6 +252,8 @@ struct FetchParams {
     isolation: Isolation,
     bytes_max: usize,
     bytes_min: u64,
+    /// When the fetch stops waiting for `bytes_min`. A follower's fetch can have its deadline moved
+    /// earlier.
     deadline: Cell<Instant>,
     /// The rack of a consumer that may read from a follower.
     rack: Option<Arc<str>>,
@@ -253,13 +273,19 @@ impl FetchParams {
         in_session: bool,
     ) -> Self {
         let limit = settings.fetch_bytes_max;
+        let rack = if settings.replica_fetch.is_rack_aware {
+            request.rack.clone()
+        } else {
+            None
+        };
+
         Self {
             routing,
             isolation: request.isolation,
             bytes_max: usize::try_from(request.max_bytes).unwrap_or(0).min(limit),
             bytes_min: u64::try_from(request.min_bytes).unwrap_or(0),
             deadline: Cell::new(now() + request.max_wait),
-            rack: (request.rack.clone()).filter(|_| settings.replica_fetch.is_rack_aware),
+            rack,
             replica: None,
             in_session,
             cross_shard_time: Cell::default(),
@@ -271,6 +297,7 @@ impl FetchParams {
         if !is_remote {
             return responses.await;
         }
+
         let sent = now();
         let responses = responses.await;
         self.cross_shard_time
@@ -287,6 +314,7 @@ pub(crate) async fn fetch(
     mut request: FetchRequest,
     lags: &dyn Fn() -> bool,
 ) -> (FetchOutcome, Option<ResponseReservation>) {
+    // The session ID encodes the shard that holds the session.
     let session_shard = SessionCache::shard_of(request.session_id, broker.shards);
     if request.session_id != 0
         && session_shard != broker.shard
@@ -294,6 +322,8 @@ pub(crate) async fn fetch(
     {
         return forward(broker, session_shard, request, lags).await;
     }
+
+    // Resolve the partitions to read.
     let partition_count = request.partitions.len();
     let mut work = YieldBudget::default();
     let scope = match FetchScope::open(broker, &mut request).await {
@@ -307,10 +337,14 @@ pub(crate) async fn fetch(
         scope.is_in_session(),
     );
     work.spend(partition_count).await;
+
+    // Read, waiting for records if there are too few.
     let memory = broker.fetches.memory();
     let (results, reservation) =
         read_until_complete(broker, scope.partitions(), &params, &memory, lags).await;
     work.spend(partition_count).await;
+
+    // Build the response, then keep or create the session.
     let changes_only = matches!(scope, FetchScope::Incremental(_));
     let outcome = FetchOutcome {
         error: None,
@@ -336,6 +370,9 @@ async fn forward(
     let Some(_permit) = broker.fetches.forwarded.try_acquire(1) else {
         return not_found();
     };
+
+    // Run the fetch on the session's shard. The reservation stays there, so only its size is
+    // returned.
     let sent = now();
     let timed_fetch = async move |broker: &Rc<BrokerShard>| {
         let started = now();
@@ -346,19 +383,22 @@ async fn forward(
     let reply = broker
         .submit_to(session_shard, CallKind::Client, timed_fetch)
         .await;
-    match reply.await {
-        // Subtract the time spent on the other shard, so that only the round trip counts as cross-shard time.
-        Ok((mut outcome, reserved, elapsed)) => {
-            outcome.cross_shard_time += (now() - sent).saturating_sub(elapsed);
-            let Some(bytes) = reserved else {
-                return (outcome, None);
-            };
-            let memory = broker.fetches.memory();
-            match memory.try_reserve(bytes, lags() || memory.needs_lagging_half(bytes)) {
-                Some(reservation) => (outcome, Some(reservation)),
-                None => not_found(),
-            }
-        }
-        Err(stopped) => (BrokerError::from(stopped).into(), None),
+    let (mut outcome, reserved, elapsed) = match reply.await {
+        Ok(returned) => returned,
+        Err(stopped) => return (BrokerError::from(stopped).into(), None),
+    };
+
+    // Subtract the time spent on the other shard, so that only the round trip counts as cross-shard time.
+    outcome.cross_shard_time += (now() - sent).saturating_sub(elapsed);
+
+    // Charge the records to this shard, which sends the response.
+    let Some(bytes) = reserved else {
+        return (outcome, None);
+    };
+    let memory = broker.fetches.memory();
+    let uses_lagging_half = lags() || memory.needs_lagging_half(bytes);
+    match memory.try_reserve(bytes, uses_lagging_half) {
+        Some(reservation) => (outcome, Some(reservation)),
+        None => not_found(),
     }
 }

@@ -1,9 +1,12 @@
-//! The leader's side of a follower's fetch.
+//! The leader's side of a follower's fetch, which enters through [`Broker::fetch_as_replica`].
 //!
-//! A follower's fetch session belongs to its connection instead of the shard's session cache. Consumers therefore
-//! cannot evict it, and it ends with the connection.
+//! The fetch reads and waits like a consumer's fetch, but has its own response memory and is
+//! subject to the replication throttle. A follower's fetch session belongs to its connection
+//! instead of the shard's session cache. Consumers therefore cannot evict the session, and it ends
+//! with the connection.
 //!
-//! Invariants: only the offsets that a request lists are acknowledgements, and each is recorded in the leader epoch that
+//! A fetch offset acknowledges that the follower has the records below it. Invariants: only the
+//! offsets that a request lists are acknowledgements, and each is recorded in the leader epoch that
 //! it names, before the fetch waits for anything.
 
 use std::cell::{Cell, RefCell};
@@ -32,7 +35,8 @@ const RESPONSE_BYTES_DEFAULT: u64 = 64 << 20;
 /// The ID of every follower's session. A connection has only one.
 const SESSION_ID: i32 = 1;
 
-/// The partitions that a session may have beyond those in the metadata, since the follower's may be newer or older.
+/// How many more partitions than this broker's metadata a session may have. The follower's metadata
+/// may be newer or older.
 const UNKNOWN_PARTITIONS_MAX: usize = 1024;
 
 /// The follower that sends a fetch.
@@ -48,6 +52,7 @@ pub struct ReplicaId {
 #[derive(Default)]
 pub struct ReplicaSession(Cell<Option<Box<SessionState>>>);
 
+/// The state of an open follower session.
 struct SessionState {
     replica: ReplicaId,
     /// The fetch session epoch that the next request must have.
@@ -62,7 +67,8 @@ struct SessionState {
 /// The parameters that only a follower's fetch has.
 pub(super) struct ReplicaParams {
     pub(super) id: ReplicaId,
-    /// Whether `leader.replication.throttled.rate` is set, without which the topics' lists have no effect.
+    /// Whether `leader.replication.throttled.rate` is set. Without a rate, the topics' lists of
+    /// throttled replicas have no effect.
     has_throttle_rate: bool,
     /// Whether throttled partitions return no records.
     pub(super) exceeds_throttle: bool,
@@ -75,17 +81,21 @@ pub(super) struct ReplicaParams {
 impl ReplicaParams {
     /// Returns whether the leader's replication throttle applies to what this follower reads from a partition.
     pub(super) fn counts_against_throttle(&self, topic: &Topic, partition: i32) -> bool {
-        topic.state(partition).is_some_and(|state| {
-            let is_listed = || {
-                topic
+        let Some(state) = topic.state(partition) else {
+            return false;
+        };
+        // An in-sync follower is never throttled.
+        if state.isr.contains(&self.id.broker_id) {
+            return false;
+        }
+
+        // The throttle covers the balancer's moves, and the replicas that the topic's configuration lists.
+        state.is_balancing_to(self.id.broker_id)
+            || (self.has_throttle_rate
+                && topic
                     .config
                     .leader_throttled
-                    .contains(partition, state.leader)
-            };
-            !state.isr.contains(&self.id.broker_id)
-                && (state.is_balancing_to(self.id.broker_id)
-                    || self.has_throttle_rate && is_listed())
-        })
+                    .contains(partition, state.leader))
     }
 
     /// Returns whether the response can have records that count against the throttle.
@@ -93,7 +103,9 @@ impl ReplicaParams {
         !self.exceeds_throttle
             && partitions.slots().any(|(_, slot)| {
                 let topic = image.topic_by_key(&slot.request.topic);
-                topic.is_some_and(|it| self.counts_against_throttle(it, slot.request.partition))
+                topic.is_some_and(|topic| {
+                    self.counts_against_throttle(topic, slot.request.partition)
+                })
             })
     }
 
@@ -104,11 +116,12 @@ impl ReplicaParams {
         results: &ReadResults,
     ) -> bool {
         results.iter().any(|(slot_index, outcome)| {
-            partitions.slot(*slot_index).is_some_and(|slot| {
-                outcome.log_start_offset != slot.sent_log_start
-                    || self.wakes_on_high_watermark
-                        && outcome.high_watermark != slot.sent_high_watermark
-            })
+            let Some(slot) = partitions.slot(*slot_index) else {
+                return false;
+            };
+            let has_new_log_start = outcome.log_start_offset != slot.sent_log_start;
+            let has_new_high_watermark = outcome.high_watermark != slot.sent_high_watermark;
+            has_new_log_start || (self.wakes_on_high_watermark && has_new_high_watermark)
         })
     }
 
@@ -126,12 +139,19 @@ impl ReplicaParams {
     }
 }
 
-/// A shard's response memory for followers, which is separate from that for clients. Each follower has an equal share,
-/// so one that stops reading does not delay the others. Half of a share is for catching up.
+/// A shard's response memory for followers, which is separate from the memory for clients. Each
+/// follower has an equal share, so a follower that stops reading does not delay the others. Half of
+/// a share is for catching up.
 pub(super) struct ReplicaMemory {
     bytes_max: Cell<u64>,
-    /// The size and the budget of each follower's share, by broker ID.
-    shares: RefCell<BTreeMap<i32, (u64, ResponseMemory)>>,
+    /// Each follower's share, by broker ID.
+    shares: RefCell<BTreeMap<i32, FollowerMemory>>,
+}
+
+/// One follower's share of [`ReplicaMemory`].
+struct FollowerMemory {
+    bytes_max: u64,
+    memory: ResponseMemory,
 }
 
 impl Default for ReplicaMemory {
@@ -146,16 +166,19 @@ impl Default for ReplicaMemory {
 impl ReplicaMemory {
     /// Returns the share of a registered broker, given the number of registered brokers.
     fn share(&self, broker_id: i32, brokers: usize) -> ResponseMemory {
-        let bytes = self.bytes_max.get() / brokers.saturating_sub(1).max(1) as u64;
+        let followers = brokers.saturating_sub(1).max(1);
+        let bytes_max = self.bytes_max.get() / followers as u64;
+
+        // The size of a share changes with the number of brokers. Shares of another size are outdated.
         let mut shares = self.shares.borrow_mut();
-        if shares
-            .get(&broker_id)
-            .is_none_or(|(size, _)| *size != bytes)
-        {
-            shares.retain(|_, (size, _)| *size == bytes);
-            shares.insert(broker_id, (bytes, ResponseMemory::new(bytes)));
+        let is_current = |share: &FollowerMemory| share.bytes_max == bytes_max;
+        if !shares.get(&broker_id).is_some_and(is_current) {
+            shares.retain(|_, share| is_current(share));
+            let memory = ResponseMemory::new(bytes_max);
+            shares.insert(broker_id, FollowerMemory { bytes_max, memory });
         }
-        shares[&broker_id].1.clone()
+
+        shares[&broker_id].memory.clone()
     }
 }
 
@@ -178,6 +201,9 @@ impl Broker {
     ) -> (FetchOutcome, Option<ResponseReservation>) {
         let broker = &self.inner;
         let image = self.image();
+
+        // Check the follower's registration, and take the session from the connection. The session
+        // is put back at the end, so an error or a cancellation ends it.
         let opened = async {
             let memory = memory_of(broker, &image, replica)?;
             broker.note_peer_contact(replica.broker_id);
@@ -196,8 +222,11 @@ impl Broker {
             Ok(opened) => opened,
             Err(error) => return (error.into(), None),
         };
-        let params = params_of(broker, &image, &state, &request, is_pipelined).await;
+        let params = replica_fetch_params(broker, &image, &state, &request, is_pipelined).await;
         drop(image);
+
+        // Read, waiting for records if there are none. A follower that is catching up uses the half
+        // of its memory for lagging clients.
         let is_catching_up = || state.is_catching_up;
         let (results, reservation) = {
             let read =
@@ -205,20 +234,31 @@ impl Broker {
             match select(pin!(read), pin!(interrupt)).await {
                 Either::Left((read, _)) => read,
                 Either::Right(((), read)) => {
+                    // End the wait: expire the deadline, wake the read and let it finish.
                     params.deadline.set(now());
                     state.partitions.borrow_mut().set().marker(0).mark_urgent();
                     read.await
                 }
             }
         };
+
         let changes_only = request.session_epoch > INITIAL_EPOCH;
         let partitions = build_response(broker, &state.partitions, &params, results, changes_only);
         if let Some(replica) = &params.replica {
             state.exceeds_throttle =
-                account(broker, replica, &partitions, state.is_catching_up).await;
+                account_response(broker, replica, &partitions, state.is_catching_up).await;
         }
-        let continues = request.session_epoch != FINAL_EPOCH && fits(&broker.image(), &state);
-        session.0.set(continues.then_some(state));
+
+        // Keep the session for the next request, unless the follower closes it or it has grown too
+        // large.
+        let continues =
+            request.session_epoch != FINAL_EPOCH && is_small_enough(&broker.image(), &state);
+        if continues {
+            session.0.set(Some(state));
+        } else {
+            session.0.set(None);
+        }
+
         let outcome = FetchOutcome {
             error: None,
             session_id: if continues { SESSION_ID } else { 0 },
@@ -258,10 +298,13 @@ fn memory_of(
     replica: ReplicaId,
 ) -> Result<ResponseMemory, BrokerError> {
     let cluster = image.cluster().ok_or(BrokerError::NotLeaderOrFollower)?;
-    let registration = cluster.broker(replica.broker_id);
-    if registration.ok_or(BrokerError::NotLeaderOrFollower)?.epoch > replica.broker_epoch {
+    let registration = cluster
+        .broker(replica.broker_id)
+        .ok_or(BrokerError::NotLeaderOrFollower)?;
+    if registration.epoch > replica.broker_epoch {
         return Err(MetadataError::StaleBrokerEpoch.into());
     }
+
     let brokers = cluster.brokers().count();
     Ok(broker
         .fetches
@@ -279,6 +322,7 @@ async fn open(
     request: &mut FetchRequest,
     is_pipelined: bool,
 ) -> Result<Box<SessionState>, BrokerError> {
+    // A full request starts a new session, which inherits only the throttle state. An incremental request must match the previous session.
     let id = request.session_id;
     let got = request.session_epoch;
     let mut state = if got == INITIAL_EPOCH || got == FINAL_EPOCH {
@@ -300,11 +344,16 @@ async fn open(
         state
     };
     state.epoch = next_epoch(state.epoch);
+
+    // The request's first partition decides whether the session counts as catching up.
     if let Some(first) = request.partitions.first() {
         let topic = image.topic_by_key(&first.topic);
-        let of_first = topic.and_then(|topic| topic.state(first.partition));
-        state.is_catching_up = of_first.is_some_and(|of| !of.isr.contains(&replica.broker_id));
+        let first_state = topic.and_then(|topic| topic.state(first.partition));
+        state.is_catching_up =
+            first_state.is_some_and(|first_state| !first_state.isr.contains(&replica.broker_id));
     }
+
+    // Add or update the listed partitions, and remove the forgotten ones with their watches.
     let partitions = state.partitions.get_mut();
     for requested in std::mem::take(&mut request.partitions) {
         partitions.put_acknowledgement(requested, is_pipelined);
@@ -315,21 +364,24 @@ async fn open(
     if !watched.is_empty() {
         Box::pin(unwatch(Rc::clone(broker), partitions.id, watched)).await;
     }
+
     Ok(state)
 }
 
 /// Returns whether a session is small enough to be kept. Otherwise its follower sends full requests.
-fn fits(image: &MetadataImage, state: &SessionState) -> bool {
+fn is_small_enough(image: &MetadataImage, state: &SessionState) -> bool {
     state.partitions.borrow().len() <= image.partition_count() + UNKNOWN_PARTITIONS_MAX
 }
 
-async fn params_of(
+/// Builds the parameters of a follower's fetch, with the replication throttle applied.
+async fn replica_fetch_params(
     broker: &Rc<BrokerShard>,
     image: &MetadataImage,
     state: &SessionState,
     request: &FetchRequest,
     is_pipelined: bool,
 ) -> FetchParams {
+    // If the throttle was exceeded last time, check it again by charging zero bytes. While it stays exceeded, respond no later than the next check is due.
     let throttle_wait = if state.exceeds_throttle {
         throttle::charge(broker, ThrottleSide::Leader, 0).await
     } else {
@@ -341,6 +393,7 @@ async fn params_of(
             .deadline
             .update(|deadline| deadline.min(now() + wait));
     }
+
     let replica = ReplicaParams {
         id: state.replica,
         is_pipelined,
@@ -348,16 +401,18 @@ async fn params_of(
         exceeds_throttle: throttle_wait.is_some(),
         wakes_on_high_watermark: image.settings().replica_fetch.is_rack_aware,
     };
-    // Throttled records count only afterwards, so limit a response that can have some to one second's worth.
-    let rate = ThrottleSide::Leader.bytes_per_s(image.settings());
-    let rate = rate.filter(|_| {
-        state.is_catching_up && replica.may_read_throttled(image, &state.partitions.borrow())
-    });
-    let throttled_bytes_max = rate.and_then(|rate| usize::try_from(rate).ok());
+
+    // Throttled records are charged only after the read, so limit a response that can have some to one second's worth.
+    let mut bytes_max = params.bytes_max;
+    if let Some(bytes_per_s) = ThrottleSide::Leader.bytes_per_s(image.settings())
+        && state.is_catching_up
+        && replica.may_read_throttled(image, &state.partitions.borrow())
+    {
+        bytes_max = bytes_max.min(usize::try_from(bytes_per_s).unwrap_or(usize::MAX));
+    }
+
     FetchParams {
-        bytes_max: params
-            .bytes_max
-            .min(throttled_bytes_max.unwrap_or(usize::MAX)),
+        bytes_max,
         bytes_min: params.bytes_min.min(1),
         rack: None,
         replica: Some(replica),
@@ -365,8 +420,9 @@ async fn params_of(
     }
 }
 
-/// Counts the records of a response, and returns whether the throttle must be checked before the next one.
-async fn account(
+/// Counts a response's records in the metrics and charges the throttled ones. Returns whether the
+/// throttle must be checked before the next response.
+async fn account_response(
     broker: &Rc<BrokerShard>,
     replica: &ReplicaParams,
     response: &[FetchedPartition],
@@ -374,14 +430,14 @@ async fn account(
 ) -> bool {
     let bytes: usize = response.iter().map(FetchedPartition::bytes).sum();
     count_many(Counter::ReplicationBytesOut, bytes as u64);
+
     if !is_catching_up && !replica.has_throttle_rate {
         return false;
     }
     let throttled_bytes = replica.throttled_bytes(&broker.image(), response);
-    match throttled_bytes {
-        0 => replica.exceeds_throttle,
-        bytes => throttle::charge(broker, ThrottleSide::Leader, bytes)
-            .await
-            .is_some(),
+    if throttled_bytes == 0 {
+        return replica.exceeds_throttle;
     }
+    let wait = throttle::charge(broker, ThrottleSide::Leader, throttled_bytes).await;
+    wait.is_some()
 }

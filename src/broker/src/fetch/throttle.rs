@@ -1,4 +1,8 @@
-//! Replication throttles (KIP-73). Their rates apply to the whole broker, so shard 0 keeps the accounts.
+//! Replication throttles (KIP-73).
+//!
+//! The leader side and the follower side each have a token bucket. The rates apply to the whole
+//! broker, so shard 0 keeps the buckets, and every shard calls [`charge`] after it has transferred
+//! throttled records.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -12,6 +16,9 @@ use crate::cross_shard::CallKind;
 
 /// The longest wait before a throttle is checked again, so that a new rate takes effect soon.
 const WAIT_MAX: Duration = Duration::from_millis(250);
+
+/// The shortest wait before a throttle is checked again.
+const WAIT_MIN: Duration = Duration::from_millis(1);
 
 /// The time for which unused allowance accumulates. It makes up for the time that a fetch takes.
 const BURST: Duration = Duration::from_millis(100);
@@ -36,7 +43,7 @@ impl ThrottleSide {
     }
 }
 
-/// The token buckets of both sides.
+/// The token buckets of both sides, indexed by [`ThrottleSide`].
 #[derive(Default)]
 pub(super) struct Throttles([TokenBucket; 2]);
 
@@ -52,12 +59,20 @@ impl TokenBucket {
     /// Charges `bytes`, and returns how long to wait before checking again, or `None` if more may be sent.
     fn charge(&self, bytes: usize, bytes_per_s: u64, now: Instant) -> Option<Duration> {
         let rate = bytes_per_s.max(1) as f64;
-        let elapsed = now - self.updated.replace(Some(now)).unwrap_or(now);
+        let updated = self.updated.replace(Some(now)).unwrap_or(now);
+        let elapsed = now - updated;
+
+        // The excess drains at the rate, and unused allowance accumulates up to one burst.
         let drained = self.excess_bytes.get() - rate * elapsed.as_secs_f64();
-        let excess = drained.max(-rate * BURST.as_secs_f64()) + bytes as f64;
+        let burst_bytes = rate * BURST.as_secs_f64();
+        let excess = drained.max(-burst_bytes) + bytes as f64;
         self.excess_bytes.set(excess);
-        let wait_s = (excess / rate).clamp(0.001, WAIT_MAX.as_secs_f64());
-        (excess > 0.0).then(|| Duration::from_secs_f64(wait_s))
+
+        if excess <= 0.0 {
+            return None;
+        }
+        let wait_s = (excess / rate).clamp(WAIT_MIN.as_secs_f64(), WAIT_MAX.as_secs_f64());
+        Some(Duration::from_secs_f64(wait_s))
     }
 }
 
@@ -69,6 +84,8 @@ impl Broker {
     }
 }
 
+/// See [`Broker::charge_replication`]. Also returns `None` if no rate is set or shard 0 has
+/// stopped.
 pub(super) async fn charge(
     broker: &Rc<BrokerShard>,
     side: ThrottleSide,

@@ -1,7 +1,14 @@
 //! Runs the steps of a switchover or failover.
 //!
-//! A promotion has three steps. The controller stops mirroring and raises the leader epochs. Each leader aborts the open
-//! transactions. Any node then collects the handover offsets, and the controller makes the topic writable.
+//! An action arrives as a change to a link's configuration. [`action_of`] decodes it, and
+//! [`Broker::run_link_action`] runs it.
+//!
+//! A promotion, which turns a mirror into a writable topic, has three steps:
+//!
+//! 1. The controller stops mirroring and raises the leader epochs.
+//! 2. Each leader aborts the open transactions.
+//! 3. Any node collects the handover offsets (where mirroring ended), and the controller makes the
+//!    topic writable.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +21,8 @@ use tailwater_shards::{now, sleep};
 
 use crate::{Broker, BrokerError};
 
-/// The longest wait of a request for its promotion, which continues afterwards.
+/// The longest time that a request waits for its promotion. The promotion continues after the
+/// timeout.
 const PROMOTION_WAIT_MAX: Duration = Duration::from_secs(20);
 const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -26,90 +34,111 @@ pub(crate) fn action_of(
     change: &ConfigChange,
     validate_only: bool,
 ) -> Option<Result<LinkAction, MetadataError>> {
-    let (ResourceKind::LINK, Alteration::Operations(operations)) =
-        (change.resource.kind, &change.alteration)
-    else {
+    let Alteration::Operations(operations) = &change.alteration else {
         return None;
     };
-    // A long action is split over several operations.
-    let parts = operations.iter().map(|(name, operation, part)| {
-        part.as_deref()
-            .filter(|_| name == ACTION_CONFIG && *operation == SET)
-    });
-    let action = match parts.collect::<Option<String>>()? {
-        _ if operations.is_empty() => return None,
-        _ if validate_only => Err("it cannot be validated without running it".to_owned()),
-        json if json.len() > ACTION_BYTES_MAX => {
-            Err(format!("it exceeds {ACTION_BYTES_MAX} bytes"))
+    if change.resource.kind != ResourceKind::LINK || operations.is_empty() {
+        return None;
+    }
+
+    // The change is an action if every operation sets the action key. A long action is split over several operations.
+    let mut json = String::new();
+    for (name, operation, part) in operations {
+        if name != ACTION_CONFIG || *operation != SET {
+            return None;
         }
-        json => serde_json::from_str(&json)
-            .map_err(|error| format!("malformed at column {}", error.column())),
-    };
-    Some(
-        action.map_err(|why| MetadataError::InvalidRequest(format!("Invalid link action: {why}."))),
-    )
+        json.push_str(part.as_deref()?);
+    }
+
+    Some(parse_action(&json, validate_only))
+}
+
+/// Decodes an action's JSON. An action cannot be `validate_only`.
+fn parse_action(json: &str, validate_only: bool) -> Result<LinkAction, MetadataError> {
+    let invalid = |why: &str| MetadataError::InvalidRequest(format!("Invalid link action: {why}."));
+    if validate_only {
+        return Err(invalid("it cannot be validated without running it"));
+    }
+    if json.len() > ACTION_BYTES_MAX {
+        return Err(invalid(&format!("it exceeds {ACTION_BYTES_MAX} bytes")));
+    }
+    serde_json::from_str(json)
+        .map_err(|error| invalid(&format!("malformed at column {}", error.column())))
 }
 
 impl Broker {
+    /// Runs an action on a link, and returns when the action has finished.
     pub(crate) async fn run_link_action(
         &self,
         link: &str,
         action: LinkAction,
     ) -> Result<(), BrokerError> {
-        let act = |action| {
+        let send_action = |action| {
             self.change_mirrors(MirrorRequest::Act {
                 link: link.to_owned(),
                 action,
             })
         };
+
         if matches!(action, LinkAction::Sync | LinkAction::Reverse { .. }) {
-            // This changes nothing, and brings this node's metadata up to date.
-            act(LinkAction::Sync).await?;
+            // The controller changes nothing for a sync, but the round trip brings this node's
+            // metadata up to date.
+            send_action(LinkAction::Sync).await?;
         }
+
         match &action {
             LinkAction::Sync => self.sync_link(link).await,
             LinkAction::Freeze(_)
             | LinkAction::Unfreeze(_)
             | LinkAction::UnfreezeIf(_)
             | LinkAction::Fence(_)
-            | LinkAction::ClearWarningsIf(_) => act(action).await,
+            | LinkAction::ClearWarningsIf(_) => send_action(action).await,
             LinkAction::PromoteIf(expected) => {
-                let topics = Vec::from_iter(expected.iter().map(|it| it.topic.clone()));
-                act(action).await?;
+                let topics =
+                    Vec::from_iter(expected.iter().map(|expectation| expectation.topic.clone()));
+                send_action(action).await?;
                 self.wait_until_promoted(link, &topics).await
             }
             LinkAction::Promote(topics) | LinkAction::Failover(topics) => {
-                act(action.clone()).await?;
+                send_action(action.clone()).await?;
                 self.wait_until_promoted(link, topics).await
             }
             LinkAction::Reverse { topics, .. } => {
                 self.check_frozen_ends(link, topics).await?;
-                act(action).await
+                send_action(action).await
             }
         }
     }
 
+    /// Makes every node sync the link's topics and group offsets, and returns the first problem as
+    /// an error.
     async fn sync_link(&self, link: &str) -> Result<(), BrokerError> {
         let image = self.image();
         if image.link(link)?.is_paused {
             return Err(rejected(format!("Link {link} is paused.")));
         }
+
         let report = self.collect_reports(&image, link, true).await?;
-        let problem = report.problem.or(report.groups_problem);
-        problem.map_or(Ok(()), |problem| {
-            Err(rejected(format!("Link {link} cannot sync: {problem}")))
-        })
+        match report.problem.or(report.groups_problem) {
+            Some(problem) => Err(rejected(format!("Link {link} cannot sync: {problem}"))),
+            None => Ok(()),
+        }
     }
 
+    /// Drives the link's promotions until none of `topics` is a mirror, for at most
+    /// [`PROMOTION_WAIT_MAX`].
     async fn wait_until_promoted(&self, link: &str, topics: &[String]) -> Result<(), BrokerError> {
         let deadline = now() + PROMOTION_WAIT_MAX;
         while now() < deadline {
             self.end_promotions(link).await?;
+
             let image = self.image();
-            if topics
-                .iter()
-                .all(|name| image.topic(name).is_some_and(|it| it.mirror().is_none()))
-            {
+            let is_promoted = |name: &String| {
+                image
+                    .topic(name)
+                    .is_some_and(|topic| topic.mirror().is_none())
+            };
+            if topics.iter().all(is_promoted) {
                 return Ok(());
             }
             sleep(PROMOTION_POLL_INTERVAL).await;
@@ -117,20 +146,24 @@ impl Broker {
         Err(BrokerError::RequestTimedOut)
     }
 
-    /// Makes the link's topics writable whose leaders have all committed their part of a promotion.
+    /// Ends the promotion of each of the link's topics whose leaders have all committed their part.
+    /// The topic then becomes writable.
     ///
     /// # Errors
     /// The controller does not respond.
     pub async fn end_promotions(&self, link: &str) -> Result<(), BrokerError> {
         let image = self.image();
+
         let promoting = Vec::from_iter(
             image
                 .topics_of_link(link)
-                .filter(|it| it.mirror().is_some() && it.followed().is_none()),
+                .filter(|topic| topic.mirror().is_some() && topic.followed().is_none()),
         );
         if promoting.is_empty() {
             return Ok(());
         }
+
+        // A topic is done once every partition has reported its handover offset.
         let reports = Box::pin(self.collect_reports(&image, link, false))
             .await?
             .by_partition();
@@ -145,26 +178,32 @@ impl Broker {
                 .filter_map(|topic| Some((topic.id, handovers(topic)?))),
         );
         if ended.is_empty() {
-            Ok(())
-        } else {
-            self.change_mirrors(MirrorRequest::EndPromotions(ended))
-                .await
+            return Ok(());
         }
+
+        self.change_mirrors(MirrorRequest::EndPromotions(ended))
+            .await
     }
 
-    /// Checks that the frozen topics end where their copies were promoted. Otherwise both may have different records in
-    /// one leader epoch.
+    /// Checks that the frozen topics end where their copies were promoted. Otherwise a topic and
+    /// its copy may have different records in the same leader epoch.
     async fn check_frozen_ends(
         &self,
         link: &str,
         copies: &[PromotedTopic],
     ) -> Result<(), BrokerError> {
         let status = self.link_status(link).await?;
-        let topics = BTreeMap::from_iter(status.topics.iter().map(|it| (&it.topic, it)));
+        let topics = BTreeMap::from_iter(status.topics.iter().map(|topic| (&topic.topic, topic)));
+
         for copy in copies {
             let name = &copy.topic;
-            match topics.get(name).map(|it| (it.state, it.settled_ends())) {
+            match topics
+                .get(name)
+                .map(|topic| (topic.state, topic.settled_ends()))
+            {
+                // The topic is already a mirror.
                 Some((TopicState::Following | TopicState::Paused | TopicState::Held, _)) => {}
+                // The end offsets have not settled yet.
                 Some((TopicState::Frozen, None)) => return Err(BrokerError::RequestTimedOut),
                 Some((TopicState::Frozen, Some(ends))) if ends == copy.ends => {}
                 Some((TopicState::Frozen, Some(_))) => {

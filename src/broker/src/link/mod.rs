@@ -1,5 +1,11 @@
-//! The broker's side of links: writing to mirrors, collecting a link's status from all nodes, and the steps of a
-//! switchover. It must not depend on how the source is fetched. See docs/decisions/links.md.
+//! The broker's side of links, which mirror topics from another cluster (the source). This module
+//! must not depend on how the source is fetched; a [`LinkService`] does that. See
+//! docs/decisions/links.md.
+//!
+//! - `partition` is the handle through which fetched batches are written to a mirror.
+//! - `query` collects a link's reports from all nodes, and `status` turns them into the link's
+//!   status.
+//! - `action` runs the steps of a switchover or failover.
 
 mod action;
 mod partition;
@@ -27,7 +33,7 @@ pub use self::query::LinkQuery;
 pub use self::status::{LinkReport, PartitionReport};
 use crate::{Broker, BrokerError};
 
-/// The most queries of each kind that a shard has in flight. Further ones wait.
+/// The most queries of each kind that a shard has in flight. Further queries wait.
 const QUERIES_MAX: u64 = 2;
 
 /// The tasks that run the links on one shard.
@@ -57,9 +63,10 @@ pub(crate) struct Links {
     /// Weak, because the service owns a handle to the broker.
     service: OnceCell<Weak<dyn LinkService>>,
     peers: OnceCell<Box<dyn LinkPeers>>,
+    /// Notified after each metadata change on this shard.
     pub(crate) metadata_applied: Notify,
     status_queries: Semaphore,
-    /// Separate, because a sync waits for status queries.
+    /// A limit of its own, because a sync waits for status queries.
     sync_queries: Semaphore,
 }
 
@@ -87,16 +94,30 @@ impl Links {
 
 /// Returns the entries that DescribeConfigs adds for a topic that is or was a mirror.
 pub(crate) fn origin_entries(topic: &Topic, listing: Listing<'_>) -> Vec<ConfigEntry> {
-    let origin = topic.origin.as_ref().filter(|_| !topic.is_bucket_view());
-    let origin = origin.filter(|_| topic.mirror().is_some() || listing.names.is_some());
-    let mut values = Vec::from_iter(
-        origin.map(|it| (SOURCE_CONFIG, format!("{}/{}", it.cluster_id, it.topic_id))),
-    );
-    if topic.overrides.contains_key(HISTORY_CONFIG) || listing.names.is_some() {
+    // A request that names its keys can also get the entries that a full listing omits.
+    let has_names = listing.names.is_some();
+    let is_mirror = topic.mirror().is_some();
+
+    let mut values = Vec::new();
+    if let Some(origin) = &topic.origin
+        && !topic.is_bucket_view()
+        && (is_mirror || has_names)
+    {
+        values.push((
+            SOURCE_CONFIG,
+            format!("{}/{}", origin.cluster_id, origin.topic_id),
+        ));
+    }
+    if topic.overrides.contains_key(HISTORY_CONFIG) || has_names {
         values.push((HISTORY_CONFIG, history_of(topic)));
     }
-    let link = topic.mirror().and(listing.names).and(topic.link());
-    values.extend(link.map(|it| (MIRRORED_BY_CONFIG, it.to_owned())));
+    if is_mirror
+        && has_names
+        && let Some(link) = topic.link()
+    {
+        values.push((MIRRORED_BY_CONFIG, link.to_owned()));
+    }
+
     let wanted = values.into_iter().filter(|(name, _)| listing.wants(name));
     let entries = wanted.map(|(name, value)| ConfigEntry {
         name: name.to_owned(),
@@ -127,12 +148,12 @@ impl Broker {
         self.inner.links.metadata_applied.notified().await;
     }
 
-    /// Returns whether this node does the work that links need once per cluster. That is the active broker with the
-    /// lowest ID. It is safe for two nodes to believe so.
+    /// Returns whether this node does the work that links need once per cluster. The active broker
+    /// with the lowest ID does that work. It is safe for two nodes to do it at the same time.
     pub fn manages_links(&self) -> bool {
         self.image().cluster().is_none_or(|cluster| {
-            let first = cluster.brokers().find(|it| it.is_active());
-            first.is_some_and(|it| self.has_broker_id(it.identity.id))
+            let first = cluster.brokers().find(|broker| broker.is_active());
+            first.is_some_and(|broker| self.has_broker_id(broker.identity.id))
         })
     }
 
@@ -153,6 +174,9 @@ impl Broker {
         let settings = self.inner.settings();
         let mut overrides = BTreeMap::new();
         let mut left_out = Vec::new();
+
+        // Apply the configs one at a time, so that an unsupported config does not reject the
+        // others.
         for (name, value) in configs.iter().filter(|(name, _)| !is_local_config(name)) {
             let set = (name.clone(), SET, Some(value.clone()));
             match alter_topic(&overrides, &[set], &settings) {
@@ -160,6 +184,7 @@ impl Broker {
                 Err(_) => left_out.push(format!("{name}={value}")),
             }
         }
+
         let limit = settings.batch_bytes_max;
         left_out.extend(settings.clamped(&overrides).map(|(name, value)| {
             format!("{name}={value} (clamped to {limit}; raise --memory for larger batches)")

@@ -1,4 +1,8 @@
 //! The handle through which a link's fetcher writes to a partition.
+//!
+//! A [`MirrorPartition`] appends the source's batches unchanged, and truncates its log when the
+//! source says so, much like a follower. The source's leader epochs are recorded in the metadata
+//! before any batch of theirs is appended.
 
 use std::ops::Deref;
 use std::rc::Rc;
@@ -48,7 +52,9 @@ impl Deref for MirrorPartition {
 impl Broker {
     /// Returns the partition if this shard leads it and its topic is mirroring a source.
     pub fn mirror_partition(&self, tp: TopicPartition) -> Option<MirrorPartition> {
-        let partition = self.replica(tp).filter(|it| it.is_mirroring())?;
+        let partition = self
+            .replica(tp)
+            .filter(|partition| partition.is_mirroring())?;
         Some(MirrorPartition {
             broker: self.clone(),
             partition,
@@ -114,16 +120,19 @@ impl MirrorPartition {
         }
     }
 
-    /// Checks that the replica may be changed by a fetch from `expected`. The result holds until the next await.
+    /// Checks that the replica still follows its source and that its log ends at `expected`, so
+    /// that a fetch from there may change the log. The result holds until the next await.
     ///
     /// # Errors
     /// `NotLeaderOrFollower`.
     pub fn check_at(&self, expected: LogEnd) -> Result<(), BrokerError> {
         let is_same =
             self.log_end() == expected.offset && (self.is_empty() || self.end() == expected);
-        (is_same && self.follows())
-            .then_some(())
-            .ok_or(BrokerError::NotLeaderOrFollower)
+        if is_same && self.follows() {
+            Ok(())
+        } else {
+            Err(BrokerError::NotLeaderOrFollower)
+        }
     }
 
     /// Appends a batch unchanged, after queueing for WAL space behind earlier appends. `remaining_bytes` is the size of
@@ -143,10 +152,14 @@ impl MirrorPartition {
         if got > current {
             return Err(BrokerError::UnknownLeaderEpoch { got, current });
         }
+
         if self.last_epoch() > Some(got) {
-            // The topic led an epoch without records before a switchover made it a mirror.
+            // Remove a newer local epoch. The topic led that epoch without records before a
+            // switchover made it a mirror.
             Box::pin(self.truncate(at, Truncation::TruncateTo(at.offset), current)).await?;
         }
+
+        // Wait for WAL space, then check that the log has not changed meanwhile.
         let broker = &self.broker.inner;
         broker
             .append_queue
@@ -154,6 +167,7 @@ impl MirrorPartition {
             .admitted(&broker.storage)
             .await;
         self.check_at(at)?;
+
         let expiration_ms = broker.image.borrow().settings().producer_id_expiration_ms;
         self.expect_appends(remaining_bytes);
         let traffic = Traffic {
@@ -179,12 +193,16 @@ impl MirrorPartition {
     ) -> Result<(), BrokerError> {
         self.sync().await?;
         self.check_at(at)?;
-        // Consumers validate their position once per leader epoch, so adopt the source's only with the last step.
+
+        // Adopt the source's leader epoch only with the last step of a truncation, because
+        // consumers validate their position once per leader epoch.
         let epoch = if matches!(truncation, Truncation::StepTo(_)) {
             -1
         } else {
             epoch
         };
+
+        // After removing the records, the partition runs `announce` to record the new epochs.
         let local_epoch = self.leader_epoch();
         let announce = async {
             let is_shorter =
@@ -204,6 +222,8 @@ impl MirrorPartition {
         if change.truncated_in.is_none() && change.leader_epoch <= self.source_epoch() {
             return Ok(());
         }
+
+        // Repeat the request until this replica has left the epoch in which it truncated.
         loop {
             let result = self
                 .broker

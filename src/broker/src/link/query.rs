@@ -1,4 +1,8 @@
 //! Collects the reports of a link from all shards of all nodes.
+//!
+//! [`Broker::collect_reports`] sends a [`LinkQuery`] to every node. On each node,
+//! [`Broker::handle_link_query`] merges the reports of all shards. A node or shard that fails
+//! becomes a problem in the report, and does not fail the query.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,8 +21,9 @@ use crate::{Broker, BrokerError};
 
 /// The longest wait for a node to apply the metadata that the sender of a query has.
 const METADATA_WAIT_MAX: Duration = Duration::from_secs(1);
-/// The longest wait for a node's report, and the additional time for a sync.
+/// The longest wait for a node's report.
 const REPORT_WAIT_MAX: Duration = Duration::from_secs(3);
+/// The longest wait for a sync, in addition to [`REPORT_WAIT_MAX`].
 const SYNC_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// A request for one node's [`LinkReport`].
@@ -27,13 +32,15 @@ pub struct LinkQuery {
     link: String,
     /// The sender's metadata version, which the report must reflect.
     metadata_version: u64,
-    /// Set if the node must sync first, to the sender's sum of the group coordinators' epochs. If a coordinator moved
-    /// during the sync, both nodes may have skipped its groups.
+    /// Set if the node must sync first. The value is the sender's sum of the group coordinators'
+    /// leader epochs, with which the node detects that a coordinator moved during the sync. Both
+    /// the old and the new coordinator may then have skipped its groups.
     sync: Option<i64>,
 }
 
 impl Broker {
-    /// Returns the current status of a link in the whole cluster. A node that does not respond is a problem in the status.
+    /// Returns the current status of a link in the whole cluster. A node that does not respond is
+    /// reported as a problem in the status.
     ///
     /// # Errors
     /// `NoSuchLink`.
@@ -41,10 +48,12 @@ impl Broker {
         let image = self.image();
         let report = Box::pin(self.collect_reports(&image, link, false)).await?;
         let mut status = report.into_status(&image, link)?;
+
+        // Flag the topics with a partition for which no leader has reported.
         for topic in status
             .topics
             .iter_mut()
-            .filter(|it| it.state != TopicState::Promoted)
+            .filter(|topic| topic.state != TopicState::Promoted)
         {
             if let Some(index) = topic.partitions.iter().position(Option::is_none) {
                 topic.problem.get_or_insert_with(|| {
@@ -55,7 +64,8 @@ impl Broker {
         Ok(status)
     }
 
-    /// Merges the reports of all unfenced nodes, whose metadata is at least as new as `image`.
+    /// Queries all unfenced nodes and merges their reports. Each node first waits until its
+    /// metadata is at least as new as `image`, and syncs the link if `syncs` is set.
     pub(super) async fn collect_reports(
         &self,
         image: &MetadataImage,
@@ -63,55 +73,62 @@ impl Broker {
         syncs: bool,
     ) -> Result<LinkReport, BrokerError> {
         image.link(link)?;
+
         let links = &self.inner.links;
-        let (_permit, wait_max) = if syncs {
-            (
-                links.sync_queries.acquire(1).await,
-                REPORT_WAIT_MAX + SYNC_WAIT_MAX,
-            )
+        let limit = if syncs {
+            &links.sync_queries
         } else {
-            (links.status_queries.acquire(1).await, REPORT_WAIT_MAX)
+            &links.status_queries
         };
-        let query = &LinkQuery {
+        let _permit = limit.acquire(1).await;
+
+        let query = LinkQuery {
             link: link.to_owned(),
             metadata_version: image.version(),
             sync: syncs.then(|| coordinator_epochs(image)),
         };
+
+        // Query this node and the others concurrently. A standalone broker has no others.
         let nodes = image
             .cluster()
             .into_iter()
             .flat_map(|cluster| cluster.brokers());
-        let nodes = nodes.filter(|it| !it.is_fenced).map(|it| it.identity.id);
-        let others = nodes
-            .filter(|id| !self.has_broker_id(*id))
-            .map(|id| async move {
-                let call = async {
-                    links
-                        .peers
-                        .get()
-                        .ok_or("not connected")?
-                        .query(id, query.clone())
-                        .await
-                };
-                let result = timeout(wait_max, call)
-                    .await
-                    .unwrap_or_else(|_| Err("timed out".to_owned()));
-                result.unwrap_or_else(|error| {
-                    LinkReport::failed(format!("node {id} did not report: {error}"))
-                })
-            });
-        let (mut all, others) = join(
-            Box::pin(self.handle_link_query(query.clone())),
-            join_all(others),
-        )
-        .await;
-        others.into_iter().for_each(|report| all.merge(report));
-        Ok(all)
+        let remote = nodes
+            .filter(|node| !node.is_fenced && !self.has_broker_id(node.identity.id))
+            .map(|node| self.query_node(node.identity.id, &query));
+        let local = Box::pin(self.handle_link_query(query.clone()));
+        let (mut merged, remote_reports) = join(local, join_all(remote)).await;
+
+        for report in remote_reports {
+            merged.merge(report);
+        }
+        Ok(merged)
+    }
+
+    /// Returns the report of node `id`, or a failed report if the node does not respond in time.
+    async fn query_node(&self, id: i32, query: &LinkQuery) -> LinkReport {
+        let failed = |error: &str| LinkReport::failed(format!("node {id} did not report: {error}"));
+        let Some(peers) = self.inner.links.peers.get() else {
+            return failed("not connected");
+        };
+
+        let wait_max = if query.sync.is_some() {
+            REPORT_WAIT_MAX + SYNC_WAIT_MAX
+        } else {
+            REPORT_WAIT_MAX
+        };
+        match timeout(wait_max, peers.query(id, query.clone())).await {
+            Ok(Ok(report)) => report,
+            Ok(Err(error)) => failed(&error),
+            Err(_) => failed("timed out"),
+        }
     }
 
     /// Returns this node's report.
     pub async fn handle_link_query(&self, query: LinkQuery) -> LinkReport {
         let mut all = LinkReport::default();
+
+        // Sync first, on shard 0, so that the reports show the result.
         if query.sync.is_some() {
             let query = query.clone();
             let call = async move |broker: &Rc<BrokerShard>| sync(broker, &query).await;
@@ -119,11 +136,14 @@ impl Broker {
                 .inner
                 .invoke_on(ShardId(0), CallKind::Internal, call)
                 .await;
-            all.problem = result
-                .unwrap_or(Err("the node is stopping"))
-                .err()
-                .map(str::to_owned);
+            all.problem = match result {
+                Ok(Ok(())) => None,
+                Ok(Err(problem)) => Some(problem.to_owned()),
+                Err(_) => Some("the node is stopping".to_owned()),
+            };
         }
+
+        // Merge the reports of all shards.
         let call =
             async move |broker: &Rc<BrokerShard>| match wait_for_metadata(broker, &query).await {
                 Ok(()) => Broker::of(broker).shard_link_report(&query.link).await,
@@ -142,6 +162,7 @@ impl Broker {
         let image = self.image();
         let mut report = LinkReport::default();
         let mut work = YieldBudget::default();
+
         for topic in image
             .topics_of_link(link)
             .filter(|topic| topic.is_read_only())
@@ -150,12 +171,13 @@ impl Broker {
                 work.spend(1).await;
                 if let Some(partition) = self
                     .replica(tp)
-                    .filter(|it| it.is_leader() && it.topic().is_read_only())
+                    .filter(|replica| replica.is_leader() && replica.topic().is_read_only())
                 {
                     self.report_partition(&partition, &mut report);
                 }
             }
         }
+
         match self.inner.links.service() {
             Some(service) => service.complete_report(link, &mut report),
             None => report.problem = Some("a node is starting".to_owned()),
@@ -163,6 +185,8 @@ impl Broker {
         report
     }
 
+    /// Adds a leader's partition to `report`. If the partition is being promoted, also advances its
+    /// takeover.
     fn report_partition(&self, partition: &Partition, report: &mut LinkReport) {
         let tp = partition.tp();
         let is_mirror = partition.topic().mirror().is_some();
@@ -174,13 +198,17 @@ impl Broker {
             }
         });
         let is_settled = partition.is_settled();
+
+        // Report the handover offset only once the partition has settled.
         let mut add_problem =
             |problem: &str| report.add_problem(&partition.topic().name, tp.partition, problem);
         let handover = match taken {
             Ok(handover) => handover.filter(|_| is_settled),
             Err(error) => {
                 add_problem(&BrokerError::from(error).to_string());
-                // An only replica that is offline serves nothing anyway, and must not block the promotion of the others.
+                // On a standalone broker, hand an offline partition over at its log end. Its only
+                // replica serves nothing anyway, and must not block the promotion of the other
+                // partitions.
                 let is_lost = !self.is_cluster_node() && partition.check_online().is_err();
                 is_lost.then(|| Handover {
                     offset: partition.log_end(),
@@ -188,6 +216,7 @@ impl Broker {
                 })
             }
         };
+
         if partition.is_below_min_isr() {
             add_problem("the local ISR is smaller than min.insync.replicas");
         }
@@ -205,6 +234,7 @@ impl Broker {
     }
 }
 
+/// Waits until this shard's metadata is at least as new as the metadata of the query's sender.
 async fn wait_for_metadata(broker: &BrokerShard, query: &LinkQuery) -> Result<(), &'static str> {
     let applied = async {
         while broker.image().version() < query.metadata_version {
@@ -216,12 +246,14 @@ async fn wait_for_metadata(broker: &BrokerShard, query: &LinkQuery) -> Result<()
         .map_err(|_| "the metadata of a node is out of date")
 }
 
+/// Syncs the link on this node. The error is a message for operators.
 async fn sync(broker: &BrokerShard, query: &LinkQuery) -> Result<(), &'static str> {
     wait_for_metadata(broker, query).await?;
     let service = broker.links.service().ok_or("a node is starting")?;
     timeout(SYNC_WAIT_MAX, service.sync(&query.link))
         .await
         .map_err(|_| "the sync timed out")?;
+
     if query.sync == Some(coordinator_epochs(&broker.image())) {
         Ok(())
     } else {
@@ -229,6 +261,8 @@ async fn sync(broker: &BrokerShard, query: &LinkQuery) -> Result<(), &'static st
     }
 }
 
+/// Returns the sum of the leader epochs of `__consumer_offsets`, which changes whenever a group
+/// coordinator moves.
 fn coordinator_epochs(image: &MetadataImage) -> i64 {
     let states = image
         .topic(OFFSETS_TOPIC)

@@ -1,4 +1,7 @@
-//! What shards and nodes report about a link, and the status that follows from it.
+//! What shards and nodes report about a link, and the status that follows from the reports.
+//!
+//! Each shard fills a [`LinkReport`], and the reports are merged. [`LinkReport::into_status`] then
+//! combines the result with the metadata into the status that operators see.
 
 use std::collections::BTreeMap;
 
@@ -98,43 +101,51 @@ impl LinkReport {
     ) -> Result<LinkStatus, MetadataError> {
         let config = image.link(link)?;
         let partitions = self.by_partition();
+
         let mut topics = Vec::new();
         for topic in image.topics_of_link(link) {
             let mut status = stored_status(topic, config);
-            let reported = |index| partitions.get(&(topic.id, index)).map(|it| it.status);
+            let reported = |index| {
+                partitions
+                    .get(&(topic.id, index))
+                    .map(|report| report.status)
+            };
             status.partitions = (0..topic.partitions).map(reported).collect();
+
+            // The note joins the warnings in the metadata with the reported warning.
             let warnings = topic
                 .origin
                 .iter()
-                .flat_map(|it| MirrorMarks::warnings(&it.marks));
+                .flat_map(|origin| MirrorMarks::warnings(&origin.marks));
             let notes = Vec::from_iter(warnings.chain(self.topic_notes.remove(&*topic.name)));
             status.note = (!notes.is_empty()).then(|| notes.join("; "));
-            let problem = self
-                .topic_problems
-                .remove(&*topic.name)
-                .filter(|_| topic.is_read_only());
-            // The link's own error is the likely cause, and says more than that the source has no known leader.
-            let cause = self
-                .problem
-                .as_ref()
-                .filter(|_| status.state == TopicState::Following);
-            let problem = problem.map(|own| match cause {
-                Some(cause) if !own.contains(cause) => format!("{own} ({cause})"),
-                _ => own,
-            });
-            status.problem = status.problem.or(problem);
+
+            // Only a read-only topic keeps its reported problem, and a problem in the metadata takes precedence.
+            if let Some(mut problem) = self.topic_problems.remove(&*topic.name)
+                && topic.is_read_only()
+            {
+                // Append the link's own error. It is the likely cause, and says more than that the source has no known leader.
+                if let Some(cause) = &self.problem
+                    && status.state == TopicState::Following
+                    && !problem.contains(cause)
+                {
+                    problem = format!("{problem} ({cause})");
+                }
+                status.problem.get_or_insert(problem);
+            }
             topics.push(status);
         }
-        topics.extend(
-            self.topic_problems
-                .into_iter()
-                .map(|(topic, problem)| TopicStatus {
-                    topic,
-                    problem: Some(problem),
-                    ..TopicStatus::default()
-                }),
-        );
+
+        // The remaining problems concern topics that the link does not have locally.
+        for (topic, problem) in self.topic_problems {
+            topics.push(TopicStatus {
+                topic,
+                problem: Some(problem),
+                ..TopicStatus::default()
+            });
+        }
         topics.sort_by(|a, b| a.topic.cmp(&b.topic));
+
         Ok(LinkStatus {
             link: link.to_owned(),
             source: config.bootstrap.clone(),
@@ -154,29 +165,41 @@ fn stored_status(topic: &Topic, config: &LinkConfig) -> TopicStatus {
     let mut status = TopicStatus {
         topic: topic.name.to_string(),
         topic_id: topic.id,
-        source_topic_id: topic.origin.as_ref().map_or(Uuid::nil(), |it| it.topic_id),
+        source_topic_id: topic
+            .origin
+            .as_ref()
+            .map_or(Uuid::nil(), |origin| origin.topic_id),
         state: TopicState::Frozen,
         revision: revision_of(topic),
         ..TopicStatus::default()
     };
-    let Some(origin) = topic.origin.as_ref().filter(|_| !topic.config.is_frozen) else {
+    let Some(origin) = &topic.origin else {
         return status;
     };
-    (status.state, status.problem) = match (&origin.phase, &origin.held) {
-        (Phase::Following, Some(reason)) => (TopicState::Held, Some(reason.to_string())),
-        (Phase::Following, None) if config.is_paused => {
-            (TopicState::Paused, Some("the link is paused".to_owned()))
+    if topic.config.is_frozen {
+        return status;
+    }
+
+    match &origin.phase {
+        Phase::Following => {
+            if let Some(reason) = &origin.held {
+                status.state = TopicState::Held;
+                status.problem = Some(reason.to_string());
+            } else if config.is_paused {
+                status.state = TopicState::Paused;
+                status.problem = Some("the link is paused".to_owned());
+            } else if !config.selects(&topic.name) {
+                status.state = TopicState::Paused;
+                status.problem = Some("the link no longer selects the topic".to_owned());
+            } else {
+                status.state = TopicState::Following;
+            }
         }
-        (Phase::Following, None) if !config.selects(&topic.name) => (
-            TopicState::Paused,
-            Some("the link no longer selects the topic".to_owned()),
-        ),
-        (Phase::Following, None) => (TopicState::Following, None),
-        (Phase::Promoting { .. }, _) => (TopicState::Promoting, None),
-        (Phase::Promoted { handovers, .. }, _) => {
+        Phase::Promoting { .. } => status.state = TopicState::Promoting,
+        Phase::Promoted { handovers, .. } => {
+            status.state = TopicState::Promoted;
             status.handovers.clone_from(handovers);
-            (TopicState::Promoted, None)
         }
-    };
+    }
     status
 }

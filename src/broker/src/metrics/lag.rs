@@ -1,4 +1,8 @@
-//! The two inputs of consumer lag: a coordinator's committed offsets, and what a partition's leader has beyond them.
+//! The two inputs of consumer lag.
+//!
+//! [`Broker::committed_offsets`] lists the offsets that groups have committed. For each offset,
+//! [`Broker::partition_lags`] tells how many records the partition's leader has beyond it, and
+//! finds the oldest unread batch for its timestamp.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -82,19 +86,7 @@ impl Broker {
         let route = |query: LagQuery| Ok((broker.owner(query.tp), query));
         let lags = scatter_gather(queries.into_iter().map(route), async |owner, queries| {
             let look_up = async move |broker: &Rc<BrokerShard>| {
-                let deadline = now() + read_time_max;
-                let mut work = ScrapePacer::default();
-                let mut lags = Vec::new();
-                for query in &queries {
-                    lags.push(partition_lag(broker, *query, deadline, &mut work).await);
-                }
-                if broker.bucket().is_some() && now() < deadline {
-                    let _ = timeout(
-                        deadline - now(),
-                        Box::pin(add_remote_times(broker, &queries, &mut lags)),
-                    )
-                    .await;
-                }
+                let lags = shard_lags(broker, &queries, read_time_max).await;
                 lags.into_iter().map(Ok).collect()
             };
             broker.invoke_on(owner, CallKind::Internal, look_up).await
@@ -104,11 +96,36 @@ impl Broker {
     }
 }
 
+/// Returns the lag for each query about this shard's partitions, in order.
+async fn shard_lags(
+    broker: &BrokerShard,
+    queries: &[LagQuery],
+    read_time_max: Duration,
+) -> Vec<Option<PartitionLag>> {
+    let deadline = now() + read_time_max;
+    let mut work = ScrapePacer::default();
+    let mut lags = Vec::new();
+    for query in queries {
+        lags.push(partition_lag(broker, *query, deadline, &mut work).await);
+    }
+
+    // Read from tiered storage last, so that a slow bucket takes no time from local reads. After a timeout, the remaining lags have no oldest batch.
+    if broker.bucket().is_some() && now() < deadline {
+        let _ = timeout(
+            deadline - now(),
+            Box::pin(add_remote_times(broker, queries, &mut lags)),
+        )
+        .await;
+    }
+    lags
+}
+
 /// Returns this shard's committed offsets, and what is left of `offsets_max`.
 async fn scan(broker: &BrokerShard, mut offsets_max: usize) -> (CommittedOffsets, usize) {
     let mut found = CommittedOffsets::default();
     let mut work = ScrapePacer::default();
     for runtime in broker.groups.all() {
+        // Visit one group and topic at a time. `last` is the cursor, because the coordinator may change during each pause.
         let mut last = None;
         loop {
             let after = last.as_ref();
@@ -116,6 +133,7 @@ async fn scan(broker: &BrokerShard, mut offsets_max: usize) -> (CommittedOffsets
             let next = runtime.inspect(|groups| groups.offsets_after(after, &*broker.image()));
             let Some(next) = next.flatten() else { break };
             last = Some((Arc::clone(&next.group), Arc::clone(&next.topic)));
+
             let count = next.offsets.len();
             if count > offsets_max {
                 found.skipped += 1;
@@ -129,20 +147,23 @@ async fn scan(broker: &BrokerShard, mut offsets_max: usize) -> (CommittedOffsets
     (found, offsets_max)
 }
 
-/// Adds the oldest unread batches that are in tiered storage. They come last, so that a slow bucket takes no time from
-/// local reads.
+/// Fills in the oldest unread batch of each lag whose unread records start in tiered storage.
 async fn add_remote_times(
     broker: &BrokerShard,
     queries: &[LagQuery],
     lags: &mut [Option<PartitionLag>],
 ) {
     let add = async |(query, lag): (&LagQuery, &mut Option<PartitionLag>)| {
-        let lag = lag
-            .as_mut()
-            .filter(|lag| !lag.is_caught_up && lag.oldest.is_none())?;
+        let lag = lag.as_mut()?;
+        if lag.is_caught_up || lag.oldest.is_some() {
+            return None;
+        }
         let partition = broker.partitions.borrow().find(query.tp).ok()?;
-        let from = Some(query.offset.max(partition.log_start()))
-            .filter(|from| partition.is_remote(*from))?;
+        let from = query.offset.max(partition.log_start());
+        if !partition.is_remote(from) {
+            return None;
+        }
+
         let reader = broker.remote_reader().ok()?;
         let end = partition.high_watermark().0;
         let oldest = partition
@@ -153,10 +174,13 @@ async fn add_remote_times(
         lag.oldest = oldest;
         Some(())
     };
+
     let reads = stream::iter(queries.iter().zip(lags)).map(add);
     reads.buffer_unordered(REMOTE_READS_MAX).count().await;
 }
 
+/// Returns the lag in one partition, or `None` if this shard does not serve the partition as its
+/// leader. Reads the oldest unread batch if the batch is local and `deadline` has not passed.
 async fn partition_lag(
     broker: &BrokerShard,
     query: LagQuery,
@@ -165,6 +189,7 @@ async fn partition_lag(
 ) -> Option<PartitionLag> {
     work.spend(1).await;
     let partition = broker.partitions.borrow().find(query.tp).ok()?;
+
     // Like ListOffsets, this fails on a new leader whose high watermark may be stale.
     let latest = partition.list_offset(OffsetSpec::Latest, Isolation::ReadUncommitted, -1);
     let end = latest.await.ok()?.offset;
@@ -174,6 +199,8 @@ async fn partition_lag(
         is_caught_up: unread.is_empty(),
         oldest: (query.oldest).filter(|batch| unread.contains(&batch.last_offset)),
     };
+
+    // Read the oldest unread batch, unless the earlier query's result is still valid.
     let started = now();
     if !lag.is_caught_up
         && lag.oldest.is_none()

@@ -18,48 +18,64 @@ use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
 use crate::{Broker, BrokerError};
 
+/// The length of one measuring window.
 const WINDOW: Duration = Duration::from_secs(30);
 
 /// The bytes written and read in the current window and in the previous one. Only partitions with traffic take memory,
 /// and an idle shard does no work.
 #[derive(Default)]
 pub(super) struct RecentTraffic {
-    windows: [HashMap<TopicPartition, (u64, u64), FxBuildHasher>; 2],
+    /// The current window, then the previous window.
+    windows: [HashMap<TopicPartition, WindowBytes, FxBuildHasher>; 2],
+    /// When the current window ends; `None` until the first window starts.
     window_end: Option<Instant>,
+}
+
+/// The bytes that clients wrote to and read from one partition in one window.
+#[derive(Default)]
+struct WindowBytes {
+    written: u64,
+    read: u64,
 }
 
 impl RecentTraffic {
     #[inline]
     pub(super) fn add(&mut self, tp: TopicPartition, traffic: Traffic, now: Instant) {
         self.advance(now);
-        let (written, read) = self.windows[0].entry(tp).or_default();
-        *written += traffic.bytes_in;
-        *read += traffic.bytes_out;
+        let bytes = self.windows[0].entry(tp).or_default();
+        bytes.written += traffic.bytes_in;
+        bytes.read += traffic.bytes_out;
     }
 
-    /// Starts a new window if the current one has ended. Returns the end of the one that is then current.
+    /// Starts a new window if the current window has ended. Returns the end of the window that
+    /// contains `now`.
     #[inline]
     fn advance(&mut self, now: Instant) -> Instant {
         let start = match self.window_end {
             Some(end) if now < end => return end,
             Some(end) if now < end + WINDOW => end,
             _ => {
+                // More than a whole window has passed without traffic, so both windows are outdated.
                 self.windows[0].clear();
                 now
             }
         };
+
         self.windows.swap(0, 1);
         self.windows[0].clear();
         *self.window_end.insert(start + WINDOW)
     }
 
-    /// Returns rates in bytes per second. A partition has up to two entries, which add up.
+    /// Returns each partition's write rate and read rate, in bytes per second. A partition has one
+    /// entry for each window with traffic, and its entries add up.
     fn rates(&mut self, now: Instant) -> Vec<(TopicPartition, u64, u64)> {
-        let seconds = (2 * WINDOW - (self.advance(now) - now)).as_secs_f64();
+        // The windows cover the time from the start of the previous window until now.
+        let window_left = self.advance(now) - now;
+        let seconds = (2 * WINDOW - window_left).as_secs_f64();
         let rate = |bytes: u64| (bytes as f64 / seconds) as u64;
         let entries = self.windows.iter().flatten();
         entries
-            .map(|(tp, (written, read))| (*tp, rate(*written), rate(*read)))
+            .map(|(tp, bytes)| (*tp, rate(bytes.written), rate(bytes.read)))
             .collect()
     }
 }
@@ -75,17 +91,20 @@ impl Broker {
     ) -> Result<BTreeMap<Uuid, BTreeMap<i32, (u64, u64)>>, BrokerError> {
         let mut totals = BTreeMap::<Uuid, BTreeMap<i32, (u64, u64)>>::new();
         let mut work = YieldBudget::default();
-        // A fetch is counted on the shard of its session, which need not own the partition.
+
+        // Add up all shards, because a fetch is counted on the shard of its session, which need not
+        // own the partition.
         for shard in (0..self.inner.shards).map(ShardId) {
             let rates =
                 async |broker: &Rc<BrokerShard>| broker.traffic.recent.borrow_mut().rates(now());
             for (tp, written, read) in self.inner.invoke_on(shard, CallKind::Client, rates).await? {
-                let total = totals
+                let (total_written, total_read) = totals
                     .entry(tp.topic)
                     .or_default()
                     .entry(tp.partition)
                     .or_default();
-                *total = (total.0 + written, total.1 + read);
+                *total_written += written;
+                *total_read += read;
                 work.spend(1).await;
             }
         }
@@ -101,20 +120,23 @@ impl Broker {
         let (free_bytes, total_bytes) = space.map_err(|error| BrokerError::Storage {
             detail: error.to_string(),
         })?;
+
         let mut report = LoadReport {
             total_bytes,
             free_bytes,
             replicas: BTreeMap::new(),
             traffic: self.partition_traffic().await?,
         };
+
+        // Add the size and the high watermark of each shard's replicas.
         let measure = async |broker: &Rc<BrokerShard>| broker.topic_metrics().await.logs;
         let mut work = YieldBudget::default();
         for shard in (0..self.inner.shards).map(ShardId) {
-            for log in self
+            let logs = self
                 .inner
                 .invoke_on(shard, CallKind::Client, measure)
-                .await?
-            {
+                .await?;
+            for log in logs {
                 let of_topic = report.replicas.entry(log.tp.topic).or_default();
                 of_topic.insert(log.tp.partition, (log.size_bytes, log.high_watermark));
                 work.spend(1).await;

@@ -50,7 +50,7 @@ pub struct TopicMetrics {
     pub journal_pending_bytes: usize,
     /// The number of diskless partitions that wait for their takeover.
     pub recovering_partitions: usize,
-    /// The number of times that a share group has passed deleted records.
+    /// The number of times that a share group has skipped records because they were deleted.
     pub share_gaps: u64,
 }
 
@@ -73,21 +73,26 @@ impl BrokerShard {
         let image = self.image();
         let mut metrics = TopicMetrics::default();
         let mut work = ScrapePacer::default();
+
         for topic in image.topics() {
-            let traffic = self.traffic.of(topic.id);
-            metrics.traffic.extend(traffic.map(|it| (topic.id, it)));
+            if let Some(traffic) = self.traffic.of(topic.id) {
+                metrics.traffic.push((topic.id, traffic));
+            }
+
             for tp in self.own_partitions(topic) {
-                let found = self.partitions.borrow().find(tp);
-                metrics.recovering_partitions +=
-                    usize::from(found.as_ref().is_ok_and(|it| it.is_recovering()));
-                metrics.logs.extend(found.ok().map(|partition| LogMetrics {
-                    tp,
-                    size_bytes: partition.size_bytes(),
-                    log_start: partition.log_start(),
-                    high_watermark: partition.high_watermark().0,
-                    is_leader: partition.is_leader(),
-                    remote: partition.remote_stats(),
-                }));
+                if let Ok(partition) = self.partitions.borrow().find(tp) {
+                    if partition.is_recovering() {
+                        metrics.recovering_partitions += 1;
+                    }
+                    metrics.logs.push(LogMetrics {
+                        tp,
+                        size_bytes: partition.size_bytes(),
+                        log_start: partition.log_start(),
+                        high_watermark: partition.high_watermark().0,
+                        is_leader: partition.is_leader(),
+                        remote: partition.remote_stats(),
+                    });
+                }
                 work.spend(1).await;
             }
             work.spend(1).await;

@@ -6,14 +6,16 @@ use tailwater_shards::{now, sleep, yield_now};
 
 /// Units of work between two pauses. A unit is one partition or offset.
 const UNITS_PER_SLICE: usize = 128;
+/// The sleep after each slice of work.
 const PAUSE: Duration = Duration::from_micros(100);
 /// The total pause after which a loop only yields, so that a very large scrape still completes in time.
 const PAUSED_MAX: Duration = Duration::from_millis(100);
 
 /// A counter that sleeps after each slice of work.
 ///
-/// Yielding alone would keep the shard's thread running. The kernel threads that complete its fsyncs share its CPU, and
-/// would wait for the end of its time slice.
+/// Yielding alone would keep the shard's thread running. The kernel threads that complete the
+/// shard's fsyncs run on the same CPU, and would have to wait for the end of the thread's time
+/// slice.
 #[derive(Debug, Default)]
 pub struct ScrapePacer {
     spent: usize,
@@ -28,6 +30,7 @@ impl ScrapePacer {
             return;
         }
         self.spent = 0;
+
         if self.paused >= PAUSED_MAX {
             return yield_now().await;
         }

@@ -1,6 +1,7 @@
 //! Counters of client traffic per topic.
 //!
-//! They belong to the shard and not to a partition, so they keep their values when a replica moves to another broker.
+//! The counters belong to the shard and not to a partition, so they keep their values when a
+//! replica moves to another broker.
 
 use std::cell::RefCell;
 use std::ops::AddAssign;
@@ -76,6 +77,7 @@ impl BrokerShard {
             .recent
             .borrow_mut()
             .add(tp, traffic, poll_began());
+
         let topic = tp.topic;
         let mut by_topic = self.traffic.totals.borrow_mut();
         if let Some(total) = by_topic.get_mut(&topic) {

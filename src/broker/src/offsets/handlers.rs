@@ -14,21 +14,23 @@ pub(super) fn handle_epoch_ends(
     queries: &[(TopicPartition, EpochQuery)],
 ) -> Vec<Result<EpochEnd, BrokerError>> {
     let lookup = |(tp, query): &(TopicPartition, EpochQuery)| {
-        Ok(partitions
-            .find(*tp)?
-            .epoch_end(query.leader_epoch, query.current_leader_epoch)?)
+        let partition = partitions.find(*tp)?;
+        Ok(partition.epoch_end(query.leader_epoch, query.current_leader_epoch)?)
     };
     queries.iter().map(lookup).collect()
 }
 
-/// Advances log start offsets and waits until they are durable and the followers have them, for at most `wait_max`.
+/// Advances log start offsets, and waits for at most `wait_max` until they are durable and the
+/// followers have them.
 pub(super) async fn handle_delete_records(
     partitions: &RefCell<PartitionTable>,
     parts: Vec<(TopicPartition, i64)>,
     wait_max: Duration,
 ) -> Vec<Result<i64, BrokerError>> {
+    // Start all deletions before waiting for any, so that they proceed concurrently.
     let delete = |(tp, offset)| partitions.borrow().find(tp)?.delete_records(offset);
     let deletions: Vec<_> = parts.into_iter().map(delete).collect();
+
     let mut results = Vec::with_capacity(deletions.len());
     let deadline = now() + wait_max;
     for deletion in deletions {
@@ -59,17 +61,20 @@ pub(super) async fn handle_describe_producers(
 ) -> Vec<Result<Vec<ActiveProducer>, BrokerError>> {
     /// The estimated memory in bytes for one producer, in the result and in the response built from it.
     const PRODUCER_BYTES: usize = 128;
-    let too_large = || BrokerError::ResponseTooLarge;
+
     let active = |tp: TopicPartition| {
         let partition = partitions.borrow().find(tp)?;
         partition.check_available()?;
         if budget.is_exceeded() {
-            return Err(too_large());
+            return Err(BrokerError::ResponseTooLarge);
         }
         let active = partition.active_producers();
-        let fits = budget.try_charge(active.len() * PRODUCER_BYTES);
-        fits.then_some(active).ok_or_else(too_large)
+        if !budget.try_charge(active.len() * PRODUCER_BYTES) {
+            return Err(BrokerError::ResponseTooLarge);
+        }
+        Ok(active)
     };
+
     let results = tps.into_iter().map(active);
     let producers = |result: &Result<Vec<_>, _>| result.as_ref().map_or(0, Vec::len);
     results.collect_weighted(producers).await

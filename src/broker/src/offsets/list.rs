@@ -16,6 +16,7 @@ use crate::BrokerError;
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
 
+// The special values of a query's `timestamp` field.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;
@@ -27,10 +28,17 @@ const EARLIEST_PENDING_UPLOAD: i64 = -6;
 const CONCURRENT_LOOKUPS_MAX: usize = 8;
 
 type ListResult = Result<OffsetFound, BrokerError>;
-/// A query that needs the bucket, with the index of its result.
-type DeferredQuery = (usize, TopicPartition, OffsetQuery);
 
-/// Looks up offsets on the shard `owner`. Without `isolation`, they are the local replica's, even if it follows.
+/// A query that needs the bucket.
+struct DeferredQuery {
+    /// The position of the query's result.
+    index: usize,
+    tp: TopicPartition,
+    query: OffsetQuery,
+}
+
+/// Looks up offsets on the shard `owner`. Without `isolation`, returns the offsets of the local
+/// replica, even if the replica is a follower.
 pub(super) async fn list_offsets_on(
     broker: &Rc<BrokerShard>,
     owner: ShardId,
@@ -43,6 +51,9 @@ pub(super) async fn list_offsets_on(
     if deferred.is_empty() {
         return Ok(results);
     }
+
+    // Send the lookups that need the bucket in a second call, and replace their placeholder
+    // results.
     let list = async move |broker: &Rc<BrokerShard>| {
         list_remote(broker, isolation, deferred, remote_deadline).await
     };
@@ -54,10 +65,12 @@ pub(super) async fn list_offsets_on(
             results[index] = result;
         }
     }
+
     Ok(results)
 }
 
-/// Looks up the offsets sequentially. The result of a deferred query is a timeout until it is replaced.
+/// Looks up the offsets sequentially, and also returns the queries that need the bucket. The result
+/// of such a query is a placeholder, `RequestTimedOut`.
 async fn list_local(
     broker: &BrokerShard,
     isolation: Option<Isolation>,
@@ -73,6 +86,7 @@ async fn list_local(
             MAX_TIMESTAMP | 0.. => yield_now().await,
             _ => work.spend(1).await,
         }
+
         let lookup = async {
             let partition = broker.partitions.borrow().find(tp)?;
             let spec = offset_spec(query.timestamp)?;
@@ -83,7 +97,7 @@ async fn list_local(
                     return Ok(found?);
                 }
             }
-            deferred.push((index, tp, query));
+            deferred.push(DeferredQuery { index, tp, query });
             Err(BrokerError::RequestTimedOut)
         };
         results.push(lookup.await);
@@ -91,7 +105,8 @@ async fn list_local(
     (results, deferred)
 }
 
-/// Returns the results that are known by `deadline`, each with its index.
+/// Runs lookups in the bucket concurrently. Returns the results that are known by `deadline`, each
+/// with its query's index.
 async fn list_remote(
     broker: &BrokerShard,
     isolation: Option<Isolation>,
@@ -109,8 +124,9 @@ async fn list_remote(
             .list_remote_offset(reader, spec, isolation, local)
             .await?)
     };
-    let lookups =
-        stream::iter(queries).map(async |(index, tp, query)| (index, look_up(tp, query).await));
+
+    let lookups = stream::iter(queries)
+        .map(async |DeferredQuery { index, tp, query }| (index, look_up(tp, query).await));
     let results = lookups.buffer_unordered(CONCURRENT_LOOKUPS_MAX);
     results
         .take_until(tailwater_shards::sleep_until(deadline))
@@ -118,6 +134,8 @@ async fn list_remote(
         .await
 }
 
+/// Looks up an offset in the local log: as the leader with `isolation`, and as any replica without
+/// it.
 async fn look_up_locally(
     partition: &Partition,
     spec: OffsetSpec,

@@ -1,4 +1,7 @@
 //! Offset requests: ListOffsets, OffsetForLeaderEpoch, DeleteRecords and DescribeLogDirs.
+//!
+//! `requests` runs on the shard that received a request, and splits its partitions by owning shard.
+//! `handlers` and `list` (for ListOffsets) run on the owning shards.
 
 mod handlers;
 mod list;
@@ -65,7 +68,8 @@ pub struct LogDir {
     pub usable_bytes: i64,
     /// The sizes of the requested partitions that exist.
     pub topics: Vec<TopicSizes>,
-    /// The remote parts of those that are tiered and led by this broker, by topic name and partition index.
+    /// The remote part of each requested partition that is tiered and led by this broker, by topic
+    /// name and partition index.
     pub remote: BTreeMap<(Arc<str>, i32), RemoteStats>,
 }
 

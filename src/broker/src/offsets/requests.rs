@@ -21,7 +21,8 @@ use tailwater_partition::{ActiveProducer, EpochEnd, Isolation, OffsetFound};
 use tailwater_shards::{ShardId, now, timeout};
 use tailwater_storage::TopicPartition;
 
-/// The time after a timeout in which another shard's results are still used.
+/// The extra time that a requester waits beyond a timeout that the owning shard applies, so that
+/// the owner's results still arrive.
 pub(super) const OWNER_REPLY_DELAY_MAX: Duration = Duration::from_millis(50);
 
 impl Broker {
@@ -45,13 +46,10 @@ impl Broker {
         remote_wait_max: Option<Duration>,
     ) -> Vec<Result<OffsetFound, BrokerError>> {
         let broker = &self.inner;
-        let limit = Duration::from_millis(
-            broker
-                .settings()
-                .remote_list_offsets_timeout_ms
-                .min(u32::MAX.into()),
-        );
+        let limit_ms = broker.settings().remote_list_offsets_timeout_ms;
+        let limit = Duration::from_millis(limit_ms.min(u32::MAX.into()));
         let deadline = now() + remote_wait_max.map_or(limit, |wait| wait.min(limit));
+
         let route = |query: OffsetQuery| self.route(query.topic, query.partition, query);
         scatter_gather(queries.into_iter().map(route), async |owner, queries| {
             list_offsets_on(broker, owner, isolation, queries, deadline).await
@@ -84,6 +82,7 @@ impl Broker {
                 check_deletable(&broker.image(), part.topic)?;
                 self.route(part.topic, part.partition, part.offset)
             };
+
             scatter_gather(parts.into_iter().map(route), async |owner, parts| {
                 let deleted = async {
                     let delete = async move |broker: &Rc<BrokerShard>| {
@@ -91,7 +90,8 @@ impl Broker {
                     };
                     Ok(invoke_with_disk_io(broker, owner, delete).await?)
                 };
-                // The owner applies the timeout to each partition. This one covers the wait for the owner.
+                // The owner applies `wait_max` to each partition. This timeout covers the wait for
+                // the owner.
                 timeout(wait_max + OWNER_REPLY_DELAY_MAX, deleted)
                     .await
                     .unwrap_or(Err(BrokerError::RequestTimedOut))
@@ -112,6 +112,8 @@ impl Broker {
             let image = broker.image();
             let mut wanted = wanted_partitions(&image, query);
             wanted.retain(|(_, tp)| routing.covers(broker.shard, broker.owner(*tp)));
+
+            // Ask the owning shards for the sizes.
             let routed = wanted.iter().map(|(_, tp)| Ok((broker.owner(*tp), *tp)));
             let sizes: Vec<Result<_, BrokerError>> = scatter_gather(routed, async |owner, tps| {
                 let measure = async move |broker: &Rc<BrokerShard>| {
@@ -121,13 +123,17 @@ impl Broker {
                 Ok(sizes.into_iter().map(Ok).collect())
             })
             .await;
+
+            // Group the sizes by topic. A topic's partitions are adjacent in `wanted`.
             let mut remote = BTreeMap::new();
             let mut topics: Vec<TopicSizes> = Vec::new();
             for ((name, tp), size) in wanted.into_iter().zip(sizes) {
                 let Some((size, stats)) = size? else {
                     continue;
                 };
-                remote.extend(stats.map(|stats| ((Arc::clone(&name), tp.partition), stats)));
+                if let Some(stats) = stats {
+                    remote.insert((Arc::clone(&name), tp.partition), stats);
+                }
                 match topics.last_mut() {
                     Some((last, partitions)) if *last == name => {
                         partitions.push((tp.partition, size))
@@ -135,11 +141,14 @@ impl Broker {
                     _ => topics.push((name, vec![(tp.partition, size)])),
                 }
             }
+
+            // Measure the volume.
             let path = std::path::PathBuf::from(&broker.data_dir);
             let space = tailwater_shards::dir::free_bytes(&path).await;
             let (free, total) = space.map_err(|error| BrokerError::Storage {
                 detail: error.to_string(),
             })?;
+
             Ok(LogDir {
                 path: broker.data_dir.clone(),
                 total_bytes: i64::try_from(total).unwrap_or(i64::MAX),
@@ -192,8 +201,8 @@ impl Broker {
     }
 }
 
-/// Runs a call that may wait for disk I/O on `owner`. A call on this shard holds no mesh credit and ends with its caller,
-/// so it needs no permit.
+/// Runs a call that may wait for disk I/O on `owner`, within the limit on such calls. A call on
+/// this shard holds no mesh credit and ends with its caller, so it needs no permit.
 pub(super) async fn invoke_with_disk_io<T: Send + 'static>(
     broker: &Rc<BrokerShard>,
     owner: ShardId,
@@ -223,6 +232,8 @@ fn check_deletable(image: &MetadataImage, topic: TopicTarget) -> Result<(), Brok
     }
 }
 
+/// Returns the existing partitions that `query` selects, each with its topic's name, grouped by
+/// topic.
 fn wanted_partitions(image: &MetadataImage, query: LogDirQuery) -> Vec<(Arc<str>, TopicPartition)> {
     let Some(topics) = query else {
         let all = image.topics().flat_map(|topic| {
@@ -231,6 +242,7 @@ fn wanted_partitions(image: &MetadataImage, query: LogDirQuery) -> Vec<(Arc<str>
         });
         return all.collect();
     };
+
     // A repeated topic or partition is reported once.
     let mut wanted = BTreeMap::new();
     for (name, partitions) in topics {
@@ -247,6 +259,7 @@ fn wanted_partitions(image: &MetadataImage, query: LogDirQuery) -> Vec<(Arc<str>
             );
         }
     }
+
     wanted
         .into_iter()
         .map(|((name, _), tp)| (name, tp))

@@ -1,4 +1,8 @@
-//! Probes that tell the controller whether an outage of the bucket affects this node. See docs/decisions/diskless.md.
+//! Probes that tell the controller whether an outage of the bucket affects this node. See
+//! docs/decisions/diskless.md.
+//!
+//! [`Broker::probe_bucket`] starts a task that checks the bucket's access after every
+//! [`PROBE_PAUSE`]. A result is reported only after it has stayed the same for [`STABLE_TIME`].
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -13,8 +17,9 @@ use crate::broker::BrokerShard;
 
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time for which probes must agree before their result is reported. It exceeds a pause and a timeout, so when an
-/// outage begins or ends for all nodes, each withdraws its old result before any reports the new one.
+/// The time for which probes must agree before their result is reported. It exceeds a pause plus a
+/// timeout, so when an outage begins or ends for all nodes, each node withdraws its old result
+/// before any node reports the new one.
 const STABLE_TIME: Duration = Duration::from_secs(6);
 
 /// The state of a node's probes, on the shard that sends its heartbeats.
@@ -22,12 +27,13 @@ const STABLE_TIME: Duration = Duration::from_secs(6);
 pub(super) struct AccessProbe {
     is_wanted: Cell<bool>,
     is_running: Cell<bool>,
+    /// The stable result, if there is one.
     result: Cell<Option<BucketAccess>>,
 }
 
 impl Broker {
-    /// Starts or stops probing the bucket, and returns the current result if it is stable. Probes that fail continue
-    /// until one succeeds. A cluster without diskless topics sends none.
+    /// Starts or stops probing the bucket, and returns the current result if it is stable. Failing
+    /// probes continue until a probe succeeds. A cluster without diskless topics sends no probes.
     pub fn probe_bucket(&self, is_wanted: bool) -> Option<BucketAccess> {
         let broker = &self.inner;
         let probe = &broker.remote.as_ref()?.access_probe;
@@ -35,9 +41,12 @@ impl Broker {
         if is_wanted && may_probe(broker) && !probe.is_running.replace(true) {
             spawn("bucket probe", Box::pin(run(Rc::clone(broker)))).detach();
         }
-        // A node that knows no metadata backup has not claimed the bucket, and cannot take over yet.
-        let is_reported =
-            |it: &BucketAccess| *it == BucketAccess::Failing || broker.backup.borrow().is_some();
+
+        // Report success only once this node knows a metadata backup. Until then it has not claimed
+        // the bucket, and cannot take partitions over.
+        let is_reported = |access: &BucketAccess| {
+            *access == BucketAccess::Failing || broker.backup.borrow().is_some()
+        };
         probe.result.get().filter(is_reported)
     }
 }
@@ -46,7 +55,7 @@ impl BrokerShard {
     /// Returns whether this shard probes the bucket without success.
     pub(crate) fn is_bucket_unreachable(&self) -> bool {
         let remote = self.remote.as_ref();
-        remote.is_some_and(|it| it.access_probe.result.get() == Some(BucketAccess::Failing))
+        remote.is_some_and(|remote| remote.access_probe.result.get() == Some(BucketAccess::Failing))
     }
 }
 
@@ -54,29 +63,38 @@ fn may_probe(broker: &BrokerShard) -> bool {
     broker.has_diskless_topics() && !broker.is_remote_halted() && !broker.is_stopping()
 }
 
+/// Probes the bucket for as long as probes are wanted or failing, and publishes the stable result.
 async fn run(broker: Rc<BrokerShard>) {
-    let Some(probe) = broker.remote.as_ref().map(|it| &it.access_probe) else {
+    let Some(probe) = broker.remote.as_ref().map(|remote| &remote.access_probe) else {
         return;
     };
+
     let mut last = None;
     let mut since = now();
     while (probe.is_wanted.get() || last == Some(BucketAccess::Failing))
         && may_probe(&broker)
-        && let Some(bucket) = broker.bucket().map(|it| it.in_lane(Lane::Journal))
+        && let Some(bucket) = broker.bucket().map(|bucket| bucket.in_lane(Lane::Journal))
     {
         let access = match timeout(PROBE_TIMEOUT, bucket.check_access()).await {
             Ok(Ok(())) => BucketAccess::Working,
             _ => BucketAccess::Failing,
         };
-        if last.replace(access) != Some(access) {
+
+        // A changed result is withheld until it has been stable for long enough.
+        if last != Some(access) {
+            last = Some(access);
             since = now();
         }
-        let result = last.filter(|_| since.elapsed() >= STABLE_TIME);
-        if probe.result.replace(result) != result && result == Some(BucketAccess::Failing) {
+        let is_stable = since.elapsed() >= STABLE_TIME;
+        let result = is_stable.then_some(access);
+
+        let previous = probe.result.replace(result);
+        if result != previous && result == Some(BucketAccess::Failing) {
             tracing::warn!(url = %bucket.config().url, "cannot reach the bucket; diskless partitions move if another broker can");
         }
         sleep(PROBE_PAUSE).await;
     }
+
     probe.result.set(None);
     probe.is_running.set(false);
 }

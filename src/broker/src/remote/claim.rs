@@ -1,13 +1,28 @@
-//! Keeps a copy of a running cluster from taking over its bucket. If the copy is not behind the bucket, nothing that is
-//! stored tells it from a restart, so it must find out whether the original still runs.
+//! Keeps a copy of a running cluster from taking over the cluster's bucket.
 //!
-//! Before its first write, a process puts a random ID in the object `claims/<node ID>`, and from then on polls it. If
-//! another ID appears there, it puts its own back and names the other as rejected. Only a process that has read an ID can
-//! reject it, so a late put of a stopped process is harmless. If neither claim has lasted long enough, either process
-//! can be the restarted original, and each rejects the other.
+//! A copy that was started from disk snapshots, and is not behind the bucket, looks exactly like a
+//! restart. Every process must therefore find out whether its original still runs, which it does in
+//! [`acquire`].
 //!
-//! A node that has joined a copy under a new ID has no rival. It waits as long as the copied nodes do, whose rejection
-//! stops their whole cluster.
+//! Before its first write, a process puts a random ID (its claim) in the object `claims/<node ID>`,
+//! and from then on polls the object. If another ID appears there, the process puts its own ID back
+//! and names the other ID as rejected. A claim that has stayed unchanged for [`UNCHANGED_POLLS`]
+//! polls is established.
+//!
+//! ```text
+//!   original, claim A      claims/1         copy, claim B
+//!   polls                  A
+//!                          B                puts its claim
+//!   reads B, rejects it    A, rejected B
+//!                                           reads the rejection and stops
+//! ```
+//!
+//! Only a process that has read an ID can reject it, so a late put of a stopped process is
+//! harmless. If neither claim is established, either process can be the restarted original, and
+//! each rejects the other.
+//!
+//! A node that has joined a copy under a new ID has no rival. It waits as long as the copied nodes
+//! do, whose rejection stops their whole cluster.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -27,12 +42,13 @@ use crate::broker::BrokerShard;
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// The number of polls in a row that must find a new claim unchanged.
 const UNCHANGED_POLLS: u32 = 6;
-/// The least rise of the generation when an operator has a cluster take the bucket over.
+/// The minimum by which the generation rises when an operator makes a cluster take the bucket over.
 const TAKEOVER_GENERATIONS: u64 = (PRODUCER_ID_GAP / PRODUCER_IDS_PER_GENERATION).unsigned_abs();
-/// The same for a restore, which is a standalone broker's only way to do that. Its generation also rises at each startup.
+/// The minimum by which the generation rises in a restore, which is a standalone broker's only way
+/// to take a bucket over. A standalone broker's generation also rises at each startup.
 const RESTORE_GENERATIONS: u64 = crate::restore::GENERATION_MARGIN as u64;
 
-/// The contents of a claim object. A damaged one is read as the default.
+/// The contents of a claim object. A corrupt object is read as the default claim.
 #[derive(Default)]
 struct Claim {
     id: Uuid,
@@ -41,10 +57,11 @@ struct Claim {
     poll_interval: Duration,
     /// The claim that this one has replaced, or the nil ID.
     rejected: Uuid,
-    /// Whether its process had waited for a rejection without getting one.
+    /// Whether the claim's process has finished waiting for a rejection without getting one.
     is_established: bool,
 }
 
+/// Decodes a claim. Ignores trailing bytes, so that a later version can add fields.
 impl Claim {
     /// Ignores further bytes, so that a later version can add fields.
     fn decode(bytes: &[u8]) -> Option<Self> {
@@ -59,10 +76,13 @@ impl Claim {
     }
 }
 
+/// The result of one poll.
 enum ClaimState {
+    /// The object has this process's claim, or a claim that this process may not reject.
     Held,
     /// The object was missing or had another claim.
     Replaced,
+    /// Another process has rejected this process's claim.
     Rejected,
 }
 
@@ -91,13 +111,19 @@ pub(super) async fn acquire(
         generation: broker.bucket_generation(),
         is_established: false,
     };
-    let previous = match (claimant.load(broker.broker_id()).await?, last_writer) {
-        (None, Some(node_id)) => claimant.load(node_id).await?,
-        (own, _) => own,
-    };
+
+    // Find out how long to wait: long enough for the process of the previous claim to notice the new claim. Without any previous claim, there is no rival to wait for.
+    let mut previous = claimant.load(broker.broker_id()).await?;
+    if previous.is_none()
+        && let Some(node_id) = last_writer
+    {
+        previous = claimant.load(node_id).await?;
+    }
     let wait = previous.map_or(Duration::ZERO, |previous| {
         previous.poll_interval.max(claimant.interval()) * UNCHANGED_POLLS
     });
+
+    // Put the claim, and poll until it has stayed unchanged for that long.
     claimant.store(Uuid::nil()).await?;
     let mut held_for = Duration::ZERO;
     let mut replacements = 0u32;
@@ -116,6 +142,7 @@ pub(super) async fn acquire(
             ClaimState::Rejected => claimant.report_rejection().await,
         }
     }
+
     let is_held = claimant.may_write();
     spawn("bucket claim", Box::pin(claimant.keep())).detach();
     Ok(is_held)
@@ -126,6 +153,7 @@ fn object_name(node_id: i32) -> String {
 }
 
 impl Claimant {
+    /// Returns whether the broker is still running in the generation of this claim.
     fn is_current(&self) -> bool {
         !self.broker.is_stopping() && self.broker.bucket_generation() == self.generation
     }
@@ -134,6 +162,7 @@ impl Claimant {
         self.is_current() && !self.broker.is_remote_halted()
     }
 
+    /// Marks the claim as established, and keeps polling for as long as this process may write.
     async fn keep(mut self) {
         self.is_established = true;
         while self.may_write() {
@@ -148,28 +177,35 @@ impl Claimant {
         task_interval(self.bucket.config()).min(POLL_INTERVAL_MAX)
     }
 
-    /// Waits for one interval, reads the object, and rejects another process's claim.
+    /// Waits for one interval and reads the claim object. If the object has another process's
+    /// claim, rejects that claim.
     async fn poll(&self) -> Result<ClaimState, RemoteError> {
         sleep(self.interval()).await;
         let found = self
             .load(self.broker.broker_id())
             .await?
             .unwrap_or_default();
-        // After a takeover, the metadata backups stop this process.
+
+        // Leave the claim of a cluster that has taken the bucket over. Its metadata backups will
+        // stop this process.
         if found.id == self.id || self.generation < found.rival_generation_min {
             return Ok(ClaimState::Held);
         }
+
+        // The object has a rival's claim. Only a process that still belongs to its cluster may contest it.
+        let rival_rejects_us = found.rejected == self.id;
         match self.is_registered().await {
-            Some(true) if found.rejected == self.id && found.is_established => {
-                return Ok(ClaimState::Rejected);
-            }
             Some(true) => {
+                if rival_rejects_us && found.is_established {
+                    return Ok(ClaimState::Rejected);
+                }
                 self.store(found.id).await?;
-                if found.rejected == self.id && !self.is_established {
+                // Neither claim is established, so each process rejects the other.
+                if rival_rejects_us && !self.is_established {
                     return Ok(ClaimState::Rejected);
                 }
             }
-            // This keeps the other process waiting until it is known which of the two belongs to the cluster.
+            // Put the claim back without a rejection. That keeps the rival waiting until it is known which of the two processes belongs to the cluster.
             None if !found.is_established => self.store(Uuid::nil()).await?,
             None | Some(false) => {}
         }
@@ -183,26 +219,29 @@ impl Claimant {
         if !broker.is_cluster_node {
             return Some(true);
         }
+
         // An empty report only checks the epoch.
         let request = ReportLostReplicasRequest {
             broker_id: broker.broker_id(),
             broker_epoch: broker.broker_epoch(),
             partitions: Vec::new(),
         };
-        match timeout(
+        let response = timeout(
             2 * self.interval(),
             Box::pin(broker.send_to_controller(request)),
         )
-        .await
-        .ok()?
-        .ok()?
-        {
+        .await;
+        let Ok(Ok(result)) = response else {
+            return None;
+        };
+        match result {
             Ok(()) => Some(true),
             Err(MetadataError::StaleBrokerEpoch) => Some(false),
             Err(_) => None,
         }
     }
 
+    /// Reads the claim of node `node_id`. Returns `None` if the node has no claim object.
     async fn load(&self, node_id: i32) -> Result<Option<Claim>, RemoteError> {
         match self.bucket.get_cluster_object(&object_name(node_id)).await {
             Err(RemoteError::Corrupt { .. }) => Ok(Some(Claim::default())),
@@ -210,21 +249,28 @@ impl Claimant {
         }
     }
 
+    /// Puts this process's claim, naming `rejected` as the claim that it rejects. Does nothing if
+    /// this process may not write.
     async fn store(&self, rejected: Uuid) -> Result<(), RemoteError> {
         if !self.may_write() {
             return Ok(());
         }
-        let mut out = Writer::default();
-        out.uuid(self.id);
-        let gap = if self.broker.is_cluster_node {
+
+        let takeover_generations = if self.broker.is_cluster_node {
             TAKEOVER_GENERATIONS
         } else {
             RESTORE_GENERATIONS
         };
-        out.u64((self.generation + 1).saturating_sub(gap));
+        let rival_generation_min = (self.generation + 1).saturating_sub(takeover_generations);
+
+        // The fields are in the order of `Claim::decode`.
+        let mut out = Writer::default();
+        out.uuid(self.id);
+        out.u64(rival_generation_min);
         out.u64(self.interval().as_millis() as u64);
         out.uuid(rejected);
         out.u8(self.is_established.into());
+
         self.bucket
             .put_cluster_object(
                 &object_name(self.broker.broker_id()),
@@ -240,11 +286,13 @@ impl Claimant {
         if !self.is_current() {
             return;
         }
+
         count(Counter::RemoteMetadataBackupConflicts);
         tracing::error!(
             help = "tailwater cluster bucket --help",
             "another copy of this cluster is running and uses the bucket; uploads and deletions are stopped"
         );
+
         broker
             .broadcast(async |broker: &Rc<BrokerShard>| broker.halt_remote())
             .await;

@@ -1,7 +1,10 @@
-//! Keeps compaction off the logs that a node starts with until they have been compared with their snapshots.
+//! Pauses the compaction of the logs that a node starts with, until they have been compared with
+//! their snapshots in the bucket.
 //!
-//! A copy of the disks that starts during an outage of the bucket reuses the original's offsets and leader epochs. Only
-//! its batches show that, so they must still exist when the bucket is back.
+//! A copy of the disks that starts during an outage of the bucket reuses the original's offsets and
+//! leader epochs, so its log forks from the snapshot. Only the copy's batches show the fork, so
+//! they must still exist when the bucket is back. [`BrokerShard::hold_compaction`] creates a hold
+//! for each such log, and a periodic task releases the holds of the logs that have not forked.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -19,7 +22,8 @@ use crate::broker::BrokerShard;
 /// The most manifests that a shard reads at a time.
 const CONCURRENT_READS: usize = 8;
 
-/// A replica that has not been found to agree with its snapshot.
+/// A replica that has not yet been found to agree with its snapshot. Dropping the hold lets
+/// compaction resume.
 pub(super) struct CompactionHold {
     partition: Rc<Partition>,
     _pause: CompactionPause,
@@ -28,10 +32,8 @@ pub(super) struct CompactionHold {
 impl BrokerShard {
     /// Holds the compaction of a newly opened partition, unless this node has already claimed the bucket.
     pub(crate) fn hold_compaction(&self, partition: &Rc<Partition>) {
-        if let Some(remote) = self
-            .remote
-            .as_ref()
-            .filter(|remote| !remote.config.is_read_only)
+        if let Some(remote) = &self.remote
+            && !remote.config.is_read_only
             && partition.topic().config.compact
             && self.backup.borrow().is_none()
         {
@@ -55,18 +57,26 @@ pub(super) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
     spawn("compaction holds", task).detach();
 }
 
+/// Compares each held log with its snapshot, and keeps only the holds that are still needed.
 async fn release_unforked(broker: &BrokerShard) {
-    let (Some(remote), Some(bucket)) = (&broker.remote, broker.bucket()) else {
+    let Some(remote) = &broker.remote else {
         return;
     };
+    let Some(bucket) = broker.bucket() else {
+        return;
+    };
+
+    // After one failed request, the rest of the round keeps its holds without asking the bucket.
     let is_unavailable = Cell::new(false);
+
+    // Returning early drops the hold.
     let check = async |hold: CompactionHold| {
         let open = broker.partitions.borrow().find(hold.partition.tp());
-        if !open.is_ok_and(|open| Rc::ptr_eq(&open, &hold.partition))
-            || broker.settings().bucket_conflict == BucketConflict::Detached
-        {
+        let is_still_open = open.is_ok_and(|open| Rc::ptr_eq(&open, &hold.partition));
+        if !is_still_open || broker.settings().bucket_conflict == BucketConflict::Detached {
             return;
         }
+
         if !is_unavailable.get() {
             match hold.partition.is_forked(&bucket).await {
                 // A damaged manifest must not stop compaction for good.
@@ -78,8 +88,10 @@ async fn release_unforked(broker: &BrokerShard) {
                 Ok(true) | Err(_) => {}
             }
         }
+
         remote.compaction_holds.borrow_mut().push(hold);
     };
+
     stream::iter(remote.compaction_holds.take())
         .for_each_concurrent(CONCURRENT_READS, &check)
         .await;

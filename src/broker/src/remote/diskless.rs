@@ -1,5 +1,18 @@
-//! A shard's tasks for diskless topics: its journal, and the takeovers of its partitions. They start with the first such
-//! partition.
+//! A shard's tasks for diskless topics: its journal, and the takeovers of its partitions. The tasks
+//! start with the shard's first diskless partition, in [`BrokerShard::register_diskless`].
+//!
+//! The records of a diskless partition are in the bucket, so a newly elected leader must take the
+//! partition over from there before it can serve. [`Takeovers`] schedules that work:
+//!
+//! ```text
+//!   queue --> needs a takeover? --no--> done
+//!     ^             | yes
+//!     |       in a metadata backup? --no--> request a backup --+
+//!     |             | yes                                      |
+//!     |       take over, in a group with other partitions      |
+//!     |             |                                          |
+//!     +----- pause (none after a success) <--------------------+
+//! ```
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeSet;
@@ -20,20 +33,26 @@ use super::{backup, journal_marks, journal_sweep, task_interval};
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
 
-/// The most groups of partitions that a shard takes over at a time, so that a long replay does not delay all others.
+/// The most groups of partitions that a shard takes over at a time. With several groups, a long
+/// replay does not delay all other partitions.
 const GROUPS_MAX: u64 = 4;
+/// The most partitions in one group.
 const GROUP_PARTITIONS_MAX: usize = 2048;
 /// The time for which partitions are collected for a group. One metadata update elects them in several steps.
 const GROUP_DELAY: Duration = Duration::from_millis(5);
-/// The longest pause after a failure that is expected to pass. After any other, the pause is one task interval.
+/// The longest pause after a transient failure. After any other failure, the pause is one task
+/// interval.
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(250);
+/// The shortest time between two warnings about failed takeovers.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The state that other modules share with the tasks.
 #[derive(Default)]
 pub(super) struct DisklessState {
+    /// The partitions that may need a takeover. Created when the tasks start.
     queue: OnceCell<Rc<PartitionQueue>>,
     journal: OnceCell<Rc<Journal>>,
+    /// The partitions whose journal marks must be sent to the controller.
     marks: Rc<MarkQueue>,
     /// A metadata version, and whether it has diskless topics.
     has_topics: Cell<Option<(u64, bool)>>,
@@ -42,9 +61,14 @@ pub(super) struct DisklessState {
 impl BrokerShard {
     /// Arranges the takeovers of a partition, if it is diskless.
     pub(crate) fn register_diskless(self: &Rc<Self>, partition: &Partition) {
-        let Some(remote) = self.remote.as_ref().filter(|_| partition.is_diskless()) else {
+        let Some(remote) = &self.remote else {
             return;
         };
+        if !partition.is_diskless() {
+            return;
+        }
+
+        // The shard's first diskless partition starts the tasks.
         let takeovers = remote.diskless.queue.get_or_init(|| {
             let queue = Rc::default();
             spawn(
@@ -62,6 +86,7 @@ impl BrokerShard {
         let Some(remote) = &self.remote else {
             return false;
         };
+
         let image = self.image();
         let cached = &remote.diskless.has_topics;
         let found = match cached.get() {
@@ -75,7 +100,11 @@ impl BrokerShard {
     /// Returns whether a diskless partition is unavailable although the metadata names this broker as its leader.
     pub(crate) fn has_pending_takeovers(&self) -> bool {
         let partitions = self.partitions.borrow();
-        self.has_diskless_topics() && partitions.all().iter().any(|it| it.needs_takeover())
+        self.has_diskless_topics()
+            && partitions
+                .all()
+                .iter()
+                .any(|partition| partition.needs_takeover())
     }
 
     /// Returns the size of the batches that wait for this shard's journal.
@@ -89,16 +118,23 @@ impl BrokerShard {
     }
 }
 
+/// Runs the journal, the takeovers, the journal marks and the journal sweeps until the broker
+/// stops.
 async fn run(broker: Rc<BrokerShard>, queue: Rc<PartitionQueue>) {
     // A cluster node opens its first partitions just before it learns the cluster ID.
     while broker.bucket().is_none() && !broker.is_stopping() {
         sleep(GROUP_DELAY).await;
     }
-    let (Some(remote), Some(bucket), false) =
-        (&broker.remote, broker.bucket(), broker.is_stopping())
-    else {
+    let Some(remote) = &broker.remote else {
         return;
     };
+    let Some(bucket) = broker.bucket() else {
+        return;
+    };
+    if broker.is_stopping() {
+        return;
+    }
+
     let journal = remote.diskless.journal.get_or_init(|| Journal::new(bucket));
     let takeovers = Rc::new(Takeovers {
         broker: Rc::clone(&broker),
@@ -107,36 +143,53 @@ async fn run(broker: Rc<BrokerShard>, queue: Rc<PartitionQueue>) {
         busy: RefCell::default(),
         next_warning: Cell::new(now()),
     });
+
     let sweeps = Box::pin(journal_sweep::sweep_own(&broker, journal));
     let marks = Box::pin(journal_marks::run(&broker, &remote.diskless.marks));
     let tasks = Box::pin(join4(journal.run(), takeovers.run(), marks, sweeps));
     select(tasks, pin!(broker.stopping.notified())).await;
 }
 
+/// The scheduler of a shard's takeovers.
 struct Takeovers {
     broker: Rc<BrokerShard>,
     journal: Rc<Journal>,
     queue: Rc<PartitionQueue>,
-    /// The partitions that are in a takeover, or in the pause after one. They then join the queue again.
+    /// The partitions that are in a takeover, or in the pause after one. They join the queue again
+    /// afterwards.
     busy: RefCell<BTreeSet<TopicPartition>>,
     next_warning: Cell<Instant>,
 }
 
 impl Takeovers {
+    /// Takes groups of partitions from the queue and starts their takeovers. Never returns.
     async fn run(self: Rc<Self>) {
         let groups = Semaphore::new(GROUPS_MAX);
         loop {
+            // Collect a group of partitions.
             self.queue.wait().await;
             sleep(GROUP_DELAY).await;
             let permit = groups.acquire(1).await;
             let tps = self.queue.take(GROUP_PARTITIONS_MAX).await;
             self.broker.replace_offline_replicas(&tps);
-            let open = tps
-                .iter()
-                .filter_map(|tp| self.broker.partitions.borrow().find(*tp).ok());
-            let due =
-                open.filter(|it| it.needs_takeover() && self.busy.borrow_mut().insert(it.tp()));
-            let (ready, waiting): (Vec<_>, Vec<_>) = due.partition(|it| self.may_write(it));
+
+            // Select the partitions that need a takeover and are not in one already.
+            let mut ready = Vec::new();
+            let mut waiting = Vec::new();
+            for &tp in &tps {
+                let Ok(partition) = self.broker.partitions.borrow().find(tp) else {
+                    continue;
+                };
+                if !partition.needs_takeover() || !self.busy.borrow_mut().insert(tp) {
+                    continue;
+                }
+                if self.may_write(&partition) {
+                    ready.push(partition);
+                } else {
+                    waiting.push(tp);
+                }
+            }
+
             if !ready.is_empty() {
                 spawn(
                     "takeover",
@@ -144,11 +197,10 @@ impl Takeovers {
                 )
                 .detach();
             }
+
+            // The other partitions may not write yet. Ask for a metadata backup, and try them again later.
             if !waiting.is_empty() {
-                self.release_after(
-                    self.retry_delay(),
-                    waiting.iter().map(|it| it.tp()).collect(),
-                );
+                self.release_after(self.retry_delay(), waiting);
                 let request = async |broker: &Rc<BrokerShard>| backup::request(broker);
                 // This fails only if the shard has stopped.
                 _ = self
@@ -165,19 +217,25 @@ impl Takeovers {
             && backup::is_backed_up(&self.broker, partition.tp(), partition.leader_epoch())
     }
 
+    /// Takes over one group of partitions, reports the failures, and returns all partitions to the
+    /// queue.
     async fn take_over_group(self: Rc<Self>, partitions: Vec<Rc<Partition>>, permit: Permit) {
         let journal = &self.journal;
         let broker = &*self.broker;
         let failed = Box::pin(take_over(journal, &broker.storage, broker, &partitions)).await;
         drop(permit);
+
         if let Some(remote) = &self.broker.remote {
             remote.tiering_scan_due.notify_one();
         }
-        let mut others: BTreeSet<_> = partitions.iter().map(|it| it.tp()).collect();
+
+        // Sort the partitions by result, which decides how long they pause.
+        let mut succeeded: BTreeSet<_> =
+            partitions.iter().map(|partition| partition.tp()).collect();
         let mut transient = Vec::new();
         let mut lasting = Vec::new();
         for (partition, error) in &failed {
-            others.remove(&partition.tp());
+            succeeded.remove(&partition.tp());
             match error {
                 TieringError::Remote(
                     RemoteError::Unavailable { .. } | RemoteError::Conflict { .. },
@@ -187,7 +245,8 @@ impl Takeovers {
                 _ => lasting.push(partition.tp()),
             }
         }
-        self.release_after(Duration::ZERO, others.into_iter().collect());
+
+        self.release_after(Duration::ZERO, succeeded.into_iter().collect());
         for (partition, error) in failed.iter().filter(|(_, error)| !is_role_change(error)) {
             Box::pin(self.report(partition, error)).await;
         }
@@ -195,12 +254,14 @@ impl Takeovers {
         self.release_after(task_interval(self.journal.bucket().config()), lasting);
     }
 
+    /// Counts and logs a failed takeover, and escalates it if another cluster writes to the bucket.
     async fn report(&self, partition: &Partition, error: &TieringError) {
         count(Counter::DisklessTakeoverErrors);
         if now() >= self.next_warning.get() {
             self.next_warning.set(now() + LOG_INTERVAL);
             tracing::warn!(partition = %partition.name(), %error, help = "docs/diskless.md", "diskless takeover failed; the partition is unavailable until a retry succeeds");
         }
+
         match error {
             TieringError::ForeignManifest { .. } => {
                 self.broker.report_foreign_manifest(partition, error).await
@@ -213,6 +274,7 @@ impl Takeovers {
         task_interval(self.journal.bucket().config()).min(RETRY_DELAY_MAX)
     }
 
+    /// After `delay`, removes `tps` from the busy partitions and queues them again.
     fn release_after(self: &Rc<Self>, delay: Duration, tps: Vec<TopicPartition>) {
         if tps.is_empty() {
             return;
@@ -229,6 +291,8 @@ impl Takeovers {
     }
 }
 
+/// Returns whether `error` only means that the replica stopped leading or was closed during its
+/// takeover.
 fn is_role_change(error: &TieringError) -> bool {
     matches!(
         error,

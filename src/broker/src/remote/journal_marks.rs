@@ -1,4 +1,9 @@
-//! Sends the [`JournalMark`]s of a shard's diskless partitions to the controller, one request at a time.
+//! Sends the [`JournalMark`]s of a shard's diskless partitions to the controller, one request at a
+//! time.
+//!
+//! A mark records in the metadata what the journal has committed. A partition with a new mark joins
+//! a queue, which [`run`] drains. If the controller does not respond within [`STALL_TIME`], the
+//! shard's diskless partitions reject records until it does.
 
 use std::time::Duration;
 
@@ -12,10 +17,13 @@ use tailwater_storage::TopicPartition;
 
 use crate::broker::BrokerShard;
 
+/// The most partitions in one request to the controller.
 const REQUEST_PARTITIONS_MAX: usize = 1024;
-/// The time without a response after which writes fail. It exceeds a usual change of controller.
+/// The time without a response after which writes fail. It exceeds the usual duration of a
+/// controller failover.
 const STALL_TIME: Duration = Duration::from_secs(3);
-/// The longest pause before a mark that was not accepted is sent again. Normally new metadata ends its leadership first.
+/// The longest pause before a mark that was not accepted is sent again. Normally new metadata ends
+/// the partition's leadership first.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl MarkStore for BrokerShard {
@@ -35,7 +43,9 @@ impl MarkStore for BrokerShard {
             if updates.is_empty() || !records_marks {
                 return Some(vec![true; updates.len()]);
             }
-            // Marks must not wait behind admin requests. Only `run` and a few groups of takeovers call this.
+
+            // Use a private limit, because marks must not wait behind admin requests. The requests
+            // are bounded anyway: only `run` and a few groups of takeovers call this function.
             let limit = Semaphore::new(1);
             let request = SetJournalMarksRequest { updates };
             self.send_to_controller_within(&limit, request).await.ok()
@@ -51,9 +61,13 @@ pub(super) async fn run(broker: &BrokerShard, queue: &MarkQueue) {
         for tps in due.chunks(REQUEST_PARTITIONS_MAX) {
             failed.extend(record(broker, queue, tps).await);
         }
+
+        // Retry the failed marks after a pause, or as soon as other partitions are queued.
         if !failed.is_empty() {
             _ = timeout(RETRY_DELAY, queue.partitions.wait()).await;
-            failed.into_iter().for_each(|tp| queue.partitions.push(tp));
+            for tp in failed {
+                queue.partitions.push(tp);
+            }
         }
     }
 }
@@ -68,6 +82,8 @@ async fn record(
         let partition = broker.partitions.borrow().find(*tp).ok()?;
         Some((partition.next_mark()?, partition))
     }));
+
+    // A slow response starts a stall, but is still awaited.
     let mut request = broker.record_marks(pending.iter().map(|(update, _)| *update).collect());
     let response = match timeout(STALL_TIME, &mut request).await {
         Ok(response) => response,
@@ -80,6 +96,8 @@ async fn record(
         return tps.to_vec();
     };
     queue.is_stalled.set(false);
+
+    // Confirm the accepted marks to their partitions.
     let mut rejected = Vec::new();
     let mut work = YieldBudget::default();
     for ((update, partition), is_accepted) in pending.iter().zip(accepted) {
@@ -93,10 +111,13 @@ async fn record(
     rejected
 }
 
+/// Makes this shard's diskless partitions reject records, unless they already do.
 fn begin_stall(broker: &BrokerShard, queue: &MarkQueue) {
     if !queue.is_stalled.replace(true) {
         tracing::warn!("diskless topics reject records until the controller responds");
         let partitions = broker.partitions.borrow().all();
-        partitions.iter().for_each(|it| it.handle_mark_stall());
+        for partition in &partitions {
+            partition.handle_mark_stall();
+        }
     }
 }

@@ -1,5 +1,8 @@
-//! Schedules the sweeps of journals. A shard sweeps its own as often as its segments roll. Nothing tells an abandoned
-//! journal from an idle one, so all journals are also swept at a longer interval, each by one shard of the cluster.
+//! Schedules the sweeps of journals. A sweep deletes the journal objects that are no longer needed.
+//!
+//! A shard sweeps its own journal as often as its segments roll ([`sweep_own`]). An abandoned
+//! journal cannot be told from an idle journal, so all journals are also swept at a longer
+//! interval, each by one shard of the cluster ([`JournalSweeps`]).
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -21,10 +24,10 @@ pub(super) async fn sweep_own(broker: &BrokerShard, journal: &Journal) {
     let bucket = journal.bucket();
     let mut swept_objects = 0;
     loop {
-        sleep(Duration::from_millis(
-            bucket.config().diskless_roll_ms().max(1),
-        ))
-        .await;
+        let roll_ms = bucket.config().diskless_roll_ms().max(1);
+        sleep(Duration::from_millis(roll_ms)).await;
+
+        // Sweep until the journal is empty, and again once it has stored further objects.
         let stored_objects = journal.stored_objects();
         if stored_objects > swept_objects && sweep(broker, bucket, journal.id()).await {
             swept_objects = stored_objects;
@@ -42,7 +45,8 @@ pub(super) struct JournalSweeps {
 }
 
 impl JournalSweeps {
-    /// Starts a sweep if one is due. A cluster that neither has diskless topics nor deletes a topic needs none.
+    /// Starts a sweep if one is due. A cluster needs no sweep if it has no diskless topics and is
+    /// not deleting a topic.
     pub(super) fn start_if_due(self: &Rc<Self>, broker: &Rc<BrokerShard>, bucket: &Bucket) {
         let interval = Duration::from_millis(bucket.config().sweep_interval_ms).min(INTERVAL_MAX);
         let is_early = self
@@ -52,11 +56,13 @@ impl JournalSweeps {
         if self.is_running.get() || is_early || !may_delete(broker) {
             return;
         }
+
         let image = broker.image();
         let has_diskless = broker.has_diskless_topics();
         if !has_diskless && !self.has_work.get() && image.remote_deletions().len() == 0 {
             return;
         }
+
         self.is_running.set(true);
         let this = Rc::clone(self);
         let broker = Rc::clone(broker);
@@ -65,9 +71,11 @@ impl JournalSweeps {
             let journals = bucket.journals().await;
             let mut has_work = has_diskless || journals.is_err();
             for id in journals.into_iter().flatten() {
-                has_work |=
-                    is_responsible(&broker, &image, id) && !sweep(&broker, &bucket, id).await;
+                if is_responsible(&broker, &image, id) && !sweep(&broker, &bucket, id).await {
+                    has_work = true;
+                }
             }
+
             this.has_work.set(has_work);
             this.last_ended.set(Some(now()));
             this.is_running.set(false);
@@ -76,7 +84,8 @@ impl JournalSweeps {
     }
 }
 
-/// Spreads the journals over the active brokers and their shards.
+/// Returns whether this shard sweeps `journal`. The high half of the journal's ID selects one of
+/// the active brokers, and the low half selects one of that broker's shards.
 fn is_responsible(broker: &BrokerShard, image: &MetadataImage, journal: Uuid) -> bool {
     let (high, low) = journal.as_u64_pair();
     let is_this_broker = image.cluster().is_none_or(|cluster| {
@@ -87,21 +96,30 @@ fn is_responsible(broker: &BrokerShard, image: &MetadataImage, journal: Uuid) ->
     is_this_broker && low % u64::from(broker.shards) == u64::from(broker.shard.0)
 }
 
-/// Returns whether this node has claimed the bucket, which it has once it knows a metadata backup.
+/// Returns whether this node may delete objects. It must have claimed the bucket, which is the case
+/// once it knows a metadata backup.
 fn may_delete(broker: &BrokerShard) -> bool {
     broker.backup.borrow().is_some() && !broker.is_remote_halted() && !broker.is_stopping()
 }
 
-/// Returns whether the journal is now empty. The bucket counts and logs failures.
+/// Sweeps one journal, and returns whether it is now empty. The bucket counts and logs failures.
 async fn sweep(broker: &BrokerShard, bucket: &Bucket, journal: Uuid) -> bool {
-    // A backup named the topic before its first section was written, so a later one omits it only after its deletion.
+    if !may_delete(broker) {
+        return false;
+    }
+
+    // A backup named the topic before the topic's first journal section was written, so a later backup omits the topic only after its deletion.
     let is_deleted = async |topic: Uuid| {
-        let omits = |backup: MetadataBackup| !backup.contents.topics.contains_key(&topic);
-        broker.image().topic_by_id(topic).is_none()
-            && (backup::is_deletion_backed_up(broker, topic)
-                || MetadataBackup::load_latest(bucket)
-                    .await
-                    .is_ok_and(|it| it.is_some_and(omits)))
+        if broker.image().topic_by_id(topic).is_some() {
+            return false;
+        }
+        if backup::is_deletion_backed_up(broker, topic) {
+            return true;
+        }
+        match MetadataBackup::load_latest(bucket).await {
+            Ok(Some(backup)) => !backup.contents.topics.contains_key(&topic),
+            Ok(None) | Err(_) => false,
+        }
     };
-    may_delete(broker) && Box::pin(bucket.sweep_journal(journal, is_deleted)).await == Ok(0)
+    Box::pin(bucket.sweep_journal(journal, is_deleted)).await == Ok(0)
 }

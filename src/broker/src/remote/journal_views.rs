@@ -1,8 +1,12 @@
-//! The diskless partitions of a read-only broker. Their segments are attached, and their journals are copied to the
-//! local log.
+//! The diskless partitions of a read-only broker.
 //!
-//! Attaching newer segments empties that log. The partition is then unreadable until it is back at its earlier end
-//! offset, or consumers there would reset their position.
+//! Such a partition's older records are in segments, and its newest records are still in journals.
+//! [`JournalViews::refresh`] attaches the segments of the newest manifest, and copies the batches
+//! after them from the journals to the local log.
+//!
+//! Attaching newer segments empties the local log. The partition then stays unreadable until it is
+//! back at its earlier end offset, because consumers at that offset would otherwise reset their
+//! position.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -21,6 +25,7 @@ pub(crate) struct JournalViews {
     cache: JournalCache,
 }
 
+/// The state of one diskless partition between two refreshes.
 struct JournalView {
     partition: Rc<Partition>,
     /// The newest manifest that has been loaded.
@@ -39,12 +44,13 @@ impl JournalViews {
         storage: &Storage,
         partitions: Vec<Rc<Partition>>,
     ) -> Result<(), ReadOnlyError> {
+        // Keep the view of each partition that is still open, and create the missing views.
         let mut known = std::mem::take(&mut self.views);
         for partition in partitions {
             let tp = partition.tp();
             let view = known
                 .remove(&tp)
-                .filter(|it| Rc::ptr_eq(&it.partition, &partition));
+                .filter(|view| Rc::ptr_eq(&view.partition, &partition));
             let new = JournalView {
                 partition,
                 manifest: None,
@@ -53,15 +59,20 @@ impl JournalViews {
             };
             self.views.insert(tp, view.unwrap_or(new));
         }
+
+        // Load the newest manifests, then copy the journals. A failed partition does not stop the
+        // others.
         let loads = stream::iter(self.views.values_mut()).map(|view| view.refresh_manifest(bucket));
         let loads = loads.buffer_unordered(CONCURRENT_PARTITIONS_MAX);
         let loaded = loads
             .fold(Ok(()), async |first, next| first.and(next))
             .await;
         let result = loaded.and(Box::pin(self.replay(bucket, storage)).await);
+
+        // Make a partition readable once it has reached its earlier end offset.
         for view in self.views.values().filter(|view| view.is_caught_up) {
             let partition = &view.partition;
-            // The high watermark follows the durable offset.
+            // Sync the copied batches, because the high watermark follows the durable offset.
             if partition.high_watermark().0 < partition.log_end() {
                 storage.sync().await?;
             }
@@ -79,17 +90,21 @@ impl JournalViews {
             Vec::from_iter(views.filter_map(|(tp, view)| Some((*tp, view.manifest.clone()?))));
         let mut reader = JournalReader::new(bucket, JournalAccess::Committed, manifests.clone())
             .with_cache(&self.cache);
+
+        // Continue each partition at its log end.
         for (tp, _) in manifests {
             let view = self.views.get_mut(&tp).expect("the view was listed");
             reader.skip_to(tp, view.partition.log_end());
             view.is_caught_up = true;
         }
+
         let mut result = Ok(());
         while let Some((tp, read)) = reader.next().await {
-            // After an error, further batches would leave a gap.
+            // Skip a partition that has failed, because further batches would leave a gap.
             let Some(view) = self.views.get_mut(&tp).filter(|view| view.is_caught_up) else {
                 continue;
             };
+
             storage.wait_for_capacity().await;
             let replay =
                 async { Ok::<_, TieringError>(view.partition.replay_journal(&read?).await?) };
@@ -103,6 +118,7 @@ impl JournalViews {
 }
 
 impl JournalView {
+    /// Loads the partition's newest manifest, and checks that the bucket has not been rolled back.
     async fn refresh_manifest(&mut self, bucket: &Bucket) -> Result<(), ReadOnlyError> {
         let found = Box::pin(self.load_manifest(bucket)).await;
         let found =
@@ -120,22 +136,32 @@ impl JournalView {
             }
             return Ok(0);
         };
-        if self.manifest.as_ref().is_some_and(|it| it.number >= number)
-            || attached.is_some_and(|it| it.manifest > number)
+
+        // Skip a manifest that has been loaded already, or is older than the attached manifest.
+        if self
+            .manifest
+            .as_ref()
+            .is_some_and(|loaded| loaded.number >= number)
+            || attached.is_some_and(|summary| summary.manifest > number)
         {
             return Ok(number);
         }
+
         let manifest = bucket.load_manifest_number(partition.tp(), number).await?;
-        // A manifest with a higher epoch than the advertised one waits for the backup that preceded it.
+        // Skip a manifest with a higher epoch than the advertised epoch, until the metadata backup
+        // that preceded the manifest has been copied.
         if manifest.leader_epoch > partition.leader_epoch() {
             return Ok(number);
         }
-        let range = attached.map(|it| partition.log_start()..it.end_offset);
+
+        // Attach the segments only if their offset range has changed.
+        let range = attached.map(|summary| partition.log_start()..summary.end_offset);
         if range != Some(manifest.log_start..manifest.end_offset()) {
             partition.set_readable(false);
             self.served_end = partition.log_end();
             partition.attach_remote(bucket, &manifest).await?;
         }
+
         self.manifest = Some(manifest);
         Ok(number)
     }

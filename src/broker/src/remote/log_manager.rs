@@ -1,8 +1,12 @@
 //! Schedules the tiering of a shard's partitions, like Kafka's `RemoteLogManager`.
 //!
-//! Each tiered partition has one task, so its steps are serial. The tasks wait in order for permits, and release their
-//! permit after each segment, so a partition with a backlog does not starve the others. Tasks end by themselves instead
-//! of being cancelled, because a step may be writing a checkpoint. Shutdown does not wait for them.
+//! [`RemoteLogManager::run`] periodically starts a task for each tiered partition that has none.
+//! The task repeats [`RemoteLogManager::step`], which maintains the partition's manifest and
+//! uploads at most one segment, so a partition's steps are serial.
+//!
+//! The tasks wait in order for permits, and release their permit after each segment, so a partition
+//! with a backlog does not starve the others. Tasks end by themselves instead of being cancelled,
+//! because a step may be writing a checkpoint. Shutdown does not wait for them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -26,7 +30,8 @@ use crate::broker::BrokerShard;
 
 /// The most segments that a shard uploads at a time. Further partitions wait.
 const UPLOADS_MAX: u64 = 4;
-/// The most partitions of a shard that read, update or sweep their manifest at a time. Further ones wait.
+/// The most partitions of a shard that read, update or sweep their manifest at a time. Further
+/// partitions wait.
 const MAINTENANCE_MAX: u16 = 16;
 /// The longest delay after repeated failures, in task intervals.
 const BACKOFF_INTERVALS_MAX: u32 = 16;
@@ -43,7 +48,8 @@ struct RemoteLogManager {
     interval: Duration,
     /// The partitions that have a task.
     running: RefCell<BTreeSet<TopicPartition>>,
-    /// The elected replicas that must wait for the bucket, apart from those that an outage may not delay.
+    /// The elected replicas that must not lead before their bucket check has succeeded. The other
+    /// elected replicas skip their check during an outage.
     required_checks: PartitionQueue,
     uploads: Semaphore,
     maintenance: Semaphore,
@@ -55,6 +61,7 @@ struct RemoteLogManager {
 struct TieringTask {
     partition: Rc<Partition>,
     bucket: Bucket,
+    /// Present while the replica leads.
     leader: Option<LeaderTiering>,
     follower: FollowerTiering,
 }
@@ -71,12 +78,16 @@ pub(super) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
         last_warning: Cell::new(None),
         last_error: Cell::new(None),
     });
+
+    // One task runs the optional bucket checks of elected replicas, and another runs the required
+    // checks.
     if broker.is_cluster_node {
         for are_required in [false, true] {
             let task = Box::pin(Rc::clone(&manager).check_elected_leaders(are_required));
             spawn("elected leaders", task).detach();
         }
     }
+
     spawn("remote log manager", manager.run()).detach();
 }
 
@@ -87,11 +98,14 @@ impl RemoteLogManager {
         let broker = &self.broker;
         let mut work = YieldBudget::default();
         let journal_sweeps = Rc::<JournalSweeps>::default();
+
         while self.wait_for_scan().await {
-            let (Some(bucket), image) = (broker.bucket(), broker.image()) else {
+            let Some(bucket) = broker.bucket() else {
                 continue;
             };
+            let image = broker.image();
             journal_sweeps.start_if_due(broker, &bucket);
+
             let topics = image.topics().filter(|topic| !topic.is_bucket_view());
             for tp in topics.flat_map(|topic| broker.own_partitions(topic)) {
                 work.spend(1).await;
@@ -123,11 +137,16 @@ impl RemoteLogManager {
                 .is_some_and(|open| Rc::ptr_eq(&open, &partition))
         {
             let mut result = Box::pin(self.step(&mut task)).await;
+
+            // Before treating a lost manifest as a conflict, rule out that the topic has been
+            // deleted.
             if matches!(result, Err(TieringError::ManifestLost { .. }))
                 && !partition.is_remote_conflicted()
             {
                 result = Box::pin(self.check_not_deleted(&task)).await.and(result);
             }
+
+            // Log a failure, and record whether the partition conflicts with the bucket.
             let has_failed = result
                 .as_ref()
                 .is_err_and(|error| self.report(&partition, error));
@@ -139,27 +158,36 @@ impl RemoteLogManager {
                 Err(error) => self.broker.report_bucket_conflict(&partition, error).await,
                 Ok(_) => partition.set_remote_conflicted(self.broker.is_remote_halted()),
             }
+
             backoff_intervals = if has_failed {
                 (backoff_intervals * 2).clamp(1, BACKOFF_INTERVALS_MAX)
             } else {
                 0
             };
+
+            // After an upload, continue at once, because more segments may be waiting.
             if !matches!(result, Ok(true)) {
                 partition
                     .wait_until_tiering_is_due(self.delay(backoff_intervals))
                     .await;
             }
         }
+
         self.running.borrow_mut().remove(&tp);
     }
 
-    /// Fails if the deletion of a partition's topic explains the loss of its manifest, or may do so. This node's metadata
-    /// can be old, but the bucket has a backup with the deletion before any object is removed.
+    /// Returns an error if the deletion of the partition's topic explains the loss of its manifest,
+    /// or if that cannot be ruled out now. This node's metadata can be outdated, but the bucket
+    /// gets a backup with the deletion before any object is removed.
     async fn check_not_deleted(&self, task: &TieringTask) -> Result<(), TieringError> {
         let tp = task.partition.tp();
         let _permit = self.maintenance.acquire(1).await;
-        match MetadataBackup::load_latest(&task.bucket).await {
-            _ if self.partition(tp).is_none() => Err(PartitionError::NotFound.into()),
+        let latest = MetadataBackup::load_latest(&task.bucket).await;
+        if self.partition(tp).is_none() {
+            return Err(PartitionError::NotFound.into());
+        }
+
+        match latest {
             Ok(Some(backup)) if backup.contents.deletes(tp.topic) => {
                 Err(TieringError::TopicDeleted)
             }
@@ -187,7 +215,10 @@ impl RemoteLogManager {
         let broker = &self.broker;
         let partition = &task.partition;
         let permit = self.maintenance.acquire(1).await;
+
+        // Forget the state of a leadership that has ended.
         task.leader.take_if(|leader| !leader.is_current());
+
         if broker.is_remote_halted()
             || !partition.uses_tiering()
             || partition.is_recovering()
@@ -195,10 +226,13 @@ impl RemoteLogManager {
         {
             return Ok(false);
         }
+
         if !partition.is_leader() {
             task.follower.maintain(partition, &task.bucket).await?;
             return Ok(false);
         }
+
+        // Maintain the leader's manifest. Writes need a metadata backup that names the partition.
         let leader = task
             .leader
             .get_or_insert_with(|| LeaderTiering::new(Rc::clone(partition), task.bucket.clone()));
@@ -207,7 +241,8 @@ impl RemoteLogManager {
                 && backup::is_backed_up(broker, partition.tp(), partition.leader_epoch())
         };
         match Box::pin(leader.maintain(may_write())).await {
-            // A damaged page stops remote retention, but must not fill the disk.
+            // A missing or corrupt manifest page stops remote retention. Uploads continue, so that
+            // the disk does not fill up.
             Err(
                 error @ TieringError::Remote(
                     RemoteError::Missing { .. } | RemoteError::Corrupt { .. },
@@ -218,6 +253,8 @@ impl RemoteLogManager {
             result => result?,
         }
         drop(permit);
+
+        // Upload one segment. `may_write` can change during the wait for the permit.
         if !leader.has_upload() {
             return Ok(false);
         }
@@ -229,29 +266,40 @@ impl RemoteLogManager {
         Ok(true)
     }
 
-    /// Lets elected replicas lead, once they have compared their logs with the bucket.
+    /// Lets elected replicas lead once they have compared their logs with the bucket.
+    /// `are_required` selects the queue that this task serves. All replicas start in the queue of
+    /// optional checks, and move to the other queue if their check is required.
     async fn check_elected_leaders(self: Rc<Self>, are_required: bool) {
         let queue = if are_required {
             &self.required_checks
         } else {
             &self.broker.replica_manager.context.unchecked_leaders
         };
+
         // After one failure, a round skips the optional checks, so that an outage delays all leaders only once.
         let is_unavailable = Cell::new(false);
         let must_retry = Cell::new(false);
         let check = async |tp| {
-            let (Some(partition), Some(bucket)) = (self.partition(tp), self.broker.bucket()) else {
+            let Some(partition) = self.partition(tp) else {
                 return;
             };
+            let Some(bucket) = self.broker.bucket() else {
+                return;
+            };
+
             if !are_required && partition.requires_bucket_check() {
                 return self.required_checks.push(tp);
             }
             if is_unavailable.get() && partition.skip_optional_bucket_check() {
                 return;
             }
+
             let Err(error) = Box::pin(partition.check_bucket_and_lead(&bucket)).await else {
                 return;
             };
+
+            // The check failed. Queue the replica again, unless the bucket is unavailable and the
+            // check is optional.
             self.report(&partition, &error);
             self.broker.report_bucket_conflict(&partition, &error).await;
             if matches!(error, TieringError::Remote(_) | TieringError::TimedOut) {
@@ -263,21 +311,27 @@ impl RemoteLogManager {
             must_retry.set(true);
             queue.push(tp);
         };
+
+        // Each round checks all queued replicas, and pauses afterwards if any must be retried.
         loop {
             let elected = pin!(queue.take(usize::MAX));
             let stopping = pin!(self.broker.stopping.notified());
             let Either::Left((tps, _)) = select(elected, stopping).await else {
                 return;
             };
+
             stream::iter(tps)
                 .for_each_concurrent(usize::from(MAINTENANCE_MAX), &check)
                 .await;
             is_unavailable.set(false);
-            if self.broker.is_stopping()
-                || must_retry.take()
-                    && !self
-                        .pause(self.interval.min(ELECTED_LEADER_RETRY_MAX))
-                        .await
+
+            if self.broker.is_stopping() {
+                return;
+            }
+            if must_retry.take()
+                && !self
+                    .pause(self.interval.min(ELECTED_LEADER_RETRY_MAX))
+                    .await
             {
                 return;
             }
@@ -286,6 +340,7 @@ impl RemoteLogManager {
 
     /// Counts and logs a failure. Returns `false` if it only reflects a concurrent change of the replica.
     fn report(&self, partition: &Partition, error: &TieringError) -> bool {
+        // Returns whether a rate-limited message may be logged now, and if so notes the time.
         let is_due = |last: &Cell<Option<Instant>>| {
             let is_due = last.get().is_none_or(|at| now() - at >= LOG_INTERVAL);
             if is_due {
@@ -293,6 +348,7 @@ impl RemoteLogManager {
             }
             is_due
         };
+
         let partition = partition.name();
         match error {
             TieringError::Partition(
@@ -301,7 +357,7 @@ impl RemoteLogManager {
                 | PartitionError::ShuttingDown
                 | PartitionError::OffsetOutOfRange { .. },
             ) => return false,
-            // `report_foreign_manifest` does both.
+            // `report_foreign_manifest` counts and logs this error.
             TieringError::ForeignManifest { .. } => {}
             TieringError::ManifestLost { .. } => {
                 count(Counter::RemoteManifestMismatches);

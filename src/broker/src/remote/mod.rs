@@ -51,7 +51,8 @@ pub(crate) struct RemoteStorage {
     pub(crate) config: RemoteConfig,
     /// Created once the cluster ID is known.
     bucket: OnceCell<Bucket>,
-    /// The [generation](BrokerShard::bucket_generation) in which this node found that another cluster owns the bucket.
+    /// The [generation](BrokerShard::bucket_generation) in which this node found that another
+    /// cluster owns the bucket. Uploads and deletions are stopped while that generation lasts.
     halted_in: Cell<Option<u64>>,
     pending_snapshots: RefCell<snapshot::PendingSnapshots>,
     compaction_holds: RefCell<Vec<compaction_hold::CompactionHold>>,
@@ -81,6 +82,7 @@ impl RemoteStorage {
     }
 }
 
+/// Returns the pause between two rounds of a background task.
 fn task_interval(config: &RemoteConfig) -> Duration {
     Duration::from_millis(config.task_interval_ms.max(1))
 }
@@ -93,10 +95,11 @@ pub(crate) fn start(broker: &Rc<BrokerShard>) {
     if config.is_read_only {
         return;
     }
+
     let interval = task_interval(config);
     log_manager::start(broker, interval);
     if broker.is_cluster_node {
-        // On a standalone broker, `startup_check` starts it.
+        // On a standalone broker, `startup_check` starts the backup task.
         backup::start(broker, interval);
     }
     snapshot::start(broker, config);
@@ -111,28 +114,29 @@ impl BrokerShard {
         if remote.config.is_read_only {
             return remote.bucket.get().cloned();
         }
+
         let cluster_id = if self.is_cluster_node {
             self.image.borrow().cluster()?.id()
         } else {
             self.cluster_id
         };
-        Some(
-            remote
-                .bucket
-                .get_or_init(|| Bucket::new(remote.config.clone(), cluster_id))
-                .clone(),
-        )
+        let bucket = remote
+            .bucket
+            .get_or_init(|| Bucket::new(remote.config.clone(), cluster_id));
+        Some(bucket.clone())
     }
 
-    /// Starts a task that drops the remote-only records of a newly opened partition, if it has any and the broker has no
-    /// bucket. They are left when the bucket is removed soon after tiering was disabled. Nobody can read them, and they
-    /// would stop retention and compaction for good.
+    /// Starts a task that drops the remote-only records of a newly opened partition, if the
+    /// partition has such records and the broker has no bucket. The records remain when the bucket
+    /// is removed soon after tiering was disabled. Nobody can read them, and they would stop
+    /// retention and compaction for good.
     pub(crate) fn finish_disabling_tiering(&self, partition: &Rc<Partition>) {
         let has_remote_records =
             |partition: &Rc<Partition>| partition.is_remote(partition.log_start());
         if self.remote.is_some() || !has_remote_records(partition) {
             return;
         }
+
         let weak = Rc::downgrade(partition);
         let task = async move {
             loop {
@@ -140,7 +144,7 @@ impl BrokerShard {
                 let Some(partition) = weak.upgrade().filter(has_remote_records) else {
                     return;
                 };
-                // The next round retries.
+                // Ignore errors, because the next round retries.
                 _ = partition.drop_disabled_remote_records().await;
             }
         };
@@ -174,7 +178,8 @@ impl BrokerShard {
         match self.settings().bucket_conflict {
             BucketConflict::Detected => true,
             BucketConflict::Detached => false,
-            // A standalone broker has no doubt about its leader epochs, so it need not wait for the record.
+            // A standalone broker's leader epochs are always current, so it need not wait until the
+            // controller has recorded the conflict.
             BucketConflict::None => !self.is_cluster_node && self.is_remote_halted(),
         }
     }
@@ -188,7 +193,8 @@ impl BrokerShard {
         }
     }
 
-    /// Tells the controller if `error` is a bucket conflict. The step that failed is retried, and this with it.
+    /// Tells the controller if `error` is a bucket conflict. The caller retries the step that
+    /// failed, which also repeats a report that was lost.
     async fn report_bucket_conflict(&self, partition: &Partition, error: &TieringError) {
         let TieringError::BucketConflict { leader_epoch, .. } = *error else {
             return;
@@ -196,6 +202,7 @@ impl BrokerShard {
         if self.image().cluster().is_none() {
             return partition.set_remote_conflicted(true);
         }
+
         if self
             .record_bucket_conflict(partition.tp(), leader_epoch)
             .await
@@ -205,7 +212,8 @@ impl BrokerShard {
         }
     }
 
-    /// Returns whether the controller has recorded the conflict that the leader in `leader_epoch` has found.
+    /// Reports a conflict that the leader of `tp` found in `leader_epoch`. Returns whether the
+    /// controller has recorded the conflict.
     async fn record_bucket_conflict(&self, tp: TopicPartition, leader_epoch: i32) -> bool {
         let request = ReportBucketConflictRequest {
             topic_id: tp.topic,
@@ -217,7 +225,8 @@ impl BrokerShard {
 
     /// Asks the controller to record a conflict that concerns no particular partition.
     async fn record_node_conflict(&self) {
-        // A current leader epoch proves that the report is newer than the last resolution, which raised all of them.
+        // Send the current leader epoch of an arbitrary partition. That proves that the report is
+        // newer than the last resolution of a conflict, which raised all leader epochs.
         let any = self
             .image()
             .topics()
@@ -231,19 +240,23 @@ impl BrokerShard {
     async fn report_foreign_manifest(self: &Rc<Self>, partition: &Partition, error: &TieringError) {
         count(Counter::RemoteManifestMismatches);
         tracing::error!(partition = %partition.name(), %error, help = "tailwater cluster bucket --help", "another cluster writes to this bucket prefix; uploads and deletions are stopped");
+
         self.halt_remote();
         for shard in (0..self.shards).map(ShardId) {
             let halt = async |broker: &Rc<BrokerShard>| broker.halt_remote();
             // This fails only if the shard has stopped.
             _ = self.invoke_on(shard, CallKind::Internal, halt).await;
         }
+
         if !self.is_cluster_node {
-            // The next startup may not find the conflict again, for example if the topic has been deleted.
+            // Record the conflict, because the next startup may not find it again, for example if
+            // the topic has been deleted.
             self.record_bucket_conflict(partition.tp(), partition.leader_epoch())
                 .await;
         }
     }
 
+    /// Stops this shard's uploads and deletions for the current generation.
     fn halt_remote(&self) {
         if let Some(remote) = &self.remote {
             remote.halted_in.set(Some(self.bucket_generation()));

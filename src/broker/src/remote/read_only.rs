@@ -1,12 +1,16 @@
-//! A read-only broker (`serve --read-only`), which serves another cluster's bucket and never writes to it.
+//! A read-only broker (`serve --read-only`), which serves another cluster's bucket and never writes
+//! to it.
 //!
-//! Shard 0 periodically copies the newest metadata backup into the local metadata, where each topic with records in the
-//! bucket becomes a mirror topic. Every shard then attaches its partitions to their newest manifests. The internal
-//! topics are the broker's own, so consumer groups work as usual.
+//! [`Broker::follow_bucket`] starts a task on shard 0 that periodically copies the newest metadata
+//! backup into the local metadata. Each topic with records in the bucket becomes a mirror topic
+//! there, called a bucket view. Every shard then attaches its partitions to their newest manifests.
+//! The internal topics are the broker's own, so consumer groups work as usual.
 
 use std::cell::Cell;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
+use tailwater_metadata::MetadataImage;
+use uuid::Uuid;
 
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt};
@@ -54,7 +58,8 @@ pub enum ReadOnlyError {
     /// A partition could not be attached to its manifest.
     #[error("partition {0}: {1}")]
     Partition(String, TieringError),
-    /// The newest backup or manifest is older than the one in use. Following it could bring back revoked ACLs.
+    /// The newest backup or manifest is older than the one in use. Following the older object could
+    /// bring back revoked ACLs.
     #[error(
         "the newest {what} has number {found}, but {loaded} was loaded earlier; if the bucket was rolled back, restart with an empty --data-dir"
     )]
@@ -82,6 +87,9 @@ impl Broker {
                 return Ok(());
             };
             let cluster_id = choose_cluster(config, config.source_cluster_id).await?;
+
+            // Refuse a data directory with topics from elsewhere, because copying the backup would
+            // delete them.
             let image = broker.image();
             let id_text = cluster_id.to_string();
             let is_view = |topic: &Topic| {
@@ -96,6 +104,8 @@ impl Broker {
             {
                 return Err(ReadOnlyError::ForeignTopic(topic.name.to_string()));
             }
+
+            // Load the bucket once before returning, and then periodically in the background.
             broker
                 .broadcast(async move |broker| broker.open_bucket_of(cluster_id))
                 .await;
@@ -111,7 +121,7 @@ impl Broker {
     }
 }
 
-/// Rejects the metadata changes that a read-only broker does not allow: all that the next backup would undo.
+/// Rejects a metadata change on a read-only broker if the next backup would undo the change.
 pub(crate) fn check_allowed(
     broker: &BrokerShard,
     request: &ControllerRequest,
@@ -119,6 +129,7 @@ pub(crate) fn check_allowed(
     let Some(RemoteConfig { url, .. }) = broker.read_only_config() else {
         return Ok(());
     };
+
     let is_allowed = match request {
         ControllerRequest::CreateTopics(request) => request
             .topics
@@ -133,12 +144,13 @@ pub(crate) fn check_allowed(
         | ControllerRequest::DescribeQuorum(_) => true,
         _ => false,
     };
-    is_allowed
-        .then_some(())
-        .ok_or_else(|| MetadataError::ReadOnlyBroker(url.as_str().into()))
+    if !is_allowed {
+        return Err(MetadataError::ReadOnlyBroker(url.as_str().into()));
+    }
+    Ok(())
 }
 
-/// The periodic task on shard 0.
+/// The periodic task on shard 0 that follows the bucket.
 struct BucketFollower {
     bucket: Bucket,
     /// The number of the backup that was copied last.
@@ -159,17 +171,22 @@ impl BucketFollower {
         }
     }
 
+    /// Copies the newest metadata backup, and then refreshes the partitions of all shards. A failed
+    /// partition is only reported.
     async fn refresh(&self, broker: &Rc<BrokerShard>) -> Result<(), ReadOnlyError> {
         Box::pin(self.refresh_metadata(broker)).await?;
+
+        // Serve nothing if the source has ACLs that this broker would not enforce.
         if !broker.image().security().acls.is_empty() && broker.settings().access.is_none() {
             let block = async |broker: &Rc<BrokerShard>| {
-                bucket_views(broker)
-                    .iter()
-                    .for_each(|view| view.set_readable(false))
+                for view in bucket_views(broker) {
+                    view.set_readable(false);
+                }
             };
             broker.broadcast(block).await;
             return Err(ReadOnlyError::NoAuthorizer);
         }
+
         let results = broker
             .broadcast(async |broker| refresh_partitions(broker).await)
             .await;
@@ -179,13 +196,15 @@ impl BucketFollower {
         Ok(())
     }
 
+    /// Copies the topics and the security state of the newest backup into the local metadata,
+    /// unless that backup has been copied already.
     async fn refresh_metadata(&self, broker: &Rc<BrokerShard>) -> Result<(), ReadOnlyError> {
         let url = &self.bucket.config().url;
         let number = MetadataBackup::latest_number(&self.bucket).await?;
         let number = number.ok_or_else(|| BackupError::NotFound(url.clone()))?;
         let loaded = self.backup_number.get();
         if number < loaded {
-            // The partitions may still have new records.
+            // Only report the rollback, because the partitions may still have new records.
             self.report(&ReadOnlyError::RolledBack {
                 what: "metadata backup".to_owned(),
                 found: number,
@@ -195,42 +214,23 @@ impl BucketFollower {
         if number <= loaded {
             return Ok(());
         }
+
         let backup = MetadataBackup::load(&self.bucket, number).await?;
         let settings = broker.settings();
         let url = url.clone();
         let cluster_id = self.bucket.cluster_id();
         let decode = move || -> Result<_, BackupError> {
             let state = backup.state(settings)?;
-            let has_records = |topic: &Topic| {
-                backup
-                    .contents
-                    .topics
-                    .get(&topic.id)
-                    .is_some_and(|entry| entry.kind.is_some())
-            };
-            let topics = state
-                .image()
-                .topics()
-                .filter(|topic| !topic.is_internal() && has_records(topic));
-            let topics = topics.map(|topic| SourceTopic {
-                name: topic.name.clone(),
-                origin: Origin {
-                    source: url.as_str().into(),
-                    cluster_id: cluster_id.to_string().into(),
-                    topic_id: topic.id,
-                    epochs: vec![backup.leader_epoch_bound(); topic.partitions as usize],
-                    phase: Phase::Following,
-                    ..Origin::default()
-                },
-                overrides: topic.overrides.clone(),
-            });
-            Ok((topics.collect(), Security::clone(state.image().security())))
+            let topics = source_topics(&backup, state.image(), &url, cluster_id);
+            Ok((topics, Security::clone(state.image().security())))
         };
+        let decoded = spawn_blocking(decode).await?;
+
+        // A backup can have any size, so the controller always copies it on a worker thread.
         let copy = |controller: &mut Controller,
                     (topics, security): (Vec<SourceTopic>, Security)| {
             controller.copy_backup(topics, &security)
         };
-        let decoded = spawn_blocking(decode).await?;
         LocalControlPlane::of(broker)
             .expect("a read-only broker is standalone")
             .change_metadata(decoded, |_, _| true, copy)
@@ -239,6 +239,7 @@ impl BucketFollower {
         Ok(())
     }
 
+    /// Counts a failed refresh, and logs a rate-limited warning.
     fn report(&self, error: &ReadOnlyError) {
         count(Counter::ReadOnlyRefreshErrors);
         if self
@@ -250,6 +251,31 @@ impl BucketFollower {
             tracing::warn!(%error, "failed to refresh from the bucket; retrying");
         }
     }
+}
+
+/// Describes each topic of `backup` that has records in the bucket as the source of a mirror. `image` is the backup's decoded metadata.
+fn source_topics(
+    backup: &MetadataBackup,
+    image: &MetadataImage,
+    url: &str,
+    cluster_id: Uuid,
+) -> Vec<SourceTopic> {
+    image
+        .topics()
+        .filter(|topic| !topic.is_internal() && backup.is_uploaded(topic.id))
+        .map(|topic| SourceTopic {
+            name: topic.name.clone(),
+            origin: Origin {
+                source: url.into(),
+                cluster_id: cluster_id.to_string().into(),
+                topic_id: topic.id,
+                epochs: vec![backup.leader_epoch_bound(); topic.partitions as usize],
+                phase: Phase::Following,
+                ..Origin::default()
+            },
+            overrides: topic.overrides.clone(),
+        })
+        .collect()
 }
 
 /// Returns this shard's partitions that are served from the bucket.
@@ -267,21 +293,28 @@ async fn refresh_partitions(broker: &BrokerShard) -> Result<(), ReadOnlyError> {
         let found = result.map_err(|error| ReadOnlyError::Partition(partition.name(), error))?;
         check_not_rolled_back(&partition, found)
     };
+
     let views = bucket_views(broker).into_iter();
-    let (diskless, others): (Vec<_>, Vec<_>) = views.partition(|it| it.topic().config.is_diskless);
+    let (diskless, others): (Vec<_>, Vec<_>) =
+        views.partition(|view| view.topic().config.is_diskless);
+
     let results = stream::iter(others)
         .map(refresh)
         .buffer_unordered(CONCURRENT_PARTITIONS_MAX);
     let result = results
         .fold(Ok(()), async |first, next| first.and(next))
         .await;
+
+    // Diskless partitions also need their journals. Their state is moved out of its cell, so that
+    // no borrow is held across the await.
     let mut views = broker.journal_views.take();
     let replayed = Box::pin(views.refresh(&bucket, &broker.storage, diskless)).await;
     broker.journal_views.replace(views);
     result.and(replayed)
 }
 
-/// Checks that `found`, the number of a partition's newest manifest, is not below that of the attached one.
+/// Checks that `found`, the number of a partition's newest manifest, is not below the number of the
+/// attached manifest.
 pub(super) fn check_not_rolled_back(
     partition: &Partition,
     found: u64,
@@ -306,14 +339,19 @@ async fn refresh_partition(
 ) -> Result<u64, TieringError> {
     let attached = partition.remote_summary().map(|summary| summary.manifest);
     let latest = bucket.latest_manifest_number(partition.tp()).await?;
-    if let Some(number) = latest.filter(|_| latest > attached) {
+
+    if latest > attached
+        && let Some(number) = latest
+    {
         let manifest = bucket.load_manifest_number(partition.tp(), number).await?;
-        // A manifest with a higher epoch than the advertised one waits for the backup that preceded it.
+        // Skip a manifest with a higher epoch than the advertised epoch, until the metadata backup
+        // that preceded the manifest has been copied.
         if manifest.leader_epoch > partition.leader_epoch() {
             return Ok(number);
         }
         partition.attach_remote(bucket, &manifest).await?;
     }
+
     partition.set_readable(true);
     Ok(latest.unwrap_or(0))
 }

@@ -1,4 +1,9 @@
-//! The task that periodically copies the compacted partitions that this shard leads to the bucket, one at a time.
+//! The task that periodically copies the compacted partitions that this shard leads to the bucket,
+//! one at a time.
+//!
+//! The copy of a partition is its snapshot. Each round first notes which snapshots are due
+//! ([`mark_pending`]), which is the basis of the snapshot lag metric, and then updates them
+//! ([`update_all`]).
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -14,39 +19,61 @@ use super::backup::format::manifest_kind;
 use super::backup::is_backed_up;
 use crate::broker::BrokerShard;
 
+/// The writer of each partition's snapshot. Writers are kept from one round to the next.
 type Snapshots = BTreeMap<TopicPartition, RemoteSnapshot>;
 
-/// The partitions whose snapshots are due, each with the high watermark to reach and the time at which it was seen.
+/// The partitions whose snapshots are due.
 #[derive(Default)]
-pub(super) struct PendingSnapshots(BTreeMap<TopicPartition, (i64, Instant)>);
+pub(super) struct PendingSnapshots {
+    by_partition: BTreeMap<TopicPartition, PendingSnapshot>,
+}
+
+/// A snapshot that is due.
+#[derive(Clone, Copy)]
+struct PendingSnapshot {
+    /// The high watermark that the snapshot must reach.
+    offset: i64,
+    /// When that high watermark was seen.
+    since: Instant,
+}
 
 impl PendingSnapshots {
     /// Returns the age of the oldest entry.
     pub(super) fn lag(&self) -> Duration {
-        let ages = self.0.values().map(|(_, since)| since.elapsed());
+        let ages = self
+            .by_partition
+            .values()
+            .map(|pending| pending.since.elapsed());
         ages.max().unwrap_or_default()
     }
 
-    /// Adds a partition that needs a snapshot, with its entry in `previous` if it has one.
-    fn add(&mut self, partition: &Partition, previous: Option<(i64, Instant)>) {
+    fn get(&self, tp: TopicPartition) -> Option<PendingSnapshot> {
+        self.by_partition.get(&tp).copied()
+    }
+
+    /// Adds a partition if it needs a snapshot. `previous` is the partition's entry from the last round, which stays in effect until a snapshot has reached it.
+    fn add(&mut self, partition: &Partition, previous: Option<PendingSnapshot>) {
         let topic = partition.topic();
         let end = partition.high_watermark().0;
         let is_copied =
             topic.config.compact && &*topic.name != TRANSACTIONS_TOPIC && topic.mirror().is_none();
         if is_copied && partition.is_leader() && end > 0 {
-            let (offset, since) = previous.unwrap_or((end, now()));
-            self.0.insert(partition.tp(), (offset.min(end), since));
+            let mut pending = previous.unwrap_or(PendingSnapshot {
+                offset: end,
+                since: now(),
+            });
+            pending.offset = pending.offset.min(end);
+            self.by_partition.insert(partition.tp(), pending);
         }
     }
 
-    /// Removes a partition's entry if its snapshot, which ends at `end_offset`, has reached it.
+    /// Removes a partition's entry if its snapshot, which ends at `end_offset`, has reached the entry's offset.
     fn complete(&mut self, tp: TopicPartition, end_offset: i64) {
         if self
-            .0
-            .get(&tp)
-            .is_some_and(|(offset, _)| *offset <= end_offset)
+            .get(tp)
+            .is_some_and(|pending| pending.offset <= end_offset)
         {
-            self.0.remove(&tp);
+            self.by_partition.remove(&tp);
         }
     }
 }
@@ -56,19 +83,16 @@ async fn mark_pending(broker: &BrokerShard) {
     let Some(remote) = &broker.remote else {
         return;
     };
+
     let mut pending = PendingSnapshots::default();
     let mut work = YieldBudget::default();
     let partitions = broker.partitions.borrow().all();
     for partition in partitions {
         work.spend(1).await;
-        let previous = remote
-            .pending_snapshots
-            .borrow()
-            .0
-            .get(&partition.tp())
-            .copied();
+        let previous = remote.pending_snapshots.borrow().get(partition.tp());
         pending.add(&partition, previous);
     }
+
     *remote.pending_snapshots.borrow_mut() = pending;
 }
 
@@ -77,12 +101,18 @@ pub(super) fn start(broker: &Rc<BrokerShard>, config: &RemoteConfig) {
     let broker = Rc::clone(broker);
     let startup_ms = config.task_interval_ms;
     let interval_ms = config.backup_interval_ms;
+
     spawn("remote snapshots", async move {
         let mut snapshots = Snapshots::new();
         while !broker.is_stopping() {
-            let mut pause_ms = startup_ms;
             mark_pending(&broker).await;
-            if let Some(bucket) = broker.bucket().filter(|_| broker.backup.borrow().is_some()) {
+
+            // Until the first metadata backup is known, only check again after the shorter startup pause.
+            let has_backup = broker.backup.borrow().is_some();
+            let mut pause_ms = startup_ms;
+            if let Some(bucket) = broker.bucket()
+                && has_backup
+            {
                 snapshots = Box::pin(update_all(&broker, &bucket, snapshots)).await;
                 pause_ms = interval_ms;
             }
@@ -102,11 +132,16 @@ async fn update_all(
     let mut work = YieldBudget::default();
     let mut has_logged = false;
     let partitions = broker.partitions.borrow().all();
+
     for partition in partitions {
         work.spend(1).await;
         let snapshot = previous.remove(&partition.tp());
         match update(broker, bucket, &partition, snapshot).await {
-            Ok(snapshot) => current.extend(snapshot.map(|snapshot| (partition.tp(), snapshot))),
+            Ok(Some(snapshot)) => {
+                current.insert(partition.tp(), snapshot);
+            }
+            Ok(None) => {}
+            // The replica stopped leading or was closed, which is not a failure.
             Err(TieringError::Partition(
                 PartitionError::WrongRole
                 | PartitionError::FencedLeaderEpoch { .. }
@@ -119,7 +154,8 @@ async fn update_all(
                 }
                 broker.report_bucket_conflict(&partition, &error).await;
                 count(Counter::RemoteSnapshotErrors);
-                if !std::mem::replace(&mut has_logged, true) {
+                if !has_logged {
+                    has_logged = true;
                     tracing::warn!(partition = %partition.name(), %error, "failed to update the snapshot of a compacted partition");
                 }
             }
@@ -128,15 +164,19 @@ async fn update_all(
     current
 }
 
+/// Brings one partition's snapshot up to date, if the partition may write. `snapshot` is its writer
+/// from the previous round. Returns the writer for the next round.
 async fn update(
     broker: &BrokerShard,
     bucket: &Bucket,
     partition: &Rc<Partition>,
     snapshot: Option<RemoteSnapshot>,
 ) -> Result<Option<RemoteSnapshot>, TieringError> {
-    // Tiering fences the writer, which would not notice as long as the log is unchanged.
+    // Drop a writer whose leadership has ended or whose partition has become tiered. Tiering fences
+    // the writer, but the writer would not notice that as long as the log is unchanged.
     let snapshot = snapshot
         .filter(|snapshot| snapshot.check_leader().is_ok() && partition.remote_summary().is_none());
+
     // A partition that was tiered before it became compacted keeps its manifest until its remote segments are deleted.
     let may_write = partition.has_committed_epoch_start()
         && partition.log_end() > 0
@@ -146,15 +186,18 @@ async fn update(
     if !may_write {
         return Ok(snapshot);
     }
+
     let kind = manifest_kind(&partition.topic());
     let mut snapshot = match (kind, snapshot) {
         (Some(ManifestKind::Snapshot), Some(snapshot)) => snapshot,
         (Some(ManifestKind::Snapshot), None) => {
             RemoteSnapshot::open(bucket, Rc::clone(partition)).await?
         }
+        // The topic is no longer uploaded, so its snapshot is cleared.
         (None, Some(snapshot)) => return snapshot.clear().await.map(|()| None),
         (None, None) | (Some(ManifestKind::Tiered), _) => return Ok(None),
     };
+
     snapshot.update().await?;
     if let Some(remote) = &broker.remote {
         let mut pending = remote.pending_snapshots.borrow_mut();

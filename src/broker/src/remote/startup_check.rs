@@ -1,7 +1,9 @@
-//! Compares a standalone broker's logs with the bucket at startup, because its disk may be an old snapshot. In a cluster,
-//! each replica does that when it is elected.
+//! Compares a standalone broker's logs with the bucket at startup, because its disk may be an old
+//! snapshot. In a cluster, each replica makes that comparison when it is elected.
 //!
-//! Every write to the bucket needs a known metadata backup, so starting the backup task last holds back all of them.
+//! [`Broker::check_bucket`] repeats the comparison until it succeeds on all shards, and only then
+//! starts the backup task. Every write to the bucket needs a known metadata backup, so no write
+//! happens earlier.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -22,8 +24,8 @@ use crate::cross_shard::CallKind;
 
 /// The longest that clients wait for the first round.
 const STARTUP_DELAY_MAX: Duration = Duration::from_secs(2);
-/// The most rounds, so that one unreadable manifest does not stop all uploads. A partition that remains is compared
-/// before its first upload.
+/// The most rounds, so that one unreadable manifest does not stop all uploads. A partition that is
+/// still unchecked afterwards is compared before its first upload.
 const ROUNDS_MAX: u32 = 60;
 /// The longest pause between two rounds.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -37,10 +39,12 @@ impl Broker {
         let Some(remote) = &self.inner.remote else {
             return;
         };
+
         let broker = Rc::clone(&self.inner);
         let interval = task_interval(&remote.config);
         let round_ended = Rc::new(Notify::new());
         let notifier = Rc::clone(&round_ended);
+
         let task = async move {
             for round in 0..ROUNDS_MAX {
                 let check = async move |broker: &Rc<BrokerShard>| {
@@ -49,32 +53,40 @@ impl Broker {
                 let calls = (0..broker.shards)
                     .map(|shard| broker.invoke_on(ShardId(shard), CallKind::Internal, check));
                 let is_complete = !join_all(calls).await.contains(&Ok(false));
+
                 notifier.notify_one();
                 if is_complete || broker.is_stopping() {
                     break;
                 }
                 sleep(interval.min(PAUSE_MAX)).await;
             }
+
             backup::start(&broker, interval);
         };
+
+        // Delay the startup for at most the first round.
         spawn("bucket check", Box::pin(task)).detach();
         _ = timeout(STARTUP_DELAY_MAX, round_ended.notified()).await;
     }
 }
 
-/// Compares the partitions that are not known to match the bucket. Returns `false` after a failure that may pass.
+/// Compares this shard's partitions that are not known to match the bucket. Returns `false` after a
+/// failure that may be transient.
 async fn check_shard(broker: &Rc<BrokerShard>, is_first_round: bool) -> bool {
     let is_detached = broker.settings().bucket_conflict == BucketConflict::Detached;
     let Some(bucket) = broker.bucket().filter(|_| !is_detached) else {
         return true;
     };
+
     let mut partitions = broker.partitions.borrow().all();
     partitions.retain(|partition| partition.topic().is_uploaded() && partition.is_leader());
     if is_first_round {
-        partitions
-            .iter()
-            .for_each(|partition| partition.assume_behind_bucket());
+        for partition in &partitions {
+            partition.assume_behind_bucket();
+        }
     }
+
+    // After one such failure, the remaining partitions wait for the next round.
     let has_failed = Cell::new(false);
     let check = async |partition: Rc<Partition>| {
         if has_failed.get() || broker.is_stopping() || !partition.is_behind_bucket() {
@@ -87,10 +99,11 @@ async fn check_shard(broker: &Rc<BrokerShard>, is_first_round: bool) -> bool {
             Err(TieringError::Remote(
                 RemoteError::Unavailable { .. } | RemoteError::Denied { .. },
             )) => has_failed.set(true),
-            // The partition's own task meets and reports any other error.
+            // The partition's own task runs into any other error too, and reports it.
             Ok(()) | Err(_) => {}
         }
     };
+
     stream::iter(partitions)
         .for_each_concurrent(CONCURRENT_READS, &check)
         .await;

@@ -1,12 +1,14 @@
 //! Removes the objects of deleted topics from the bucket.
 //!
-//! The controller records a *remote deletion* together with each topic deletion. Only that record permits emptying a
-//! topic's prefix; a topic that is merely unknown is left alone. Metadata backups include the record, so a restored
-//! cluster completes the deletion.
+//! The controller records a *remote deletion* together with each topic deletion. Only that record
+//! permits emptying a topic's prefix; a topic that is merely unknown is left alone. Metadata
+//! backups include the record, so a restored cluster completes the deletion.
 //!
-//! The active broker with the lowest ID does the work. It is idempotent, so two nodes may overlap. A leader that has not
-//! yet seen the deletion can still put objects, and a failed put can take effect late. The record is therefore kept until
-//! the prefix has stayed empty for a sweep interval during which no broker was fenced.
+//! The active broker with the lowest ID does the work, in [`DeletionTask::run_pass`]. The work is
+//! idempotent, so two nodes may overlap. A leader that has not yet seen the deletion can still put
+//! objects, and a failed put can take effect late. Each prefix is therefore emptied at least twice,
+//! and the record is kept until the prefix has stayed empty for a quiet period (one sweep interval)
+//! during which no broker was fenced.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -54,17 +56,21 @@ pub(crate) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
     spawn("remote topic deletion", Box::pin(run)).detach();
 }
 
+/// The state of the deletion task between two passes.
 struct DeletionTask {
     broker: Rc<BrokerShard>,
     /// The time since which each pending topic's prefix has been empty, as far as this node knows.
     emptied_at: BTreeMap<Uuid, Instant>,
-    /// The last time that a broker was seen to be fenced. Its metadata may be arbitrarily old.
+    /// The last time that a broker was seen to be fenced. A fenced broker's metadata may be
+    /// arbitrarily old.
     fenced_at: Instant,
     /// The topic whose deletion failed last. A pass starts after it, so that undeletable objects block no other topic.
     last_failed: Uuid,
 }
 
 impl DeletionTask {
+    /// Empties the prefixes of the deleted topics that are due, and tells the controller which
+    /// deletions are finished.
     async fn run_pass(&mut self, bucket: &Bucket) {
         let image = self.broker.image();
         // Only topics that are still pending move to the new map.
@@ -72,6 +78,9 @@ impl DeletionTask {
         if !self.is_responsible(&image) {
             return;
         }
+
+        // A fenced broker may not know about a deletion and may still put objects, so it restarts
+        // the quiet period.
         let has_fenced_broker = image
             .cluster()
             .is_some_and(|cluster| cluster.brokers().any(|other| other.is_fenced));
@@ -81,12 +90,15 @@ impl DeletionTask {
         let quiet_period = Duration::from_millis(bucket.config().sweep_interval_ms)
             .clamp(QUIET_PERIOD_MIN, QUIET_PERIOD_MAX);
         let is_cluster_settled = !has_fenced_broker && self.fenced_at.elapsed() >= quiet_period;
+
         let mut topic_ids = Vec::new();
         let mut failures = 0;
         let mut work = YieldBudget::default();
         let last_failed = self.last_failed;
         let later = image.remote_deletions().filter(|id| *id > last_failed);
         let earlier = image.remote_deletions().take_while(|id| *id <= last_failed);
+
+        // A topic is due if its prefix has not been emptied yet, or if its quiet period is over.
         for id in later.chain(earlier) {
             work.spend(1).await;
             let mut emptied_at = previous.remove(&id);
@@ -94,8 +106,10 @@ impl DeletionTask {
                 emptied_at.is_none_or(|at| is_cluster_settled && at.elapsed() >= quiet_period);
             let has_budget =
                 failures < FAILURES_PER_PASS_MAX && topic_ids.len() < FINISHED_PER_PASS_MAX;
+
             if is_due && has_budget && self.may_delete(&image, id) {
                 match bucket.delete_topic(id).await {
+                    // The prefix has stayed empty for the quiet period, so the deletion is finished.
                     Ok(0) if emptied_at.is_some() => topic_ids.push(id),
                     Ok(objects) => {
                         if objects > 0 {
@@ -103,12 +117,20 @@ impl DeletionTask {
                         }
                         emptied_at = Some(now());
                     }
-                    // The bucket has counted and logged the error. Some late objects may have been found and deleted.
-                    Err(_) => (failures, emptied_at, self.last_failed) = (failures + 1, None, id),
+                    // The bucket has counted and logged the error. Start over, because some late objects may have been found and deleted.
+                    Err(_) => {
+                        failures += 1;
+                        emptied_at = None;
+                        self.last_failed = id;
+                    }
                 }
             }
-            self.emptied_at.extend(emptied_at.map(|at| (id, at)));
+
+            if let Some(emptied_at) = emptied_at {
+                self.emptied_at.insert(id, emptied_at);
+            }
         }
+
         if !topic_ids.is_empty()
             && let Err(error) = self
                 .broker
@@ -119,6 +141,7 @@ impl DeletionTask {
         }
     }
 
+    /// Returns whether this node is standalone or the active broker with the lowest ID.
     fn is_responsible(&self, image: &MetadataImage) -> bool {
         image.cluster().is_none_or(|cluster| {
             let active = cluster.brokers().filter(|other| other.is_active());
@@ -126,6 +149,7 @@ impl DeletionTask {
         })
     }
 
+    /// Returns whether the objects of the deleted topic `id` may be removed now.
     fn may_delete(&self, image: &MetadataImage, id: Uuid) -> bool {
         // The topic still exists if a standalone broker crashed between the two records of its deletion.
         image.topic_by_id(id).is_none()

@@ -1,7 +1,9 @@
-//! Sends ISR proposals to the controller (KIP-497): one request at a time, for all partitions that have one.
+//! Sends ISR proposals to the controller (KIP-497): one request at a time, for all partitions that
+//! have a proposal.
 //!
-//! No response withdraws a proposal, because an earlier request that timed out may still be committed. A partition
-//! keeps its proposal, and waits for its proposed members, until it gets a state with a higher partition epoch.
+//! No response withdraws a proposal, because an earlier request that timed out may still be
+//! committed. A partition keeps its proposal, and waits for its proposed members, until it gets a
+//! state with a higher partition epoch.
 
 use std::rc::Rc;
 
@@ -15,11 +17,13 @@ use super::{Backoff, REQUEST_PARTITIONS_MAX};
 use crate::BrokerError;
 use crate::broker::BrokerShard;
 
+/// Sends the queued proposals and applies the results. Never returns.
 pub(super) async fn run(broker: Rc<BrokerShard>) {
     let queue = &broker.replica_manager.context.isr_proposals;
     let limit = Semaphore::new(1);
     let mut backoff = Backoff::default();
     loop {
+        // Take the queued partitions that still have a proposal.
         let proposal = |tp| {
             let partition = broker.replica(tp)?;
             let change = partition.isr_proposal()?;
@@ -31,6 +35,9 @@ pub(super) async fn run(broker: Rc<BrokerShard>) {
         if changes.is_empty() {
             continue;
         }
+
+        // Send the request, and keep in `partitions` only those to retry. A partition without a
+        // result is retried too.
         match send(&broker, &limit, changes).await {
             Ok(results) => {
                 let mut results = results.into_iter();
@@ -45,13 +52,15 @@ pub(super) async fn run(broker: Rc<BrokerShard>) {
                 tracing::debug!(%error, partitions = partitions.len(), "AlterPartition failed; retrying");
             }
         }
-        partitions
-            .iter()
-            .for_each(|partition| queue.push(partition.tp()));
+
+        for partition in &partitions {
+            queue.push(partition.tp());
+        }
         backoff.after_request(!partitions.is_empty()).await;
     }
 }
 
+/// Sends one AlterPartition request. Returns the result of each change, in order.
 async fn send(
     broker: &BrokerShard,
     limit: &Semaphore,
@@ -75,9 +84,12 @@ fn needs_retry(partition: &Partition, result: Result<PartitionState, MetadataErr
         }
         Err(error) => error,
     };
+
     count(Counter::IsrUpdateFailures);
     tracing::debug!(partition = %partition.name(), %error, "ISR change rejected");
-    // After these errors the controller has a newer state, which the metadata will bring.
+
+    // Do not retry after these errors. They mean that the controller has a newer state, which will
+    // arrive with the metadata.
     !matches!(
         error,
         MetadataError::IneligibleReplica

@@ -1,4 +1,9 @@
 //! Makes a shard's replicas match the metadata.
+//!
+//! Shard 0 calls [`BrokerShard::publish_metadata`] with each new image, and every shard then runs
+//! [`BrokerShard::apply_metadata`]. That works out which replicas the image affects, and passes
+//! them to [`BrokerShard::reconcile_all`], which opens and updates the replicas that are assigned
+//! to this broker, and closes the others and drops their logs.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,19 +27,19 @@ use super::update::MetadataUpdate;
 use crate::broker::BrokerShard;
 use crate::{BrokerError, coordinator, state_log};
 
-/// The replicas that are updated between two chances to yield.
+/// The number of replicas that are updated between two chances to yield.
 const REPLICAS_PER_STEP: usize = 32;
 
 /// Whether the publication of metadata waits until the logs of the replicas that it closes are dropped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LogDrops {
-    /// It waits, so that the next update can open the same partitions at once.
+    /// The publication waits, so that the next update can open the same partitions at once.
     Awaited,
-    /// It does not, so that a slow disk cannot delay a change of leader.
+    /// The publication does not wait, so that a slow disk cannot delay a change of leader.
     InBackground,
 }
 
-/// The storage configuration of each topic, so that its logs share one.
+/// A cache of each topic's storage configuration, so that the logs of a topic share one allocation.
 #[derive(Default)]
 struct LogConfigs(BTreeMap<Uuid, Rc<LogConfig>>);
 
@@ -70,6 +75,7 @@ impl BrokerShard {
             self.clamp_warning.log_for(&image, changes);
         }
         state_log::log_update(&self.image(), &image, changes.as_deref());
+
         let update = Arc::new(MetadataUpdate::new(&self.image(), image, changes));
         let apply = async move |broker: &Rc<BrokerShard>| {
             broker.apply_metadata(&update).await;
@@ -82,14 +88,18 @@ impl BrokerShard {
         self.broadcast(apply).await;
     }
 
-    /// Applies new metadata. New replicas are opened first. The image, the coordinators and their partitions then
-    /// change in one step, without an await. The other replicas follow in that step too, unless they are so many that
-    /// the shard must yield. A replica whose turn has not come acts as on a node that has yet to receive the update.
-    /// Never waits for the disk.
+    /// Applies new metadata to this shard. Never waits for the disk.
+    ///
+    /// The image, the coordinators and the coordinators' partitions change in one step, without an
+    /// await. The other replicas follow in that step too, unless there are so many that the shard
+    /// must yield. A replica whose turn has not come behaves as on a node that has yet to receive
+    /// the update.
     async fn apply_metadata(self: &Rc<Self>, update: &MetadataUpdate) {
         let image = &update.image;
         let mut configs = LogConfigs::default();
         let mut work = YieldBudget::default();
+
+        // Open the new replicas first, so that they exist once requests see the new image.
         let affected = self.affected_partitions(update).await;
         for tp in &affected {
             if let Some((topic, _)) = self.assignment(image, *tp) {
@@ -97,42 +107,31 @@ impl BrokerShard {
             }
             work.spend(1).await;
         }
+
+        // Switch to the new image. There must be no await from here until the coordinators are
+        // updated.
         if update.affects_all_leaders {
             self.replica_manager.failovers.update(&self.image(), image);
         }
         let before = self.image.replace(Arc::clone(image));
         self.replica_manager.context.set_image(Arc::clone(image));
-        let reconfigured: Vec<_> = match &update.reconfigured_topics {
-            Some(ids) => {
-                let topics = ids.iter().filter_map(|id| image.topic_by_id(*id));
-                topics
-                    .flat_map(|topic| self.own_partitions(topic))
-                    .collect()
-            }
-            None => self
-                .partitions
-                .borrow()
-                .all()
-                .iter()
-                .map(|of| of.tp())
-                .collect(),
-        };
-        // An election reads the settings from the image, so it must not see new settings with an old state.
+
+        // Update the replicas of the internal topics at once. After a change of settings, do the same for all affected replicas: an election reads the settings from the image, so it must not see new settings with an old state.
+        let reconfigured = self.reconfigured_partitions(update);
         let has_new_settings = update.reconfigured_topics.is_none();
-        let internal_ids: Vec<_> = [&before, image]
-            .into_iter()
-            .flat_map(|image| [OFFSETS_TOPIC, TRANSACTIONS_TOPIC].map(|name| image.topic(name)))
-            .filter_map(|topic| Some(topic?.id))
-            .collect();
+        let internal_ids = internal_topic_ids(&before, image);
         let (at_once, others): (Vec<_>, Vec<_>) =
             affected.iter().chain(&reconfigured).partition(|tp| {
-                internal_ids.contains(&tp.topic) || has_new_settings && affected.contains(tp)
+                internal_ids.contains(&tp.topic) || (has_new_settings && affected.contains(tp))
             });
         self.reconcile_all(at_once);
+
         for id in &update.deleted_topics {
             self.traffic.remove(*id);
         }
         self.update_coordinators(&update.deleted_topics);
+
+        // Update the remaining replicas, yielding between steps.
         let mut work = YieldBudget::default();
         for step in others.chunks(REPLICAS_PER_STEP) {
             self.reconcile_all(step.iter().copied());
@@ -143,12 +142,26 @@ impl BrokerShard {
         }
     }
 
+    /// Returns this shard's partitions whose topic configuration may have changed.
+    fn reconfigured_partitions(&self, update: &MetadataUpdate) -> Vec<TopicPartition> {
+        let Some(ids) = &update.reconfigured_topics else {
+            let open = self.partitions.borrow().all();
+            return open.iter().map(|partition| partition.tp()).collect();
+        };
+        let topics = ids.iter().filter_map(|id| update.image.topic_by_id(*id));
+        topics
+            .flat_map(|topic| self.own_partitions(topic))
+            .collect()
+    }
+
     /// Returns this shard's partitions whose replica may have to be opened, dropped or given a new role.
     async fn affected_partitions(&self, update: &MetadataUpdate) -> BTreeSet<TopicPartition> {
         let mut affected = BTreeSet::new();
         let mut work = YieldBudget::default();
+
         let Some(changed) = &update.partitions else {
-            // At the first image, this includes the recovered logs that are no longer assigned here.
+            // Any partition may have changed. At the first image, that includes the recovered logs
+            // that are no longer assigned to this broker.
             affected.extend(self.storage.recovered_logs());
             for topic in update.image.topics() {
                 let own = self.own_partitions(topic);
@@ -157,6 +170,8 @@ impl BrokerShard {
             }
             return affected;
         };
+
+        // Otherwise only the changed partitions and the partitions of deleted topics are affected.
         affected.extend(changed.iter().filter(|tp| self.owner(**tp) == self.shard));
         let before = self.image();
         for topic in update
@@ -183,10 +198,11 @@ impl BrokerShard {
         } else {
             return None;
         };
-        state
-            .replicas
-            .contains(&self.broker_id())
-            .then_some((topic, state))
+
+        if !state.replicas.contains(&self.broker_id()) {
+            return None;
+        }
+        Some((topic, state))
     }
 
     /// Returns whether the replica is corrupt or an unusable partial copy, and may now be dropped and fetched again.
@@ -196,13 +212,16 @@ impl BrokerShard {
         let Some((topic, state)) = self.assignment(&image, tp) else {
             return false;
         };
-        // A diskless log is only a cache, but a standalone broker's storage cannot open a dropped log again.
+
+        // A corrupt diskless log can be replaced at once, because it is only a cache. That excludes
+        // a standalone broker, whose storage cannot open a dropped log again.
         if topic.config.is_diskless && self.is_cluster_node {
             return lost.contains_key(&tp)
                 || self
                     .replica(tp)
-                    .is_some_and(|it| it.check_online().is_err());
+                    .is_some_and(|replica| replica.check_online().is_err());
         }
+
         match lost.get(&tp) {
             Some(lost) => lost.is_replaceable(&state, self.broker_id()),
             None => self
@@ -211,7 +230,7 @@ impl BrokerShard {
         }
     }
 
-    /// Replaces the corrupt ones among the given diskless replicas by empty ones.
+    /// Replaces each of the given diskless replicas that is corrupt by an empty replica.
     pub(crate) fn replace_offline_replicas(self: &Rc<Self>, tps: &[TopicPartition]) {
         self.reconcile_all(tps.iter().copied().filter(|tp| self.is_replaceable(*tp)));
     }
@@ -226,22 +245,30 @@ impl BrokerShard {
         let is_recovered = image
             .cluster()
             .is_some_and(|cluster| cluster.quorum_id() != cluster.id());
+
         for tp in tps {
-            let assignment = self.assignment(&image, tp);
-            if let Some((topic, state)) = assignment.filter(|_| !self.is_replaceable(tp)) {
+            // Keep an assigned replica, unless it must be replaced by an empty one.
+            if let Some((topic, state)) = self.assignment(&image, tp)
+                && !self.is_replaceable(tp)
+            {
+                // Report a corrupt replica again if it has been elected since its last report.
                 if let Some(lost) = manager.lost.borrow_mut().get_mut(&tp)
                     && lost.is_elected_again(&state, self.broker_id())
                 {
                     *lost = LostReplica::new(state.leader_epoch);
                     manager.context.offline.push(tp);
                 }
+
                 if let Some(partition) = self.ensure_replica(topic, tp, &mut configs) {
                     update_replica(&partition, topic, &state, &mut configs);
                     self.notify_fetchers(tp);
                 }
                 continue;
             }
-            // A recovered quorum does not know what the lost one assigned last.
+
+            // Close the replica and drop its log. Quarantine the log if the replica is being
+            // replaced, or if the metadata may have forgotten its assignment: a recovered quorum
+            // does not know what the lost quorum assigned last.
             let may_be_forgotten = is_recovered && self.replica(tp).is_none();
             closed.extend(self.close_replica(&image, tp));
             if self.storage.has_log(tp) && manager.dropping.borrow_mut().insert(tp) {
@@ -252,19 +279,22 @@ impl BrokerShard {
                 }
             }
         }
+
         if !dropped.is_empty() {
             spawn("drop replicas", Rc::clone(self).drop_logs(dropped, closed)).detach();
         }
     }
 
-    /// Tells the replica fetchers of a changed replica. A standalone broker has none, so its queue would only grow.
+    /// Tells the replica fetchers of a changed replica. A standalone broker has no fetchers, so its
+    /// queue would only grow.
     fn notify_fetchers(&self, tp: TopicPartition) {
         if self.is_cluster_node {
             self.replica_manager.changed.push(tp);
         }
     }
 
-    /// Returns the replica, which it opens if necessary. Returns `None` if that is not possible now.
+    /// Returns the replica, opening it if necessary. Returns `None` if the replica cannot be opened
+    /// now.
     fn ensure_replica(
         self: &Rc<Self>,
         topic: &Arc<Topic>,
@@ -275,15 +305,18 @@ impl BrokerShard {
         if let Some(partition) = self.replica(tp) {
             return Some(partition);
         }
+
         if self.is_stopping()
             || manager.dropping.borrow().contains(&tp)
             || manager.lost.borrow().contains_key(&tp)
         {
             return None;
         }
+
         match self.open_replica(topic, tp, configs) {
             Ok(partition) => Some(partition),
             Err(PartitionError::ShuttingDown) => None,
+            // Treat the replica as corrupt, so that it is reported and replaced.
             Err(error) => {
                 tracing::error!(topic = %topic.name, partition = tp.partition, %error, "failed to open replica");
                 manager.lost.borrow_mut().insert(tp, LostReplica::new(-1));
@@ -309,13 +342,17 @@ impl BrokerShard {
             Role::SoleLeader if topic.followed().is_none() => {
                 self.partition_state(topic, tp.partition).leader_epoch
             }
-            // A mirror adopts the epochs of its source, and a replica begins one when it is elected.
+            // A mirror adopts the epochs of its source, and a cluster's replica begins an epoch
+            // when it is elected.
             _ => -1,
         };
+
         let opened = self.storage.open_log(tp, configs.get(topic), leader_epoch);
         // This fails only during shutdown.
         let log = opened.map_err(|_| PartitionError::ShuttingDown)?;
         let partition = Partition::open(log, Arc::clone(topic), role, wall_clock_ms())?;
+
+        // Register the partition with the background work on the bucket.
         self.finish_disabling_tiering(&partition);
         self.hold_compaction(&partition);
         self.register_diskless(&partition);
@@ -336,16 +373,18 @@ impl BrokerShard {
         Some(partition)
     }
 
-    /// Drops logs, and then opens empty ones for those that are assigned here again. Their `closed` partitions must live
-    /// until then, or a checkpoint could store a log without its producer state.
+    /// Drops logs, and then opens empty logs for the partitions that are assigned here again. The
+    /// `closed` partitions must live until the logs are dropped, or a checkpoint could store a log
+    /// without its producer state.
     async fn drop_logs(self: Rc<Self>, mut tps: Vec<TopicPartition>, closed: Vec<Rc<Partition>>) {
         join_all(tps.iter().map(|tp| self.storage.drop_log(*tp))).await;
         drop(closed);
+
         let image = self.image();
-        tps.retain(|tp| {
+        for tp in &tps {
             self.replica_manager.dropping.borrow_mut().remove(tp);
-            self.assignment(&image, *tp).is_some()
-        });
+        }
+        tps.retain(|tp| self.assignment(&image, *tp).is_some());
         self.replica_manager.dropped.notify_all();
         self.reconcile_all(tps);
         self.update_coordinators(&[]);
@@ -358,6 +397,19 @@ impl BrokerShard {
     }
 }
 
+/// Returns the IDs that the coordinators' internal topics have in either image.
+fn internal_topic_ids(before: &MetadataImage, after: &MetadataImage) -> Vec<Uuid> {
+    let mut ids = Vec::new();
+    for image in [before, after] {
+        for name in [OFFSETS_TOPIC, TRANSACTIONS_TOPIC] {
+            if let Some(topic) = image.topic(name) {
+                ids.push(topic.id);
+            }
+        }
+    }
+    ids
+}
+
 /// Gives a replica its topic's current configuration and its current state.
 fn update_replica(
     partition: &Rc<Partition>,
@@ -365,10 +417,12 @@ fn update_replica(
     state: &PartitionState,
     configs: &mut LogConfigs,
 ) {
-    let epoch_before = partition.followed_leader().map(|of| of.leader_epoch);
+    let epoch_before = partition
+        .followed_leader()
+        .map(|leader| leader.leader_epoch);
     let is_reconfigured = {
         let current = partition.topic();
-        // By address, because an origin has an entry for every partition.
+        // Compare the origins by address, because an origin has an entry for every partition.
         let origin = |topic: &Topic| topic.origin.as_ref().map(Arc::as_ptr);
         current.config != topic.config
             || current.overrides != topic.overrides
@@ -379,10 +433,12 @@ fn update_replica(
     } else {
         partition.apply_state(state);
     }
+
+    // A deliberate bug for mutation tests: truncate to the high watermark when the leader changes.
     if mutant::is(Mutant::FollowerTruncatesToHighWatermark)
         && partition
             .followed_leader()
-            .is_some_and(|of| Some(of.leader_epoch) != epoch_before)
+            .is_some_and(|leader| Some(leader.leader_epoch) != epoch_before)
     {
         let partition = Rc::clone(partition);
         let truncate = async move {

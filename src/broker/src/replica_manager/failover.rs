@@ -1,8 +1,13 @@
-//! Times what clients learn about a failed broker, so that they find its successors with their first request.
+//! Times what clients learn about a failed broker, so that they find its successors with their
+//! first request.
 //!
-//! A client requests metadata as soon as its connection breaks, which is before the controller has fenced the broker.
-//! If it is told the dead leader, it waits for a timer of up to several seconds. librdkafka also forgets the new leader
-//! if the old one leaves the broker list at the same time.
+//! A client requests metadata as soon as its connection breaks, which is before the controller has
+//! fenced the broker. If the response names the dead leader, the client waits for a timer of up to
+//! several seconds. [`Broker::wait_for_failover`] lets such a request wait for the new leaders
+//! instead.
+//!
+//! librdkafka also forgets the new leader if the old leader leaves the broker list at the same
+//! time. [`Broker::is_recently_fenced`] identifies the brokers to which that applies.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -25,6 +30,7 @@ const RECENTLY_FENCED_MAX: Duration = Duration::from_secs(3);
 /// The recent failovers that one shard has seen.
 #[derive(Default)]
 pub(super) struct Failovers {
+    /// When each recently fenced broker was fenced, by broker ID.
     fenced_at: RefCell<BTreeMap<i32, Instant>>,
     /// Notified when a registration or the [`PeerStatus`] changes.
     changed: Notify,
@@ -33,9 +39,13 @@ pub(super) struct Failovers {
 impl Failovers {
     /// Records the brokers that are fenced in `image` and were not `before`.
     pub(super) fn update(&self, before: &MetadataImage, image: &MetadataImage) {
-        let Some((before, cluster)) = before.cluster().zip(image.cluster()) else {
+        let Some(before) = before.cluster() else {
             return;
         };
+        let Some(cluster) = image.cluster() else {
+            return;
+        };
+
         let mut fenced_at = self.fenced_at.borrow_mut();
         fenced_at.retain(|_, at| at.elapsed() < RECENTLY_FENCED_MAX);
         for broker in cluster.brokers().filter(|broker| broker.is_fenced) {
@@ -63,14 +73,11 @@ impl Broker {
         let Some(deadline) = self.failover_deadline() else {
             return;
         };
+
+        let failovers = &self.inner.replica_manager.failovers;
         let completed = async {
             while self.failover_deadline().is_some() {
-                self.inner
-                    .replica_manager
-                    .failovers
-                    .changed
-                    .notified()
-                    .await;
+                failovers.changed.notified().await;
             }
         };
         _ = timeout(deadline - now().min(deadline), completed).await;
@@ -84,10 +91,17 @@ impl Broker {
             .is_some_and(|at| at.elapsed() < RECENTLY_FENCED_MAX)
     }
 
+    /// Returns until when requests wait for disconnected brokers to be fenced, or `None` if there
+    /// is nothing to wait for.
     fn failover_deadline(&self) -> Option<Instant> {
         let image = self.image();
         let peers = self.inner.replica_manager.context.peer_status();
-        let cluster = image.cluster().filter(|_| !peers.is_quorum_lost)?;
+        // Without a quorum, no broker can be fenced.
+        if peers.is_quorum_lost {
+            return None;
+        }
+
+        let cluster = image.cluster()?;
         let is_active = |id| {
             cluster
                 .broker(id)

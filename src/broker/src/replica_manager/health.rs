@@ -1,5 +1,6 @@
 //! A broker's health as its heartbeats report it, its contact with other brokers, and its controlled shutdown.
 
+use smallvec::SmallVec;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,24 +13,30 @@ use tailwater_shards::{now, poll_began, sleep};
 use crate::broker::BrokerShard;
 use crate::{Broker, BrokerHealth};
 
-/// The duration of one WAL write or fsync from which the broker is degraded.
+/// The duration of one WAL write or fsync at which the broker counts as degraded.
 const WAL_STALL_MAX: Duration = Duration::from_millis(500);
-/// How long after a follower's longest fetch its next one must arrive for it to count as reachable.
+/// The longest gap between the end of a follower's fetch and its next fetch for which the follower
+/// still counts as reachable.
 const FETCH_GAP_MAX: Duration = Duration::from_millis(500);
-/// The longest wait for followers before a controlled shutdown, and the interval between checks.
+/// The longest wait for followers before a controlled shutdown.
 const HANDOVER_WAIT_MAX: Duration = Duration::from_millis(100);
+/// The interval between two checks during that wait.
 const HANDOVER_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a failure of the bucket counts as a problem.
 const BUCKET_FAILURE_PERIOD: Duration = Duration::from_secs(60);
 
 impl Broker {
-    /// Makes a round trip to every shard, so it returns only while all of them make progress. `has_controller` tells them
-    /// whether the active controller both responds and delivers metadata. If it does not, partitions whose in-sync
-    /// followers are all silent too stop serving clients, until a later call finds that contact is restored.
+    /// Checks the health of all shards. Makes a round trip to every shard, so it returns only while
+    /// all shards make progress.
+    ///
+    /// `has_controller` tells the shards whether the active controller both responds and delivers
+    /// metadata. Without a controller, the partitions whose in-sync followers are all silent too
+    /// stop serving clients, until a later call finds that contact is restored.
     pub async fn check_health(&self, has_controller: bool) -> BrokerHealth {
         let mut reachable_peers = None;
         if !has_controller {
-            // A follower's connection need not be on the shard that owns the partition.
+            // Collect the followers that still fetch from any shard, because a follower's
+            // connection need not be on the shard that owns the partition.
             let find = async |broker: &Rc<BrokerShard>| broker.peers_in_contact();
             let found = self.inner.broadcast(find).await;
             let mut peers: BrokerIds = found.into_iter().flatten().flatten().collect();
@@ -37,66 +44,47 @@ impl Broker {
             peers.dedup();
             reachable_peers = Some(peers);
         }
+
+        // Pass the reachable followers to every shard, and check the shard's disk and bucket.
         let check = async move |broker: &Rc<BrokerShard>| {
             let context = &broker.replica_manager.context;
             if context.set_reachable_peers(reachable_peers) {
                 broker.refresh_leaders().await;
             }
+
             let is_slow = broker
                 .bucket()
-                .is_some_and(|it| it.was_slow_within(BUCKET_FAILURE_PERIOD));
+                .is_some_and(|bucket| bucket.was_slow_within(BUCKET_FAILURE_PERIOD));
             BrokerHealth {
                 is_degraded: broker.storage.is_full()
                     || broker.storage.wal_stall() >= WAL_STALL_MAX,
                 has_bucket_errors: is_slow || broker.is_bucket_failing(),
             }
         };
+
         let results = self.inner.broadcast(check).await;
         BrokerHealth {
-            is_degraded: results.iter().flatten().any(|it| it.is_degraded),
-            has_bucket_errors: results.iter().flatten().any(|it| it.has_bucket_errors),
+            is_degraded: results.iter().flatten().any(|health| health.is_degraded),
+            has_bucket_errors: results
+                .iter()
+                .flatten()
+                .any(|health| health.has_bucket_errors),
         }
     }
 
     /// Returns the problems that any shard has.
     pub async fn problems(&self) -> Vec<BrokerProblem> {
-        let find = async |broker: &Rc<BrokerShard>| {
-            let is_detached = broker.settings().bucket_conflict == BucketConflict::Detached;
-            let balancer = broker
-                .control_plane
-                .get()
-                .and_then(|it| it.balancer_status());
-            let is_blocked = balancer.is_some_and(|it| it.state == BalancerState::Blocked);
-            let is_stalled = broker.journal().is_some_and(|it| it.is_stalled())
-                && broker
-                    .partitions
-                    .borrow()
-                    .all()
-                    .iter()
-                    .any(|it| it.is_diskless());
-            [
-                broker.storage.is_full().then_some(BrokerProblem::DiskFull),
-                is_blocked.then_some(BrokerProblem::BalancerBlocked),
-                broker
-                    .has_pending_takeovers()
-                    .then_some(BrokerProblem::TakeoverPending),
-                is_stalled.then_some(BrokerProblem::JournalStalled),
-                broker
-                    .is_bucket_failing()
-                    .then_some(BrokerProblem::BucketFailing),
-                broker.is_remote_halted().then_some(if is_detached {
-                    BrokerProblem::BucketDetached
-                } else {
-                    BrokerProblem::BucketConflict
-                }),
-            ]
-        };
-        let found = self.inner.broadcast(find).await.into_iter();
-        Vec::from_iter(BTreeSet::from_iter(found.flatten().flatten().flatten()))
+        let find = async |broker: &Rc<BrokerShard>| broker.problems();
+        let found = self.inner.broadcast(find).await;
+
+        // Skip the shards that have stopped, and list each problem once.
+        let problems: BTreeSet<_> = found.into_iter().flatten().flatten().collect();
+        problems.into_iter().collect()
     }
 
-    /// Returns whether `state` names this broker as the leader, although it hears from neither the controller nor an
-    /// in-sync follower. Another broker has then probably been elected.
+    /// Returns whether `state` names this broker as the leader, although the broker hears from
+    /// neither the controller nor an in-sync follower. Another broker has then probably been
+    /// elected.
     pub fn is_isolated_leader(&self, state: &PartitionState) -> bool {
         state.leader == self.inner.broker_id()
             && self
@@ -129,6 +117,7 @@ impl Broker {
     pub async fn prepare_handover(&self) {
         let prepare = async |broker: &Rc<BrokerShard>| {
             broker.replica_manager.context.begin_handover();
+
             let deadline = now() + HANDOVER_WAIT_MAX;
             let mut behind = broker.partitions.borrow().all();
             loop {
@@ -137,7 +126,7 @@ impl Broker {
                     let followers = partition.followers();
                     followers
                         .iter()
-                        .any(|of| of.is_in_sync && of.end_offset < end)
+                        .any(|follower| follower.is_in_sync && follower.end_offset < end)
                 });
                 if behind.is_empty() || now() >= deadline {
                     return;
@@ -150,10 +139,52 @@ impl Broker {
 }
 
 impl BrokerShard {
+    /// Returns this shard's problems.
+    fn problems(&self) -> SmallVec<[BrokerProblem; 6]> {
+        let mut problems = SmallVec::new();
+        if self.storage.is_full() {
+            problems.push(BrokerProblem::DiskFull);
+        }
+
+        let balancer = self
+            .control_plane
+            .get()
+            .and_then(|control_plane| control_plane.balancer_status());
+        if balancer.is_some_and(|status| status.state == BalancerState::Blocked) {
+            problems.push(BrokerProblem::BalancerBlocked);
+        }
+
+        if self.has_pending_takeovers() {
+            problems.push(BrokerProblem::TakeoverPending);
+        }
+        if self.is_journal_stalled() {
+            let partitions = self.partitions.borrow().all();
+            if partitions.iter().any(|partition| partition.is_diskless()) {
+                problems.push(BrokerProblem::JournalStalled);
+            }
+        }
+
+        if self.is_bucket_failing() {
+            problems.push(BrokerProblem::BucketFailing);
+        }
+        if self.is_remote_halted() {
+            problems.push(match self.settings().bucket_conflict {
+                BucketConflict::Detached => BrokerProblem::BucketDetached,
+                BucketConflict::Detected | BucketConflict::None => BrokerProblem::BucketConflict,
+            });
+        }
+        problems
+    }
+
+    fn is_journal_stalled(&self) -> bool {
+        self.journal().is_some_and(|journal| journal.is_stalled())
+    }
+
+    /// Returns whether a request to the bucket has failed recently, the journal has stalled, or the probes fail.
     fn is_bucket_failing(&self) -> bool {
         self.bucket()
-            .is_some_and(|it| it.has_failed_within(BUCKET_FAILURE_PERIOD))
-            || self.journal().is_some_and(|it| it.is_stalled())
+            .is_some_and(|bucket| bucket.has_failed_within(BUCKET_FAILURE_PERIOD))
+            || self.is_journal_stalled()
             || self.is_bucket_unreachable()
     }
 
@@ -162,13 +193,14 @@ impl BrokerShard {
         let image = self.image.borrow();
         if image
             .cluster()
-            .is_some_and(|of| of.broker(broker_id).is_some())
+            .is_some_and(|cluster| cluster.broker(broker_id).is_some())
         {
             let mut contact = self.replica_manager.peer_contact.borrow_mut();
             contact.insert(broker_id, poll_began());
         }
     }
 
+    /// Returns the brokers that have fetched from this shard recently, and forgets the others.
     fn peers_in_contact(&self) -> BrokerIds {
         let silence_max = self.settings().replica_fetch.wait_max
             + FETCH_GAP_MAX

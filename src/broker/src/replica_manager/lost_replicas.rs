@@ -1,4 +1,8 @@
 //! Reports corrupt replicas to the controller, and decides when they may be replaced by empty ones.
+//!
+//! A replica that goes offline becomes a [`LostReplica`], and [`run`] reports it. The controller
+//! responds with a new partition state. Once that state no longer relies on the replica
+//! ([`LostReplica::is_replaceable`]), its log is dropped and fetched again from the leader.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,13 +16,15 @@ use tailwater_storage::TopicPartition;
 use super::{Backoff, REQUEST_PARTITIONS_MAX};
 use crate::broker::BrokerShard;
 
-/// Limits the rate of elections when unclean ones alternate between two corrupt replicas.
+/// The pause after each report. It limits the rate of elections when unclean elections alternate
+/// between two corrupt replicas.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// A replica that is offline, or could not be opened.
 pub(super) struct LostReplica {
-    /// The last leader epoch in which it may have acknowledged records.
+    /// The last leader epoch in which the replica may have acknowledged records.
     last_leader_epoch: i32,
+    /// Whether the controller has accepted the report.
     is_reported: bool,
 }
 
@@ -38,9 +44,10 @@ impl LostReplica {
             && state.replicas.len() > 1
     }
 
-    /// Returns whether nothing relies on the records of the replica on broker `broker_id`, and another broker can
-    /// supply them. That needs a new leader epoch, which the report causes: in the old one, the leader could add the
-    /// empty replica to the ISR because of a fetch of its predecessor.
+    /// Returns whether nothing relies on the records of the replica on broker `broker_id`, and
+    /// another broker can supply them. That needs a new leader epoch, which the report causes. In
+    /// the old epoch, the leader could add the empty replica to the ISR because of a fetch that the
+    /// corrupt replica had sent.
     pub(super) fn is_replaceable(&self, state: &PartitionState, broker_id: i32) -> bool {
         self.is_reported
             && state.leader_epoch > self.last_leader_epoch
@@ -50,6 +57,7 @@ impl LostReplica {
     }
 }
 
+/// Reports the replicas that go offline. Never returns.
 pub(super) async fn run(broker: Rc<BrokerShard>) {
     let manager = &broker.replica_manager;
     let queue = &manager.context.offline;
@@ -61,6 +69,7 @@ pub(super) async fn run(broker: Rc<BrokerShard>) {
         if tps.is_empty() {
             continue;
         }
+
         let request = ReportLostReplicasRequest {
             broker_id: broker.broker_id(),
             broker_epoch: broker.broker_epoch(),
@@ -68,19 +77,24 @@ pub(super) async fn run(broker: Rc<BrokerShard>) {
         };
         let response = broker.send_to_controller_within(&limit, request).await;
         let result = response.and_then(|result| Ok(result?));
+
         if let Err(error) = &result {
             tracing::debug!(%error, "failed to report corrupt replicas; retrying");
-            tps.iter().for_each(|tp| queue.push(*tp));
+            for tp in &tps {
+                queue.push(*tp);
+            }
         } else {
             for tp in &tps {
                 if let Some(lost) = manager.lost.borrow_mut().get_mut(tp) {
                     lost.is_reported = true;
                 }
             }
-            // The resulting metadata may have arrived before the response.
+            // Replace the replicas now if possible, because the resulting metadata may have arrived
+            // before the response.
             tps.retain(|tp| broker.is_replaceable(*tp));
             broker.reconcile_all(tps);
         }
+
         backoff.after_request(result.is_err()).await;
         sleep(REPORT_INTERVAL_MIN).await;
     }
@@ -90,7 +104,9 @@ pub(super) async fn run(broker: Rc<BrokerShard>) {
 fn needs_report(broker: &BrokerShard, tp: TopicPartition) -> bool {
     let manager = &broker.replica_manager;
     let mut lost = manager.lost.borrow_mut();
-    let offline = broker.replica(tp).filter(|of| of.check_online().is_err());
+    let offline = broker
+        .replica(tp)
+        .filter(|replica| replica.check_online().is_err());
     if let Some(partition) = offline {
         lost.entry(tp).or_insert_with(|| {
             manager.changed.push(tp);

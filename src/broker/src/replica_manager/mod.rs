@@ -9,7 +9,7 @@
 //! | `failover` | times what clients learn about a failed broker |
 //! | `health` | detects a degraded disk and the loss of contact, and prepares a controlled shutdown |
 //!
-//! A standalone broker has the only replica of every partition, so it needs only the first two.
+//! A standalone broker has the only replica of every partition, so it needs only `update` and `assignment`.
 
 mod alter_partition;
 mod assignment;
@@ -104,7 +104,9 @@ impl BrokerShard {
     /// Returns this process's broker epoch, or -1 before its first metadata.
     pub(crate) fn broker_epoch(&self) -> i64 {
         let image = self.image.borrow();
-        let registration = image.cluster().and_then(|of| of.broker(self.broker_id()));
+        let registration = image
+            .cluster()
+            .and_then(|cluster| cluster.broker(self.broker_id()));
         registration.map_or(-1, |registration| registration.epoch)
     }
 
@@ -119,6 +121,7 @@ impl BrokerShard {
     }
 }
 
+/// Checks the ISR of each leader whose check is due. Never returns.
 async fn run_isr_checks(broker: Rc<BrokerShard>) {
     loop {
         let due = broker.replica_manager.context.due_isr_checks().await;

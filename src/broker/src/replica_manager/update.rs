@@ -7,14 +7,16 @@ use tailwater_metadata::{MetadataImage, MetadataRecord};
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
-/// A new image, and what differs from the previous one. All shards share it.
+/// A new image, and what differs from the previous image. All shards share one update.
 #[derive(Debug)]
 pub(super) struct MetadataUpdate {
     pub(super) image: Arc<MetadataImage>,
-    /// The partitions that are new or have a new state, or `None` if any may have.
+    /// The partitions that are new or have a new state, or `None` if any partition may have
+    /// changed.
     pub(super) partitions: Option<Vec<TopicPartition>>,
     pub(super) deleted_topics: Vec<Uuid>,
-    /// The topics whose configuration or origin has changed, or `None` if that of any may have.
+    /// The topics whose configuration or origin has changed, or `None` if any topic may have
+    /// changed.
     pub(super) reconfigured_topics: Option<BTreeSet<Uuid>>,
     /// Whether a broker's registration or the settings may have changed.
     pub(super) affects_all_leaders: bool,
@@ -27,6 +29,7 @@ impl MetadataUpdate {
         image: Arc<MetadataImage>,
         changes: Option<Vec<MetadataRecord>>,
     ) -> Self {
+        // Without the records, assume that everything has changed.
         let Some(changes) = changes else {
             let ids = before.topics().map(|topic| topic.id);
             return Self {
@@ -37,6 +40,7 @@ impl MetadataUpdate {
                 affects_all_leaders: true,
             };
         };
+
         let mut partitions = Vec::new();
         let mut deleted_topics = Vec::new();
         let mut reconfigured = BTreeSet::new();
@@ -74,6 +78,8 @@ impl MetadataUpdate {
                 | MetadataRecord::SetFeatureLevel { .. } => {}
             }
         }
+
+        // The settings are the defaults of all topics, so new settings can reconfigure any topic.
         let has_same_settings = Arc::ptr_eq(before.settings(), image.settings());
         Self {
             image,

@@ -1,4 +1,10 @@
-//! Reads partitions from the bucket to their end: first segments, and then the journals of diskless topics.
+//! Reads partitions from the bucket to their end: first segments, and then the journals of diskless
+//! topics.
+//!
+//! A [`LogCursor`] is one partition's position. [`LogCursor::read_segments`] reads the segments of
+//! its manifest, and [`read_journals`] then reads the journals of many partitions together. The
+//! bucket's owner may still be running and move records from journals to segments meanwhile. The
+//! cursor then switches to the newer manifest and continues.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -46,8 +52,9 @@ impl LogCursor {
         }
     }
 
-    /// Moves a cursor that has read nothing to the current log start offset, which a running owner keeps raising. A
-    /// snapshot stays as it is, because its successor may lack older values.
+    /// Moves a cursor that has read nothing to the current log start offset, which a running owner
+    /// keeps raising. The cursor of a snapshot does not move, because a newer snapshot may lack
+    /// older values.
     pub(super) async fn refresh_start(
         &mut self,
         bucket: &Bucket,
@@ -78,19 +85,24 @@ impl LogCursor {
         Ok(())
     }
 
-    /// Moves past whole batches, and returns those that were unread.
+    /// Moves the cursor past the whole batches in `bytes`, and returns the batches that had not
+    /// been read before.
     fn advance(&mut self, bytes: &Bytes) -> Result<Bytes, RestoreError> {
         let mut start = 0;
         for batch in batches(bytes) {
             let batch = batch?;
-            match batch.header.next_offset() {
-                end if end <= self.next_offset => start = batch.range.end,
-                end => self.next_offset = end,
+            let batch_end = batch.header.next_offset();
+            if batch_end <= self.next_offset {
+                start = batch.range.end;
+            } else {
+                self.next_offset = batch_end;
             }
         }
         Ok(bytes.slice(start..))
     }
 
+    /// Loads the partition's newest manifest. Fails with `Overtaken` if the manifest is gone or has
+    /// changed its kind.
     async fn load_latest(
         &self,
         bucket: &Bucket,
@@ -101,8 +113,9 @@ impl LogCursor {
         latest.ok_or(RestoreError::Overtaken)
     }
 
-    /// Returns whether the journals were read as far as possible, given the read's `error`. If not, a running owner has moved
-    /// unread records to segments, and the cursor continues in its manifest.
+    /// Returns whether the journals were read as far as possible. `error` is the error that ended
+    /// their read, if any. If the read is incomplete, a running owner has moved unread records to
+    /// segments, and the cursor switches to the owner's newest manifest.
     async fn is_complete(
         &mut self,
         bucket: &Bucket,
@@ -111,7 +124,9 @@ impl LogCursor {
     ) -> Result<bool, RestoreError> {
         let latest = self.load_latest(bucket, tp).await?;
         match error {
+            // The newest manifest has no segments beyond the cursor.
             None if latest.end_offset() <= self.next_offset => Ok(true),
+            // The manifest is unchanged, so a running owner does not explain the error.
             Some(error) if latest.number == self.manifest.number => {
                 if !error.is_damage() {
                     return Err(error.into());
@@ -119,6 +134,7 @@ impl LogCursor {
                 self.damage = Some(error);
                 Ok(true)
             }
+            // The unread records have been deleted.
             _ if latest.log_start > self.next_offset => Err(RestoreError::Overtaken),
             _ => {
                 self.manifest = latest;
@@ -128,24 +144,31 @@ impl LogCursor {
     }
 }
 
-/// Passes the batches in the journals of all `cursors`, which are at the end of their segments, to `visit`. The
-/// partitions share their downloads. The caller must [check them for damage](LogCursor::check_intact).
+/// Passes the batches in the journals of all `cursors` to `visit`. The cursors must be at the end
+/// of their segments. The partitions share their downloads. The caller must [check the cursors for
+/// damage](LogCursor::check_intact).
 pub(super) async fn read_journals(
     bucket: &Bucket,
     access: JournalAccess,
     cursors: &mut BTreeMap<TopicPartition, LogCursor>,
     visit: &mut impl AsyncFnMut(TopicPartition, Bytes) -> Result<(), RestoreError>,
 ) -> Result<(), RestoreError> {
-    let mut pending: BTreeMap<_, _> = cursors.iter_mut().map(|(tp, it)| (*tp, it)).collect();
+    let mut pending: BTreeMap<_, _> = cursors
+        .iter_mut()
+        .map(|(tp, cursor)| (*tp, cursor))
+        .collect();
     pending.retain(|_, cursor| !cursor.manifest.journals.is_empty());
+
     for _ in 0..ATTEMPTS_MAX {
+        // Read the journals of all pending partitions, each from its cursor.
         let manifests = pending
             .iter()
-            .map(|(tp, it)| (*tp, Rc::clone(&it.manifest)));
+            .map(|(tp, cursor)| (*tp, Rc::clone(&cursor.manifest)));
         let mut reader = JournalReader::new(bucket, access, manifests);
         for (tp, cursor) in &pending {
             reader.skip_to(*tp, cursor.next_offset);
         }
+
         let mut errors = BTreeMap::new();
         while let Some((tp, read)) = reader.next().await {
             let cursor = pending.get_mut(&tp).expect("the partition was requested");
@@ -154,21 +177,28 @@ pub(super) async fn read_journals(
                     let visited = visit(tp, cursor.advance(&bytes)?).await;
                     visited.map_err(|error| error.in_partition(&cursor.name))?;
                 }
-                Err(error) => drop(errors.insert(tp, error)),
+                Err(error) => {
+                    errors.insert(tp, error);
+                }
             }
         }
+
+        // A partition whose manifest has moved on reads the new segments, and stays pending for
+        // another attempt.
         for (tp, cursor) in std::mem::take(&mut pending) {
             let is_complete = cursor.is_complete(bucket, tp, errors.remove(&tp)).await;
             if is_complete.map_err(|error| error.in_partition(&cursor.name))? {
                 cursor.closed_journals = reader.closed_journals(tp);
             } else if matches!(access, JournalAccess::Fence) {
-                // Only a later restore can replace a fenced manifest, and its journals must not be fenced.
+                // Only a later restore can replace a fenced manifest, and this restore must not
+                // fence that restore's journals.
                 return Err(RestoreError::ConcurrentWriter);
             } else {
                 cursor.read_segments(bucket, tp, visit).await?;
                 pending.insert(tp, cursor);
             }
         }
+
         if pending.is_empty() {
             return Ok(());
         }

@@ -1,16 +1,21 @@
-//! Disaster recovery: builds a data directory from a bucket alone.
+//! Disaster recovery: builds a data directory from a bucket alone. The entry point is [`restore`].
 //!
 //! 1. The directory is created with a marker that keeps brokers from starting on it.
-//! 2. A new metadata backup fences the old cluster, and a new manifest the old leader of each partition.
-//! 3. Tiered partitions are attached, and the snapshots of compacted ones are downloaded. The journals of diskless ones
-//!    are fenced, replayed and uploaded as segments. Open transactions are aborted.
-//! 4. `__consumer_offsets` comes last, so that committed offsets can be clamped to the restored logs.
+//! 2. A new metadata backup fences the old cluster, and a new manifest fences the old leader of
+//!    each partition.
+//! 3. Tiered partitions are attached, and the snapshots of compacted partitions are downloaded. The
+//!    journals of diskless partitions are fenced, replayed and uploaded as segments. Open
+//!    transactions are aborted.
+//! 4. `__consumer_offsets` comes last, so that committed offsets can be clamped to the restored
+//!    logs.
 //! 5. A checkpoint is written, and the marker is removed.
 //!
-//! A standalone broker derives its leader epochs and its range of producer IDs from the directory's generation. Starting
-//! at a high generation therefore raises both above any that the old cluster used.
+//! A standalone broker derives its leader epochs and its range of producer IDs from the directory's
+//! generation. Starting at a high generation therefore raises both above any that the old cluster
+//! used.
 //!
-//! A restore of one topic only reads the bucket. It skips step 2, downloads all records, and takes a new cluster ID.
+//! A restore of one topic only reads the bucket. It skips step 2, downloads all records, and takes
+//! a new cluster ID.
 
 mod log_reader;
 mod partitions;
@@ -44,8 +49,9 @@ use crate::remote::backup::{BackupError, MetadataBackup, choose_cluster};
 /// The distance from a backup's epoch bound to the restored generation. It covers the elections and restarts that
 /// clients may have seen while the old cluster could not reach the bucket.
 pub(crate) const GENERATION_MARGIN: i32 = 10_000;
-/// The same if the newest backup is that of a restore, so that a failing restore that is retried automatically does not
-/// use up the generations. A broker on that restore's directory has never reached the bucket.
+/// The margin if a restore wrote the newest backup. It is smaller, so that a failing restore that
+/// is retried automatically does not use up the generations. It suffices because no broker on that
+/// restore's directory has ever reached the bucket.
 const REPEATED_GENERATION_MARGIN: i32 = 100;
 /// The highest restored generation. It leaves half of all producer ID ranges for later restarts.
 const GENERATION_MAX: i32 = (i64::MAX / PRODUCER_IDS_PER_GENERATION / 2) as i32;
@@ -89,6 +95,8 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
     if !config.is_dry_run {
         check_restore_target(&config.storage.data_dir).await?;
     }
+
+    // Load the newest metadata backup.
     config.remote.is_read_only = config.is_dry_run || config.topic.is_some();
     let cluster_id =
         retry(async || Ok(choose_cluster(&config.remote, config.cluster_id).await?)).await?;
@@ -96,14 +104,20 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
     let mut backup = retry(async || load_backup(&bucket).await).await?;
     let mut state = backup.state(Arc::default())?;
     let epoch = restored_epoch(&backup)?;
+
+    // Check the diskless partitions before anything is written.
     let only = config.topic.as_deref();
     let accepts_loss = config.accepts_journal_loss;
     let mut lost = find_lost_partitions(&bucket, state.image(), only, accepts_loss).await?;
+
+    // For a restore of one topic, reduce the metadata to that topic.
     if let Some(name) = only {
         let id = find_topic(&backup, state.image(), name)?.id;
         Arc::make_mut(&mut backup.contents).records = records_of_topic(state.image(), id);
         state = backup.state(Arc::default())?;
     }
+
+    // Create the data directory, fence the old cluster and store the metadata.
     let mut storage = None;
     if !config.is_dry_run {
         let provenance = Provenance {
@@ -120,6 +134,7 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
             generation: Generation(provenance.generation),
         });
         let storage = storage.insert(create_directory(&config).await?);
+        // Fencing returns the newest backup, which may be newer than the backup loaded above.
         if config.topic.is_none() {
             backup = retry(async || fence_cluster(&bucket, provenance, epoch).await).await?;
             state = backup.state(Arc::default())?;
@@ -127,15 +142,18 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
         }
         store_metadata(storage, &backup, state.clone()).await?;
     }
+
+    // Restore the logs, and add the missing manifests to their reports.
     let restorer =
         PartitionRestorer::new(bucket, storage.clone(), epoch, Arc::clone(&backup.contents));
     let mut partitions = Box::pin(restorer.restore_all(state.image(), accepts_loss)).await?;
-    for report in partitions
-        .iter_mut()
-        .filter(|it| it.journal_damage.is_none())
-    {
-        report.journal_damage = lost.remove(&report.name());
+    for report in &mut partitions {
+        if report.journal_damage.is_none() {
+            report.journal_damage = lost.remove(&report.name());
+        }
     }
+
+    // Write the checkpoint and remove the marker.
     if let Some(storage) = storage {
         if config.is_cluster {
             cluster_plan(&backup)
@@ -144,6 +162,7 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
         }
         Box::pin(storage.finish_restore()).await?;
     }
+
     Ok(RestoreReport {
         cluster_id,
         backup_time_ms: backup.written_ms,
@@ -152,8 +171,9 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
     })
 }
 
-/// Returns, by name, the diskless partitions of all topics or `only` one that have no manifest. Their first leader
-/// writes one even if they never get a record. Fails if there are any, unless the caller `accepts_loss`.
+/// Returns, by name, the diskless partitions that have no manifest, in all topics or only in the
+/// topic `only`. Such a partition is lost, because its first leader writes a manifest even if there
+/// are no records. Fails if there are lost partitions, unless `accepts_loss` is set.
 async fn find_lost_partitions(
     bucket: &Bucket,
     image: &MetadataImage,
@@ -161,13 +181,14 @@ async fn find_lost_partitions(
     accepts_loss: bool,
 ) -> Result<BTreeMap<String, RemoteError>, RestoreError> {
     let mut lost = BTreeMap::new();
-    let diskless = image.topics().filter(|it| it.config.is_diskless);
-    for topic in diskless.filter(|it| only.is_none_or(|name| name == &*it.name)) {
+    let diskless = image.topics().filter(|topic| topic.config.is_diskless);
+    for topic in diskless.filter(|topic| only.is_none_or(|name| name == &*topic.name)) {
         let find = async || {
             Ok(bucket
                 .partitions_without_manifest(topic.id, topic.partitions)
                 .await?)
         };
+
         for index in retry(find).await? {
             let name = format!("{}-{index}", topic.name);
             let damage = RemoteError::Missing {
@@ -185,18 +206,21 @@ async fn find_lost_partitions(
 /// Returns the leader epoch of the restore, which is also the directory's generation.
 fn restored_epoch(backup: &MetadataBackup) -> Result<i32, RestoreError> {
     let bound = backup.leader_epoch_bound();
-    // A broker's bound is always above its generation.
+    // A bound that equals the generation identifies the backup of a restore, because a broker's
+    // bound is always above its generation.
     let margin = if u64::try_from(bound) == Ok(backup.provenance.generation) {
         REPEATED_GENERATION_MARGIN
     } else {
         GENERATION_MARGIN
     };
+
     match bound.saturating_add(margin) {
         epoch @ GENERATION_MARGIN..=GENERATION_MAX => Ok(epoch),
         _ => Err(RestoreError::EpochOutOfRange(bound)),
     }
 }
 
+/// Returns the replication factors that the topics get once the restored node has formed a cluster.
 fn cluster_plan(backup: &MetadataBackup) -> ClusterPlan {
     let topics = backup.contents.topics.iter();
     ClusterPlan {
@@ -238,6 +262,7 @@ fn records_of_topic(image: &MetadataImage, topic: Uuid) -> Vec<Bytes> {
     records.iter().map(MetadataRecord::encode).collect()
 }
 
+/// Loads the newest metadata backup, and fails if there is none.
 async fn load_backup(bucket: &Bucket) -> Result<MetadataBackup, RestoreError> {
     let backup = match MetadataBackup::load_latest(bucket).await {
         Err(BackupError::Remote(error)) if is_corrupt_backup(&error) => {
@@ -253,6 +278,7 @@ fn is_corrupt_backup(error: &RemoteError) -> bool {
     matches!(error, RemoteError::Corrupt { object, .. } if object.contains("metadata/"))
 }
 
+/// Creates the data directory with one shard and no topics, and starts its storage.
 async fn create_directory(config: &RestoreConfig) -> Result<Storage, RestoreError> {
     let mut recovered = recover(&config.storage, config.node_id, 1, |_| Ok([].into())).await?;
     Ok(Storage::start(recovered.shard_states.remove(0), &config.storage).await?)
@@ -265,12 +291,15 @@ async fn fence_cluster(
     epoch: i32,
 ) -> Result<MetadataBackup, RestoreError> {
     let latest = load_backup(bucket).await?;
+
+    // An earlier attempt of this restore has already written the backup.
     if latest.provenance == provenance {
         return Ok(latest);
     }
     if latest.leader_epoch_bound() >= epoch {
         return Err(RestoreError::ConcurrentWriter);
     }
+
     let backup = MetadataBackup {
         number: latest.number + 1,
         written_ms: latest.written_ms,
@@ -280,12 +309,13 @@ async fn fence_cluster(
             ..BackupContents::clone(&latest.contents)
         }),
     };
-    let is_newest = backup.store(bucket).await?;
-    is_newest
-        .then_some(backup)
-        .ok_or(RestoreError::ConcurrentWriter)
+    if !backup.store(bucket).await? {
+        return Err(RestoreError::ConcurrentWriter);
+    }
+    Ok(backup)
 }
 
+/// Writes the backup's metadata records to the data directory, and waits until they are durable.
 async fn store_metadata(
     storage: &Storage,
     backup: &MetadataBackup,

@@ -1,4 +1,9 @@
 //! Restores the logs of all partitions from their manifests.
+//!
+//! [`PartitionRestorer::restore_all`] takes the partitions through three stages: `restore_segments`
+//! fences each manifest and attaches or downloads its segments, `replay_journals` adds the newest
+//! records of diskless partitions, and `finish` aborts open transactions and clamps committed
+//! offsets.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -24,7 +29,7 @@ use crate::remote::backup::format::BackupContents;
 /// The number of partitions that are restored at the same time. Each holds one read from the bucket.
 const CONCURRENT_PARTITIONS: usize = 16;
 
-/// A partition whose segments are restored.
+/// A partition whose segments have been restored, and that awaits the later stages.
 struct PendingPartition {
     report: RestoredPartition,
     manifest: Option<Rc<Manifest>>,
@@ -36,6 +41,14 @@ struct PendingPartition {
     closed_journals: Vec<JournalRef>,
 }
 
+/// A partition whose restore is complete.
+struct FinishedPartition {
+    /// Kept alive, because checkpoints need the partition's producer state.
+    _partition: Rc<Partition>,
+    /// The offset after the last restored record.
+    end_offset: i64,
+}
+
 /// The partitions of one restore.
 pub(super) struct PartitionRestorer {
     /// Read-only unless the restore takes the bucket over.
@@ -45,8 +58,8 @@ pub(super) struct PartitionRestorer {
     /// The leader epoch of the restore, which is above all of the old cluster's.
     epoch: i32,
     backup: Arc<BackupContents>,
-    /// Each restored partition with its restored end offset. Checkpoints need the partitions for their producer state.
-    restored: RefCell<BTreeMap<TopicPartition, (Rc<Partition>, i64)>>,
+    /// The partitions that have finished all stages.
+    restored: RefCell<BTreeMap<TopicPartition, FinishedPartition>>,
     clamped_offsets: Cell<usize>,
 }
 
@@ -71,44 +84,68 @@ impl PartitionRestorer {
         self.clamped_offsets.get()
     }
 
-    /// Restores all partitions, and those of `__consumer_offsets` after the others.
+    /// Restores all partitions. `__consumer_offsets` comes last, because its offsets are clamped to
+    /// the other logs.
     pub(super) async fn restore_all(
         &self,
         image: &MetadataImage,
         accepts_journal_loss: bool,
     ) -> Result<Vec<RestoredPartition>, RestoreError> {
-        let mut reports = Vec::new();
-        for is_offsets in [false, true] {
-            let topics = image
-                .topics()
-                .filter(|topic| (&*topic.name == OFFSETS_TOPIC) == is_offsets);
-            let partitions =
-                topics.flat_map(|topic| (0..topic.partitions).map(move |index| (topic, index)));
-            let steps = stream::iter(partitions).map(|(topic, index)| async move {
-                match Box::pin(self.restore_segments(image, topic, index)).await {
-                    Ok(pending) => Ok((TopicPartition::new(topic.id, index), pending)),
-                    Err(error) => Err(error.in_partition(&format!("{}-{index}", topic.name))),
-                }
-            });
-            let steps = steps.buffer_unordered(CONCURRENT_PARTITIONS);
-            let mut pending: BTreeMap<_, _> = steps.try_collect().await?;
-            Box::pin(self.replay_journals(&mut pending, accepts_journal_loss)).await?;
-            let steps = stream::iter(pending.into_values()).map(|pending| async move {
-                let name = pending.report.name();
-                let report = Box::pin(self.finish(image, pending)).await;
-                report.map_err(|error| error.in_partition(&name))
-            });
-            let steps = steps.buffer_unordered(CONCURRENT_PARTITIONS);
-            reports.extend(steps.try_collect::<Vec<_>>().await?);
-        }
+        let (offsets_topics, other_topics): (Vec<_>, Vec<_>) = image
+            .topics()
+            .partition(|topic| &*topic.name == OFFSETS_TOPIC);
+
+        let mut reports = self
+            .restore_topics(image, &other_topics, accepts_journal_loss)
+            .await?;
+        reports.extend(
+            self.restore_topics(image, &offsets_topics, accepts_journal_loss)
+                .await?,
+        );
+
         reports.sort_unstable_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
         Ok(reports)
+    }
+
+    /// Takes the partitions of `topics` through all stages, and returns their reports in any order.
+    async fn restore_topics(
+        &self,
+        image: &MetadataImage,
+        topics: &[&Arc<Topic>],
+        accepts_journal_loss: bool,
+    ) -> Result<Vec<RestoredPartition>, RestoreError> {
+        // Restore the segments of several partitions at a time.
+        let partitions = topics
+            .iter()
+            .flat_map(|&topic| (0..topic.partitions).map(move |index| (topic, index)));
+        let steps = stream::iter(partitions).map(|(topic, index)| async move {
+            match Box::pin(self.restore_segments(image, topic, index)).await {
+                Ok(pending) => Ok((TopicPartition::new(topic.id, index), pending)),
+                Err(error) => Err(error.in_partition(&format!("{}-{index}", topic.name))),
+            }
+        });
+        let steps = steps.buffer_unordered(CONCURRENT_PARTITIONS);
+        let mut pending: BTreeMap<_, _> = steps.try_collect().await?;
+
+        // Replay the journals of all partitions together, because they share journal objects.
+        Box::pin(self.replay_journals(&mut pending, accepts_journal_loss)).await?;
+
+        let steps = stream::iter(pending.into_values()).map(|pending| async move {
+            let name = pending.report.name();
+            let report = Box::pin(self.finish(image, pending)).await;
+            report.map_err(|error| error.in_partition(&name))
+        });
+        steps
+            .buffer_unordered(CONCURRENT_PARTITIONS)
+            .try_collect()
+            .await
     }
 
     fn takes_over_bucket(&self) -> bool {
         !self.bucket.config().is_read_only
     }
 
+    /// Fences a partition's manifest, and attaches or downloads the manifest's segments.
     async fn restore_segments(
         &self,
         image: &MetadataImage,
@@ -119,9 +156,11 @@ impl PartitionRestorer {
         let entry = self.backup.topics.get(&topic.id);
         let kind = entry.and_then(|entry| entry.kind);
         let manifest = retry(async || self.fence(tp, kind).await).await?;
+
+        // Describe what the manifest holds.
         let found = manifest.as_deref();
         let is_diskless =
-            topic.config.is_diskless || found.is_some_and(|it| !it.journals.is_empty());
+            topic.config.is_diskless || found.is_some_and(|manifest| !manifest.journals.is_empty());
         let report = RestoredPartition {
             topic: topic.name.to_string(),
             partition: index,
@@ -146,12 +185,22 @@ impl PartitionRestorer {
             groups: None,
             closed_journals: Vec::new(),
         };
-        let (Some(storage), Some(manifest)) = (&self.storage, manifest) else {
+
+        // A dry run ends here, and so does a partition without a manifest.
+        let Some(storage) = &self.storage else {
             return Ok(pending);
         };
+        let Some(manifest) = manifest else {
+            return Ok(pending);
+        };
+
         let partition = self.open(storage, topic, tp)?;
-        pending.groups = (&*topic.name == OFFSETS_TOPIC)
-            .then(|| GroupCoordinatorShard::new(Arc::new(image.settings().groups.clone())));
+        if &*topic.name == OFFSETS_TOPIC {
+            let config = Arc::new(image.settings().groups.clone());
+            pending.groups = Some(GroupCoordinatorShard::new(config));
+        }
+
+        // Tiered segments stay in a bucket that is taken over. Everything else is copied to the local log.
         let is_tiered =
             manifest.kind == ManifestKind::Tiered && kind != Some(ManifestKind::Snapshot);
         if is_tiered && self.takes_over_bucket() {
@@ -170,9 +219,12 @@ impl PartitionRestorer {
         pending: &mut BTreeMap<TopicPartition, PendingPartition>,
         accepts_loss: bool,
     ) -> Result<(), RestoreError> {
-        let cursors = pending.iter().filter_map(|(tp, it)| {
-            let cursor =
-                LogCursor::new(it.report.name(), it.manifest.clone()?, it.report.end_offset);
+        let cursors = pending.iter().filter_map(|(tp, restored)| {
+            let cursor = LogCursor::new(
+                restored.report.name(),
+                restored.manifest.clone()?,
+                restored.report.end_offset,
+            );
             Some((*tp, cursor))
         });
         let mut cursors: BTreeMap<_, _> = cursors.collect();
@@ -181,6 +233,8 @@ impl PartitionRestorer {
         } else {
             JournalAccess::Stored
         };
+
+        // Add each read to the partition's report, and to its log unless this is a dry run.
         let mut replay = async |tp: TopicPartition, bytes: Bytes| -> Result<(), RestoreError> {
             let PendingPartition {
                 report, partition, ..
@@ -192,13 +246,16 @@ impl PartitionRestorer {
                 report.end_offset = header.next_offset();
             }
             report.bytes += bytes.len() as u64;
-            if let (Some(storage), Some(partition)) = (&self.storage, partition) {
+            if let Some(storage) = &self.storage
+                && let Some(partition) = partition
+            {
                 storage.wait_for_capacity().await;
                 partition.replay_journal(&bytes).await?;
             }
             Ok(())
         };
         read_journals(&self.bucket, access, &mut cursors, &mut replay).await?;
+
         for (tp, cursor) in cursors {
             if !accepts_loss {
                 cursor.check_intact()?;
@@ -217,14 +274,22 @@ impl PartitionRestorer {
         pending: PendingPartition,
     ) -> Result<RestoredPartition, RestoreError> {
         let mut report = pending.report;
-        let (Some(storage), Some(partition)) = (&self.storage, pending.partition) else {
+        let Some(storage) = &self.storage else {
             return Ok(report);
         };
-        // Compaction may have removed the last batches of a snapshot.
+        let Some(partition) = pending.partition else {
+            return Ok(report);
+        };
+
+        // Take the end offset from the log, because compaction may have removed the last batches of
+        // a snapshot.
         report.end_offset = partition.log_end();
+
+        // Become the leader, which appends one abort marker for each open transaction.
         partition.set_role(Role::SoleLeader);
         partition.take_over_from_source(self.epoch - 1, self.epoch)?;
         report.aborted_transactions = partition.log_end().abs_diff(report.end_offset);
+
         if partition.topic().config.is_diskless {
             retry(async || self.upload_tail(&partition, &pending.closed_journals).await).await?;
         }
@@ -232,14 +297,18 @@ impl PartitionRestorer {
             self.clamp_offsets(storage, image, &partition, &groups)
                 .await?;
         }
-        self.restored
-            .borrow_mut()
-            .insert(partition.tp(), (partition, report.end_offset));
+
+        let tp = partition.tp();
+        let finished = FinishedPartition {
+            _partition: partition,
+            end_offset: report.end_offset,
+        };
+        self.restored.borrow_mut().insert(tp, finished);
         Ok(report)
     }
 
-    /// Closes a diskless partition's journals, and uploads their records and the abort markers as a segment. Its first
-    /// leader discards the local log.
+    /// Closes a diskless partition's journals, and uploads their records and the abort markers as a
+    /// segment. The upload is needed because the partition's first leader discards the local log.
     async fn upload_tail(
         &self,
         partition: &Partition,
@@ -250,15 +319,19 @@ impl PartitionRestorer {
         let latest = bucket.load_manifest(tp).await?;
         let mut writer =
             ManifestWriter::fence(bucket, tp, latest, self.epoch, ManifestKind::Tiered).await?;
-        // The upload of an earlier attempt may have replaced them.
+
+        // Close the journals, unless the upload of an earlier attempt has already replaced them.
         if !writer.manifest().journals.is_empty() {
             writer.set_journals(closed.to_vec()).await?;
         }
+
         partition.upload_to_end(&mut writer).await?;
         Ok(partition.attach_remote(bucket, writer.manifest()).await?)
     }
 
-    /// Returns a partition's manifest, which the old leader can then no longer change if the bucket is taken over.
+    /// Returns a partition's manifest. If the restore takes the bucket over, first fences the
+    /// manifest, so that the old leader can no longer change it. `configured` is the kind of
+    /// manifest that the backup gives the topic.
     async fn fence(
         &self,
         tp: TopicPartition,
@@ -269,13 +342,16 @@ impl PartitionRestorer {
             Some(_) => self.bucket.load_manifest_unless_empty(tp).await?,
             None => self.bucket.load_manifest(tp).await?,
         };
+
         let kind = match (latest.as_ref().map(|latest| latest.kind), configured) {
             // The snapshot of a topic that is no longer compacted is out of date.
             (Some(ManifestKind::Snapshot), None) => return Ok(None),
-            // A late first segment of the old cluster would be a conflict, but a late first snapshot is simply replaced.
+            // Fence a tiered partition even without a manifest, because a late first segment of the
+            // old cluster would be a conflict. A late first snapshot is simply replaced.
             (Some(kind), _) | (None, Some(kind @ ManifestKind::Tiered)) => kind,
             (None, _) => return Ok(None),
         };
+
         if !self.takes_over_bucket() {
             return Ok(latest);
         }
@@ -312,6 +388,8 @@ impl PartitionRestorer {
         let bucket = &self.bucket;
         let tp = partition.tp();
         partition.attach_remote(bucket, manifest).await?;
+
+        // List the transactions that are open at the end of the segments.
         let open = partition
             .active_producers()
             .into_iter()
@@ -325,6 +403,7 @@ impl PartitionRestorer {
         if aborted.is_empty() || partition.topic().config.is_diskless {
             return Ok(());
         }
+
         let latest = bucket.load_manifest(tp).await?;
         let mut writer =
             ManifestWriter::fence(bucket, tp, latest, self.epoch, manifest.kind).await?;
@@ -356,8 +435,11 @@ impl PartitionRestorer {
             }
             Ok(())
         };
+
         let mut cursor = LogCursor::new(partition.name(), Rc::clone(manifest), log_start);
         cursor.read_segments(&self.bucket, tp, &mut append).await?;
+
+        // A log without batches must still start at the manifest's log start offset.
         if partition.log_end() < log_start {
             let announce = async { Ok::<_, PartitionError>(()) };
             Box::pin(partition.truncate(Truncation::RestartAt(log_start), announce)).await?;
@@ -375,8 +457,11 @@ impl PartitionRestorer {
     ) -> Result<(), RestoreError> {
         let end_offset = |topic: &str, index| {
             let tp = TopicPartition::new(image.topic(topic)?.id, index);
-            Some(self.restored.borrow().get(&tp)?.1)
+            Some(self.restored.borrow().get(&tp)?.end_offset)
         };
+
+        // Append a new commit record for each offset that must be lowered. A partition that was not
+        // restored ends at 0.
         for record in groups.clamp_offsets(&|topic, index| end_offset(topic, index).unwrap_or(0)) {
             let record = NewRecord {
                 timestamp: wall_clock_ms(),

@@ -55,7 +55,8 @@ pub struct RestoredPartition {
     pub bytes: u64,
     /// The number of transactions that were open at `end_offset`. Zero in a dry run.
     pub aborted_transactions: u64,
-    /// The damage for which the records from `end_offset` on were given up.
+    /// The missing or corrupt object because of which the records from `end_offset` on were given
+    /// up.
     pub journal_damage: Option<RemoteError>,
 }
 

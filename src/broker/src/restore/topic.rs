@@ -1,6 +1,9 @@
-//! Reads the committed records of one topic from a bucket, without writing to it.
+//! Reads the committed records of one topic from a bucket, without writing to the bucket.
+//!
+//! [`TopicBackup::open`] finds the topic's manifests, and [`TopicBackup::read_committed`] passes
+//! the records to a sink.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -35,43 +38,54 @@ pub type RecordSink<'a> = dyn FnMut(BackupRecord<'_>) -> Result<(), String> + 'a
 /// The outcomes of a partition's transactions.
 #[derive(Default)]
 struct Transactions {
-    /// The first offset of each producer's transaction that has no marker.
+    /// The first offset of each transaction that has no marker, by producer ID.
     open: BTreeMap<i64, i64>,
-    /// The producer ID, marker offset and first offset of each aborted transaction.
-    aborted: BTreeSet<(i64, i64, i64)>,
+    /// The first offset of each aborted transaction, by producer ID and marker offset.
+    aborted: BTreeMap<(i64, i64), i64>,
     /// The offset after the last batch that was added.
     end_offset: i64,
 }
 
 impl Transactions {
+    /// Adds the partition's next batch.
     fn add(&mut self, header: &BatchHeader, batch: &[u8]) {
         let producer = header.producer_id;
         let offset = header.base_offset;
         self.end_offset = header.next_offset();
+
         if header.attributes.is_control() {
-            // Compaction empties a marker only after it has removed the transaction's records.
+            // A marker that cannot be decoded counts as an abort. That is safe, because compaction
+            // empties a marker only after it has removed the transaction's records.
             let marker = EndTxnMarker::of_batch(header, batch);
             if let Some(first) = self.open.remove(&producer)
                 && !marker.is_some_and(|marker| marker.commits)
             {
-                self.aborted.insert((producer, offset, first));
+                self.aborted.insert((producer, offset), first);
             }
         } else if header.attributes.is_transactional() {
             self.open.entry(producer).or_insert(offset);
         }
     }
 
+    /// Returns whether a batch has data records that belong to neither an aborted nor an open
+    /// transaction.
     fn has_committed_records(&self, header: &BatchHeader) -> bool {
         let producer = header.producer_id;
         let offset = header.base_offset;
-        let next_abort = self.aborted.range((producer, offset, 0)..).next();
+
+        // The batch is aborted if it lies within the transaction that ends at the producer's next abort marker.
+        let next_abort = self.aborted.range((producer, offset)..).next();
         let is_aborted =
-            next_abort.is_some_and(|&(id, _, first)| id == producer && first <= offset);
+            next_abort.is_some_and(|(&(id, _), &first)| id == producer && first <= offset);
+
         let is_open = self
             .open
             .get(&producer)
             .is_some_and(|first| *first <= offset);
         let is_discarded = header.attributes.is_transactional() && (is_aborted || is_open);
+
+        // A batch at or after `end_offset` was written after the first pass, so its outcome is
+        // unknown.
         offset < self.end_offset && !header.attributes.is_control() && !is_discarded
     }
 }
@@ -107,6 +121,8 @@ impl TopicBackup {
             let state = backup.state(Arc::default())?;
             let topic = find_topic(&backup, state.image(), name)?;
             find_lost_partitions(&bucket, state.image(), Some(name), false).await?;
+
+            // Put a cursor at the start of each partition.
             let mut starts = BTreeMap::new();
             for index in 0..topic.partitions {
                 let tp = TopicPartition::new(topic.id, index);
@@ -117,6 +133,7 @@ impl TopicBackup {
                     starts.insert(tp, LogCursor::new(name, manifest, start));
                 }
             }
+
             Ok(Self {
                 partitions: topic.partitions,
                 configs: state.image().overrides_with_retention(topic),
@@ -138,12 +155,15 @@ impl TopicBackup {
         sink: &'a mut RecordSink<'_>,
     ) -> LocalBoxFuture<'a, Result<usize, RestoreError>> {
         Box::pin(async move {
+            // First pass: find the outcome of every transaction.
             let mut outcomes = BTreeMap::<i32, Transactions>::new();
             let mut scan = |partition: i32, _: i64, header: &BatchHeader, batch: &[u8]| {
                 outcomes.entry(partition).or_default().add(header, batch);
                 Ok(())
             };
             Box::pin(self.read_batches(&mut scan)).await?;
+
+            // Second pass: pass on the committed records.
             let mut workspace = Workspace::new();
             let mut copy = |partition: i32, log_start: i64, header: &BatchHeader, batch: &[u8]| {
                 let outcomes = outcomes.get(&partition);
@@ -161,11 +181,16 @@ impl TopicBackup {
                 Ok(())
             };
             Box::pin(self.read_batches(&mut copy)).await?;
-            Ok(outcomes.values().map(|it| it.open.len()).sum())
+
+            Ok(outcomes
+                .values()
+                .map(|transactions| transactions.open.len())
+                .sum())
         })
     }
 
-    /// Passes each batch to `visit`, after its partition's index and log start offset.
+    /// Passes each batch to `visit`, whose arguments are the partition's index, its log start
+    /// offset, the batch's header and the batch.
     async fn read_batches(
         &self,
         visit: &mut impl FnMut(i32, i64, &BatchHeader, &[u8]) -> Result<(), RestoreError>,
@@ -181,6 +206,9 @@ impl TopicBackup {
                 )
             })
         };
+
+        // Read the segments one partition at a time, and then the journals of all partitions
+        // together.
         let mut cursors = self.starts.clone();
         let mut log_starts = BTreeMap::new();
         for (tp, cursor) in &mut cursors {
@@ -202,6 +230,7 @@ impl TopicBackup {
     }
 }
 
+/// Adds the absolute offset and timestamp to a record of the batch with `header`.
 fn locate<'a>(partition: i32, header: &BatchHeader, record: Record<'a>) -> BackupRecord<'a> {
     BackupRecord {
         partition,

@@ -1,4 +1,7 @@
 //! The registered schema IDs by subject, and the records of `_schemas` that change them.
+//!
+//! [`SchemaChange::parse`] reduces a record to a change, and [`SchemaIndex::apply`] applies the
+//! change to the index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,16 +22,18 @@ pub(super) struct SchemaChange {
     action: Action,
 }
 
+/// What a record does to one version of a subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Action {
     /// The version has this ID.
     Register(i32),
     /// The version is soft-deleted or removed.
     Delete,
-    /// So are the version and all earlier ones.
+    /// The version and all earlier versions are deleted.
     DeleteUpTo,
 }
 
+/// The fields of a record's JSON key that validation needs.
 #[derive(Deserialize)]
 struct RecordKey {
     keytype: String,
@@ -36,6 +41,7 @@ struct RecordKey {
     version: Option<i32>,
 }
 
+/// The fields of a record's JSON value that validation needs.
 #[derive(Deserialize)]
 struct RecordValue {
     id: Option<i32>,
@@ -49,6 +55,7 @@ impl SchemaChange {
     pub(super) fn parse(key: &[u8], value: Option<&[u8]>) -> Option<Self> {
         let key: RecordKey = serde_json::from_slice(key).ok()?;
         let value: Option<RecordValue> = value.map(serde_json::from_slice).transpose().ok()?;
+
         let (version, action) = match (key.keytype.as_str(), value) {
             ("SCHEMA", Some(value)) if value.deleted != Some(true) => {
                 (key.version?, Action::Register(value.id?))
@@ -57,6 +64,7 @@ impl SchemaChange {
             ("DELETE_SUBJECT", Some(value)) => (value.version?, Action::DeleteUpTo),
             _ => return None,
         };
+
         let change = Self {
             subject: key.subject,
             version,
@@ -65,7 +73,7 @@ impl SchemaChange {
         change.is_relevant().then_some(change)
     }
 
-    /// Returns whether the subject can be that of a topic's keys or values.
+    /// Returns whether the subject can belong to a topic's keys or values.
     pub(super) fn is_relevant(&self) -> bool {
         let subject = &self.subject;
         subject.len() <= SUBJECT_BYTES_MAX
@@ -76,6 +84,7 @@ impl SchemaChange {
 /// The versions that are registered and not deleted.
 pub(super) struct SchemaIndex {
     subjects: BTreeMap<String, Subject>,
+    /// The approximate memory of `subjects`.
     bytes: usize,
     bytes_max: usize,
     is_complete: bool,
@@ -85,7 +94,8 @@ pub(super) struct SchemaIndex {
 struct Subject {
     /// The ID of each version.
     versions: BTreeMap<i32, i32>,
-    /// The same as pairs of ID and version. Several versions may have one ID.
+    /// The entries of `versions` as pairs of ID and version, for lookups by ID. Several versions
+    /// may have the same ID.
     ids: BTreeSet<(i32, i32)>,
 }
 
@@ -100,6 +110,7 @@ impl SchemaIndex {
         }
     }
 
+    /// Returns whether any version of `subject` has the schema ID `id`.
     pub(super) fn contains(&self, subject: &str, id: i32) -> bool {
         self.subjects.get(subject).is_some_and(|subject| {
             let mut versions = subject.ids.range((id, i32::MIN)..=(id, i32::MAX));
@@ -112,6 +123,7 @@ impl SchemaIndex {
         self.is_complete
     }
 
+    /// Applies a change. A registration replaces the version's earlier ID.
     pub(super) fn apply(&mut self, change: SchemaChange) {
         let first = match change.action {
             Action::DeleteUpTo => i32::MIN,
@@ -123,6 +135,8 @@ impl SchemaIndex {
         }
     }
 
+    /// Removes the versions `first..=last` of a subject, and the subject itself if no version
+    /// remains.
     fn remove(&mut self, name: &str, first: i32, last: i32) {
         let Some(subject) = self.subjects.get_mut(name) else {
             return;
@@ -138,19 +152,23 @@ impl SchemaIndex {
         }
     }
 
+    /// Adds a version, or marks the index as incomplete if the version does not fit.
     fn insert(&mut self, name: String, version: i32, id: i32) {
         let bytes = if self.subjects.contains_key(&name) {
             VERSION_BYTES
         } else {
             VERSION_BYTES + SUBJECT_BYTES + name.len()
         };
+
         if self.bytes + bytes > self.bytes_max {
-            if std::mem::take(&mut self.is_complete) {
+            if self.is_complete {
+                self.is_complete = false;
                 let bytes_max = self.bytes_max;
                 tracing::error!(bytes_max, "the index of registered schema IDs is full");
             }
             return;
         }
+
         self.bytes += bytes;
         let subject = self.subjects.entry(name).or_default();
         subject.versions.insert(version, id);

@@ -1,4 +1,8 @@
-//! Reads `_schemas` on its leader, and reduces its committed records to changes of the registered IDs.
+//! Reads `_schemas` on its leader, and reduces its committed records to changes of the registered
+//! IDs.
+//!
+//! A reader on any node sends its position, and gets back a [`SchemaLogChunk`] with the changes and
+//! its next position. Only the leader parses the records, so the schemas themselves are never sent.
 
 use std::rc::Rc;
 
@@ -96,6 +100,7 @@ impl Broker {
     }
 }
 
+/// Runs [`read`] on the shard that owns the partition, within the limit on concurrent reads.
 pub(super) async fn read_on_owner(
     broker: &BrokerShard,
     request: SchemaLogRead,
@@ -103,6 +108,7 @@ pub(super) async fn read_on_owner(
     if broker.image().topic(SCHEMAS_TOPIC).map(|topic| topic.id) != Some(request.topic_id) {
         return Err(MetadataError::UnknownTopicId.into());
     }
+
     let tp = TopicPartition::new(request.topic_id, 0);
     let call = async move |broker: &Rc<BrokerShard>| Box::pin(read(broker, tp, request)).await;
     let limit = &broker.schema_ids.reads;
@@ -111,6 +117,7 @@ pub(super) async fn read_on_owner(
     reply.await?
 }
 
+/// Reads one chunk on the owning shard. See [`Broker::read_schema_log`].
 async fn read(
     broker: &BrokerShard,
     tp: TopicPartition,
@@ -118,6 +125,7 @@ async fn read(
 ) -> Result<Option<SchemaLogChunk>, BrokerError> {
     let partition = broker.partitions.borrow().find(tp)?;
     partition.check_serves_as_leader()?;
+
     let mut from = request.from;
     if from.offset == 0 {
         from.offset = partition.log_start();
@@ -128,6 +136,8 @@ async fn read(
         last_stable_offset: partition.last_stable_offset().0,
         log_end: partition.log_end(),
     };
+
+    // Validate the position as for a consumer's fetch, which also detects a truncation.
     let position = FetchPosition {
         offset: from.offset,
         current_leader_epoch: request.leader_epoch,
@@ -141,8 +151,10 @@ async fn read(
         }
         Err(error) => return Err(error.into()),
     };
+
     let Records { read, aborted, .. } = partition.read(&range, READ_BYTES, usize::MAX).await?;
-    // A record may have megabytes of JSON, so the shard does not parse it.
+
+    // Parse off the shard's thread, because a record may have megabytes of JSON.
     let parse = move || {
         chunk.add_batches(&read.slices.concat(), &aborted, read.next)?;
         Ok(Some(chunk))
@@ -165,12 +177,15 @@ impl SchemaLogChunk {
             let header = found.header;
             let batch = &bytes[found.range];
             let is_aborted = header.attributes.is_transactional()
-                && aborted.iter().any(|it| {
-                    it.producer_id == header.producer_id
-                        && (it.first_offset..=it.last_offset).contains(&header.base_offset)
+                && aborted.iter().any(|transaction| {
+                    transaction.producer_id == header.producer_id
+                        && (transaction.first_offset..=transaction.last_offset)
+                            .contains(&header.base_offset)
                 });
+
             if !is_aborted && !header.attributes.is_control() {
-                // `record.validation=header` admits malformed records. The rest of such a batch is skipped.
+                // Skip the rest of a batch with a malformed record, which
+                // `record.validation=header` admits.
                 let _ = self.add_records(batch, &header, &mut workspace);
                 if self.changes.len() == CHANGES_MAX {
                     return Ok(());
@@ -178,11 +193,13 @@ impl SchemaLogChunk {
             }
             self.advance(header.next_offset(), header.partition_leader_epoch);
         }
-        // Compaction may have left a gap, whose epoch is unknown.
+
+        // Move past any gap that compaction has left at the end. The epoch of the gap is unknown.
         self.advance(end, -1);
         Ok(())
     }
 
+    /// Adds the changes of a batch's unread records, until the chunk is full.
     fn add_records(
         &mut self,
         batch: &[u8],
@@ -203,6 +220,7 @@ impl SchemaLogChunk {
         Ok(())
     }
 
+    /// Moves the next position forward to `offset`. Never moves it back.
     fn advance(&mut self, offset: i64, last_epoch: i32) {
         if offset > self.next.offset {
             self.next = SchemaLogPosition { offset, last_epoch };

@@ -1,9 +1,13 @@
 //! The schema IDs that are registered in `_schemas`, for topics with schema ID validation.
 //!
-//! A shard starts to follow the log when it first validates a batch, and stops when no topic has validation enabled.
-//! It reads in *passes*, each of which tries to reach the log end offset that its first read saw. An ID counts as
-//! unregistered only after a pass that began after the ID arrived has succeeded. All waiting requests share the passes,
-//! so invalid IDs add no state, and at most one pass per [`PASS_INTERVAL_MIN`].
+//! A produce request calls [`unregistered`], which looks its IDs up in the shard's index. A
+//! background task ([`follow`]) builds the index from the log. The task starts when the shard first
+//! validates a batch, and stops when no topic has validation enabled.
+//!
+//! The task reads in *passes*, each of which tries to reach the log end offset that its first read
+//! saw. An ID may have been registered a moment ago, so it counts as unregistered only once a pass
+//! that began after the ID arrived has succeeded. All waiting requests share the passes, so invalid
+//! IDs add no state, and cause at most one pass per [`PASS_INTERVAL_MIN`].
 
 mod index;
 mod log;
@@ -37,12 +41,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const PASS_READS_MAX: usize = 256;
 /// The memory limit of one shard's index.
 const INDEX_BYTES_MAX: usize = 32 << 20;
-/// The most reads of the log that a shard has in flight, for itself and for other brokers. Further ones wait.
+/// The most reads of the log that a shard has in flight, for itself and for other brokers. Further
+/// reads wait.
 const READS_MAX: u64 = 2;
 
 /// One shard's view of the registered schema IDs.
 pub(crate) struct SchemaIds {
     state: RefCell<LogState>,
+    /// Whether the task that follows the log is running.
     is_following: Cell<bool>,
     /// The number of the latest pass that has begun.
     started_pass: Cell<u64>,
@@ -113,6 +119,7 @@ impl SchemaIds {
         self.demand.notify_all();
     }
 
+    /// Empties the index, and starts over with the topic `topic_id`.
     fn reset(&self, topic_id: Option<Uuid>) {
         self.state.replace(LogState::new(topic_id));
         self.completed_pass.set(0);
@@ -133,16 +140,24 @@ pub(crate) async fn unregistered<'a, T: Copy>(
     if !ids.is_following.replace(true) {
         spawn("schema IDs", Box::pin(follow(Rc::clone(broker)))).detach();
     }
+
     loop {
+        // Look the IDs up, if the index reflects the current topic. The block ends the borrow before the wait.
         {
             let state = ids.state.borrow();
-            let topic_id = broker.image.borrow().topic(SCHEMAS_TOPIC).map(|it| it.id);
+            let topic_id = broker
+                .image
+                .borrow()
+                .topic(SCHEMAS_TOPIC)
+                .map(|topic| topic.id);
             if state.is_loaded && state.topic_id == topic_id {
                 let is_missing = |item: &T| {
                     let (subject, id) = key(*item);
                     !state.index.contains(subject, id)
                 };
                 let missing: Vec<T> = wanted.iter().copied().filter(is_missing).collect();
+
+                // A hit is final. A miss is final only if the index is both current and complete.
                 let is_current = ids.completed_pass.get() >= wait.pass;
                 if missing.is_empty() || (is_current && state.index.is_complete()) {
                     return Ok(missing);
@@ -153,6 +168,8 @@ pub(crate) async fn unregistered<'a, T: Copy>(
                 }
             }
         }
+
+        // Ask for another pass, and wait for it.
         let time = now();
         if time >= wait.deadline {
             let reason = "the broker has not read it to its end yet";
@@ -173,11 +190,14 @@ async fn follow(broker: Rc<BrokerShard>) {
         if validated.is_none() {
             break;
         }
+
         let pass = ids.started_pass.get() + 1;
         ids.started_pass.set(pass);
         let result = run_pass(&broker).await;
+
         match &result {
             Ok(true) => ids.completed_pass.set(pass),
+            // Log only the first failure of a series.
             Err(error) if !is_failing => {
                 tracing::warn!(error, "cannot read the registered schema IDs; retrying");
             }
@@ -185,17 +205,20 @@ async fn follow(broker: Rc<BrokerShard>) {
         }
         is_failing = result.is_err();
         ids.progress.notify_all();
+
+        // Pause for the minimum time, and then until a request asks for a pass or the poll is due.
         let has_log = ids.state.borrow().topic_id.is_some();
-        sleep(if has_log && !is_failing {
+        let pause = if has_log && !is_failing {
             PASS_INTERVAL_MIN
         } else {
             BACKOFF
-        })
-        .await;
+        };
+        sleep(pause).await;
         if !broker.is_stopping() {
             let _ = timeout(POLL_INTERVAL, ids.demand.notified()).await;
         }
     }
+
     ids.reset(None);
     ids.is_following.set(false);
 }
@@ -224,6 +247,8 @@ async fn run_pass(broker: &Rc<BrokerShard>) -> Result<bool, String> {
         response.map_err(|error| error.log_message())?;
         is_metadata_current = true;
     }
+
+    // Start over if the topic has been created, deleted or recreated.
     let topic = find_topic();
     let topic_id = topic.as_ref().map(|topic| topic.id);
     if ids.state.borrow().topic_id != topic_id {
@@ -235,9 +260,11 @@ async fn run_pass(broker: &Rc<BrokerShard>) -> Result<bool, String> {
     }
 }
 
-/// Reads and applies the log. Returns whether it reached the log end offset of the first read.
+/// Reads and applies the log. Returns whether the index has reached the log end offset that the
+/// first read saw.
 ///
-/// The last stable offset would not do: EndTxn is acknowledged before the transaction's marker is written.
+/// The last stable offset would not do as the target, because EndTxn is acknowledged before the
+/// transaction's marker is written.
 async fn catch_up(broker: &Rc<BrokerShard>, topic: &Topic) -> Result<bool, String> {
     let ids = &broker.schema_ids;
     let mut target = i64::MAX;
@@ -248,10 +275,13 @@ async fn catch_up(broker: &Rc<BrokerShard>, topic: &Topic) -> Result<bool, Strin
             ids.reset(Some(topic.id));
             return Err(format!("the log was truncated at offset {}", from.offset));
         };
+
         for change in chunk.changes {
             ids.state.borrow_mut().index.apply(change);
             work.spend(1).await;
         }
+
+        // Note the progress, and decide whether the pass is over.
         let is_stable_end = chunk.next.offset >= chunk.last_stable_offset;
         let mut state = ids.state.borrow_mut();
         state.position = chunk.next;
@@ -260,6 +290,8 @@ async fn catch_up(broker: &Rc<BrokerShard>, topic: &Topic) -> Result<bool, Strin
         if state.is_loaded && chunk.next.offset >= target {
             return Ok(true);
         }
+
+        // An open transaction keeps the reads from reaching the target.
         if is_stable_end {
             return Ok(false);
         }
@@ -270,7 +302,8 @@ async fn catch_up(broker: &Rc<BrokerShard>, topic: &Topic) -> Result<bool, Strin
     Ok(false)
 }
 
-/// Reads from the partition's leader, which may be this broker.
+/// Reads one chunk from the partition's leader, which may be this broker. Returns `None` if the log
+/// has been truncated below `from`.
 async fn read(
     broker: &Rc<BrokerShard>,
     topic: &Topic,
@@ -282,6 +315,7 @@ async fn read(
         leader_epoch: state.map_or(-1, |state| state.leader_epoch),
         from,
     };
+
     let leader = state.map(|state| state.leader);
     match leader.filter(|leader| *leader != broker.broker_id()) {
         None => {

@@ -1,4 +1,11 @@
-//! Reading a partition for a share fetch, and locking the records that the response will have.
+//! Reads a partition for a share fetch, and locks the records that the response will have.
+//!
+//! [`acquire`] runs on the leader's shard. It reads from the group's first available offset, and
+//! [`lock_batches`] then locks the records of that read that are still available.
+//!
+//! A *gap* is a range of offsets that the group has yet to consume, but whose records retention,
+//! DeleteRecords or compaction has removed. The group normally skips a gap. A fetch with a
+//! [`GapCheck`] stops at the gap instead, until the member has reported the gap in a later request.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -22,18 +29,22 @@ use crate::coordinator::since_start;
 use crate::fetch::{ReadOutcome, read_as_leader};
 use crate::metrics::Traffic;
 
-/// The most that one read takes from a partition. What the fetch does not acquire is read again by the next.
+/// The most bytes that one read takes from a partition. The next fetch reads again what this fetch
+/// does not acquire.
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// What a fetch asks of one partition. Its session has reserved memory for both limits and the slack of one read.
+/// What a fetch asks of one partition. The session has reserved memory for both byte limits and for
+/// the slack of one read.
 pub(super) struct AcquireRequest {
     pub(super) key: ShareKey,
     pub(super) principal: Arc<str>,
     /// Whether the session has just added the partition.
     pub(super) is_added: bool,
+    /// The signal with which the partition wakes the session.
     pub(super) marker: ReadyMarker,
     /// A time during the fetch, which the lease must cover.
     pub(super) as_of: Instant,
+    /// The fetch's limits, and what it has acquired so far.
     pub(super) fetch: Acquisition,
     pub(super) bytes_max: usize,
     pub(super) first_batch_bytes_max: usize,
@@ -44,21 +55,25 @@ pub(super) struct AcquireRequest {
 #[derive(Clone, Copy)]
 pub(super) struct GapCheck {
     tp: TopicPartition,
+    /// The gap that the request reports for this partition.
     reported: Option<ShareGap>,
 }
 
 impl GapCheck {
     /// Returns the check for a partition, if the request asks for one.
     pub(super) fn new(request: &ShareFetchRequest, tp: TopicPartition) -> Option<Self> {
-        let all = request.reported_gaps.as_ref()?;
-        let index =
-            all.binary_search_by_key(&(tp.topic, tp.partition), |it| (it.topic_id, it.partition));
+        let gaps = request.reported_gaps.as_ref()?;
+        let found = gaps.binary_search_by_key(&(tp.topic, tp.partition), |gap| {
+            (gap.topic_id, gap.partition)
+        });
         Some(Self {
             tp,
-            reported: index.ok().map(|it| all[it]),
+            reported: found.ok().map(|index| gaps[index]),
         })
     }
 
+    /// Returns the gap of `offsets`, unless the member's report covers it. A gap `is_partial` if
+    /// only some of its records are missing.
     fn unreported(&self, offsets: Range<i64>, is_partial: bool) -> Option<ShareGap> {
         let gap = ShareGap {
             topic_id: self.tp.topic,
@@ -67,12 +82,12 @@ impl GapCheck {
             last_offset: offsets.end - 1,
             is_partial,
         };
-        self.reported
-            .is_none_or(|it| !it.covers(&gap))
-            .then_some(gap)
+        let is_reported = self.reported.is_some_and(|reported| reported.covers(&gap));
+        if is_reported { None } else { Some(gap) }
     }
 
-    /// Returns the gap below the log start, unless it is reported.
+    /// Returns the gap below the log start offset, unless there is none or the member has reported
+    /// it.
     fn find_deleted(&self, share: &SharePartition) -> Option<ShareGap> {
         let log_start = share.log.log_start();
         let first = share.window.borrow().first_available(0..log_start)?;
@@ -80,9 +95,13 @@ impl GapCheck {
     }
 }
 
+/// The result of [`acquire`].
 pub(super) struct Acquired {
+    /// The fetch's progress, with the locked offset ranges.
     pub(super) fetch: Acquisition,
+    /// The batches that have the locked records.
     pub(super) records: Vec<Bytes>,
+    /// The memory that `records` keep alive.
     pub(super) retained_bytes: usize,
     /// The size of a first batch that needs a larger reservation, or 0.
     pub(super) oversized_batch_bytes: usize,
@@ -91,10 +110,13 @@ pub(super) struct Acquired {
     pub(super) gap: Option<ShareGap>,
 }
 
-/// When a session should ask a partition again: at once if it is `Ready`, and otherwise when the marker is set.
+/// When a session should ask a partition again: at once if the partition is `Ready`, and otherwise
+/// when its marker is set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Readiness {
+    /// The partition may have more records.
     Ready,
+    /// The partition has no available records.
     AwaitingRecords,
     /// A write of the state must complete first.
     AwaitingWrite,
@@ -110,15 +132,17 @@ impl Acquired {
     fn traffic(&self) -> Traffic {
         let ranges = self.fetch.acquired.iter();
         Traffic {
-            bytes_out: self.records.iter().map(|it| it.len() as u64).sum(),
+            bytes_out: self.records.iter().map(|slice| slice.len() as u64).sum(),
             records_out: ranges
-                .map(|it| it.last_offset.abs_diff(it.first_offset) + 1)
+                .map(|range| range.last_offset.abs_diff(range.first_offset) + 1)
                 .sum(),
             ..Traffic::default()
         }
     }
 }
 
+/// Reads one partition and locks its available records for a session. Never waits for new records
+/// or for a write of the state; the result's [`Readiness`] tells the session what to wait for.
 pub(super) async fn acquire(
     broker: &Rc<BrokerShard>,
     request: AcquireRequest,
@@ -133,32 +157,48 @@ pub(super) async fn acquire(
         readiness: Readiness::AwaitingRecords,
         gap: None,
     };
+
+    // A session that has just attached must wait for a write of the state.
     if !share.attach(broker, holder, request.marker, request.is_added)? {
         return Ok(result.with(Readiness::AwaitingWrite));
     }
     if mutant::is(Mutant::ShareLockIgnored) {
         share.change(broker, |window, rules| window.release(rules, |_, _| true));
     }
+
+    // Move past deleted records, unless the member must report them first.
     let settings = share.settings(broker);
-    result.gap = request.gap_check.and_then(|it| it.find_deleted(&share));
+    result.gap = request
+        .gap_check
+        .and_then(|check| check.find_deleted(&share));
     if result.gap.is_some() {
         return Ok(result.with(Readiness::Ready));
     }
     share.skip_deleted(broker);
+
+    // Read from the first available offset. There is none while the group is at its limit of locks.
     let Some(from) = share.window.borrow().next_available(&settings.rules) else {
         return Ok(result);
     };
-    let limits = (
-        request.bytes_max.min(READ_BYTES_MAX),
-        request.first_batch_bytes_max,
-    );
-    // The waiver marks a gateway's fetch. Its users may not configure the group, and must not see aborted records.
+    // Only a gateway's fetch waives the delivery limit. A gateway's users may not configure the group, and must not see aborted records.
     let isolation = if result.fetch.waives_limit {
         Isolation::ReadCommitted
     } else {
         settings.isolation
     };
-    let read = read_as_leader(broker, request.key.1, from, isolation, limits).await;
+    let tp = request.key.tp;
+    let bytes_max = request.bytes_max.min(READ_BYTES_MAX);
+    let read = read_as_leader(
+        broker,
+        tp,
+        from,
+        isolation,
+        bytes_max,
+        request.first_batch_bytes_max,
+    )
+    .await;
+
+    // Start over if the records were deleted or the share partition changed during the read.
     if from < share.log.log_start() || !share.is_ready_for(holder) {
         return Ok(result.with(Readiness::Ready));
     }
@@ -168,26 +208,31 @@ pub(super) async fn acquire(
     if read.bytes > 0 && !share.check_lease(broker, holder, request.as_of) {
         return Ok(result.with(Readiness::RenewingLease));
     }
+
     result.oversized_batch_bytes = read.oversized_batch_bytes;
     // Without `starved`, an empty read is at the end of the log, or waits for tiered storage.
     if read.bytes == 0 && !read.starved {
         return Ok(result);
     }
+
+    // Lock the records.
     let compacted = share.change(broker, |window, rules| {
         lock_batches(window, rules, from, &read, request.gap_check, &mut result)
     });
     if let Some(offsets) = compacted {
         share.report_gap(broker, offsets, "compaction");
     }
+
     if !result.records.is_empty() {
         result.retained_bytes = read.retained_bytes.max(read.bytes);
-        broker.count_traffic(request.key.1, result.traffic());
+        broker.count_traffic(tp, result.traffic());
     }
     Ok(result.with(Readiness::Ready))
 }
 
-/// Acquires what is still available of a read that began at `from`, and sets the batches and the gap of `result`.
-/// Returns the range of the compacted offsets that it has passed.
+/// Acquires the records that are still available in a read that began at `from`, and sets the
+/// batches and the gap of `result`. Offsets without a record to deliver (markers, aborted and
+/// compacted records) are skipped. Returns the range of the compacted offsets that were skipped.
 fn lock_batches(
     window: &mut DeliveryWindow,
     rules: &DeliveryRules,
@@ -197,28 +242,35 @@ fn lock_batches(
     result: &mut Acquired,
 ) -> Option<Range<i64>> {
     let fetch = &mut result.fetch;
+
+    // Checks offsets from which compaction has removed records. Returns the gap if the member must report it first, and otherwise adds the offsets to `compacted`.
     let mut compacted = None::<Range<i64>>;
     let mut find_gap = |window: &DeliveryWindow, sparse: Range<i64>| {
         let first = window.first_available(sparse.clone())?;
         // Compaction leaves many gaps, so one report covers the rest of the log.
-        let gap = gap_check.and_then(|it| it.unreported(first..read.high_watermark, true));
+        let gap = gap_check.and_then(|check| check.unreported(first..read.high_watermark, true));
         if gap.is_none() {
             compacted.get_or_insert(first..first).end = sparse.end;
         }
         gap
     };
+
+    // The offsets below `checked_end` have been checked for gaps, and the offsets below `from` have been offered to the window.
     let mut checked_end = from;
     let mut gap = None;
     let mut cursor = BatchCursor::new(&read.records);
-    let at = since_start(now());
-    let mut kept = Vec::<Range<usize>>::new();
-    let mut is_complete = true;
-    while is_complete && let Some((header, bytes)) = cursor.next() {
+    let locked_at = since_start(now());
+    let mut kept_bytes = Vec::<Range<usize>>::new();
+    let mut may_continue = true;
+    while may_continue && let Some((header, bytes)) = cursor.next() {
         let is_aborted = header.attributes.is_transactional()
-            && read.aborted.iter().any(|it| {
-                it.producer_id == header.producer_id
-                    && (it.first_offset..=it.last_offset).contains(&header.base_offset)
+            && read.aborted.iter().any(|transaction| {
+                transaction.producer_id == header.producer_id
+                    && (transaction.first_offset..=transaction.last_offset)
+                        .contains(&header.base_offset)
             });
+
+        // Records are missing between batches, and within a data batch that has fewer records than offsets.
         let is_intact = header.base_offset + i64::from(header.record_count) == header.next_offset();
         let sparse_end = if is_intact || is_aborted || header.attributes.is_control() {
             header.base_offset
@@ -230,30 +282,39 @@ fn lock_batches(
             break;
         }
         checked_end = header.next_offset();
+
         if is_aborted || header.attributes.is_control() || header.record_count == 0 {
             continue;
         }
+
+        // Skip the offsets since the previous data batch, and lock this batch's records.
         window.skip(from..header.base_offset);
         from = header.next_offset();
-        let wanted = fetch.records_left;
-        is_complete = window.acquire(header.base_offset..from, fetch, at, rules);
-        match kept.last_mut() {
-            _ if fetch.records_left == wanted => {}
-            Some(last) if last.end == bytes.start => last.end = bytes.end,
-            _ => kept.push(bytes),
+        let records_left_before = fetch.records_left;
+        may_continue = window.acquire(header.base_offset..from, fetch, locked_at, rules);
+
+        // Return the batch if any of its records was locked. Adjacent batches share one range.
+        if fetch.records_left != records_left_before {
+            match kept_bytes.last_mut() {
+                Some(last) if last.end == bytes.start => last.end = bytes.end,
+                _ => kept_bytes.push(bytes),
+            }
         }
     }
-    if is_complete && cursor.is_at_end() {
+
+    // After the read's last batch, also skip the offsets up to the end of the read.
+    if may_continue && cursor.is_at_end() {
         gap = gap.or_else(|| find_gap(window, checked_end..read.next_offset));
         if gap.is_none() {
             window.skip(from..read.next_offset);
         }
     }
     if gap.is_some() {
-        // The member's next report replaces the one that covered these.
+        // Skip the checked offsets now, because the member's next report replaces the report that covered them.
         window.skip(from..checked_end);
     }
-    let batches = kept
+
+    let batches = kept_bytes
         .into_iter()
         .flat_map(|range| slices_in(&read.records, range));
     result.records = batches.collect();
@@ -261,9 +322,10 @@ fn lock_batches(
     compacted
 }
 
-/// Returns a range of the bytes in consecutive slices.
+/// Returns the bytes at `range` of the concatenation of `slices`, without copying them.
 fn slices_in(slices: &[Bytes], mut range: Range<usize>) -> impl Iterator<Item = Bytes> {
     slices.iter().filter_map(move |slice| {
+        // Take this slice's part of the range, then make the range relative to the next slice.
         let part = range.start.min(slice.len())..range.end.min(slice.len());
         range = range.start.saturating_sub(slice.len())..range.end.saturating_sub(slice.len());
         (!part.is_empty()).then(|| slice.slice(part))
@@ -279,13 +341,13 @@ struct BatchCursor<'a> {
 impl<'a> BatchCursor<'a> {
     fn new(slices: &'a Parts<Bytes>) -> Self {
         Self {
-            rest: slices.iter().map(|it| &it[..]).collect(),
+            rest: slices.iter().map(|slice| &slice[..]).collect(),
             position: 0,
         }
     }
 
     fn is_at_end(&self) -> bool {
-        self.rest.iter().all(|it| it.is_empty())
+        self.rest.iter().all(|slice| slice.is_empty())
     }
 }
 
@@ -293,20 +355,21 @@ impl Iterator for BatchCursor<'_> {
     type Item = (BatchHeader, Range<usize>);
 
     fn next(&mut self) -> Option<Self::Item> {
-        let header = match self.rest.front()? {
-            whole if whole.len() >= HEADER_BYTES => BatchHeader::parse(whole),
-            _ => BatchHeader::parse(&Vec::from_iter(
-                self.rest
-                    .iter()
-                    .copied()
-                    .flatten()
-                    .copied()
-                    .take(HEADER_BYTES),
-            )),
+        // Copy the header if it spans several slices.
+        let first = self.rest.front()?;
+        let header = if first.len() >= HEADER_BYTES {
+            BatchHeader::parse(first)
+        } else {
+            let bytes = self.rest.iter().copied().flatten().copied();
+            BatchHeader::parse(&Vec::from_iter(bytes.take(HEADER_BYTES)))
         };
         let header = header.ok()?;
+
+        // Move past the batch, which may also span several slices.
         let start = self.position;
-        while let left @ 1.. = start + header.total_bytes() - self.position {
+        let end = start + header.total_bytes();
+        while self.position < end {
+            let left = end - self.position;
             let slice = self.rest.pop_front()?;
             self.position += left.min(slice.len());
             if left < slice.len() {

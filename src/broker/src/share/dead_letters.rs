@@ -1,7 +1,12 @@
-//! Copying a share group's rejected and exhausted records to its dead-letter topic (KIP-1191).
+//! Copies a share group's rejected and exhausted records (its *dead letters*) to its dead-letter
+//! topic (KIP-1191).
 //!
-//! Invariant: a record is archived only after its copy is committed, so each is copied at least once. Every copy needs the
-//! permissions of whoever set the topic, because a group can subscribe to further topics afterwards.
+//! A share partition with dead letters runs [`write_all`], which reads the records from the log,
+//! adds headers with their origin, and appends them to the topic in batches.
+//!
+//! Invariant: a record is archived only after its copy is committed, so each record is copied at
+//! least once. Every copy needs the permissions of the principal that configured the topic (its
+//! *owner*), because a group can subscribe to further topics afterwards.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -28,17 +33,21 @@ use tailwater_storage::TopicPartition;
 
 use super::partition::SharePartition;
 use super::peer::{self, PeerCall};
-use super::{ShareError, group_value};
+use super::{ShareError, ShareKey, group_value};
 use crate::BrokerError;
 use crate::broker::BrokerShard;
 use crate::fetch::read_as_leader;
 
-/// The limits of one append, which only its last record may exceed. After a refusal it has one record.
+/// The most records in one append. After the topic has refused a batch, the next append has only
+/// one record.
 const BATCH_RECORDS_MAX: usize = 500;
+/// The size of one append, which only its last record may exceed.
 const BATCH_BYTES_MAX: usize = 256 << 10;
-/// The errors that depend on the records.
+/// The errors with which the topic refuses particular records, as opposed to any append.
 const REFUSALS: [i16; 3] = [CORRUPT_MESSAGE, INVALID_RECORD, MESSAGE_TOO_LARGE];
+/// The pause after any other error, or when only refused records remain.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The pause while the records are being downloaded from tiered storage.
 const DOWNLOAD_PAUSE: Duration = Duration::from_millis(50);
 
 /// Returns the value of [`DEAD_LETTER_OWNER_CONFIG`] for a requester.
@@ -46,6 +55,7 @@ pub fn encode_owner(principal: &Principal, host: IpAddr) -> String {
     serde_json::json!([principal.full(), principal.groups, host]).to_string()
 }
 
+/// Checks that the owner of the group's dead-letter topic may read `source` and write `target`.
 fn check_owner(
     image: &MetadataImage,
     group: &str,
@@ -55,14 +65,14 @@ fn check_owner(
     let Some(rules) = image.settings().access.as_deref() else {
         return Ok(());
     };
-    let stored = serde_json::from_str(&group_value::<String>(
-        image,
-        group,
-        DEAD_LETTER_OWNER_CONFIG,
-    ));
-    let (name, groups, host): (String, _, IpAddr) = stored.map_err(|_| BrokerError::TopicDenied)?;
+
+    // Rebuild the owner from what `encode_owner` stored.
+    let stored: String = group_value(image, group, DEAD_LETTER_OWNER_CONFIG);
+    let (name, groups, host): (String, _, IpAddr) =
+        serde_json::from_str(&stored).map_err(|_| BrokerError::TopicDenied)?;
     let mut principal = Principal::parse(&name).ok_or(BrokerError::TopicDenied)?;
     principal.groups = groups;
+
     let mut authorizer = CachingAuthorizer::new(principal, host);
     let mut may = |operation, topic| {
         authorizer.is_allowed(
@@ -73,12 +83,20 @@ fn check_owner(
             topic,
         )
     };
-    (may(Operation::Read, source) && may(Operation::Write, target)).then_some(()).ok_or_else(|| ShareError {
-        message: format!("{name}, who set {DEAD_LETTER_TOPIC_CONFIG}, must be allowed to read {source} and to write {target}.").into(),
+    if may(Operation::Read, source) && may(Operation::Write, target) {
+        return Ok(());
+    }
+
+    let message = format!(
+        "{name}, who set {DEAD_LETTER_TOPIC_CONFIG}, must be allowed to read {source} and to write {target}."
+    );
+    Err(ShareError {
+        message: message.into(),
         ..BrokerError::TopicDenied.into()
     })
 }
 
+/// Checks that the topic `name` is suitable for the dead letters of the topic `source`.
 fn check_target(name: &str, source: &str, is_compacted: bool) -> Result<(), BrokerError> {
     let rule = if name == source {
         "must not be read by the group, where a copy would fail again"
@@ -90,83 +108,93 @@ fn check_target(name: &str, source: &str, is_compacted: bool) -> Result<(), Brok
     Err(MetadataError::InvalidConfig(format!("The dead-letter topic {name} {rule}.")).into())
 }
 
-/// Writes until no dead letter is left. One that the topic refuses does not hold up the others, and is tried again when the
-/// metadata changes.
+/// Writes a share partition's dead letters until none is left. A record that the topic refuses does
+/// not hold up the others, and is tried again when the metadata changes.
 pub(super) async fn write_all(broker: Rc<BrokerShard>, share: Rc<SharePartition>) {
-    let mut refused = BTreeSet::new();
-    let mut version = 0;
-    let mut count = BATCH_RECORDS_MAX;
+    let mut refused_offsets = BTreeSet::new();
+    let mut metadata_version = 0;
+    let mut batch_records = BATCH_RECORDS_MAX;
+
     while !share.is_closed() && share.window.borrow().dead_letters().next().is_some() {
-        let letters = Vec::from_iter(
-            share
-                .window
-                .borrow()
-                .dead_letters()
-                .filter(|it| !refused.contains(&it.offset))
-                .take(count),
-        );
+        let letters: Vec<_> = share
+            .window
+            .borrow()
+            .dead_letters()
+            .filter(|letter| !refused_offsets.contains(&letter.offset))
+            .take(batch_records)
+            .collect();
+
         if let Some(&DeadLetter { offset, .. }) = letters.first() {
             match write(&broker, &share, letters.clone()).await {
                 Ok(0) => {
                     sleep(DOWNLOAD_PAUSE).await;
                     continue;
                 }
+                // The copies are committed, so archive the records and let the batches grow again.
                 Ok(written) => {
-                    share
-                        .dead_letter_error
-                        .borrow_mut()
-                        .take_if(|_| refused.is_empty());
+                    if refused_offsets.is_empty() {
+                        share.dead_letter_error.take();
+                    }
                     share.change(&broker, |window, _| {
-                        letters[..written]
-                            .iter()
-                            .for_each(|it| window.archive(it.offset))
+                        for letter in &letters[..written] {
+                            window.archive(letter.offset);
+                        }
                     });
-                    count = BATCH_RECORDS_MAX.min(2 * count);
+                    batch_records = BATCH_RECORDS_MAX.min(2 * batch_records);
                     continue;
                 }
+                // Find the refused record by writing one record at a time, and set it aside.
                 Err(error) if REFUSALS.contains(&error.code) => {
                     if letters.len() == 1 {
-                        refused.insert(offset);
+                        refused_offsets.insert(offset);
                         let message =
                             format!("The dead-letter topic refuses offset {offset}: {error}")
                                 .into();
                         report(&share, ShareError { message, ..error });
                     }
-                    count = 1;
+                    batch_records = 1;
                     continue;
                 }
                 Err(error) => report(&share, error),
             }
         }
-        // Storing fails if the group has been deleted or reset, which ends this task.
+
+        // Nothing can be written now. Force a write of the state before pausing: that write fails if the group has been deleted or reset, which ends this task.
         share.change(&broker, |window, _| window.touch());
         sleep(RETRY_PAUSE).await;
-        if std::mem::replace(&mut version, broker.image().version_without_marks()) != version {
-            refused.clear();
+
+        // New metadata may have changed the topic's limits, so try the refused records again.
+        let current_version = broker.image().version_without_marks();
+        if current_version != metadata_version {
+            metadata_version = current_version;
+            refused_offsets.clear();
         }
     }
+
+    // Clear the flag within a change, which wakes the share partition's task.
     share.change(&broker, |_, _| share.is_writing_dead_letters.set(false));
 }
 
+/// Records `error` for the group's status, and logs it unless an earlier error is still recorded.
 fn report(share: &SharePartition, error: ShareError) {
-    if share
-        .dead_letter_error
-        .replace(Some(error.clone()))
-        .is_none()
-    {
-        tracing::warn!(group = &*share.key.0, partition = share.log.name(), %error, "cannot write to the dead-letter topic; retrying");
+    let previous = share.dead_letter_error.replace(Some(error.clone()));
+    if previous.is_none() {
+        tracing::warn!(group = &*share.key.group, partition = share.log.name(), %error, "cannot write to the dead-letter topic; retrying");
     }
 }
 
-/// Writes the first few of `letters`, and returns how many. That is none while they are being downloaded from tiered storage.
+/// Writes one batch with the first few of `letters`, and returns how many it has. Returns 0 while
+/// the records are being downloaded from tiered storage.
 async fn write(
     broker: &Rc<BrokerShard>,
     share: &SharePartition,
     letters: Vec<DeadLetter>,
 ) -> Result<usize, ShareError> {
     let _permit = broker.shares.dead_letter_batches.acquire(1).await;
+
+    // Find and check the dead-letter topic. If the group no longer has one, the records count as written.
     let image = broker.image();
-    let (group, tp) = &share.key;
+    let ShareKey { group, tp } = &share.key;
     let source = share.log.topic().name.clone();
     let name: String = group_value(&image, group, DEAD_LETTER_TOPIC_CONFIG);
     if name.is_empty() {
@@ -177,26 +205,27 @@ async fn write(
         .topic(&name)
         .ok_or_else(|| BrokerError::from(MetadataError::NoSuchTopic(name.clone())))?;
     check_target(&name, &source, target.config.compact)?;
+
+    // Read the records, unless the group does not copy them or they have been deleted. The batch covers the letters below `end`.
     let mut slices = Vec::new();
     let mut end = share.log.log_start();
     if !group_value::<bool>(&image, group, DEAD_LETTER_COPY_CONFIG) {
         end = i64::MAX;
     } else if letters[0].offset >= end {
-        let read = read_as_leader(
-            broker,
-            *tp,
-            letters[0].offset,
-            Isolation::ReadUncommitted,
-            (BATCH_BYTES_MAX, usize::MAX),
-        )
-        .await;
-        read.error.map_or(Ok(()), Err)?;
+        let from = letters[0].offset;
+        let isolation = Isolation::ReadUncommitted;
+        let read = read_as_leader(broker, *tp, from, isolation, BATCH_BYTES_MAX, usize::MAX).await;
+        if let Some(error) = read.error {
+            return Err(error.into());
+        }
         if read.bytes == 0 && !read.starved {
             return Ok(0);
         }
         slices = read.records.into_vec();
         end = read.next_offset;
     }
+
+    // Build the batch off the shard's thread.
     let batch = LetterBatch {
         group: group.clone(),
         topic: source,
@@ -204,33 +233,29 @@ async fn write(
         timestamp: wall_clock_ms(),
         builder: BatchBuilder::new(),
     };
-    let built = offload(move || {
-        batch.build(
-            &slices.concat(),
-            &letters[..letters.partition_point(|it| it.offset < end)],
-        )
-    })
-    .await;
-    let Some((count, batch)) =
-        built.map_err(|error| BrokerError::CorruptMessage(error.to_string()))?
-    else {
+    let build = move || {
+        let covered = letters.partition_point(|letter| letter.offset < end);
+        batch.build(&slices.concat(), &letters[..covered])
+    };
+    let built = offload(build)
+        .await
+        .map_err(|error| BrokerError::CorruptMessage(error.to_string()))?;
+    let Some((count, batch)) = built else {
         return Ok(0);
     };
-    let destination = (
-        group.clone(),
-        TopicPartition::new(target.id, tp.partition % target.partitions),
-    );
-    peer::call(
-        broker,
-        PeerCall {
-            batch: RecordSlices(vec![batch]),
-            ..PeerCall::new(peer::APPEND, &destination)
-        },
-    )
-    .await?;
+
+    // Append the batch at the target partition's leader, and wait for its commit.
+    let target_tp = TopicPartition::new(target.id, tp.partition % target.partitions);
+    let append = PeerCall {
+        batch: RecordSlices(vec![batch]),
+        ..PeerCall::new(peer::APPEND, &ShareKey::new(group, target_tp))
+    };
+    peer::call(broker, append).await?;
     Ok(count)
 }
 
+/// A batch of dead letters that is being built. `topic` and `partition` are the origin of its
+/// records.
 struct LetterBatch {
     group: Arc<str>,
     topic: Arc<str>,
@@ -240,7 +265,9 @@ struct LetterBatch {
 }
 
 impl LetterBatch {
-    /// Returns how many of `letters` the batch has. Those whose records are not in `log` have only their origin.
+    /// Builds a batch from as many of `letters` as fit, taking their records from the batches in
+    /// `log`. Returns the number of letters and the batch, or `None` if the batch is empty. A
+    /// letter whose record is not in `log` gets only the headers with its origin.
     fn build(
         mut self,
         log: &[u8],
@@ -248,13 +275,18 @@ impl LetterBatch {
     ) -> Result<Option<(usize, Bytes)>, RecordError> {
         let mut letters = letters.iter().peekable();
         let mut workspace = Workspace::new();
+
         for batch in batches(log) {
             let batch = batch?;
             if self.builder.record_count() == 0 {
-                // A record that fitted its topic only when compressed needs the same here.
+                // Use the codec of the source batch, because a record that fitted its topic only
+                // when compressed needs the same here.
                 self.builder =
                     BatchBuilder::new().compression(Compression::of(batch.header.codec()));
             }
+
+            // Copy the letters in this batch. A letter below the current record has lost its own
+            // record.
             let mut records = RecordStream::new(
                 &log[batch.range],
                 &batch.header,
@@ -264,20 +296,23 @@ impl LetterBatch {
             while !self.is_full()
                 && letters
                     .peek()
-                    .is_some_and(|it| it.offset < batch.header.next_offset())
+                    .is_some_and(|letter| letter.offset < batch.header.next_offset())
                 && let Some(record) = records.next()?
             {
                 let offset = batch.header.base_offset + i64::from(record.offset_delta);
-                while let Some(letter) = letters.next_if(|it| it.offset <= offset) {
+                while let Some(letter) = letters.next_if(|letter| letter.offset <= offset) {
                     self.push(letter, (letter.offset == offset).then_some(&record));
                 }
             }
         }
+
+        // The remaining letters have no record.
         while !self.is_full()
             && let Some(letter) = letters.next()
         {
             self.push(letter, None);
         }
+
         let count = self.builder.record_count() as usize;
         Ok((count > 0).then(|| (count, self.builder.build_with(&mut workspace))))
     }
@@ -286,44 +321,48 @@ impl LetterBatch {
         self.builder.uncompressed_bytes() >= BATCH_BYTES_MAX
     }
 
+    /// Adds a letter with the key, value and headers of its `record`, followed by headers with its origin.
     fn push(&mut self, letter: &DeadLetter, record: Option<&Record<'_>>) {
-        let numbers = [
-            self.partition.into(),
-            letter.offset,
-            letter.deliveries.into(),
-        ]
-        .map(|it: i64| it.to_string());
+        let partition = self.partition.to_string();
+        let offset = letter.offset.to_string();
+        let deliveries = letter.deliveries.to_string();
+        let reason = if letter.is_rejected {
+            "rejected by a consumer"
+        } else {
+            "delivery limit reached"
+        };
         let origin = [
             ("__dlq.errors.topic", &*self.topic),
-            ("__dlq.errors.partition", &numbers[0]),
-            ("__dlq.errors.offset", &numbers[1]),
+            ("__dlq.errors.partition", &partition),
+            ("__dlq.errors.offset", &offset),
             ("__dlq.errors.group", &self.group),
-            ("__dlq.errors.delivery.count", &numbers[2]),
-            (
-                "__dlq.errors.message",
-                if letter.is_rejected {
-                    "rejected by a consumer"
-                } else {
-                    "delivery limit reached"
-                },
-            ),
+            ("__dlq.errors.delivery.count", &deliveries),
+            ("__dlq.errors.message", reason),
         ];
-        let added = origin
-            .into_iter()
-            .chain(record.is_none().then_some(("__dlq.errors.omitted", "true")));
-        let own = record
-            .into_iter()
-            .flat_map(|it| it.headers)
-            .filter(|it| !it.key.starts_with(b"__dlq.errors."));
-        let headers = Vec::from_iter(own.chain(added.map(|(key, value)| Header {
-            key: key.as_bytes(),
-            value: Some(value.as_bytes()),
-        })));
+
+        // Keep the record's own headers, except for those from an earlier dead-letter topic.
+        let mut headers = Vec::new();
+        if let Some(record) = record {
+            let own = record.headers.into_iter();
+            headers.extend(own.filter(|header| !header.key.starts_with(b"__dlq.errors.")));
+        }
+        headers.extend(origin.map(|(key, value)| text_header(key, value)));
+        if record.is_none() {
+            headers.push(text_header("__dlq.errors.omitted", "true"));
+        }
+
         self.builder.push(NewRecord {
             timestamp: self.timestamp,
-            key: record.and_then(|it| it.key),
-            value: record.and_then(|it| it.value),
+            key: record.and_then(|record| record.key),
+            value: record.and_then(|record| record.value),
             headers: &headers,
         });
+    }
+}
+
+fn text_header<'a>(key: &'a str, value: &'a str) -> Header<'a> {
+    Header {
+        key: key.as_bytes(),
+        value: Some(value.as_bytes()),
     }
 }

@@ -1,8 +1,16 @@
 //! The partition leaders' part of share groups (KIP-932). See `docs/decisions/share-groups.md`.
 //!
-//! - `session` runs on a connection's shard, and turns its requests into calls to the partitions' shards.
-//! - `partition` keeps a group's delivery state on the leader's shard, and `acquire` reads and locks records.
-//! - `dead_letters` copies failed records to another topic, and `status` reports a group's progress.
+//! The members of a share group read the same partitions. The leader locks (*acquires*) records for
+//! one member at a time, and the member acknowledges them. A *share partition* is one group's
+//! delivery state in one partition. The leader keeps that state in memory and stores it through the
+//! group coordinator.
+//!
+//! - `session` runs on a connection's shard, and turns its requests into calls to the partitions'
+//!   shards.
+//! - `partition` keeps a share partition on the leader's shard, and `acquire` reads and locks
+//!   records.
+//! - `dead_letters` copies failed records to another topic, and `status` reports a group's
+//!   progress.
 //! - `peer` reaches the group coordinator and other leaders, on whichever node they are.
 
 mod acquire;
@@ -35,9 +43,10 @@ use crate::broker::BrokerShard;
 use crate::coordinator::MemoryReservation;
 use crate::cross_shard::ShardStopped;
 
-/// The most calls to other shards that wait for a commit, so that they leave mesh credits for others. Further ones wait.
+/// The most cross-shard calls that wait for a commit, so that other requests still get mesh
+/// credits. Further calls wait.
 const WAITING_CALLS_MAX: u64 = 64;
-/// The most batches of dead letters that a shard has in memory. Further ones wait.
+/// The most batches of dead letters that a shard has in memory. Further batches wait.
 const DEAD_LETTER_BATCHES_MAX: u64 = 4;
 
 /// An error of a share session or one of its partitions, which may come from another node.
@@ -86,21 +95,38 @@ impl From<ShardStopped> for ShareError {
     }
 }
 
-/// A group and a partition.
-type ShareKey = (Arc<str>, TopicPartition);
+/// The identity of a share partition.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ShareKey {
+    group: Arc<str>,
+    tp: TopicPartition,
+}
+
+impl ShareKey {
+    fn new(group: &Arc<str>, tp: TopicPartition) -> Self {
+        Self {
+            group: Arc::clone(group),
+            tp,
+        }
+    }
+}
 
 /// The state of a shard's share partitions and sessions.
 pub(crate) struct Shares {
     partitions: RefCell<BTreeMap<ShareKey, Rc<SharePartition>>>,
+    /// What each principal uses on this shard.
     usage: RefCell<BTreeMap<Arc<str>, Rc<Usage>>>,
-    /// The number of this shard's last read or write of a state.
+    /// The sequence number of this shard's latest read or write of a share partition's stored
+    /// state.
     sequence: Cell<i64>,
-    /// Their part of the coordinators' memory.
+    /// The memory of all share partitions and sessions, which is part of the coordinators' memory.
     pub(crate) bytes: Rc<Cell<u64>>,
-    /// The number of times that a group has passed deleted records.
+    /// The number of times that a group has skipped records because they were deleted.
     pub(crate) gaps: Cell<u64>,
+    /// Limits the acknowledgements that are forwarded to other shards.
     waiting_calls: Semaphore,
-    /// Limited apart from the acknowledgements in `waiting_calls`, which wait for them.
+    /// Limits the calls to group coordinators. The limit is separate, because the acknowledgements
+    /// in `waiting_calls` wait for these calls.
     coordinator_calls: Semaphore,
     dead_letter_batches: Semaphore,
     peers: peer::Peers,
@@ -126,17 +152,20 @@ impl Shares {
         self.partitions
             .borrow()
             .get(key)
-            .filter(|it| !it.is_closed())
+            .filter(|share| !share.is_closed())
             .cloned()
     }
 
     /// Closes all share partitions at shutdown.
     pub(crate) fn stop(&self) {
-        self.partitions.take().values().for_each(|it| it.close());
+        for share in self.partitions.take().values() {
+            share.close();
+        }
     }
 }
 
-/// What one principal has on a shard. A share partition counts for the one who opened it.
+/// The sessions and memory that one principal has on a shard. A share partition counts for the
+/// principal that opened it.
 #[derive(Default)]
 struct Usage {
     sessions: Cell<usize>,
@@ -146,6 +175,7 @@ struct Usage {
 /// The memory of a session or a share partition, released on drop.
 struct ShareMemory {
     reservation: MemoryReservation,
+    /// The shard's [`Shares::bytes`].
     total: Rc<Cell<u64>>,
     usage: Rc<Usage>,
 }
@@ -153,9 +183,12 @@ struct ShareMemory {
 impl ShareMemory {
     fn new(broker: &BrokerShard, principal: &Arc<str>) -> Self {
         let mut all = broker.shares.usage.borrow_mut();
+
+        // Before adding a principal, forget the principals that no longer have anything.
         if !all.contains_key(principal) {
-            all.retain(|_, it| Rc::strong_count(it) > 1);
+            all.retain(|_, usage| Rc::strong_count(usage) > 1);
         }
+
         Self {
             reservation: MemoryReservation::new(broker.coordinator_memory.clone()),
             total: broker.shares.bytes.clone(),
@@ -163,15 +196,20 @@ impl ShareMemory {
         }
     }
 
+    /// Records the current size in the shard's total, the principal's usage and the coordinators' budget.
     fn set(&self, bytes: usize) {
-        for sum in [&*self.total, &self.usage.bytes] {
-            sum.update(|sum| sum - self.reservation.bytes() + bytes as u64);
-        }
-        self.reservation.set(bytes as u64);
+        let old_bytes = self.reservation.bytes();
+        let new_bytes = bytes as u64;
+        self.total.update(|total| total - old_bytes + new_bytes);
+        self.usage.bytes.update(|used| used - old_bytes + new_bytes);
+        self.reservation.set(new_bytes);
     }
 
-    /// Checks that there is room for something new. Share groups leave as much as they have to the other kinds, and a principal
-    /// to the others.
+    /// Checks that there is room for a new allocation of `bytes`.
+    ///
+    /// The free memory must also cover the current usage of all share groups, and of this
+    /// principal, once more. Share groups thus leave at least as much as they use to the other
+    /// coordinators, and a principal to the other principals.
     fn check_room(&self, bytes: usize) -> Result<(), GroupError> {
         let memory = self.reservation.memory();
         let needed = self.total.get() + self.usage.bytes.get() + bytes as u64;
@@ -188,6 +226,7 @@ impl Drop for ShareMemory {
     }
 }
 
+/// Returns the value of the configuration `key` of `group`.
 fn group_value<T: std::str::FromStr>(image: &MetadataImage, group: &str, key: &str) -> T {
     image
         .resource_value(ResourceKind::GROUP, group, key)
@@ -202,37 +241,36 @@ struct ShareSettings {
     allows_renewal: bool,
 }
 
-/// [`ShareSettings`], with the metadata version that they are from.
+/// A cache of [`ShareSettings`], with the metadata version that they are from.
 #[derive(Default)]
 struct SettingsCache(Cell<Option<(u64, ShareSettings)>>);
 
 impl SettingsCache {
+    /// Returns the settings of `group`, reading them again if the metadata has changed.
     fn get(&self, image: &MetadataImage, group: &str) -> ShareSettings {
-        if let Some((_, settings)) = self.0.get().filter(|it| it.0 == image.version()) {
+        if let Some((version, settings)) = self.0.get()
+            && version == image.version()
+        {
             return settings;
         }
+
+        let lock_duration_ms = group_value(image, group, "share.record.lock.duration.ms");
+        let dead_letter_topic: String = group_value(image, group, DEAD_LETTER_TOPIC_CONFIG);
+        let isolation: String = group_value(image, group, "share.isolation.level");
         let settings = ShareSettings {
             rules: DeliveryRules {
-                lock_duration: Duration::from_millis(group_value(
-                    image,
-                    group,
-                    "share.record.lock.duration.ms",
-                )),
+                lock_duration: Duration::from_millis(lock_duration_ms),
                 deliveries_max: group_value(image, group, "share.delivery.count.limit"),
                 locks_max: group_value(image, group, "share.partition.max.record.locks"),
-                has_dead_letter_topic: !group_value::<String>(
-                    image,
-                    group,
-                    DEAD_LETTER_TOPIC_CONFIG,
-                )
-                .is_empty(),
+                has_dead_letter_topic: !dead_letter_topic.is_empty(),
             },
-            isolation: match &*group_value::<String>(image, group, "share.isolation.level") {
+            isolation: match isolation.as_str() {
                 "read_committed" => Isolation::ReadCommitted,
                 _ => Isolation::ReadUncommitted,
             },
             allows_renewal: group_value(image, group, "share.renew.acknowledge.enable"),
         };
+
         self.0.set(Some((image.version(), settings)));
         settings
     }

@@ -1,13 +1,21 @@
 //! A group's delivery state in one partition, during one leader epoch.
 //!
-//! Its task loads the state, expires locks, and keeps one write in flight, which covers all changes before it. A failed write is
-//! repeated until it succeeds or is fenced. The task ends when no session is attached and everything is stored.
+//! The state is a [`DeliveryWindow`], whose version rises with the changes that must be stored. A
+//! task ([`SharePartition::run`]) loads the state from the group coordinator, expires locks, and
+//! keeps one write in flight, which covers all changes before it. A failed write is repeated until
+//! it succeeds or is fenced. The task ends when no session is attached and everything is stored.
 //!
 //! Invariants:
-//! - A session gets records only after a write that began after it attached. That proves that the offsets have not been reset, and
-//!   makes the group's first start offset durable.
-//! - In a cluster, records are delivered only under a lease, which each successful write renews. A new leader fences the writes of
-//!   earlier ones, and waits for their leases to expire before its own first write.
+//! - A session gets records only after a write that began after the session attached. That write
+//!   proves that the offsets have not been reset, and makes the group's first start offset durable.
+//! - In a cluster, records are delivered only under a lease, which each successful write renews. A
+//!   new leader fences the writes of earlier leaders, and waits for their leases to expire before
+//!   its own first write.
+//!
+//! ```text
+//!   old leader  write |----- lease -----|    (its next write is fenced)
+//!   new leader     read state |--- lease + margin ---| write, deliver
+//! ```
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -43,32 +51,44 @@ const LEASE: Duration = Duration::from_secs(1);
 const GAP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// What a new leader adds to [`LEASE`], because the nodes' clocks may run at different rates.
 const LEASE_MARGIN: Duration = Duration::from_millis(200);
+/// The pause after a failed read or write of the state.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// The estimated memory of a share partition with its task, and of each attached session.
+/// The estimated memory of a share partition with its task.
 const PARTITION_BYTES: usize = 1400;
+/// The estimated memory of each attached session.
 const HOLDER_BYTES: usize = 96;
+/// The task's sleep when no lock can expire.
+const IDLE_SLEEP: Duration = Duration::from_hours(1);
+/// The ListOffsets timestamp that asks for the latest offset.
+const LATEST_TIMESTAMP: i64 = -1;
 
+/// A session that is attached to the share partition, and may hold locks in it.
 struct Holder {
+    /// The signal that wakes the session.
     marker: ReadyMarker,
     /// The version of the window that must be stored before the session gets records.
     version: u64,
 }
 
+/// One group's delivery state in one partition that this shard leads.
 pub(super) struct SharePartition {
     pub(super) key: ShareKey,
     pub(super) log: Rc<Partition>,
     pub(super) leader_epoch: i32,
     pub(super) window: RefCell<DeliveryWindow>,
-    /// `None` until the state is loaded.
+    /// The coordinator's epoch of the state, with which it fences writes after a reset. `None`
+    /// until the state is loaded.
     state_epoch: Cell<Option<i32>>,
     /// Why the coordinator has no state to load.
     failure: RefCell<Option<ShareError>>,
+    /// The latest version of the window that the coordinator has committed.
     stored_version: Cell<u64>,
     lease_end: Cell<Instant>,
     next_gap_warning: Cell<Instant>,
     holders: RefCell<BTreeMap<HolderId, Holder>>,
     is_closed: Cell<bool>,
     pub(super) is_writing_dead_letters: Cell<bool>,
+    /// The error that currently keeps dead letters from being written.
     pub(super) dead_letter_error: RefCell<Option<ShareError>>,
     settings: SettingsCache,
     pub(super) memory: ShareMemory,
@@ -88,17 +108,16 @@ impl SharePartition {
         if let Some(found) = broker.shares.find(key) {
             return Ok(found);
         }
-        let log = broker
-            .partitions
-            .borrow()
-            .find(key.1)
-            .ok()
-            .filter(|it| it.is_leader() && !broker.is_stopping());
-        let log = log.ok_or(BrokerError::NotLeaderOrFollower)?;
+
+        let log = match broker.partitions.borrow().find(key.tp) {
+            Ok(log) if log.is_leader() && !broker.is_stopping() => log,
+            _ => return Err(BrokerError::NotLeaderOrFollower.into()),
+        };
         let memory = ShareMemory::new(broker, principal);
         memory
             .check_room(PARTITION_BYTES)
             .map_err(|error| BrokerError::MemoryFull(error.to_string()))?;
+
         let share = Rc::new(Self {
             key: key.clone(),
             leader_epoch: log.leader_epoch(),
@@ -118,17 +137,21 @@ impl SharePartition {
             changed: Notify::new(),
             stored: Notify::new(),
         });
-        broker
+
+        // Replace the share partition of an earlier leader epoch, if there still is one.
+        let replaced = broker
             .shares
             .partitions
             .borrow_mut()
-            .insert(key.clone(), share.clone())
-            .inspect(|old| old.close());
+            .insert(key.clone(), share.clone());
+        if let Some(replaced) = replaced {
+            replaced.close();
+        }
         spawn("share partition", share.clone().run(broker.clone())).detach();
         Ok(share)
     }
 
-    /// Finishes the offsets below the log start, and warns if one of them awaited delivery.
+    /// Skips the offsets below the log start offset, and warns if any of them awaited delivery.
     pub(super) fn skip_deleted(&self, broker: &BrokerShard) {
         let log_start = self.log.log_start();
         if self.window.borrow().start() >= log_start {
@@ -140,13 +163,13 @@ impl SharePartition {
         self.change(broker, |window, _| window.skip(0..log_start));
     }
 
-    /// Counts and logs that the group passes offsets from which records were deleted.
+    /// Counts and logs that the group skips offsets whose records were deleted.
     pub(super) fn report_gap(&self, broker: &BrokerShard, offsets: Range<i64>, cause: &str) {
         broker.shares.gaps.set(broker.shares.gaps.get() + 1);
         if now() >= self.next_gap_warning.get() {
             self.next_gap_warning.set(now() + GAP_WARNING_INTERVAL);
             tracing::warn!(
-                group = &*self.key.0,
+                group = &*self.key.group,
                 partition = self.log.name(),
                 first_offset = offsets.start,
                 last_offset = offsets.end - 1,
@@ -156,12 +179,14 @@ impl SharePartition {
         }
     }
 
+    /// Returns whether the share partition has been closed, or its leader epoch has ended.
     pub(super) fn is_closed(&self) -> bool {
         self.is_closed.get()
             || !self.log.is_leader()
             || self.log.leader_epoch() != self.leader_epoch
     }
 
+    /// Closes the share partition, and wakes its task and everything that waits for it.
     pub(super) fn close(&self) {
         self.is_closed.set(true);
         self.changed.notify_one();
@@ -170,10 +195,14 @@ impl SharePartition {
     }
 
     pub(super) fn settings(&self, broker: &BrokerShard) -> ShareSettings {
-        self.settings.get(&broker.image.borrow(), &self.key.0)
+        self.settings.get(&broker.image.borrow(), &self.key.group)
     }
 
-    /// Attaches a session if it is new, or has added the partition again. Returns whether it may acquire records; otherwise `marker` is set when it may.
+    /// Attaches a session if the session is new or has added the partition again (`is_added`).
+    /// Returns whether the session may acquire records. If not, `marker` is set once it may.
+    ///
+    /// # Errors
+    /// Fails if the coordinator has no state for the share partition.
     pub(super) fn attach(
         &self,
         broker: &BrokerShard,
@@ -191,22 +220,27 @@ impl SharePartition {
                 .borrow_mut()
                 .insert(id, Holder { marker, version });
         }
-        self.failure
-            .borrow()
-            .clone()
-            .inspect(|_| self.changed.notify_one())
-            .map_or(Ok(self.is_ready_for(id)), Err)
+
+        let failure = self.failure.borrow().clone();
+        if let Some(error) = failure {
+            // Let the task try the load again.
+            self.changed.notify_one();
+            return Err(error);
+        }
+        Ok(self.is_ready_for(id))
     }
 
     /// Makes the task write the state even if it is unchanged, to learn whether it has been fenced. Returns that write's version.
     pub(super) fn request_write(&self, broker: &BrokerShard) -> u64 {
         self.change(broker, |window, _| match self.state_epoch.get() {
             Some(_) => window.touch(),
+            // The first write after the load.
             None => 1,
         })
     }
 
-    /// Returns whether the lease covers `at`. Otherwise renews it, and the session's marker is set when that is done.
+    /// Returns whether the lease covers the time `at`. If not, starts to renew the lease, and the
+    /// session's marker is set when that is done.
     pub(super) fn check_lease(&self, broker: &BrokerShard, id: HolderId, at: Instant) -> bool {
         if !broker.is_cluster_node
             || at < self.lease_end.get()
@@ -214,21 +248,22 @@ impl SharePartition {
         {
             return true;
         }
+
         let version = self.request_write(broker);
-        self.holders
-            .borrow_mut()
-            .entry(id)
-            .and_modify(|it| it.version = version);
+        if let Some(holder) = self.holders.borrow_mut().get_mut(&id) {
+            holder.version = version;
+        }
         false
     }
 
+    /// Returns whether the write that session `id` waits for has been committed.
     pub(super) fn is_ready_for(&self, id: HolderId) -> bool {
         !self.is_closed()
             && self
                 .holders
                 .borrow()
                 .get(&id)
-                .is_some_and(|it| it.version <= self.stored_version.get())
+                .is_some_and(|holder| holder.version <= self.stored_version.get())
     }
 
     /// Releases the locks of a session that has ended.
@@ -239,15 +274,17 @@ impl SharePartition {
         });
     }
 
+    /// Wakes the sessions that wait for version `from_version` or a later one. Version 0 wakes all sessions.
     fn wake_holders(&self, from_version: u64) {
-        self.holders
-            .borrow()
-            .values()
-            .filter(|it| it.version >= from_version)
-            .for_each(|it| _ = it.marker.mark_urgent());
+        for holder in self.holders.borrow().values() {
+            if holder.version >= from_version {
+                holder.marker.mark_urgent();
+            }
+        }
     }
 
-    /// Changes the window, and wakes the task, and the sessions if records have become available.
+    /// Applies `change` to the window, and wakes the task so that it stores the result. Also wakes
+    /// the sessions if earlier records have become available.
     pub(super) fn change<R>(
         &self,
         broker: &BrokerShard,
@@ -263,12 +300,10 @@ impl SharePartition {
         {
             self.wake_holders(0);
         }
-        self.memory.set(
-            PARTITION_BYTES
-                + self.key.0.len()
-                + HOLDER_BYTES * self.holders.borrow().len()
-                + window.bytes(),
-        );
+
+        let holder_bytes = HOLDER_BYTES * self.holders.borrow().len();
+        self.memory
+            .set(PARTITION_BYTES + self.key.group.len() + holder_bytes + window.bytes());
         self.changed.notify_one();
         result
     }
@@ -283,12 +318,23 @@ impl SharePartition {
     ) -> Result<(), ShareError> {
         let may_renew = is_renewal && self.settings(broker).allows_renewal;
         let version = self.change(broker, |window, rules| {
-            // Without any memory left, only what cannot split a range is accepted.
-            let is_plain = matches!(batches, [it] if it.acknowledge_types.len() == 1 && it.first_offset <= window.start());
-            if !is_plain && broker.coordinator_memory.room(1).old == 0 { return Err(GroupError::CoordinatorNotAvailable); }
-            window.acknowledge(id, batches, may_renew, since_start(now()), rules).map(|()| window.version())
+            // When no memory is left, accept only an acknowledgement that cannot split a range of the window.
+            let cannot_split = match batches {
+                [batch] => {
+                    batch.acknowledge_types.len() == 1 && batch.first_offset <= window.start()
+                }
+                _ => false,
+            };
+            if !cannot_split && broker.coordinator_memory.room(1).old == 0 {
+                return Err(GroupError::CoordinatorNotAvailable);
+            }
+
+            window.acknowledge(id, batches, may_renew, since_start(now()), rules)?;
+            Ok(window.version())
         })?;
         let version = mutant::mutate(Mutant::ShareAckBeforeCommit, version, |_| 0);
+
+        // Wait until the task has stored that version.
         let stored = async {
             while self.stored_version.get() < version {
                 if self.is_closed.get() {
@@ -298,64 +344,74 @@ impl SharePartition {
             }
             Ok(())
         };
-        Ok(timeout(COMMIT_WAIT_MAX, stored)
-            .await
-            .map_err(|_| BrokerError::RequestTimedOut)??)
+        match timeout(COMMIT_WAIT_MAX, stored).await {
+            Ok(result) => Ok(result?),
+            Err(_) => Err(BrokerError::RequestTimedOut.into()),
+        }
     }
 
+    /// The share partition's task. Runs until the share partition is closed or no longer used.
     async fn run(self: Rc<Self>, broker: Rc<BrokerShard>) {
-        let mut is_new = true;
+        let mut is_first_round = true;
         while !self.is_closed() {
-            let at = since_start(now());
-            let deadline = self.window.borrow().next_deadline();
-            if deadline.is_some_and(|it| it <= at) {
+            // Release the locks that have expired.
+            let current_time = since_start(now());
+            let next_expiry = self.window.borrow().next_deadline();
+            if next_expiry.is_some_and(|expiry| expiry <= current_time) {
                 self.change(&broker, |window, rules| {
-                    window.release(rules, |_, deadline| deadline <= at)
+                    window.release(rules, |_, expiry| expiry <= current_time)
                 });
                 continue;
             }
-            if self.window.borrow().dead_letters().next().is_some()
-                && !self.is_writing_dead_letters.replace(true)
-            {
-                spawn(
-                    "dead letters",
-                    Box::pin(dead_letters::write_all(broker.clone(), self.clone())),
-                )
-                .detach();
+
+            // Start the task that writes dead letters, unless it is running.
+            let has_dead_letters = self.window.borrow().dead_letters().next().is_some();
+            if has_dead_letters && !self.is_writing_dead_letters.replace(true) {
+                let write_all = dead_letters::write_all(broker.clone(), self.clone());
+                spawn("dead letters", Box::pin(write_all)).detach();
             }
+
+            // Store changes, stop, load the state or wait, in that order of priority. The first round never stops, so the state is loaded even if no session has attached.
             let is_dirty = self.window.borrow().version() > self.stored_version.get();
-            let is_unused = !std::mem::take(&mut is_new)
+            let is_unused = !is_first_round
                 && self.holders.borrow().is_empty()
                 && !self.is_writing_dead_letters.get();
+            is_first_round = false;
             let result = match self.state_epoch.get() {
                 Some(state_epoch) if is_dirty => Box::pin(self.store(&broker, state_epoch)).await,
                 _ if is_unused => break,
                 None => Box::pin(self.load(&broker)).await,
                 Some(_) => {
-                    _ = timeout(
-                        deadline.map_or(Duration::from_hours(1), |it| it - at),
-                        self.changed.notified(),
-                    )
-                    .await;
+                    let wait = next_expiry.map_or(IDLE_SLEEP, |expiry| expiry - current_time);
+                    _ = timeout(wait, self.changed.notified()).await;
                     continue;
                 }
             };
+
             if let Err(error) = result {
                 self.handle_failure(error);
                 sleep(RETRY_PAUSE).await;
                 if self.failure.borrow().is_some() {
-                    // Until a fetch asks again.
+                    // The coordinator has no state to load, so retry only when a fetch asks again.
                     self.changed.notified().await;
                 }
             }
         }
+
         self.close();
+
+        // Unregister, unless a successor has already taken this share partition's place.
         let mut all = broker.shares.partitions.borrow_mut();
-        if all.get(&self.key).is_some_and(|it| Rc::ptr_eq(it, &self)) {
+        if all
+            .get(&self.key)
+            .is_some_and(|share| Rc::ptr_eq(share, &self))
+        {
             all.remove(&self.key);
         }
     }
 
+    /// Handles a failed read or write of the state. The task retries after most errors. A final
+    /// error closes a loaded share partition; before the load, it is passed on to the sessions.
     fn handle_failure(&self, error: ShareError) {
         let is_final = [
             UNKNOWN_TOPIC_OR_PARTITION,
@@ -363,7 +419,8 @@ impl SharePartition {
             GroupError::FencedStateEpoch.code(),
         ]
         .contains(&error.code);
-        tracing::debug!(group = &*self.key.0, partition = self.log.name(), %error, "cannot access the state of a share partition");
+        tracing::debug!(group = &*self.key.group, partition = self.log.name(), %error, "cannot access the state of a share partition");
+
         if is_final && self.state_epoch.get().is_some() {
             self.close();
         } else if is_final {
@@ -372,81 +429,77 @@ impl SharePartition {
         }
     }
 
+    /// Reads or writes the stored state, as `kind` says. Adds the leader epoch and a new sequence
+    /// number to `state`.
     async fn call_coordinator(
         &self,
         broker: &Rc<BrokerShard>,
         kind: i8,
         state: ShareState,
     ) -> Result<ShareState, ShareError> {
-        broker.shares.sequence.update(|it| it + 1);
+        broker.shares.sequence.update(|sequence| sequence + 1);
         let state = ShareState {
             leader_epoch: self.leader_epoch,
             log_epoch: self.leader_epoch,
             sequence: broker.shares.sequence.get(),
             ..state
         };
-        Ok(peer::call(
-            broker,
-            PeerCall {
-                state,
-                ..PeerCall::new(kind, &self.key)
-            },
-        )
-        .await?
-        .state)
+
+        let call = PeerCall {
+            state,
+            ..PeerCall::new(kind, &self.key)
+        };
+        Ok(peer::call(broker, call).await?.state)
     }
 
+    /// Writes the window's current state, renews the lease, and wakes everything that waited for
+    /// the write.
     async fn store(&self, broker: &Rc<BrokerShard>, state_epoch: i32) -> Result<(), ShareError> {
         let began = now();
         let (state, version) = {
             let window = self.window.borrow();
             (window.to_state(), window.version())
         };
-        self.call_coordinator(
-            broker,
-            peer::WRITE_STATE,
-            ShareState {
-                state_epoch,
-                ..state
-            },
-        )
-        .await?;
+        let state = ShareState {
+            state_epoch,
+            ..state
+        };
+        self.call_coordinator(broker, peer::WRITE_STATE, state)
+            .await?;
+
         self.lease_end.set(began + LEASE);
-        self.wake_holders(self.stored_version.replace(version) + 1);
+        let previous_version = self.stored_version.replace(version);
+        self.wake_holders(previous_version + 1);
         self.stored.notify_all();
         Ok(())
     }
 
+    /// Reads the stored state from the coordinator, and restores the window from it.
     async fn load(&self, broker: &Rc<BrokerShard>) -> Result<(), ShareError> {
-        // Records that arrive during the load are not skipped.
-        let latest = self.list_offset(broker, -1).await;
+        // Look up the latest offset first, so that records that arrive during the load are not
+        // skipped.
+        let latest = self.list_offset(broker, LATEST_TIMESTAMP).await;
         let mut state = self
             .call_coordinator(broker, peer::READ_STATE, ShareState::default())
             .await?;
+
+        // Wait until the lease of an earlier leader has expired.
         let has_earlier_writer = (0..self.leader_epoch).contains(&state.log_epoch);
         if broker.is_cluster_node && has_earlier_writer && !mutant::is(Mutant::ShareLeaseNotAwaited)
         {
             sleep(LEASE + LEASE_MARGIN).await;
         }
-        state = mutant::mutate(Mutant::ShareStateNotRestored, state, |it| {
-            ShareState::new(it.state_epoch, 0)
+        state = mutant::mutate(Mutant::ShareStateNotRestored, state, |state| {
+            ShareState::new(state.state_epoch, 0)
         });
+
+        // A group that has not read this partition before starts at its configured position.
         if state.start_offset < 0 {
-            state.start_offset =
-                match group_value(&broker.image(), &self.key.0, "share.auto.offset.reset") {
-                    ShareStart::Earliest => self.log.log_start(),
-                    ShareStart::Latest => latest?,
-                    ShareStart::Age(age) => {
-                        let since = wall_clock_ms()
-                            .saturating_sub(age.as_millis().try_into().unwrap_or(i64::MAX));
-                        match self.list_offset(broker, since.max(0)).await? {
-                            ..0 => latest?,
-                            found => found,
-                        }
-                    }
-                };
+            state.start_offset = self.initial_offset(broker, latest).await?;
         }
-        // After an unclean election or a restore, later offsets belong to other records than those that were delivered.
+
+        // Find where the log stops matching the stored state. After an unclean election or a
+        // restore, the later offsets belong to other records than the ones that were delivered.
         let position = FetchPosition {
             offset: self.log.log_end(),
             current_leader_epoch: self.leader_epoch,
@@ -462,30 +515,53 @@ impl SharePartition {
             }
             Err(error) => return Err(error.into()),
         };
+
         self.change(broker, |window, _| {
             *window = DeliveryWindow::restore(&state, log_end);
             window.touch()
         });
+
         self.state_epoch.set(Some(state.state_epoch));
         self.failure.take();
         Ok(())
     }
 
+    /// Returns the start offset that `share.auto.offset.reset` selects. `latest` is the result of looking up the latest offset.
+    async fn initial_offset(
+        &self,
+        broker: &Rc<BrokerShard>,
+        latest: Result<i64, BrokerError>,
+    ) -> Result<i64, BrokerError> {
+        let start = group_value(&broker.image(), &self.key.group, "share.auto.offset.reset");
+        match start {
+            ShareStart::Earliest => Ok(self.log.log_start()),
+            ShareStart::Latest => latest,
+            ShareStart::Age(age) => {
+                let age_ms = age.as_millis().try_into().unwrap_or(i64::MAX);
+                let since_ms = wall_clock_ms().saturating_sub(age_ms).max(0);
+                let found = self.list_offset(broker, since_ms).await?;
+                // A negative offset means that no record is that recent.
+                if found < 0 { latest } else { Ok(found) }
+            }
+        }
+    }
+
+    /// Looks up an offset as ListOffsets does, with the group's isolation level.
     async fn list_offset(
         &self,
         broker: &Rc<BrokerShard>,
         timestamp: i64,
     ) -> Result<i64, BrokerError> {
         let query = OffsetQuery {
-            topic: TopicTarget::Known(self.key.1.topic),
-            partition: self.key.1.partition,
+            topic: TopicTarget::Known(self.key.tp.topic),
+            partition: self.key.tp.partition,
             current_leader_epoch: self.leader_epoch,
             timestamp,
         };
-        Ok(Broker::of(broker)
-            .list_offsets(self.settings(broker).isolation, vec![query])
-            .await
-            .remove(0)?
-            .offset)
+        let isolation = self.settings(broker).isolation;
+        let mut results = Broker::of(broker)
+            .list_offsets(isolation, vec![query])
+            .await;
+        Ok(results.remove(0)?.offset)
     }
 }

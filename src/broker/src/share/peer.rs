@@ -1,6 +1,8 @@
 //! Calls to a share group's coordinator or to a partition's leader, on this node or another.
 //!
-//! A shard has one request in flight for each node and lane. Calls that arrive meanwhile form the next request.
+//! [`call`] finds the node that must handle a call. On this node it runs [`handle`] directly. For
+//! another node it queues the call, and [`send_queued`] sends the queue. A shard has one request in
+//! flight for each node and lane, and the calls that arrive meanwhile form the next request.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -28,29 +30,39 @@ use crate::cross_shard::CallKind;
 use crate::produce::ProduceParams;
 use crate::{Broker, BrokerError};
 
-/// The kinds of call: three to the coordinator, and the rest to a leader.
+// The kinds of call. The first three go to the group's coordinator, and the others to a partition's leader.
+
+/// Reads the stored state of a share partition.
 pub(super) const READ_STATE: i8 = 0;
+/// Writes the stored state of a share partition.
 pub(super) const WRITE_STATE: i8 = 1;
+/// Lists the topics that the group reads.
 pub(super) const LIST_TOPICS: i8 = 2;
+/// Appends a batch to a dead-letter topic.
 pub(super) const APPEND: i8 = 3;
+/// Returns a partition's offsets and the status of its share partition.
 pub(super) const STATUS: i8 = 4;
 /// Like `STATUS`, for a partition whose dead letters a former leader may have left unwritten.
 pub(super) const RESUME: i8 = 5;
 /// Like `STATUS`, for a partition whose offsets may have been reset.
 pub(super) const REFRESH: i8 = 6;
 
-/// The limits of one request, which only its first call may exceed.
+/// The most calls in one request.
 const REQUEST_CALLS_MAX: usize = 64;
+/// The size of a request from which no further call is added.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
-/// The most calls that wait for one node and lane. Further ones fail, and are retried.
+/// The most calls that wait for one node and lane. Further calls fail, and are retried.
 const QUEUED_MAX: usize = 16_384;
+/// The memory limit for decoding one request or response.
 const DECODED_BYTES_MAX: usize = 48 << 20;
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
-/// How often a call checks that its node has not been replaced, as when it hangs.
+/// How often a waiting call checks that its node is still the coordinator or leader. A node that
+/// hangs is replaced.
 const FAILOVER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 tailwater_codec::flexible_structs! {
+    /// One call. Each kind sets only the fields that it needs.
     pub(super) struct PeerCall {
         kind: i8,
         group: Text,
@@ -74,7 +86,7 @@ tailwater_codec::flexible_structs! {
 }
 
 impl PeerCall {
-    pub(super) fn new(kind: i8, (group, tp): &ShareKey) -> Self {
+    pub(super) fn new(kind: i8, ShareKey { group, tp }: &ShareKey) -> Self {
         Self {
             kind,
             group: group.clone(),
@@ -107,6 +119,7 @@ pub trait ShareChannel {
     ) -> LocalBoxFuture<'_, Result<Bytes, String>>;
 }
 
+/// A call to another node that is queued or in flight.
 #[derive(Default)]
 struct PendingCall {
     call: Cell<PeerCall>,
@@ -114,21 +127,55 @@ struct PendingCall {
     done: Notify,
 }
 
-type Destination = (i32, ShareLane);
+/// The connection on which a call is sent.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Destination {
+    node: i32,
+    lane: ShareLane,
+}
 
+/// A shard's calls to other nodes.
 #[derive(Default)]
 pub(super) struct Peers {
     channel: OnceCell<Box<dyn ShareChannel>>,
-    /// Each entry has a task that sends its calls.
+    /// The queued calls. Each queue has a task that sends its calls. The references are weak, so
+    /// that a call whose caller has given up is not sent.
     queues: RefCell<BTreeMap<Destination, VecDeque<Weak<PendingCall>>>>,
 }
 
+impl Peers {
+    /// Takes the calls of the next request from a queue. Returns them with their callers' handles, in the same order.
+    fn take_request(&self, destination: Destination) -> (Vec<PeerCall>, Vec<Rc<PendingCall>>) {
+        let mut calls = Vec::new();
+        let mut waiting = Vec::new();
+        let mut bytes = 0;
+
+        let mut queues = self.queues.borrow_mut();
+        while calls.len() < REQUEST_CALLS_MAX
+            && bytes < REQUEST_BYTES_MAX
+            && let Some(next) = queues.get_mut(&destination).and_then(VecDeque::pop_front)
+        {
+            let Some(pending) = next.upgrade() else {
+                continue;
+            };
+            let call = pending.call.take();
+            bytes += size_of_val(&call.state.batches[..]);
+            bytes += call.batch.0.iter().map(Bytes::len).sum::<usize>();
+            calls.push(call);
+            waiting.push(pending);
+        }
+        (calls, waiting)
+    }
+}
+
+/// Decodes the calls of a request, or the results of a response.
 fn decode<T: Field>(bytes: &[u8]) -> Result<Vec<T>, String> {
     let all: Vec<T> = Field::read(&mut Reader::with_limit(bytes, DECODED_BYTES_MAX), 0)
         .map_err(|error| error.to_string())?;
-    Some(all)
-        .filter(|it| it.len() <= REQUEST_CALLS_MAX)
-        .ok_or_else(|| "too many share group calls".to_owned())
+    if all.len() > REQUEST_CALLS_MAX {
+        return Err("too many share group calls".to_owned());
+    }
+    Ok(all)
 }
 
 impl Broker {
@@ -156,6 +203,11 @@ impl Broker {
     }
 }
 
+/// Runs a call on the node that its kind addresses, and returns the result.
+///
+/// # Errors
+/// The error of the call, or `RequestTimedOut` if the node's queue is full or the node does not
+/// respond.
 pub(super) async fn call(
     broker: &Rc<BrokerShard>,
     call: PeerCall,
@@ -168,42 +220,40 @@ pub(super) async fn call(
         STATUS | RESUME | REFRESH => ShareLane::Status,
         _ => ShareLane::State,
     };
+
+    // Handle the call here unless another node is known to be responsible.
     let find_node = || match lane {
-        ShareLane::State => leader_of::<GroupCoordinatorShard>(broker, &group).map(|it| it.0),
+        ShareLane::State => {
+            leader_of::<GroupCoordinatorShard>(broker, &group).map(|(node, _)| node)
+        }
         _ => Some(broker.image().topic_by_id(topic)?.state(partition)?.leader),
     };
-    let Some(node) = find_node().filter(|it| *it >= 0 && *it != broker.broker_id()) else {
+    let Some(node) = find_node().filter(|node| *node >= 0 && *node != broker.broker_id()) else {
         return Box::pin(handle(broker, call)).await;
     };
+
     let pending = Rc::new(PendingCall {
         call: Cell::new(call),
         ..PendingCall::default()
     });
-    {
-        let mut queues = broker.shares.peers.queues.borrow_mut();
-        let queue = queues.entry((node, lane)).or_insert_with(|| {
-            spawn(
-                "share group calls",
-                send_queued(broker.clone(), (node, lane)),
-            )
-            .detach();
-            VecDeque::new()
-        });
-        if queue.len() >= QUEUED_MAX {
-            return Err(BrokerError::RequestTimedOut.into());
-        }
-        queue.push_back(Rc::downgrade(&pending));
-    }
+    enqueue(broker, Destination { node, lane }, &pending)?;
+
+    // Wait for the result. Give up at the deadline, or as soon as another node has taken over.
     let deadline = now() + CALL_TIMEOUT;
-    while timeout(FAILOVER_CHECK_INTERVAL, pending.done.notified())
-        .await
-        .is_err()
-    {
-        if now() >= deadline || find_node() != Some(node) {
+    loop {
+        let is_done = timeout(FAILOVER_CHECK_INTERVAL, pending.done.notified())
+            .await
+            .is_ok();
+        if is_done || now() >= deadline || find_node() != Some(node) {
             break;
         }
     }
-    match pending.result.take().filter(|it| it.state.is_valid()) {
+
+    match pending
+        .result
+        .take()
+        .filter(|result| result.state.is_valid())
+    {
         Some(result) if result.error_code == 0 => Ok(result),
         Some(result) => Err(ShareError {
             code: result.error_code,
@@ -216,49 +266,66 @@ pub(super) async fn call(
     }
 }
 
+/// Adds a call to the queue of `destination`, and starts the queue's task if the queue is new. Fails if the queue is full.
+fn enqueue(
+    broker: &Rc<BrokerShard>,
+    destination: Destination,
+    pending: &Rc<PendingCall>,
+) -> Result<(), BrokerError> {
+    let mut queues = broker.shares.peers.queues.borrow_mut();
+    let queue = queues.entry(destination).or_insert_with(|| {
+        spawn(
+            "share group calls",
+            send_queued(broker.clone(), destination),
+        )
+        .detach();
+        VecDeque::new()
+    });
+    if queue.len() >= QUEUED_MAX {
+        return Err(BrokerError::RequestTimedOut);
+    }
+
+    queue.push_back(Rc::downgrade(pending));
+    Ok(())
+}
+
+/// Sends the queued calls of one destination, a request at a time, and removes the queue once it is empty.
 async fn send_queued(broker: Rc<BrokerShard>, destination: Destination) {
     let peers = &broker.shares.peers;
-    // Some engines run a new task at once, while its creator has the queues.
+    let Destination { node, lane } = destination;
+
+    // Yield first, because some engines run a new task at once, while `enqueue` still borrows the queues.
     tailwater_shards::yield_now().await;
+
     loop {
-        let mut waiting = Vec::new();
-        let mut calls = Vec::new();
-        let mut bytes = 0;
-        while calls.len() < REQUEST_CALLS_MAX
-            && bytes < REQUEST_BYTES_MAX
-            && let Some(next) = peers
-                .queues
-                .borrow_mut()
-                .get_mut(&destination)
-                .and_then(VecDeque::pop_front)
-        {
-            let Some(pending) = next.upgrade() else {
-                continue;
-            };
-            let call = pending.call.take();
-            bytes += size_of_val(&call.state.batches[..])
-                + call.batch.0.iter().map(Bytes::len).sum::<usize>();
-            calls.push(call);
-            waiting.push(pending);
+        let (calls, waiting) = peers.take_request(destination);
+        if calls.is_empty() {
+            break;
         }
-        let Some(channel) = peers.channel.get().filter(|_| !calls.is_empty()) else {
+        let Some(channel) = peers.channel.get() else {
             break;
         };
-        let response = channel
-            .call(destination.0, destination.1, calls.encoded(0).into())
-            .await;
-        let results = response.and_then(|it| decode(&it)).inspect_err(|error| {
-            tracing::debug!(node = destination.0, error, "share group call failed")
-        });
-        let mut results = results.into_iter().flatten();
+
+        let response = channel.call(node, lane, calls.encoded(0).into()).await;
+        let results = response
+            .and_then(|bytes| decode(&bytes))
+            .unwrap_or_else(|error| {
+                tracing::debug!(node, error, "share group call failed");
+                Vec::new()
+            });
+
+        // Wake every caller. A caller without a result reports that the node did not respond.
+        let mut results = results.into_iter();
         for pending in waiting {
             pending.result.set(results.next());
             pending.done.notify_one();
         }
     }
+
     peers.queues.borrow_mut().remove(&destination);
 }
 
+/// Handles a call on this node.
 async fn handle(shard: &Rc<BrokerShard>, mut call: PeerCall) -> Result<PeerResult, ShareError> {
     let broker = Broker::of(shard);
     let tp = TopicPartition::new(call.topic, call.partition);
@@ -269,6 +336,9 @@ async fn handle(shard: &Rc<BrokerShard>, mut call: PeerCall) -> Result<PeerResul
             operation,
         })
     };
+
+    // Calls to a leader return from within the match. The other calls become a request to the
+    // coordinator.
     let request = match call.kind {
         READ_STATE => access(StateOperation::Read(
             call.state.leader_epoch,
@@ -278,37 +348,28 @@ async fn handle(shard: &Rc<BrokerShard>, mut call: PeerCall) -> Result<PeerResul
         LIST_TOPICS => Request::ShareOffsets(call.group.clone()),
         APPEND if mutant::is(Mutant::DeadLetterNotWritten) => return Ok(PeerResult::default()),
         APPEND => {
-            let batch = (
-                TopicTarget::Known(tp.topic),
-                tp.partition,
-                call.batch.0.pop().unwrap_or_default(),
-            );
-            let produce = broker
-                .submit_produce(ProduceParams::new(-1, APPEND_TIMEOUT), [batch])
-                .await;
-            produce
-                .wait_for_results()
-                .await
-                .remove(0)
-                .map_err(|it| it.error)?;
+            let batch = call.batch.0.pop().unwrap_or_default();
+            append(&broker, tp, batch).await?;
             return Ok(PeerResult::default());
         }
         STATUS | RESUME | REFRESH => {
-            let key = (call.group, tp);
+            let key = ShareKey {
+                group: call.group,
+                tp,
+            };
             let kind = call.kind;
+            let report = async move |shard: &Rc<BrokerShard>| status::of_leader(shard, &key, kind);
             return shard
-                .invoke_on(
-                    shard.owner(tp),
-                    CallKind::Internal,
-                    async move |shard: &Rc<BrokerShard>| status::of_leader(shard, &key, kind),
-                )
+                .invoke_on(shard.owner(tp), CallKind::Internal, report)
                 .await?;
         }
         other => return Err(GroupError::InvalidRequest(format!("Unknown call {other}.")).into()),
     };
+
     let _permit = shard.shares.coordinator_calls.acquire(1).await;
     match broker.call_group_coordinator(call.group, request).await? {
-        // Clients refresh their metadata and retry after this error.
+        // Report a missing group with an error after which clients refresh their metadata and
+        // retry.
         Reply::ShareState(Err(GroupError::GroupIdNotFound(_))) => {
             Err(GroupError::UnknownTopicOrPartition.into())
         }
@@ -317,7 +378,11 @@ async fn handle(shard: &Rc<BrokerShard>, mut call: PeerCall) -> Result<PeerResul
             ..PeerResult::default()
         }),
         Reply::ShareOffsets(offsets) => {
-            let mut topics = Vec::from_iter(offsets.iter().flatten().map(|it| it.partition.0));
+            let mut topics = Vec::new();
+            for offset in offsets.iter().flatten() {
+                let (topic_id, _) = offset.partition;
+                topics.push(topic_id);
+            }
             topics.dedup();
             Ok(PeerResult {
                 topics,
@@ -326,4 +391,15 @@ async fn handle(shard: &Rc<BrokerShard>, mut call: PeerCall) -> Result<PeerResul
         }
         other => unreachable!("unexpected coordinator reply: {other:?}"),
     }
+}
+
+/// Appends a batch to a partition with `acks=all`, and waits for its commit.
+async fn append(broker: &Broker, tp: TopicPartition, batch: Bytes) -> Result<(), BrokerError> {
+    let params = ProduceParams::new(-1, APPEND_TIMEOUT);
+    let batches = [(TopicTarget::Known(tp.topic), tp.partition, batch)];
+    let produce = broker.submit_produce(params, batches).await;
+
+    let result = produce.wait_for_results().await.remove(0);
+    result.map_err(|failure| failure.error)?;
+    Ok(())
 }

@@ -1,4 +1,12 @@
-//! Share sessions, which belong to a connection. Ending one releases its locks on all shards.
+//! Share sessions, which belong to a connection. Ending a session releases its locks on all shards.
+//!
+//! [`Broker::share_fetch`] handles ShareFetch and ShareAcknowledge. It takes the member's session
+//! from the connection, applies the request's acknowledgements, acquires records, and puts the
+//! session back.
+//!
+//! A session has one *slot* for each partition that it has ever fetched. A slot is *ready* if its
+//! partition may have records or an error. A fetch asks the ready partitions in turn, and waits for
+//! a signal from the partitions' shards when none is ready.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,13 +40,25 @@ use crate::{Broker, BrokerError};
 const SLOTS_MAX: usize = 10_240;
 /// The most sessions of one connection. A client needs one.
 const SESSIONS_PER_CONNECTION_MAX: usize = 256;
-/// The estimated memory of a session, and of each of its partitions.
+/// The estimated memory of a session without its slots.
 const SESSION_BYTES: usize = 4096;
+/// The estimated memory of each slot.
 const SLOT_BYTES: usize = 96;
+/// The session epoch of a request that opens a session.
+const INITIAL_EPOCH: i32 = 0;
+/// The session epoch of a request that closes its session.
 const FINAL_EPOCH: i32 = -1;
+/// The `share_acquire_mode` in which `max_records` is a strict limit.
+const STRICT_ACQUIRE_MODE: i8 = 1;
+/// The work of asking one partition for records, in the units of a [`YieldBudget`].
+const ACQUIRE_WORK: usize = 8;
 
-/// A group and a member.
-type SessionKey = (Arc<str>, Arc<str>);
+/// The identity of a session within its connection.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SessionKey {
+    group: Arc<str>,
+    member: Arc<str>,
+}
 
 /// The share sessions of one connection. A session is taken out while a request uses it.
 #[derive(Default)]
@@ -47,7 +67,8 @@ pub struct ShareSessions(RefCell<BTreeMap<SessionKey, Box<ShareSession>>>);
 /// The result of [`Broker::share_fetch`].
 #[derive(Default)]
 pub struct ShareOutcome {
-    /// The partitions that the request named, and those with records or an error. The caller adds the leader hints.
+    /// The partitions that the request named, and any others with records or an error. The caller
+    /// adds the leader hints.
     pub partitions: BTreeMap<TopicPartition, ShareFetchedPartition>,
     /// The duration of the locks.
     pub lock_duration: Duration,
@@ -60,6 +81,7 @@ pub struct ShareOutcome {
 }
 
 impl ShareOutcome {
+    /// Returns the response of a partition, adding an empty one if necessary.
     fn of(&mut self, tp: TopicPartition) -> &mut ShareFetchedPartition {
         self.partitions
             .entry(tp)
@@ -70,15 +92,42 @@ impl ShareOutcome {
     }
 }
 
+/// One partition of a session.
+struct Slot {
+    tp: TopicPartition,
+    /// Whether the member still fetches the partition. A forgotten partition keeps its slot, because the member may still hold locks in it.
+    is_fetched: bool,
+}
+
+/// The byte limits of one round over the ready partitions.
+#[derive(Clone, Copy)]
+struct RoundLimits {
+    /// The limit over all partitions.
+    bytes_max: usize,
+    /// The size up to which the first batch may exceed `bytes_max`.
+    first_batch_bytes_max: usize,
+}
+
+/// The result of one round over the ready partitions. At most one field is not 0.
+struct RoundResult {
+    /// The memory that the acquired records keep alive.
+    retained_bytes: usize,
+    /// The size of a first batch that did not fit.
+    oversized_batch_bytes: usize,
+}
+
+/// One member's share session.
 struct ShareSession {
     broker: Broker,
     group: Arc<str>,
     principal: Arc<str>,
+    /// Identifies the session's locks and watches on all shards.
     id: HolderId,
     next_epoch: i32,
-    /// Each partition, and whether it is still fetched. The member may hold records of one that it has forgotten.
-    slots: Vec<(TopicPartition, bool)>,
+    slots: Vec<Slot>,
+    /// The index of each partition's slot.
     by_partition: BTreeMap<TopicPartition, usize>,
+    /// The slots that the partitions' shards have signalled.
     signals: ReadySet,
     /// The slots that may have records or an error.
     ready: BTreeSet<usize>,
@@ -98,8 +147,9 @@ struct ShareSession {
 type Authorize<'a> = &'a dyn Fn(Uuid) -> TopicTarget;
 
 impl Broker {
-    /// Applies a request's acknowledgements, waits for their commit, and then acquires records. It waits up to `max_wait_ms` for
-    /// any. A ShareAcknowledge is passed as such a request with `is_fetch` false. Dropping the future ends the session.
+    /// Applies a request's acknowledgements, waits for their commit, and then acquires records,
+    /// waiting up to `max_wait_ms` for them. A ShareAcknowledge is passed as such a request with
+    /// `is_fetch` false. Dropping the future ends the session.
     ///
     /// # Errors
     /// The session does not exist, has another epoch, or cannot be created.
@@ -112,49 +162,55 @@ impl Broker {
         authorize: &dyn Fn(Uuid) -> TopicTarget,
         lags: &dyn Fn() -> bool,
     ) -> Result<ShareOutcome, GroupError> {
-        let key = (
-            request.group_id.take().unwrap_or_default(),
-            request.member_id.take().unwrap_or_default(),
-        );
+        let key = SessionKey {
+            group: request.group_id.take().unwrap_or_default(),
+            member: request.member_id.take().unwrap_or_default(),
+        };
         let epoch = request.share_session_epoch;
         let max_wait = Duration::from_millis(request.max_wait_ms.max(0) as u64);
+
         let mut session = match self.take_session(sessions, principal, &key, &request, is_fetch) {
             Err(error @ GroupError::ShareSessionLimitReached) => {
-                // Clients retry at once.
+                // Delay the error, because clients retry at once.
                 sleep(max_wait).await;
                 return Err(error);
             }
             other => other?,
         };
-        let rules = session.settings.get(&self.image(), &key.0).rules;
+
+        let rules = session.settings.get(&self.image(), &key.group).rules;
         let mut outcome = ShareOutcome {
             lock_duration: rules.lock_duration,
-            is_delivery_limit_waived: request.waive_delivery_limit.map(|it| !rules.has_limit(it)),
+            is_delivery_limit_waived: request
+                .waive_delivery_limit
+                .map(|waives| !rules.has_limit(waives)),
             gaps: request.reported_gaps.is_some().then(Vec::new),
             ..ShareOutcome::default()
         };
+
+        let topics = std::mem::take(&mut request.topics);
         session
-            .acknowledge(
-                std::mem::take(&mut request.topics),
-                request.is_renew_ack,
-                authorize,
-                &mut outcome,
-            )
+            .acknowledge(topics, request.is_renew_ack, authorize, &mut outcome)
             .await;
         if epoch == FINAL_EPOCH {
             session.detach().await;
             return Ok(outcome);
         }
+
         if is_fetch && !request.is_renew_ack && request.max_records > 0 {
             session
                 .fetch(&request, max_wait, authorize, lags, &mut outcome)
                 .await;
         }
+
+        // Put the session back. Its epoch wraps from `i32::MAX` to 1.
         session.next_epoch = epoch % i32::MAX + 1;
         sessions.0.borrow_mut().insert(key, session);
         Ok(outcome)
     }
 
+    /// Checks the request's session epoch, and takes the session out of `sessions` or creates it.
+    /// Applies a fetch's changes to the session's partitions.
     fn take_session(
         &self,
         sessions: &ShareSessions,
@@ -165,25 +221,31 @@ impl Broker {
     ) -> Result<Box<ShareSession>, GroupError> {
         let mut sessions = sessions.0.borrow_mut();
         let epoch = request.share_session_epoch;
-        let mut partitions = request.topics.iter().flat_map(|it| &it.partitions);
-        match (epoch, sessions.get(key)) {
-            (0, _) if !is_fetch => return Err(GroupError::InvalidShareSessionEpoch),
-            (0, _) if partitions.any(|it| !it.acknowledgement_batches.is_empty()) => {
+        let existing = sessions.get(key);
+        if epoch == INITIAL_EPOCH {
+            if !is_fetch {
+                return Err(GroupError::InvalidShareSessionEpoch);
+            }
+            let mut partitions = request.topics.iter().flat_map(|topic| &topic.partitions);
+            if partitions.any(|partition| !partition.acknowledgement_batches.is_empty()) {
                 return Err(GroupError::InvalidRequest(
                     "A session's first request cannot acknowledge records.".into(),
                 ));
             }
-            (0, None) if sessions.len() >= SESSIONS_PER_CONNECTION_MAX => {
+            if existing.is_none() && sessions.len() >= SESSIONS_PER_CONNECTION_MAX {
                 return Err(GroupError::ShareSessionLimitReached);
             }
-            (0, _) => {}
-            (_, None) => return Err(GroupError::ShareSessionNotFound),
-            (_, Some(session)) if [FINAL_EPOCH, session.next_epoch].contains(&epoch) => {}
-            _ => return Err(GroupError::InvalidShareSessionEpoch),
+        } else {
+            let session = existing.ok_or(GroupError::ShareSessionNotFound)?;
+            if epoch != FINAL_EPOCH && epoch != session.next_epoch {
+                return Err(GroupError::InvalidShareSessionEpoch);
+            }
         }
-        let mut session = sessions
-            .remove(key)
-            .map_or_else(|| ShareSession::new(self, &key.0, principal), Ok)?;
+
+        let mut session = match sessions.remove(key) {
+            Some(session) => session,
+            None => ShareSession::new(self, &key.group, principal)?,
+        };
         session.request_start = now();
         session.renewing_since = None;
         if is_fetch {
@@ -194,6 +256,7 @@ impl Broker {
 }
 
 impl ShareSession {
+    /// Creates a session without partitions, if the principal's limits allow another session.
     fn new(
         broker: &Broker,
         group: &Arc<str>,
@@ -206,7 +269,8 @@ impl ShareSession {
         {
             return Err(GroupError::ShareSessionLimitReached);
         }
-        memory.usage.sessions.update(|it| it + 1);
+
+        memory.usage.sessions.update(|sessions| sessions + 1);
         memory.set(SESSION_BYTES);
         Ok(Box::new(Self {
             broker: broker.clone(),
@@ -227,50 +291,74 @@ impl ShareSession {
         }))
     }
 
-    /// Adds and forgets partitions.
+    /// Adds and forgets partitions as `request` says. A request that opens the session replaces all its partitions.
     fn update(&mut self, request: &ShareFetchRequest) -> Result<(), GroupError> {
-        if request.share_session_epoch == 0 {
-            self.slots.iter_mut().for_each(|it| it.1 = false);
+        if request.share_session_epoch == INITIAL_EPOCH {
+            for slot in &mut self.slots {
+                slot.is_fetched = false;
+            }
         }
-        for tp in request.topics.iter().flat_map(|topic| {
-            topic
-                .partitions
-                .iter()
-                .map(|it| TopicPartition::new(topic.topic_id, it.partition_index))
-        }) {
-            let slot = *self.by_partition.entry(tp).or_insert(self.slots.len());
-            if slot == SLOTS_MAX {
-                return Err(GroupError::ShareSessionLimitReached);
+
+        for topic in &request.topics {
+            for partition in &topic.partitions {
+                self.add_partition(TopicPartition::new(
+                    topic.topic_id,
+                    partition.partition_index,
+                ))?;
             }
-            if slot == self.slots.len() {
-                self.memory.check_room(SLOT_BYTES)?;
-                self.slots.push((tp, false));
-                self.memory
-                    .set(SESSION_BYTES + SLOT_BYTES * self.slots.len());
-            }
-            if !std::mem::replace(&mut self.slots[slot].1, true) {
-                self.added.insert(slot);
-            }
-            self.ready.insert(slot);
         }
+
         for topic in &request.forgotten_topics_data {
-            let slots = topic.partitions.iter().filter_map(|it| {
-                self.by_partition
-                    .get(&TopicPartition::new(topic.topic_id, *it))
-            });
-            slots.for_each(|slot| self.slots[*slot].1 = false);
+            for &partition in &topic.partitions {
+                let tp = TopicPartition::new(topic.topic_id, partition);
+                if let Some(&slot) = self.by_partition.get(&tp) {
+                    self.slots[slot].is_fetched = false;
+                }
+            }
         }
         Ok(())
     }
 
+    /// Starts or continues to fetch a partition, and marks it ready.
+    fn add_partition(&mut self, tp: TopicPartition) -> Result<(), GroupError> {
+        // A new partition gets the next slot.
+        let slot = *self.by_partition.entry(tp).or_insert(self.slots.len());
+        if slot == SLOTS_MAX {
+            return Err(GroupError::ShareSessionLimitReached);
+        }
+        if slot == self.slots.len() {
+            self.memory.check_room(SLOT_BYTES)?;
+            self.slots.push(Slot {
+                tp,
+                is_fetched: false,
+            });
+            self.memory
+                .set(SESSION_BYTES + SLOT_BYTES * self.slots.len());
+        }
+
+        if !self.slots[slot].is_fetched {
+            self.slots[slot].is_fetched = true;
+            self.added.insert(slot);
+        }
+        self.ready.insert(slot);
+        Ok(())
+    }
+
+    /// Returns the shard that owns a partition, if the partition exists and this connection may
+    /// read it.
     fn route(&self, tp: TopicPartition, authorize: Authorize<'_>) -> Result<ShardId, ShareError> {
         let Broker { inner, routing } = &self.broker;
         topic_with_partition(&inner.image(), authorize(tp.topic), tp.partition)?;
-        Some(inner.owner(tp))
-            .filter(|owner| routing.covers(inner.shard, *owner))
-            .ok_or_else(|| BrokerError::NotLeaderOrFollower.into())
+
+        let owner = inner.owner(tp);
+        if !routing.covers(inner.shard, owner) {
+            return Err(BrokerError::NotLeaderOrFollower.into());
+        }
+        Ok(owner)
     }
 
+    /// Applies acknowledgements on the partitions' shards, waits for their commit, and records any
+    /// errors in `outcome`.
     async fn acknowledge(
         &self,
         topics: Vec<AcknowledgeTopic>,
@@ -278,6 +366,7 @@ impl ShareSession {
         authorize: Authorize<'_>,
         outcome: &mut ShareOutcome,
     ) {
+        // Collect the acknowledgements by partition. Every partition that the request names gets a response.
         let mut all = BTreeMap::<_, Vec<_>>::new();
         let mut work = YieldBudget::default();
         for topic in topics {
@@ -292,14 +381,14 @@ impl ShareSession {
                 work.spend(1).await;
             }
         }
+
+        // Send one call to each owning shard.
         let broker = &self.broker.inner;
         let id = self.id;
         let partitions = Vec::from_iter(all.keys().copied());
         let routed = all.into_iter().map(|(tp, batches)| {
-            Ok((
-                self.route(tp, authorize)?,
-                ((self.group.clone(), tp), batches),
-            ))
+            let owner = self.route(tp, authorize)?;
+            Ok((owner, (ShareKey::new(&self.group, tp), batches)))
         });
         let results = scatter_gather(routed, async |owner, items| {
             let call = async move |broker: &Rc<BrokerShard>| {
@@ -313,6 +402,7 @@ impl ShareSession {
                     .await?)
             }
         });
+
         for (tp, result) in partitions.into_iter().zip(results.await) {
             if let Err(ShareError { code, message }) = result {
                 let partition = outcome.of(tp);
@@ -322,10 +412,12 @@ impl ShareSession {
         }
     }
 
-    /// Reads and waits until there are records or an error. It holds no memory while it waits.
+    /// Acquires records into `outcome`, and waits until there are records or an error, or
+    /// `max_wait` has passed. Holds no memory while it waits.
     ///
-    /// A partition keeps its turn while its lease is renewed, or a slow member would read only those that it acknowledges. That may
-    /// exceed `max_wait`, or nothing would be delivered while a commit takes longer than the lease.
+    /// A partition keeps its turn while its lease is renewed. Otherwise a slow member would read
+    /// only the partitions that it acknowledges. That wait may exceed `max_wait`, because nothing
+    /// would be delivered otherwise while a commit takes longer than the lease.
     async fn fetch(
         &mut self,
         request: &ShareFetchRequest,
@@ -338,58 +430,77 @@ impl ShareSession {
         let deadline = now() + max_wait;
         let memory = broker.fetches.memory();
         let bytes_max = (request.max_bytes.max(1) as usize).min(broker.settings().fetch_bytes_max);
-        let mut needed = memory.reservation(bytes_max);
+        let mut needed_bytes = memory.reservation(bytes_max);
         self.signals.set_needed(request.min_bytes.max(1) as u64);
+
         loop {
-            self.signals.take(|slot| _ = self.ready.insert(slot));
+            // Collect the signals from the partitions' shards.
+            self.signals.take(|slot| {
+                self.ready.insert(slot);
+            });
             self.signals.reset_total();
-            self.ready.retain(|slot| self.slots[*slot].1);
+            self.ready.retain(|slot| self.slots[*slot].is_fetched);
+
+            // Reserve memory, and ask the ready partitions for records.
             if self.can_acquire() {
-                let mut reservation = memory
-                    .reserve(needed, lags() || memory.needs_lagging_half(needed))
-                    .await;
-                let limits = (
-                    bytes_max.min(reservation.record_bytes()),
-                    if memory.fills_half(&reservation) {
+                let uses_lagging_half = lags() || memory.needs_lagging_half(needed_bytes);
+                let mut reservation = memory.reserve(needed_bytes, uses_lagging_half).await;
+                let limits = RoundLimits {
+                    bytes_max: bytes_max.min(reservation.record_bytes()),
+                    first_batch_bytes_max: if memory.fills_half(&reservation) {
                         usize::MAX
                     } else {
                         reservation.record_bytes()
                     },
-                );
-                let (retained, oversized) = self
+                };
+
+                let round = self
                     .acquire_round(request, limits, authorize, outcome)
                     .await;
-                if retained > 0 {
-                    reservation.shrink_to(retained as u64);
-                    return outcome.reservation = Some(reservation);
-                } else if (oversized + SLACK_BYTES) as u64 > needed {
-                    needed = (oversized + SLACK_BYTES) as u64;
+                if round.retained_bytes > 0 {
+                    reservation.shrink_to(round.retained_bytes as u64);
+                    outcome.reservation = Some(reservation);
+                    return;
+                }
+
+                // Repeat the round with a larger reservation if the first batch did not fit.
+                let batch_bytes = (round.oversized_batch_bytes + SLACK_BYTES) as u64;
+                if batch_bytes > needed_bytes {
+                    needed_bytes = batch_bytes;
                     continue;
                 }
             }
+
+            // There are no records. Respond anyway at the deadline, or if there is a gap or an error to report.
             let deadline = match self.renewing_since {
                 Some(_) => deadline.max(self.request_start + COMMIT_WAIT_MAX),
                 None => deadline,
             };
             if now() >= deadline
                 || broker.is_stopping()
-                || outcome.gaps.as_ref().is_some_and(|it| !it.is_empty())
-                || outcome.partitions.values().any(|it| it.error_code != 0)
+                || outcome.gaps.as_ref().is_some_and(|gaps| !gaps.is_empty())
+                || outcome
+                    .partitions
+                    .values()
+                    .any(|partition| partition.error_code != 0)
             {
                 return;
             }
+
+            // Try again at once if a partition is still ready, and otherwise wait for a signal.
             if self.can_acquire() {
-                yield_now().await
+                yield_now().await;
             } else {
-                _ = timeout(
-                    deadline - now(),
-                    select(pin!(self.signals.wait()), pin!(broker.stopping.notified())),
-                )
-                .await
+                let wait_max = deadline - now();
+                let signalled = pin!(self.signals.wait());
+                let stopping = pin!(broker.stopping.notified());
+                _ = timeout(wait_max, select(signalled, stopping)).await;
             }
         }
     }
 
+    /// Returns whether a partition can be asked for records now. During a lease renewal, only the
+    /// renewing partition counts.
     fn can_acquire(&self) -> bool {
         match self.renewing_since {
             Some(_) => self.ready.contains(&self.next_slot),
@@ -397,87 +508,109 @@ impl ShareSession {
         }
     }
 
-    /// Asks the ready partitions in turn. `limits` are the bytes of the response and of its first batch. Returns the memory that the
-    /// records retain, and the size of a first batch that did not fit.
+    /// Asks the ready partitions for records in turn, until the request's limits are reached, and
+    /// adds the results to `outcome`.
     async fn acquire_round(
         &mut self,
         request: &ShareFetchRequest,
-        limits: (usize, usize),
+        limits: RoundLimits,
         authorize: Authorize<'_>,
         outcome: &mut ShareOutcome,
-    ) -> (usize, usize) {
+    ) -> RoundResult {
         let mut fetch = new_acquisition(self.id, request);
-        let mut retained = 0;
+        let mut retained_bytes = 0;
         let mut work = YieldBudget::default();
-        for slot in Vec::from_iter(
-            self.ready
-                .range(self.next_slot..)
-                .chain(self.ready.range(..self.next_slot))
-                .copied(),
-        ) {
-            if fetch.records_left <= 0 || retained >= limits.0 {
+
+        // Start at `next_slot`, and wrap around.
+        let later = self.ready.range(self.next_slot..);
+        let earlier = self.ready.range(..self.next_slot);
+        let slots: Vec<usize> = later.chain(earlier).copied().collect();
+
+        for slot in slots {
+            if fetch.records_left <= 0 || retained_bytes >= limits.bytes_max {
                 break;
             }
-            let tp = self.slots[slot].0;
+
+            // After a renewal, the lease need only cover the time at which the renewal began.
             let renewing_since = self.renewing_since.take();
             let as_of = renewing_since.unwrap_or_else(now);
+            let tp = self.slots[slot].tp;
+            let has_no_records_yet = retained_bytes == 0;
             let part = AcquireRequest {
-                key: (self.group.clone(), tp),
+                key: ShareKey::new(&self.group, tp),
                 principal: self.principal.clone(),
                 is_added: self.added.remove(&slot),
                 marker: self.signals.marker(slot),
                 as_of,
                 fetch: fetch.clone(),
-                bytes_max: limits.0 - retained,
-                first_batch_bytes_max: if retained == 0 { limits.1 } else { 0 },
+                bytes_max: limits.bytes_max - retained_bytes,
+                first_batch_bytes_max: if has_no_records_yet {
+                    limits.first_batch_bytes_max
+                } else {
+                    0
+                },
                 gap_check: GapCheck::new(request, tp),
             };
+
             match self.acquire_from(part, authorize).await {
                 Err(ShareError { code, message }) => {
                     let partition = outcome.of(tp);
                     partition.error_code = code;
                     partition.error_message = Some(message);
                 }
-                Ok(found) if found.oversized_batch_bytes > 0 && retained == 0 => {
-                    return (0, found.oversized_batch_bytes);
+                Ok(found) if found.oversized_batch_bytes > 0 && has_no_records_yet => {
+                    return RoundResult {
+                        retained_bytes: 0,
+                        oversized_batch_bytes: found.oversized_batch_bytes,
+                    };
                 }
                 Ok(found) if found.records.is_empty() => {
-                    outcome.gaps.iter_mut().for_each(|it| it.extend(found.gap));
+                    if let Some(gaps) = &mut outcome.gaps {
+                        gaps.extend(found.gap);
+                    }
                     if found.readiness != Readiness::Ready {
                         self.ready.remove(&slot);
                     }
-                    let is_still_renewing =
-                        found.readiness == Readiness::AwaitingWrite && renewing_since.is_some();
-                    if retained == 0
-                        && (found.readiness == Readiness::RenewingLease || is_still_renewing)
-                    {
+
+                    // A partition keeps its turn while its lease is renewed.
+                    let is_renewing = found.readiness == Readiness::RenewingLease
+                        || (found.readiness == Readiness::AwaitingWrite
+                            && renewing_since.is_some());
+                    if has_no_records_yet && is_renewing {
                         self.next_slot = slot;
                         self.renewing_since = Some(as_of);
                         break;
                     }
                 }
                 Ok(found) => {
-                    if retained == 0 {
+                    // The next fetch starts after the first partition that had records.
+                    if has_no_records_yet {
                         self.next_slot = slot + 1;
                     }
                     fetch = found.fetch;
-                    retained = retained + found.retained_bytes;
+                    retained_bytes += found.retained_bytes;
+
                     let partition = outcome.of(tp);
                     partition.records.0 = found.records;
                     partition.acquired_records = std::mem::take(&mut fetch.acquired);
                 }
             }
-            work.spend(8).await;
+            work.spend(ACQUIRE_WORK).await;
         }
-        (retained, 0)
+
+        RoundResult {
+            retained_bytes,
+            oversized_batch_bytes: 0,
+        }
     }
 
+    /// Runs [`acquire`] on the shard that owns the partition.
     async fn acquire_from(
         &self,
         part: AcquireRequest,
         authorize: Authorize<'_>,
     ) -> Result<Acquired, ShareError> {
-        let owner = self.route(part.key.1, authorize)?;
+        let owner = self.route(part.key.tp, authorize)?;
         let call = async move |broker: &Rc<BrokerShard>| acquire(broker, part).await;
         self.broker
             .inner
@@ -485,25 +618,29 @@ impl ShareSession {
             .await?
     }
 
-    /// Returns a future that releases the session's locks.
+    /// Empties the session, and returns a future that removes its watches and releases its locks on
+    /// all shards.
     fn detach(&mut self) -> impl Future<Output = ()> + use<> {
         let broker = self.broker.inner.clone();
         let group = self.group.clone();
         let id = self.id;
+
         let mut by_shard = BTreeMap::<_, Vec<_>>::new();
-        self.slots
-            .drain(..)
-            .for_each(|(tp, _)| by_shard.entry(broker.owner(tp)).or_default().push(tp));
+        for Slot { tp, .. } in self.slots.drain(..) {
+            by_shard.entry(broker.owner(tp)).or_default().push(tp);
+        }
+
         async move {
             for (owner, partitions) in by_shard {
                 let group = group.clone();
                 let detach = async move |broker: &Rc<BrokerShard>| {
                     broker.unwatch(id.0, &partitions);
-                    let all = broker.shares.partitions.borrow();
-                    partitions
-                        .iter()
-                        .filter_map(|tp| all.get(&(group.clone(), *tp)))
-                        .for_each(|it| it.detach(broker, id));
+                    let shares = broker.shares.partitions.borrow();
+                    for &tp in &partitions {
+                        if let Some(share) = shares.get(&ShareKey::new(&group, tp)) {
+                            share.detach(broker, id);
+                        }
+                    }
                 };
                 _ = broker.invoke_on(owner, CallKind::Internal, detach).await;
             }
@@ -513,15 +650,16 @@ impl ShareSession {
 
 impl Drop for ShareSession {
     fn drop(&mut self) {
-        self.memory.usage.sessions.update(|it| it - 1);
+        self.memory.usage.sessions.update(|sessions| sessions - 1);
         if !self.slots.is_empty() && !self.broker.inner.is_stopping() {
             spawn("share session end", self.detach()).detach();
         }
     }
 }
 
+/// Returns the progress of a fetch that has acquired nothing yet.
 fn new_acquisition(holder: HolderId, request: &ShareFetchRequest) -> Acquisition {
-    let is_strict = request.share_acquire_mode == 1;
+    let is_strict = request.share_acquire_mode == STRICT_ACQUIRE_MODE;
     Acquisition {
         holder,
         records_left: request.max_records.into(),
@@ -537,25 +675,26 @@ fn new_acquisition(holder: HolderId, request: &ShareFetchRequest) -> Acquisition
     }
 }
 
+/// Applies acknowledgements to this shard's share partitions concurrently. Returns one result per
+/// item, in order.
 async fn acknowledge_local(
     broker: &BrokerShard,
     id: HolderId,
     items: Vec<(ShareKey, Vec<AcknowledgementBatch>)>,
     is_renewal: bool,
 ) -> Vec<Result<(), ShareError>> {
-    join_all(items.iter().map(async |(key, batches)| {
-        match broker.shares.find(key) {
-            Some(share) => share.acknowledge(broker, id, batches, is_renewal).await,
-            None if broker
-                .partitions
-                .borrow()
-                .find(key.1)
-                .is_ok_and(|it| it.is_leader()) =>
-            {
-                Err(GroupError::InvalidRecordState.into())
-            }
-            None => Err(BrokerError::NotLeaderOrFollower.into()),
+    let acknowledgements = items.iter().map(async |(key, batches)| {
+        if let Some(share) = broker.shares.find(key) {
+            return share.acknowledge(broker, id, batches, is_renewal).await;
         }
-    }))
-    .await
+
+        // A leader without a share partition has no locks that could be acknowledged.
+        let partition = broker.partitions.borrow().find(key.tp);
+        if partition.is_ok_and(|partition| partition.is_leader()) {
+            Err(GroupError::InvalidRecordState.into())
+        } else {
+            Err(BrokerError::NotLeaderOrFollower.into())
+        }
+    });
+    join_all(acknowledgements).await
 }

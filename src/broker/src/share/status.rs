@@ -1,4 +1,7 @@
 //! The progress of share groups, from their coordinators and the partitions' leaders.
+//!
+//! The coordinator has a group's stored offsets. [`Broker::share_progress`] adds what only the
+//! leaders know, such as the lag, by calling [`of_leader`] on each of them.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,43 +21,49 @@ use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
 use crate::{Broker, BrokerError};
 
+/// The most calls to leaders that one request has in flight.
 const CONCURRENT_CALLS_MAX: usize = 64;
+/// The longest wait for the leaders to learn that a group's offsets were replaced.
 const REFRESH_WAIT_MAX: Duration = Duration::from_secs(2);
 
+/// Handles a `STATUS`, `RESUME` or `REFRESH` call on the leader's shard. Returns the partition's
+/// offsets and the status of the group's share partition.
 pub(super) fn of_leader(
     broker: &Rc<BrokerShard>,
     key: &ShareKey,
     kind: i8,
 ) -> Result<PeerResult, ShareError> {
     if kind == peer::RESUME {
+        // Opening the share partition loads its state and writes its dead letters.
         super::partition::SharePartition::open(broker, key, &Arc::default())?;
     } else if kind == peer::REFRESH
         && let Some(share) = broker.shares.find(key)
     {
+        // The write is fenced if the offsets have been reset, which closes the share partition.
         share.request_write(broker);
     }
-    let log = broker
-        .partitions
-        .borrow()
-        .find(key.1)
-        .ok()
-        .filter(|it| it.is_leader());
-    let offsets = log.ok_or(BrokerError::NotLeaderOrFollower)?.offsets();
-    let share = broker.shares.find(key);
-    Ok(PeerResult {
+
+    let offsets = match broker.partitions.borrow().find(key.tp) {
+        Ok(log) if log.is_leader() => log.offsets(),
+        _ => return Err(BrokerError::NotLeaderOrFollower.into()),
+    };
+    let mut result = PeerResult {
         log_start: offsets.log_start,
         high_watermark: offsets.high_watermark,
-        in_flight: share.as_ref().map_or(0, |it| it.window.borrow().held()),
-        dead_letter_error: share
-            .and_then(|it| it.dead_letter_error.borrow().clone())
-            .map(|it| it.message),
         ..PeerResult::default()
-    })
+    };
+
+    if let Some(share) = broker.shares.find(key) {
+        result.in_flight = share.window.borrow().held();
+        let error = share.dead_letter_error.borrow().clone();
+        result.dead_letter_error = error.map(|error| error.message);
+    }
+    Ok(result)
 }
 
 impl Broker {
-    /// Completes a group's stored offsets with what the leaders know. Where one does not respond within `wait_max`, the lag is -1
-    /// and there is no status.
+    /// Completes a group's stored offsets with what the leaders know. If a leader does not respond
+    /// within `wait_max`, the lag of its partition is -1 and there is no status.
     pub async fn share_progress(
         &self,
         group: &Arc<str>,
@@ -63,45 +72,46 @@ impl Broker {
     ) -> Vec<SharePartitionOffsets> {
         let deadline = now() + wait_max;
         let describe = async |stored: &ShareOffset| {
-            let call = PeerCall::new(
-                if stored.dead_letters > 0 {
-                    peer::RESUME
-                } else {
-                    peer::STATUS
-                },
-                &(
-                    group.clone(),
-                    TopicPartition::new(stored.partition.0, stored.partition.1),
-                ),
-            );
-            let leader = timeout(deadline - now(), peer::call(&self.inner, call))
+            // Ask the partition's leader, and have it resume any pending dead letters.
+            let (topic_id, index) = stored.partition;
+            let key = ShareKey::new(group, TopicPartition::new(topic_id, index));
+            let kind = if stored.dead_letters > 0 {
+                peer::RESUME
+            } else {
+                peer::STATUS
+            };
+            let call = peer::call(&self.inner, PeerCall::new(kind, &key));
+            let leader = timeout(deadline - now(), call)
                 .await
                 .ok()
                 .and_then(Result::ok);
-            let lag = |it: &PeerResult| {
-                it.high_watermark
-                    .saturating_sub(it.log_start.max(stored.start_offset + stored.finished))
-                    .max(0)
-            };
             tailwater_shards::yield_if_due().await;
+
+            // The lag counts the records that are neither finished nor deleted.
+            let lag = match &leader {
+                Some(leader) if stored.start_offset >= 0 => {
+                    let consumed_end = leader.log_start.max(stored.start_offset + stored.finished);
+                    leader.high_watermark.saturating_sub(consumed_end).max(0)
+                }
+                _ => -1,
+            };
+
             SharePartitionOffsets {
-                partition_index: stored.partition.1,
+                partition_index: index,
                 start_offset: stored.start_offset,
                 leader_epoch: stored.leader_epoch,
-                lag: leader
-                    .as_ref()
-                    .filter(|_| stored.start_offset >= 0)
-                    .map_or(-1, lag),
-                status: leader.map(|it| SharePartitionStatus {
+                lag,
+                status: leader.map(|leader| SharePartitionStatus {
                     finished: stored.finished,
-                    in_flight: it.in_flight,
+                    in_flight: leader.in_flight,
                     redeliveries: stored.redeliveries,
                     pending_dead_letters: stored.dead_letters,
-                    dead_letter_error: it.dead_letter_error,
+                    dead_letter_error: leader.dead_letter_error,
                 }),
                 ..Default::default()
             }
         };
+
         stream::iter(offsets)
             .map(describe)
             .buffered(CONCURRENT_CALLS_MAX)
@@ -115,7 +125,7 @@ impl Broker {
         let calls = stream::iter(partitions).for_each_concurrent(
             CONCURRENT_CALLS_MAX,
             async |(topic, index)| {
-                let key = (group.clone(), TopicPartition::new(topic, index));
+                let key = ShareKey::new(group, TopicPartition::new(topic, index));
                 _ = peer::call(&self.inner, PeerCall::new(peer::REFRESH, &key)).await;
                 yield_now().await;
             },
@@ -133,16 +143,13 @@ impl Broker {
         {
             return Ok(Vec::new());
         }
-        Ok(peer::call(
-            &self.inner,
-            PeerCall {
-                kind: peer::LIST_TOPICS,
-                group: group.into(),
-                ..PeerCall::default()
-            },
-        )
-        .await?
-        .topics)
+
+        let call = PeerCall {
+            kind: peer::LIST_TOPICS,
+            group: group.into(),
+            ..PeerCall::default()
+        };
+        Ok(peer::call(&self.inner, call).await?.topics)
     }
 
     /// Returns the share groups that this node coordinates.
@@ -152,17 +159,18 @@ impl Broker {
             let list = async |broker: &Rc<BrokerShard>| {
                 let mut found = Vec::new();
                 for runtime in broker.groups.all() {
-                    found.extend(runtime.inspect(|it| it.share_groups()).unwrap_or_default());
+                    found.extend(
+                        runtime
+                            .inspect(|groups| groups.share_groups())
+                            .unwrap_or_default(),
+                    );
                     yield_now().await;
                 }
                 found
             };
-            all.extend(
-                self.inner
-                    .invoke_on(shard, CallKind::Internal, list)
-                    .await
-                    .unwrap_or_default(),
-            );
+            // A shard that has stopped has no groups.
+            let found = self.inner.invoke_on(shard, CallKind::Internal, list).await;
+            all.extend(found.unwrap_or_default());
         }
         all
     }

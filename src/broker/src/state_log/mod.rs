@@ -1,4 +1,7 @@
-//! Logs the metadata changes that this node applies. The active controller logs those of brokers.
+//! Logs the metadata changes that this node applies, as a history for operators.
+//!
+//! The entry point is [`log_update`]. Changes to broker registrations are not logged here, because
+//! the active controller logs them.
 
 mod partitions;
 
@@ -13,7 +16,8 @@ use uuid::Uuid;
 
 use partitions::PartitionLogger;
 
-/// Logs the `records` that turned `before` into `after`. They are `None` if `after` comes from a snapshot.
+/// Logs the `records` that turned `before` into `after`. `records` is `None` if `after` comes from
+/// a snapshot.
 pub(crate) fn log_update(
     before: &MetadataImage,
     after: &MetadataImage,
@@ -27,18 +31,21 @@ pub(crate) fn log_update(
         let topics = after.topic_count();
         return info!(target: STATE_TARGET, version, topics, "metadata loaded");
     };
+
     let mut partitions = PartitionLogger::new(before, after);
     for record in records {
         log_record(record, before, after, &mut partitions);
     }
 }
 
-/// Logs the reason for a topic that no CreateTopics request named. Only the node that asked for it knows that.
+/// Logs why a topic was created although no CreateTopics request named it. Only the node that
+/// requested the creation knows the reason.
 pub(crate) fn log_auto_creation(topic: &str) {
     let reason = "a client asked for its metadata";
     info!(target: STATE_TARGET, topic, reason, "topic was created automatically");
 }
 
+/// Logs one record. `partition_logger` handles the changes of partition states.
 fn log_record<'a>(
     record: &'a MetadataRecord,
     before: &MetadataImage,
@@ -49,6 +56,7 @@ fn log_record<'a>(
         let topic = after.topic_by_id(*id).or_else(|| before.topic_by_id(*id));
         topic.map(|topic| &*topic.name)
     };
+
     match record {
         MetadataRecord::CreateTopic {
             id,
@@ -139,6 +147,7 @@ fn log_security(record: &SecurityRecord) {
     }
 }
 
+/// Returns `configs` for the log, with secrets hidden and long keys and values truncated.
 fn redacted(configs: &Overrides) -> BTreeMap<&str, &str> {
     let entries = configs.iter().map(|(key, value)| {
         if BrokerSettings::is_secret(key) {

@@ -1,4 +1,7 @@
-//! Logs changes of leaders, ISRs and replicas. Records carry no reason, so it is derived from the metadata.
+//! Logs changes of leaders, ISRs and replicas.
+//!
+//! A record holds only a partition's new state. [`transitions`] therefore compares the new state
+//! with the old one, and derives the reason for each difference from the metadata.
 
 use std::collections::BTreeMap;
 
@@ -46,6 +49,9 @@ impl<'a> PartitionLogger<'a> {
             return;
         };
         let before = self.before.topic_by_id(id);
+
+        // Group the partitions by transition and reason. A partition's old state comes from an
+        // earlier record of this update, or else from the previous image.
         let mut events: BTreeMap<_, Vec<i32>> = BTreeMap::new();
         for (index, new) in states {
             let earlier = self.latest.insert((id, *index), new);
@@ -55,12 +61,15 @@ impl<'a> PartitionLogger<'a> {
                 }
             }
         }
+
         for ((transition, reason), partitions) in events {
             log_event(&topic.name, &partitions, &transition, reason);
         }
     }
 }
 
+/// Logs one transition of `partitions`. Lists at most [`LISTED_MAX`] of them, and counts the rest
+/// as `more`.
 fn log_event(topic: &str, partitions: &[i32], transition: &Transition<'_>, reason: &'static str) {
     let (partitions, rest) = partitions.split_at(partitions.len().min(LISTED_MAX));
     let more = (!rest.is_empty()).then_some(rest.len());
@@ -110,6 +119,7 @@ fn transitions<'a>(
             election_reason(old, new, image),
         ));
     }
+
     for &broker in old.isr.iter().filter(|id| !new.isr.contains(id)) {
         let reason = removal_reason(broker, old, new, image);
         found.push((Transition::IsrShrank { broker, isr_size }, reason));
@@ -127,12 +137,15 @@ fn transitions<'a>(
     found
 }
 
+/// Returns why a partition has a new leader.
 fn election_reason(
     old: &PartitionState,
     new: &PartitionState,
     image: &MetadataImage,
 ) -> &'static str {
-    // The new leader may have joined the ISR between the two states, but an unclean election leaves a reset.
+    // A leader from outside the old ISR and ELR does not prove an unclean election, because it may
+    // have joined the ISR between the two states. An unclean election also changes the partition's
+    // `reset`.
     let has_no_reset = new.reset == old.reset && image.cluster().is_some();
     let is_clean =
         new.leader == NO_LEADER || old.isr.contains(&new.leader) || old.elr.contains(&new.leader);
@@ -142,6 +155,7 @@ fn election_reason(
             .broker_configs(old.leader)?
             .get(MAINTENANCE_CONFIG)
     };
+
     if !is_clean && new.leader == old.last_known_leader {
         "last known leader returned"
     } else if !is_clean && !has_no_reset {
@@ -164,12 +178,17 @@ fn removal_reason(
     new: &PartitionState,
     image: &MetadataImage,
 ) -> &'static str {
+    if !new.replicas.contains(&broker) {
+        return REASSIGNED;
+    }
+    if new.reset != old.reset && new.leader == old.leader {
+        return "leader adopts the bucket's records";
+    }
+    if new.lost_replicas.contains(&broker) {
+        return "replica's log is lost or corrupt";
+    }
+
     match image.cluster().and_then(|cluster| cluster.broker(broker)) {
-        _ if !new.replicas.contains(&broker) => REASSIGNED,
-        _ if new.reset != old.reset && new.leader == old.leader => {
-            "leader adopts the bucket's records"
-        }
-        _ if new.lost_replicas.contains(&broker) => "replica's log is lost or corrupt",
         None => "broker was unregistered",
         Some(registration) if registration.is_shutting_down => "broker is shutting down",
         Some(registration) if registration.is_fenced => "broker is fenced",

@@ -58,7 +58,8 @@ fn loaded(machine: &mut SimMachine, shards: u16) -> (u64, u64) {
                 while runtime.is_loading() {
                     sleep(Duration::from_millis(1)).await;
                 }
-                Some(runtime.loaded())
+                let loaded = runtime.loaded();
+                Some((loaded.snapshot, loaded.log))
             })
         })
         .collect();

@@ -24,9 +24,10 @@ use crate::coordinator::{call_local, call_parked, coordinator_of, leader_of};
 use crate::cross_shard::{CallKind, scatter_gather};
 use crate::routing::Routing;
 
-/// How long another broker's coordinator is asked again while it completes the previous transaction.
+/// How long a request to another broker's coordinator is retried while that coordinator completes
+/// the previous transaction.
 const REMOTE_RETRY_MAX: Duration = DEFER_TIMEOUT;
-/// The pause before it is asked again.
+/// The pause between those retries.
 const REMOTE_RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// The result of adding or verifying partitions.
@@ -57,25 +58,32 @@ pub(crate) async fn add_or_verify_partitions(
     partitions: Partitions,
     tps: &[TopicPartition],
 ) -> Result<Verified, BrokerError> {
+    let (producer_id, epoch) = producer;
     let add = AddPartitions {
         id: transaction.id.clone(),
-        producer_id: producer.0,
-        epoch: producer.1,
+        producer_id,
+        epoch,
         version: if transaction.adds { 2 } else { 0 },
         partitions,
     };
+
+    // Take the guard before asking the coordinator, so that it covers any transaction end from now
+    // on.
     let leader = leader_of::<TransactionCoordinatorShard>(broker, &transaction.id);
     let guard = VerificationGuard {
         taken_ns: now().as_nanos(),
         coordinator_epoch: leader.map_or(i32::MAX, |(_, epoch)| epoch),
     };
+
+    // The coordinator is on another broker, or else on one of this broker's shards.
     let missing = match leader {
         Some((leader, _)) if leader != broker.broker_id() => {
+            let verify_only = !transaction.adds;
             Box::pin(call_remote_coordinator(
                 broker,
                 leader,
                 add,
-                !transaction.adds,
+                verify_only,
                 tps,
             ))
             .await
@@ -90,6 +98,7 @@ pub(crate) async fn add_or_verify_partitions(
             result.map(|added| added.missing)
         }
     };
+
     let missing = missing.map_err(|error| to_produce_error(error, transaction))?;
     Ok(Verified { missing, guard })
 }
@@ -106,8 +115,11 @@ async fn call_remote_coordinator(
     if is_open_in_all(broker, add.producer_id, add.epoch, tps).await {
         return Ok(Partitions::new());
     }
+
     let channel = broker.transaction_channel.get();
     let channel = channel.ok_or(TransactionError::CoordinatorNotAvailable)?;
+
+    // Retry while the coordinator is still completing the producer's previous transaction.
     let mut attempt = Attempt::First;
     let deadline = now() + REMOTE_RETRY_MAX;
     loop {
@@ -121,6 +133,7 @@ async fn call_remote_coordinator(
     }
 }
 
+/// Returns whether the producer has an open transaction in every partition of `tps`.
 async fn is_open_in_all(
     broker: &Rc<BrokerShard>,
     producer_id: i64,
@@ -132,15 +145,15 @@ async fn is_open_in_all(
         let check = async move |broker: &Rc<BrokerShard>| {
             let partitions = broker.partitions.borrow();
             let is_open = |tp| {
-                Ok(partitions
-                    .find(tp)?
-                    .has_open_transaction(producer_id, epoch))
+                let partition = partitions.find(tp)?;
+                Ok(partition.has_open_transaction(producer_id, epoch))
             };
             tps.into_iter().map(is_open).collect()
         };
         Ok::<_, BrokerError>(broker.invoke_on(owner, CallKind::Internal, check).await?)
     })
     .await;
+
     results.iter().all(|result| *result == Ok(true))
 }
 
@@ -155,25 +168,28 @@ async fn call_coordinator(
     if owner != broker.shard {
         // Forward to the coordinator's shard even if the request came on a shard's own port, because clients send
         // batches to the partition leader, not to the coordinator.
-        return added(
-            call_parked::<TransactionCoordinatorShard>(
-                broker,
-                Routing::AnyShard,
-                id,
-                request,
-                || {},
-            )
-            .await?,
-        );
+        let reply = call_parked::<TransactionCoordinatorShard>(
+            broker,
+            Routing::AnyShard,
+            id,
+            request,
+            || {},
+        )
+        .await?;
+        return added(reply);
     }
-    // The wait can be skipped only if no batch can be committed without the coordinator's record.
+
+    // Skip the wait for the coordinator's commit only if no batch can be committed without the
+    // coordinator's record.
     let skips_wait = |coordinator: &Partition| {
         let partitions = broker.partitions.borrow();
         tps.iter()
             .all(|tp| commits_after(&partitions, coordinator, *tp))
             || mutant::is(Mutant::AppendedBeforeAddPartitions)
     };
-    added(call_local::<TransactionCoordinatorShard>(broker, partition, request, skips_wait).await?)
+    let reply =
+        call_local::<TransactionCoordinatorShard>(broker, partition, request, skips_wait).await?;
+    added(reply)
 }
 
 /// Maps a coordinator error to one that clients handle correctly in a Produce response.

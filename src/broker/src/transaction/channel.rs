@@ -10,8 +10,9 @@ use tailwater_record::TxnMarker;
 use super::{AddPartitions, Partitions, TransactionError};
 use crate::{Broker, producer_ids};
 
-/// The longest time that a broker holds a transaction request of another broker. The requests of many transactions share
-/// a connection, so one that cannot complete yet must fail soon. Its sender retries, which has no further effect.
+/// The longest time that a broker holds a transaction request of another broker. The requests of
+/// many transactions share a connection, so a request that cannot complete yet must fail soon. Its
+/// sender retries, and a repeated request has no further effect.
 pub const PEER_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// Whether a request has been tried before.

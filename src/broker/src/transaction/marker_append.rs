@@ -1,4 +1,9 @@
 //! Appends transaction markers to the partitions that this broker leads.
+//!
+//! A marker comes from a coordinator of this broker ([`append_markers`]), from another broker's
+//! coordinator ([`Broker::write_peer_txn_marker`]) or from an administrator
+//! ([`Broker::write_txn_marker`]). In each case [`append_marker`] appends it on the owning shard,
+//! and the result is returned once the marker is committed.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -23,8 +28,13 @@ const MARKERS_PER_STEP: usize = 512;
 /// The longest wait for an administrator's marker to be committed in a cluster.
 const ADMIN_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// A partition, and the [leader epoch](MarkerTarget::leader_epoch) that the marker's sender knows.
-pub(super) type LocalTarget = (TopicPartition, i32);
+/// A partition of this broker that is to get a marker.
+#[derive(Clone, Copy)]
+pub(super) struct LocalTarget {
+    pub(super) tp: TopicPartition,
+    /// The [leader epoch](MarkerTarget::leader_epoch) that the marker's sender knows.
+    pub(super) leader_epoch: i32,
+}
 
 /// The result for each partition.
 pub(super) type MarkerResults = Vec<Result<(), BrokerError>>;
@@ -37,6 +47,7 @@ impl Broker {
         marker: TxnMarker,
         partitions: &[(Arc<str>, i32)],
     ) -> Vec<Result<(), BrokerError>> {
+        // An administrator's marker has no decision in a coordinator's log.
         let marker = TxnMarker {
             decision_end: 0,
             ..marker
@@ -62,12 +73,15 @@ impl Broker {
     }
 }
 
+/// Writes a marker to partitions that are given by topic name. Returns one result per target, in
+/// order.
 async fn append_by_name(
     broker: &Rc<BrokerShard>,
     marker: TxnMarker,
     targets: impl Iterator<Item = MarkerTarget>,
     deadline: Option<Instant>,
 ) -> MarkerResults {
+    // Resolve the names, and reject the partitions that this broker does not lead.
     let image = broker.image();
     let resolve = |target: MarkerTarget| {
         let topic = image.topic(&target.topic);
@@ -77,12 +91,14 @@ async fn append_by_name(
         if state.is_some_and(|state| state.leader != broker.broker_id()) {
             return Err(BrokerError::NotLeaderOrFollower);
         }
-        Ok((
-            TopicPartition::new(topic.id, target.partition),
-            target.leader_epoch,
-        ))
+        Ok(LocalTarget {
+            tp: TopicPartition::new(topic.id, target.partition),
+            leader_epoch: target.leader_epoch,
+        })
     };
     let resolved: Vec<_> = targets.map(resolve).collect();
+
+    // Append to the remaining partitions, one chunk at a time.
     let known: Vec<_> = resolved.iter().flatten().copied().collect();
     let mut results = Vec::new();
     let mut work = YieldBudget::default();
@@ -90,6 +106,8 @@ async fn append_by_name(
         results.extend(append_markers(broker, marker, chunk.iter().copied(), deadline).await);
         work.spend(chunk.len()).await;
     }
+
+    // Merge the results with the rejections, in request order.
     let mut results = results.into_iter();
     let result_of = |target: Result<LocalTarget, BrokerError>| {
         target.and_then(|_| results.next().expect("each partition has a result"))
@@ -104,7 +122,7 @@ pub(super) async fn append_markers(
     targets: impl Iterator<Item = LocalTarget>,
     deadline: Option<Instant>,
 ) -> MarkerResults {
-    let routed = targets.map(|target| Ok((broker.owner(target.0), target)));
+    let routed = targets.map(|target| Ok((broker.owner(target.tp), target)));
     scatter_gather(routed, async |owner, targets: Vec<_>| {
         let append = async move |broker: &Rc<BrokerShard>| {
             let waits = append_markers_local(broker, marker, targets.into_iter());
@@ -133,43 +151,57 @@ pub(super) async fn wait_for_markers(
 ) -> MarkerResults {
     let mut results = Vec::with_capacity(waits.len());
     for wait in waits {
-        let wait = wait.map(|wait| match deadline {
-            Some(deadline) => wait.with_deadline(deadline),
-            None => wait,
-        });
-        results.push(match wait {
-            Ok(wait) => wait.await.map_err(BrokerError::from),
+        let result = match wait {
+            Ok(mut wait) => {
+                if let Some(deadline) = deadline {
+                    wait = wait.with_deadline(deadline);
+                }
+                wait.await.map_err(BrokerError::from)
+            }
             Err(error) => Err(error),
-        });
+        };
+        results.push(result);
     }
     results
 }
 
+/// Appends a marker to one partition of this shard, and returns the wait for its commit.
 fn append_marker(
     broker: &BrokerShard,
     marker: &TxnMarker,
-    (tp, leader_epoch): LocalTarget,
+    LocalTarget { tp, leader_epoch }: LocalTarget,
 ) -> Result<CommitWait, BrokerError> {
     let partition = broker.partitions.borrow().find(tp)?;
-    // A mirror skips a coordinator's marker, and rejects an administrator's.
+
+    // A mirror skips a coordinator's marker, and rejects an administrator's marker, whose
+    // `decision_end` is 0.
     if partition.topic().mirror().is_some() && marker.decision_end == 0 {
         partition.topic().check_writable()?;
     }
+
+    // Reject a marker that was sent for an earlier leader epoch.
     let current = partition.leader_epoch();
     if (0..current).contains(&leader_epoch) {
         let got = leader_epoch;
         return Err(BrokerError::FencedLeaderEpoch { got, current });
     }
+
+    // A marker in `__consumer_offsets` must also be applied to the partition's group coordinator.
     let has_groups = &*partition.topic().name == GroupCoordinatorShard::TOPIC.name;
-    let groups = has_groups
-        .then(|| broker.groups.find(tp.partition))
-        .flatten();
+    let groups = if has_groups {
+        broker.groups.find(tp.partition)
+    } else {
+        None
+    };
     // A group coordinator that is still loading would miss the marker.
     if groups.as_ref().is_some_and(|groups| groups.is_loading()) {
         return Err(BrokerError::NotLeaderOrFollower);
     }
+
     let appended = partition.append_marker(marker, wall_clock_ms())?;
-    if let Some(groups) = groups.filter(|_| !appended.is_duplicate) {
+    if let Some(groups) = groups
+        && !appended.is_duplicate
+    {
         groups.transaction_ended(marker.producer_id, marker.commits);
     }
     Ok(partition.wait_committed(appended.end_offset, Acks::Durable))

@@ -1,10 +1,11 @@
 //! Completes a decided transaction by writing a marker to each of its partitions.
 //!
-//! The coordinator's shard retries until every partition has committed its marker, and then notifies the coordinator.
-//! Each attempt looks up the partitions' leaders again. If the coordinator is closed first, the next one starts over.
+//! [`write_markers`] runs on the coordinator's shard. It retries until every partition has
+//! committed its marker, and then notifies the coordinator. Each attempt looks up the partitions'
+//! leaders again. If the coordinator is closed first, its successor starts over.
 //!
-//! Invariant: no marker is committed unless the decision is. Markers are therefore written once the decision is
-//! committed, except in partitions that [cannot commit first](commits_after).
+//! Invariant: no marker is committed unless the decision is. Markers are therefore written once the
+//! decision is committed, except in partitions that [cannot commit first](commits_after).
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -38,11 +39,14 @@ struct Unwritten {
 }
 
 impl Unwritten {
-    /// Returns `None` for a deleted partition, and for a view of a bucket, which accepts no produces. Neither needs a
-    /// marker.
+    /// Looks up a partition that needs a marker. Returns `None` for a deleted partition, and for a
+    /// view of a bucket, which accepts no produces.
     fn find(image: &MetadataImage, topic: &str, partition: i32) -> Option<Self> {
         let topic = image.topic(topic)?;
-        (!topic.is_bucket_view() && partition < topic.partitions).then(|| Self {
+        if topic.is_bucket_view() || partition >= topic.partitions {
+            return None;
+        }
+        Some(Self {
             topic: topic.clone(),
             partition,
         })
@@ -50,8 +54,10 @@ impl Unwritten {
 
     fn local_target(&self) -> LocalTarget {
         let state = self.topic.state(self.partition);
-        let tp = TopicPartition::new(self.topic.id, self.partition);
-        (tp, state.map_or(-1, |state| state.leader_epoch))
+        LocalTarget {
+            tp: TopicPartition::new(self.topic.id, self.partition),
+            leader_epoch: state.map_or(-1, |state| state.leader_epoch),
+        }
     }
 }
 
@@ -66,14 +72,17 @@ pub(super) fn write_markers(
         decision_end,
         ..request.marker
     };
+
+    // Append the marker at once to the partitions that cannot commit before the decision.
     let (early, mut remaining): (Vec<_>, Vec<_>) = resolve(&broker.image(), &request.partitions)
         .partition(|unwritten| {
-            let (tp, _) = unwritten.local_target();
+            let tp = unwritten.local_target().tp;
             commits_after(&broker.partitions.borrow(), runtime.partition(), tp)
         });
     // These markers are appended while the decision may be uncommitted, so that one fsync covers both.
     let early_waits =
         append_markers_local(broker, marker, early.iter().map(Unwritten::local_target));
+
     let broker = broker.clone();
     let runtime = runtime.clone();
     let load_count = runtime.load_count();
@@ -81,6 +90,8 @@ pub(super) fn write_markers(
         // A reloaded coordinator has already restarted all pending marker writes.
         let is_obsolete =
             || runtime.load_count() != load_count || runtime.is_closed() || broker.is_stopping();
+
+        // The other markers must wait until the decision is committed.
         if !mutant::is(Mutant::MarkersBeforeDecision)
             && runtime
                 .wait_committed_indefinitely(decision_end)
@@ -89,9 +100,13 @@ pub(super) fn write_markers(
         {
             return;
         }
+
+        // Make the first attempt, and collect the partitions that failed.
         remaining = write_once(&broker, marker, Attempt::First, remaining).await;
         let early_results = wait_for_markers(early_waits, None).await;
         remaining.extend(to_retry(&broker, early, early_results.iter().map(code_of)));
+
+        // Retry until every partition has its marker.
         let mut backoff = RETRY_MIN;
         while !remaining.is_empty() {
             sleep(backoff).await;
@@ -102,6 +117,8 @@ pub(super) fn write_markers(
             remaining = refresh(&broker.image(), remaining);
             remaining = write_once(&broker, marker, Attempt::Retry, remaining).await;
         }
+
+        // Tell the coordinator that the transaction is complete, once it can write that record.
         while !is_obsolete() && runtime.is_write_blocked() {
             sleep(backoff).await;
             backoff = (backoff * 2).min(RETRY_MAX);
@@ -114,6 +131,7 @@ pub(super) fn write_markers(
     .detach();
 }
 
+/// Looks up the partitions of a transaction, leaving out the partitions that need no marker.
 fn resolve(image: &MetadataImage, partitions: &Partitions) -> impl Iterator<Item = Unwritten> {
     partitions.iter().flat_map(move |(name, indexes)| {
         indexes
@@ -122,6 +140,8 @@ fn resolve(image: &MetadataImage, partitions: &Partitions) -> impl Iterator<Item
     })
 }
 
+/// Looks up `partitions` again in newer metadata, leaving out the partitions that no longer need a
+/// marker.
 fn refresh(image: &MetadataImage, partitions: Vec<Unwritten>) -> Vec<Unwritten> {
     let find = |old: Unwritten| Unwritten::find(image, &old.topic.name, old.partition);
     partitions.into_iter().filter_map(find).collect()
@@ -134,14 +154,23 @@ async fn write_once(
     attempt: Attempt,
     mut local: Vec<Unwritten>,
 ) -> Vec<Unwritten> {
+    // Move the partitions that other brokers lead from `local` to `remote`, by leader.
     let mut remote: BTreeMap<i32, Vec<Unwritten>> = BTreeMap::new();
-    let leader_of = |of: &Unwritten| of.topic.state(of.partition).map(|state| state.leader);
-    let is_remote = |of: &mut Unwritten| leader_of(of).is_some_and(|id| id != broker.broker_id());
+    let leader_of = |unwritten: &Unwritten| {
+        unwritten
+            .topic
+            .state(unwritten.partition)
+            .map(|state| state.leader)
+    };
+    let is_remote =
+        |unwritten: &mut Unwritten| leader_of(unwritten).is_some_and(|id| id != broker.broker_id());
     for unwritten in local.extract_if(.., is_remote) {
         if let Some(leader) = leader_of(&unwritten) {
             remote.entry(leader).or_default().push(unwritten);
         }
     }
+
+    // Write to this broker's partitions and to all other leaders concurrently.
     let write_local = async {
         // The wait holds a mesh credit, so it must end even if the partition's followers or the bucket never respond.
         let deadline =
@@ -153,13 +182,16 @@ async fn write_once(
     let write_remote = remote
         .into_iter()
         .map(|(leader, partitions)| write_remote(broker, leader, marker, attempt, partitions));
+
     let (mut failed, others) = join(write_local, join_all(write_remote)).await;
     failed.extend(others.into_iter().flatten());
     failed
 }
 
 fn has_diskless(partitions: &[Unwritten]) -> bool {
-    partitions.iter().any(|it| it.topic.config.is_diskless)
+    partitions
+        .iter()
+        .any(|unwritten| unwritten.topic.config.is_diskless)
 }
 
 /// Sends the marker to the partitions of broker `leader`. Returns the partitions to retry.
@@ -173,16 +205,19 @@ async fn write_remote(
     let Some(channel) = broker.transaction_channel.get() else {
         return partitions;
     };
-    // A journal is slow, so its markers must not delay the first attempts of other transactions.
+
+    // Send markers for diskless partitions as a retry. A journal is slow, and must not delay the
+    // first attempts of other transactions.
     let attempt = if has_diskless(&partitions) {
         Attempt::Retry
     } else {
         attempt
     };
+
     let targets = partitions.iter().map(|unwritten| MarkerTarget {
         topic: unwritten.topic.name.clone(),
         partition: unwritten.partition,
-        leader_epoch: unwritten.local_target().1,
+        leader_epoch: unwritten.local_target().leader_epoch,
     });
     let codes = channel
         .write_marker(leader, attempt, marker, targets.collect())
@@ -190,10 +225,12 @@ async fn write_remote(
     to_retry(broker, partitions, codes.into_iter())
 }
 
-/// Returns the partitions to retry: all that failed, except those that have seen a newer producer epoch.
+/// Returns the partitions to retry, given each partition's error code. Every failure is retried,
+/// unless the partition has seen a newer producer epoch.
 ///
-/// In a cluster, an unknown partition is retried, because the metadata of its leader may lag. So is a marker that a
-/// newer coordinator has fenced, until this broker learns that it was replaced.
+/// An unknown partition is retried only in a cluster, where the metadata of its leader may lag. A
+/// marker that a newer coordinator has fenced is retried until this broker learns that it was
+/// replaced.
 fn to_retry(
     broker: &BrokerShard,
     mut partitions: Vec<Unwritten>,

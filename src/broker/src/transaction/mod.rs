@@ -1,10 +1,16 @@
 //! Transaction requests: routing to the coordinator, and writing markers to partitions.
 //!
-//! Invariant: the coordinator's log records that a partition is in a transaction before the partition has any of its
-//! batches. The first batch is appended once that record is committed, or
-//! is certain to be committed first (`commits_after`). Every started transaction therefore ends, despite any failure:
-//! the coordinator decides on EndTxn or on timeout, and retries the markers until all are written, also across
-//! restarts and changes of leader.
+//! - `add_partitions` confirms that a partition is in a transaction before its batches are
+//!   appended, and `offsets` does the same for offset commits.
+//! - `markers` completes a decided transaction from the coordinator's shard, and `marker_append`
+//!   appends the markers on the leaders.
+//! - `channel` reaches the other brokers.
+//!
+//! Invariant: the coordinator's log records that a partition is in a transaction before the
+//! partition has any of the transaction's batches. The first batch is appended once that record is
+//! committed, or is certain to be committed first (`commits_after`). Every started transaction
+//! therefore ends, despite any failure: the coordinator decides on EndTxn or on timeout, and
+//! retries the markers until all are written, also across restarts and changes of leader.
 
 mod add_partitions;
 mod channel;
@@ -64,18 +70,24 @@ impl CoordinatorKind for TransactionCoordinatorShard {
         })
     }
 
-    /// In a cluster, a transaction gets only partitions that this shard knows. Any later coordinator has newer metadata,
-    /// so a partition that it does not know was deleted and needs no marker.
+    /// In a cluster, rejects adding a partition that this shard does not know, with a retriable
+    /// error. Any later coordinator has newer metadata, so a partition that it does not know was
+    /// deleted and needs no marker.
     fn rejection(partition: &Partition, topics: &dyn Topics, request: &Request) -> Option<Reply> {
         let Request::Add(add) = request else {
             return None;
         };
+        // Only a partition in a cluster has a state.
         partition.topic().state(partition.tp().partition)?;
+
         let is_known = add.partitions.iter().all(|(name, indexes)| {
             let count = topics.by_name(name).map_or(0, |topic| topic.partitions);
             indexes.last().is_none_or(|last| *last < count)
         });
-        (!is_known).then_some(Reply::Added(Err(
+        if is_known {
+            return None;
+        }
+        Some(Reply::Added(Err(
             TransactionError::CoordinatorLoadInProgress,
         )))
     }
@@ -91,6 +103,7 @@ impl CoordinatorKind for TransactionCoordinatorShard {
 
     fn required_commit_offset(reply: &Reply, end: i64) -> i64 {
         match reply {
+            // The reply needs only the record that added the partitions.
             Reply::Added(Ok(added)) if added.missing.is_empty() => added.recorded,
             Reply::Ended(_) if mutant::is(Mutant::EndTxnAckedEarly) => 0,
             _ => end,
@@ -112,6 +125,7 @@ fn added(reply: Reply) -> TxnResult<Added> {
     }
 }
 
+/// Unwraps the reply to `Describe`.
 fn described(reply: Result<Reply, CoordinatorError>) -> TxnResult<Described> {
     match reply? {
         Reply::Described(result) => result,
@@ -148,10 +162,12 @@ impl Broker {
         {
             return Ok((known.producer_id, known.epoch + 1));
         }
-        // Check this here, because the coordinator may not exist yet.
+
+        // Check for an empty ID here, because the coordinator may not exist yet.
         if id.is_empty() {
             return Err(TransactionError::InvalidRequest);
         }
+
         let init = Init {
             id: id.clone(),
             timeout_ms,
@@ -167,27 +183,37 @@ impl Broker {
     /// Adds partitions to a producer's transaction.
     pub async fn add_to_transaction(&self, add: AddPartitions) -> TxnResult<()> {
         let id = add.id.clone();
-        added(self.call_txn_coordinator(&id, Request::Add(add)).await?).map(|_| ())
+        let reply = self.call_txn_coordinator(&id, Request::Add(add)).await?;
+        added(reply)?;
+        Ok(())
     }
 
     /// Returns the partitions that are not in the producer's transaction.
     pub async fn verify_in_transaction(&self, add: AddPartitions) -> TxnResult<Partitions> {
         let id = add.id.clone();
-        Ok(added(self.call_txn_coordinator(&id, Request::Verify(add)).await?)?.missing)
+        let reply = self.call_txn_coordinator(&id, Request::Verify(add)).await?;
+        Ok(added(reply)?.missing)
     }
 
-    /// Handles EndTxn. Once the decision is committed, returns the producer ID and epoch to continue with, or -1 for
-    /// clients below `transaction.version` 2, which keep their current ones.
+    /// Handles EndTxn. Once the decision is committed, returns the producer ID and epoch to
+    /// continue with. Both are -1 for clients below `transaction.version` 2, which keep their
+    /// current ID and epoch.
     ///
-    /// A commit with diskless partitions also waits for its markers, without which a restore would abort it.
+    /// A commit with diskless partitions also waits for its markers, without which a restore would
+    /// abort the transaction.
     pub async fn end_transaction(&self, mut end: EndRequest) -> TxnResult<(i64, i16)> {
         let id = end.id.clone();
+
+        // A producer whose epochs are used up needs a new producer ID.
         if end.epoch >= i16::MAX - 1 {
             end.new_producer_id = self.new_producer_id().await?;
         }
+
+        // Check for diskless partitions now, while the transaction still lists its partitions.
         let awaits_markers = end.commits
             && self.inner.has_diskless_topics()
             && Box::pin(self.may_have_diskless_partitions(&id)).await;
+
         let request = Request::End(end.clone());
         let producer = match self.call_txn_coordinator(&id, request).await? {
             Reply::Ended(result) => result?,
@@ -199,17 +225,24 @@ impl Broker {
         Ok(producer)
     }
 
+    /// Returns whether a transaction has a diskless partition. Also returns true if the transaction
+    /// cannot be described.
     async fn may_have_diskless_partitions(&self, id: &Arc<str>) -> bool {
         let Ok(transaction) = self.describe_transaction(Arc::clone(id)).await else {
             return true;
         };
         let image = self.inner.image();
         let mut topics = transaction.partitions.keys();
-        topics.any(|name| image.topic(name).is_some_and(|it| it.config.is_diskless))
+        topics.any(|name| {
+            image
+                .topic(name)
+                .is_some_and(|topic| topic.config.is_diskless)
+        })
     }
 
-    /// Waits until a decided transaction has all its markers. The coordinator defers a verification that long, and also
-    /// the client's retry after an error.
+    /// Waits until a decided transaction has all its markers, by verifying an empty set of
+    /// partitions. The coordinator defers a verification until then, as it does the client's retry
+    /// after an error.
     async fn wait_until_complete(&self, end: EndRequest) -> TxnResult<()> {
         use TransactionError::{CoordinatorNotAvailable, InvalidProducerIdMapping, ProducerFenced};
         let nothing = AddPartitions {
@@ -226,6 +259,7 @@ impl Broker {
         }
     }
 
+    /// Allocates a producer ID, and maps a failure to a transaction error.
     async fn new_producer_id(&self) -> TxnResult<i64> {
         let allocated = self.allocate_producer_id().await;
         allocated.map_err(|error| match error {

@@ -34,6 +34,8 @@ impl Broker {
         let broker = &self.inner;
         let count = commit.offsets.len();
         let rejected = |error: GroupError| Ok(vec![Err(error); count]);
+
+        // Find the group's partition of `__consumer_offsets`.
         let partition = match coordinator_of::<GroupCoordinatorShard>(broker, &commit.group) {
             Ok((partition, _)) => partition,
             Err(error) => return rejected(error.into()),
@@ -45,6 +47,8 @@ impl Broker {
         else {
             return rejected(CoordinatorError::NotAvailable.into());
         };
+
+        // Make sure that the partition is in the transaction.
         let tps = [TopicPartition::new(topic_id, partition)];
         let verified =
             add_or_verify_partitions(broker, transaction, producer, of_groups(partition), &tps)
@@ -52,9 +56,12 @@ impl Broker {
         if !verified.missing.is_empty() {
             return Err(not_in_transaction(transaction));
         }
+
+        // Commit the offsets with the guard, which lets the group coordinator reject them if the transaction has ended meanwhile.
+        let (producer_id, epoch) = producer;
         commit.transaction = Some(CommitTransaction {
-            producer_id: producer.0,
-            epoch: producer.1,
+            producer_id,
+            epoch,
             verified_ns: verified.guard.taken_ns,
             coordinator_epoch: verified.guard.coordinator_epoch,
         });

@@ -1,4 +1,9 @@
-//! The owning shard's side of a fetch: registers watches, and reads the partitions within the fetch's byte limit.
+//! The owning shard's side of a fetch: registers watches, and reads the partitions within the
+//! fetch's byte limit.
+//!
+//! [`read`] first validates every partition's fetch position, and then reads the partitions in
+//! order. Reads are synchronous for as long as the records are cached. From the first partition
+//! that needs the disk, the remaining reads continue in a future.
 
 use super::ReadMode;
 use super::reader::Reader;
@@ -72,6 +77,7 @@ pub(crate) struct ReadOutcome {
     pub(crate) preferred_read_replica: Option<i32>,
     pub(crate) records: Parts<Bytes>,
     pub(crate) aborted: Vec<AbortedTransaction>,
+    /// The size of `records`.
     pub(crate) bytes: usize,
     /// The memory that `records` keep alive, apart from buffers that an earlier partition's records share.
     pub(crate) retained_bytes: usize,
@@ -185,11 +191,14 @@ struct ReadProgress {
 }
 
 impl ReadProgress {
+    /// Returns the byte limit for reading `part`: the lower of its own limit and what the fetch has
+    /// left.
     fn bytes_max(&self, part: &Readable) -> usize {
         part.bytes_max.min(self.retained.bytes_left())
     }
 
-    /// Completes a partition's read from the cache. If the read needs the disk, returns it instead.
+    /// Completes a partition's read if that is possible without the disk, and returns `None`.
+    /// Otherwise returns the partition, which is still to be read.
     fn read_cached(&mut self, broker: &BrokerShard, part: Validated) -> Option<Readable> {
         let part = match part {
             Validated::Done(outcome) => {
@@ -198,10 +207,12 @@ impl ReadProgress {
             }
             Validated::Readable(part) => part,
         };
+
         if part.is_tiered() {
             self.read_tiered(broker, &part);
             return None;
         }
+
         let bytes_max = self.bytes_max(&part);
         let Some(result) =
             part.partition
@@ -213,7 +224,8 @@ impl ReadProgress {
         None
     }
 
-    /// Completes a partition's read with the records that have been downloaded, which may be none.
+    /// Completes a partition's read from tiered storage with the records that have been downloaded
+    /// so far, which may be none.
     #[cold]
     fn read_tiered(&mut self, broker: &BrokerShard, part: &Readable) {
         let reader = match broker.remote_reader() {
@@ -244,14 +256,19 @@ impl ReadProgress {
         let mut work = YieldBudget::default();
         let mut needs_prefetch = false;
         self.retained.expect_large_read();
-        for part in [Validated::Readable(first)].into_iter().chain(rest) {
+
+        for part in std::iter::once(Validated::Readable(first)).chain(rest) {
             let Some(part) = self.read_cached(&broker, part) else {
                 continue;
             };
+
+            // Once one partition needs a prefetch, the whole pass is repeated, so skip the
+            // remaining disk reads too.
             let partition = &part.partition;
             let bytes_max = self.bytes_max(&part);
             needs_prefetch = needs_prefetch
-                || mode == ReadMode::Prefetched && partition.needs_prefetch(&part.range, bytes_max);
+                || (mode == ReadMode::Prefetched
+                    && partition.needs_prefetch(&part.range, bytes_max));
             if needs_prefetch {
                 self.outcomes.push(ReadOutcome {
                     needs_prefetch,
@@ -259,6 +276,7 @@ impl ReadProgress {
                 });
                 continue;
             }
+
             let read = partition.read(&part.range, bytes_max, self.first_batch_bytes_max);
             let result = read.await;
             if part.is_tiered() {
@@ -266,6 +284,7 @@ impl ReadProgress {
                 self.read_tiered(&broker, &part);
                 continue;
             }
+
             let bytes = result.as_ref().map_or(0, |records| records.read.bytes);
             self.push(&part, result);
             work.spend(bytes / BYTES_PER_WORK_UNIT).await;
@@ -273,6 +292,8 @@ impl ReadProgress {
         self.outcomes
     }
 
+    /// Adds the result of a partition's read to the outcomes, and charges its records to the byte
+    /// budget.
     fn push(&mut self, part: &Readable, result: Result<Records, PartitionError>) {
         let retained_before = self.retained.retained_bytes();
         let outcome = match result {
@@ -296,6 +317,7 @@ impl ReadProgress {
             },
             Err(error) => ReadOutcome::failed(error.into()),
         };
+
         if outcome.bytes > 0 {
             self.first_batch_bytes_max = 0;
         }
@@ -315,6 +337,8 @@ pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingRea
         first_batch_bytes_max: request.first_batch_bytes_max,
         retained: RetainedBuffers::new(request.bytes_max, request.slack_max),
     };
+
+    // Register all watches and validate all positions before the first read.
     let mut parts = Parts::with_capacity(request.parts.len());
     for part in request.parts {
         parts.push(watch_and_validate(
@@ -325,14 +349,18 @@ pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingRea
             request.in_session,
         ));
     }
+
     if request.mode == ReadMode::Prefetch {
         return Either::Right(prefetch(parts, request.bytes_max).boxed_local());
     }
+
     let mut parts = parts.into_iter();
     while let Some(part) = parts.next() {
         let Some(uncached) = progress.read_cached(broker, part) else {
             continue;
         };
+
+        // A read without reserved memory must not use the disk. Report that data is waiting.
         if request.mode == ReadMode::SmallCached {
             progress.outcomes.push(ReadOutcome {
                 starved: true,
@@ -341,6 +369,7 @@ pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingRea
             });
             continue;
         }
+
         // This partition and all later ones are read asynchronously.
         let rest = progress.read_uncached(Rc::clone(broker), uncached, parts, request.mode);
         return Either::Right(rest.boxed_local());
@@ -350,6 +379,7 @@ pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingRea
 
 /// Loads what a read of `bytes_left` bytes needs from segment files, for all partitions concurrently. Has no results.
 async fn prefetch(parts: Parts<Validated>, mut bytes_left: usize) -> Parts<ReadOutcome> {
+    // Start the prefetches, until they cover the byte limit.
     let mut started = Vec::new();
     for part in parts {
         let Validated::Readable(part) = part else {
@@ -366,12 +396,15 @@ async fn prefetch(parts: Parts<Validated>, mut bytes_left: usize) -> Parts<ReadO
             break;
         }
     }
+
     for (partition, prefetch) in started {
         partition.wait_prefetched(prefetch).await;
     }
     Parts::new()
 }
 
+/// Registers the partition's watch, if the read has one, and then checks the fetch position.
+/// Returns the range to read, or the final result if there is nothing to read.
 fn watch_and_validate(
     partitions: &RefCell<PartitionTable>,
     part: ReadPart,
@@ -389,23 +422,24 @@ fn watch_and_validate(
             return Validated::Done(ReadOutcome::failed(BrokerError::NotLeaderOrFollower));
         }
     };
-    match (part.watch.clone(), &part.reader) {
-        (None, _) => {}
-        (
-            Some(marker),
+
+    // Watch before looking at the offsets, so that no later append is missed.
+    if let Some(marker) = part.watch.clone() {
+        match part.reader {
             Reader::Follower {
                 wakes_on_high_watermark,
                 ..
-            },
-        ) => {
-            partition.watch_as_follower(set, marker, *wakes_on_high_watermark);
+            } => partition.watch_as_follower(set, marker, wakes_on_high_watermark),
+            _ => partition.watch(set, marker, in_session),
         }
-        (Some(marker), _) => partition.watch(set, marker, in_session),
     }
+
     let empty = || ReadOutcome::empty(partition.offsets());
     let start = validate(&partition, &part, isolation);
-    if let (Reader::RackConsumer { candidates }, Ok(FetchStart::Records(_) | FetchStart::CaughtUp)) =
-        (&part.reader, &start)
+
+    // Redirect a consumer with a valid position to a follower in its rack (KIP-392).
+    if let Reader::RackConsumer { candidates } = &part.reader
+        && matches!(start, Ok(FetchStart::Records(_) | FetchStart::CaughtUp))
         && let Some(follower) = partition.preferred_read_replica(candidates, part.position.offset)
     {
         return Validated::Done(ReadOutcome {
@@ -413,6 +447,7 @@ fn watch_and_validate(
             ..empty()
         });
     }
+
     let is_throttled = matches!(
         part.reader,
         Reader::Follower {
@@ -443,6 +478,8 @@ fn watch_and_validate(
     })
 }
 
+/// Checks the fetch position by the rules for this kind of client and this replica's role. For a
+/// follower, also records its acknowledgement.
 #[inline]
 fn validate(
     partition: &Partition,
@@ -476,7 +513,7 @@ fn rejection(error: PartitionError, reader: &Reader) -> ReadOutcome {
         (PartitionError::FencedLeaderEpoch { current, .. }, _) => {
             outcome.leader_epoch = Some(current)
         }
-        // This saves the follower a ListOffsets request per partition.
+        // Tell a follower where the log starts, which saves it a ListOffsets request per partition.
         (
             PartitionError::OffsetOutOfRange { log_start, .. }
             | PartitionError::OffsetMovedToTieredStorage { log_start },
@@ -489,15 +526,16 @@ fn rejection(error: PartitionError, reader: &Reader) -> ReadOutcome {
     outcome
 }
 
-/// Reads one partition that this shard leads, from `offset`. `limits` are the bytes of the read and of its first batch.
+/// Reads one partition that this shard leads, from `offset`. The read returns at most `bytes_max`
+/// bytes, unless its first batch is larger and has at most `first_batch_bytes_max` bytes.
 pub(crate) async fn read_as_leader(
     broker: &Rc<BrokerShard>,
     tp: TopicPartition,
     offset: i64,
     isolation: Isolation,
-    limits: (usize, usize),
+    bytes_max: usize,
+    first_batch_bytes_max: usize,
 ) -> ReadOutcome {
-    let (bytes_max, first_batch_bytes_max) = limits;
     let position = FetchPosition {
         offset,
         current_leader_epoch: -1,
@@ -511,6 +549,7 @@ pub(crate) async fn read_as_leader(
         watch: None,
         wants_tail_snapshot: false,
     };
+
     let request = ReadRequest {
         isolation,
         bytes_max,

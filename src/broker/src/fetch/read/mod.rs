@@ -1,4 +1,16 @@
 //! One read pass over the ready partitions of a fetch, across their owning shards.
+//!
+//! [`read_partitions`] runs on the shard that received the fetch, and `local` on each owning shard.
+//! The shards read in parallel, so each gets an equal part of the fetch's byte limit. Two further
+//! steps make up for parts that were too small:
+//!
+//! - `refill` gives the bytes that some shards left unused to the shards that have more data.
+//! - A partition is *starved* if it has data but not even one batch fit. If the first partition
+//!   with data is starved, it is read again alone, so that the fetch makes progress.
+//!
+//! For example, a fetch of 1 MiB from four shards gives each 256 KiB. If only one shard has data,
+//! `refill` reads that shard again with the whole 1 MiB. If its first batch has 2 MiB, that
+//! partition is starved and is read once more, with a first batch that may exceed the limit.
 
 mod local;
 mod reader;
@@ -62,9 +74,13 @@ pub(super) enum ReadRetryReason {
 /// The reads of one pass, each with its slot index, grouped by owning shard.
 type ReadsByShard = ByShard<(usize, ReadPart)>;
 
-/// Reads the ready partitions: local ones directly, and remote ones from their tail snapshots (shared copies of the
-/// newest batches) or with one message per shard. The pass must be repeated if it cannot serve the first partition that
-/// has data, which has waited longest and must not be starved by the others.
+/// Reads the ready partitions: local ones directly, and remote ones from their tail snapshots
+/// (shared copies of the newest batches) or with one message per shard. If `watch` is set, also
+/// watches the partitions for new records.
+///
+/// Returns an error if the pass must be repeated, because it needs a prefetch or cannot serve the
+/// first partition that has data. That partition has waited longest and must not be starved by the
+/// others.
 pub(super) async fn read_partitions(
     broker: &Rc<BrokerShard>,
     partitions: &RefCell<FetchPartitions>,
@@ -76,9 +92,10 @@ pub(super) async fn read_partitions(
     let bytes_max = limits.bytes_max;
     let image = broker.image();
     let ready = partitions.borrow_mut().take_ready();
+
+    // Serve what the tail snapshots can, and group the other reads by shard. The snapshots may use
+    // half of the byte limit; the rest is left for partitions whose consumer is further behind.
     let mut found = Parts::with_capacity(ready.len());
-    // Reads from tail snapshots may use half of the byte limit; the rest is left for partitions whose consumer is
-    // further behind.
     let by_shard = group_by_shard(
         broker,
         partitions,
@@ -89,12 +106,14 @@ pub(super) async fn read_partitions(
         &mut found,
     );
     let snapshot_bytes: usize = found.iter().map(|(_, outcome)| outcome.bytes).sum();
+
+    // Builds one shard's request. `first_batch_may_exceed` lets its first batch exceed `bytes_max`.
     let set = partitions.borrow().id;
-    let first_batch = mode != ReadMode::SmallCached;
-    let request = |parts, bytes_max, first_batch, slack_max| ReadRequest {
+    let has_reservation = mode != ReadMode::SmallCached;
+    let request = |parts, bytes_max, first_batch_may_exceed, slack_max| ReadRequest {
         isolation: params.isolation,
         bytes_max,
-        first_batch_bytes_max: if first_batch {
+        first_batch_bytes_max: if first_batch_may_exceed {
             limits.first_batch_bytes_max
         } else {
             0
@@ -105,24 +124,26 @@ pub(super) async fn read_partitions(
         in_session: params.in_session,
         parts,
     };
-    // Split the byte limit between the owning shards, so that together they do not exceed it.
+
+    // Read from all owning shards in parallel. Split the byte limit between them, so that together
+    // they do not exceed it.
     let owners = by_shard.len().max(1);
     let slack_max = SLACK_BYTES / owners;
     let request_of = |parts| {
-        let first_batch = first_batch && owners == 1 && snapshot_bytes == 0;
-        request(
-            parts,
-            (bytes_max - snapshot_bytes) / owners,
-            first_batch,
-            slack_max,
-        )
+        // Only a shard that supplies the whole response may exceed the limit.
+        let first_batch_may_exceed = has_reservation && owners == 1 && snapshot_bytes == 0;
+        let shard_bytes_max = (bytes_max - snapshot_bytes) / owners;
+        request(parts, shard_bytes_max, first_batch_may_exceed, slack_max)
     };
     read_all(broker, params, by_shard, request_of, &mut found).await;
+
     let mut results = ReadResults::new(found);
     if params.replica.is_some() {
         clear_acknowledgements(partitions, &results);
     }
-    let is_limited = owners > 1 && first_batch && results.values().any(|outcome| outcome.more);
+
+    // Give the unused bytes to the shards whose part of the limit was too small.
+    let is_limited = owners > 1 && has_reservation && results.values().any(|outcome| outcome.more);
     if is_limited && !results.needs_prefetch() {
         let request = |parts, bytes_max| request(parts, bytes_max, false, slack_max);
         Box::pin(refill::refill(
@@ -139,33 +160,28 @@ pub(super) async fn read_partitions(
     if results.needs_prefetch() {
         return Err(ReadRetryReason::NeedsPrefetch);
     }
-    let found = results.bytes();
+
+    let found_bytes = results.bytes();
     assert!(
-        owners == 1 || found <= bytes_max,
+        owners == 1 || found_bytes <= bytes_max,
         "read exceeded the fetch's byte limit"
     );
     if mode == ReadMode::SmallCached && starved_first(&ready, &results).is_some() {
         return Err(ReadRetryReason::NeedsReservation);
     }
-    // A partition whose next batch exceeded its share of the response's byte limit returned nothing. Reread the
-    // first one alone, so that the fetch makes progress. If it has been deleted meanwhile, move on to the next
-    // such partition. Each is reread at most once.
-    while first_batch && let Some(slot_index) = starved_first(&ready, &results) {
-        let part = part_of(broker, params, &image, partitions, slot_index, false);
-        let outcome = match part {
-            Err(rejected) => Some(*rejected),
+
+    // Reread the first starved partition alone, so that the fetch makes progress. If that partition has been deleted meanwhile, move on to the next starved one. Each is reread at most once.
+    while has_reservation && let Some(slot_index) = starved_first(&ready, &results) {
+        let outcome = match part_of(broker, params, &image, partitions, slot_index, false) {
+            Err(rejected) => *rejected,
             Ok(part) => {
                 let owner = broker.owner(part.tp);
-                let left = bytes_max.saturating_sub(found);
-                let request = request(Parts::from_iter([part]), left, true, slack_max);
-                let pending = start_read(broker, owner, request).await;
-                params
-                    .await_reads(owner != broker.shard, pending)
-                    .await
-                    .pop()
+                let bytes_left = bytes_max.saturating_sub(found_bytes);
+                let request = request(Parts::from_iter([part]), bytes_left, true, slack_max);
+                read_one(broker, params, owner, request).await
             }
         };
-        let outcome = outcome.unwrap_or_else(|| ReadOutcome::failed(BrokerError::ShuttingDown));
+
         if outcome.needs_prefetch {
             return Err(ReadRetryReason::NeedsPrefetch);
         }
@@ -174,16 +190,20 @@ pub(super) async fn read_partitions(
                 outcome.oversized_batch_bytes,
             ));
         }
-        let starved = false;
         if let Some(before) = results.get_mut(slot_index) {
-            *before = ReadOutcome { starved, ..outcome };
+            *before = ReadOutcome {
+                starved: false,
+                ..outcome
+            };
         }
     }
+
     keep_within(&ready, &mut results, bytes_max);
     Ok(results)
 }
 
-/// Has the owning shards load what a read of `bytes_max` bytes needs from segment files, and waits for that.
+/// Asks the owning shards to load what a read of `bytes_max` bytes needs from segment files into
+/// their read caches, and waits until they have.
 pub(super) async fn prefetch_partitions(
     broker: &Rc<BrokerShard>,
     partitions: &RefCell<FetchPartitions>,
@@ -193,11 +213,13 @@ pub(super) async fn prefetch_partitions(
     let ready = partitions.borrow_mut().take_ready();
     let ignored = &mut Parts::new();
     let by_shard = group_by_shard(broker, partitions, params, &ready, false, 0, ignored);
+
     let set = partitions.borrow().id;
     let owners = by_shard.len().max(1);
     let request_of = |parts| ReadRequest {
         isolation: params.isolation,
-        // A shard's even part may be too small, in which case the read is repeated with more.
+        // Load at least `FETCH_BYTES_MIN` per shard. A shard's equal part may be too small, in
+        // which case its read is repeated with a higher limit.
         bytes_max: (bytes_max / owners).max(bytes_max.min(FETCH_BYTES_MIN)),
         first_batch_bytes_max: 0,
         mode: ReadMode::Prefetch,
@@ -206,10 +228,12 @@ pub(super) async fn prefetch_partitions(
         in_session: params.in_session,
         parts,
     };
+
     read_all(broker, params, by_shard, request_of, ignored).await;
 }
 
-/// Clears the acknowledgements that were recorded, so that each counts once.
+/// Clears the follower's acknowledgements that the owning shards have recorded, so that each counts
+/// once. A rejected read keeps its acknowledgement.
 fn clear_acknowledgements(partitions: &RefCell<FetchPartitions>, results: &ReadResults) {
     let mut partitions = partitions.borrow_mut();
     for (slot_index, outcome) in results.iter() {
@@ -233,18 +257,20 @@ fn group_by_shard(
     let image = broker.image();
     let mut by_shard = ReadsByShard::new();
     for &slot_index in ready {
-        match part_of(broker, params, &image, partitions, slot_index, watch) {
-            Err(rejected) => found.push((slot_index, *rejected)),
-            Ok(part) => {
-                match read_tail_snapshot(partitions, slot_index, &part, params, snapshot_bytes_max)
-                {
-                    Some(outcome) => {
-                        snapshot_bytes_max -= outcome.bytes;
-                        found.push((slot_index, outcome));
-                    }
-                    None => items_of(&mut by_shard, broker.owner(part.tp)).push((slot_index, part)),
-                }
+        let part = match part_of(broker, params, &image, partitions, slot_index, watch) {
+            Ok(part) => part,
+            Err(rejected) => {
+                found.push((slot_index, *rejected));
+                continue;
             }
+        };
+
+        match read_tail_snapshot(partitions, slot_index, &part, params, snapshot_bytes_max) {
+            Some(outcome) => {
+                snapshot_bytes_max -= outcome.bytes;
+                found.push((slot_index, outcome));
+            }
+            None => items_of(&mut by_shard, broker.owner(part.tp)).push((slot_index, part)),
         }
     }
     by_shard
@@ -261,21 +287,17 @@ fn read_tail_snapshot(
     if !part.reader.may_use_tail_snapshot() {
         return None;
     }
+
     let partitions = partitions.borrow();
-    partitions
-        .slot(slot_index)?
-        .tail_snapshot
-        .as_ref()?
-        .read(
-            part.position,
-            params.isolation,
-            bytes_max.min(part.bytes_max),
-        )
+    let snapshot = partitions.slot(slot_index)?.tail_snapshot.as_ref()?;
+    let bytes_max = bytes_max.min(part.bytes_max);
+    snapshot
+        .read(part.position, params.isolation, bytes_max)
         .map(ReadOutcome::from)
 }
 
-/// Returns the first partition with data if not even one of its batches fit in its shard's byte limit. That partition
-/// is then read again without the limit, to prevent starvation.
+/// Returns the slot index of the first partition with data, if that partition is starved: not even
+/// one of its batches fit in its shard's byte limit.
 fn starved_first(ready: &[usize], results: &ReadResults) -> Option<usize> {
     let mut found = ready
         .iter()
@@ -297,6 +319,7 @@ async fn read_all(
     let is_remote = by_shard
         .first()
         .is_some_and(|(owner, _)| *owner != broker.shard);
+
     let mut pending: Parts<(Parts<usize>, PendingReads)> = Parts::new();
     for (owner, reads) in by_shard {
         let (slot_indexes, parts): (Parts<usize>, Parts<ReadPart>) = reads.into_iter().unzip();
@@ -305,6 +328,7 @@ async fn read_all(
             start_read(broker, owner, request(parts)).await,
         ));
     }
+
     let responses = async {
         while let Some((slot_indexes, reading)) = pending.pop() {
             found.extend(slot_indexes.into_iter().zip(reading.await));
@@ -313,6 +337,22 @@ async fn read_all(
     params.await_reads(is_remote, responses).await;
 }
 
+/// Runs a request for a single partition on its owning shard, and returns the result.
+async fn read_one(
+    broker: &Rc<BrokerShard>,
+    params: &FetchParams,
+    owner: ShardId,
+    request: ReadRequest,
+) -> ReadOutcome {
+    let pending = start_read(broker, owner, request).await;
+    let mut outcomes = params.await_reads(owner != broker.shard, pending).await;
+    outcomes
+        .pop()
+        .unwrap_or_else(|| ReadOutcome::failed(BrokerError::ShuttingDown))
+}
+
+/// Starts one shard's reads, and returns the future of their results. If the shard has stopped,
+/// each read fails with `ShuttingDown`.
 async fn start_read(
     broker: &Rc<BrokerShard>,
     owner: ShardId,
@@ -321,6 +361,7 @@ async fn start_read(
     if owner == broker.shard {
         return read(broker, request);
     }
+
     let count = request.parts.len();
     let request = ShardRequest::Read(Box::new(request));
     let reply = broker.send(owner, request).await;
@@ -350,6 +391,8 @@ fn part_of(
         .slot_mut(slot_index)
         .expect("ready slot is occupied");
     let rejected = |error| Box::new(ReadOutcome::failed(error));
+
+    // Resolve the topic, and remember its ID and name in the slot.
     let topic = image.topic_by_key(&slot.request.topic);
     let topic = topic.ok_or_else(|| rejected(missing_topic_error(image, slot)))?;
     slot.topic_id = topic.id;
@@ -361,6 +404,8 @@ fn part_of(
             MetadataError::UnknownTopicOrPartition,
         )));
     }
+
+    // Check that this connection may serve the partition, and decide which kind of client reads it.
     let tp = TopicPartition::new(topic.id, slot.request.partition);
     if !params.routing.covers(broker.shard, broker.owner(tp)) {
         // No watch is registered, so the error repeats until the client removes the partition.
@@ -376,7 +421,13 @@ fn part_of(
         }
         None => Reader::Consumer,
     };
-    let part = ReadPart {
+
+    // A tail snapshot saves messages only for a partition on another shard.
+    let wants_tail_snapshot = watch
+        && slot.tail_snapshot.is_none()
+        && broker.owner(tp) != broker.shard
+        && reader.may_use_tail_snapshot();
+    let mut part = ReadPart {
         tp,
         position: FetchPosition {
             offset: slot.request.fetch_offset,
@@ -385,17 +436,15 @@ fn part_of(
         },
         bytes_max: usize::try_from(slot.request.max_bytes).unwrap_or(0),
         watch: None,
-        wants_tail_snapshot: watch
-            && slot.tail_snapshot.is_none()
-            && broker.owner(tp) != broker.shard
-            && reader.may_use_tail_snapshot(),
+        wants_tail_snapshot,
         reader,
     };
-    let partition_epoch = state.map_or(0, |state| state.partition_epoch);
-    let watch = watch
-        .then(|| partitions.watch(slot_index, tp, partition_epoch))
-        .flatten();
-    Ok(ReadPart { watch, ..part })
+
+    if watch {
+        let partition_epoch = state.map_or(0, |state| state.partition_epoch);
+        part.watch = partitions.watch(slot_index, tp, partition_epoch);
+    }
+    Ok(part)
 }
 
 /// Returns the error for a missing topic. As in Kafka, a topic ID that resolved earlier gives INCONSISTENT_TOPIC_ID if
@@ -424,6 +473,8 @@ fn keep_within(ready: &[usize], results: &mut ReadResults, bytes_max: usize) {
         };
         let fits = total + outcome.bytes <= bytes_max
             && retained + outcome.retained_bytes <= bytes_max + SLACK_BYTES;
+
+        // The first partition with records is always kept.
         if total > 0 && !fits {
             outcome.records.clear();
             outcome.bytes = 0;

@@ -24,7 +24,8 @@ pub(crate) enum Reader {
         broker_id: i32,
         /// Present in the first read after the follower has sent its offset.
         acknowledgement: Option<FollowerFetch>,
-        /// For a pipelined fetch, the offset after the records that are already on their way.
+        /// For a pipelined fetch, the offset after the records that earlier responses have
+        /// returned.
         sent_end: Option<i64>,
         /// Whether the replication throttle allows no records now.
         is_throttled: bool,
@@ -49,8 +50,10 @@ impl Reader {
     ) -> Result<Self, BrokerError> {
         let local_id = broker.broker_id();
         let request = &slot.request;
+
+        // Only the leader serves reads, except to a consumer with a rack or when this replica is a survivor.
         let may_serve = state.leader == local_id
-            || params.rack.is_some() && state.replicas.contains(&local_id)
+            || (params.rack.is_some() && state.replicas.contains(&local_id))
             || broker.replica_manager.context.is_survivor(state);
         if !may_serve {
             let got = request.current_leader_epoch;
@@ -61,6 +64,7 @@ impl Reader {
                 BrokerError::NotLeaderOrFollower
             });
         }
+
         Ok(match (&params.replica, &params.rack) {
             (Some(replica), _) => Self::Follower {
                 broker_id: replica.id.broker_id,
@@ -93,11 +97,13 @@ impl Reader {
     }
 }
 
-/// Returns the active in-sync followers in `rack`, or none if the leader is in that rack.
+/// Returns the active in-sync followers in `rack`. The list is empty if the leader is in that rack.
 fn followers_in_rack(image: &MetadataImage, state: &PartitionState, rack: &str) -> BrokerIds {
     let is_in_rack = |id: &i32| {
         let broker = image.cluster().and_then(|cluster| cluster.broker(*id));
-        broker.is_some_and(|of| of.is_active() && of.identity.rack.as_deref() == Some(rack))
+        broker.is_some_and(|broker| {
+            broker.is_active() && broker.identity.rack.as_deref() == Some(rack)
+        })
     };
     if is_in_rack(&state.leader) {
         BrokerIds::new()

@@ -15,9 +15,10 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use tailwater_storage::TopicPartition;
 
-/// Until the response is half full, reads again from each shard whose part of the limit was too small, with all of
-/// `bytes_max` that the others have left. Shards are read one at a time, in serving order, and at most once each.
-/// `request` builds a shard's request from its reads and its byte limit.
+/// Until the response is half full, reads again from each shard whose part of the limit was too
+/// small, with all of `bytes_max` that the other shards have not used. Shards are read one at a
+/// time, in serving order, and at most once each. `request` builds a shard's request from its reads
+/// and its byte limit.
 pub(super) async fn refill(
     broker: &Rc<BrokerShard>,
     partitions: &RefCell<FetchPartitions>,
@@ -32,7 +33,9 @@ pub(super) async fn refill(
         if total >= bytes_max / 2 {
             break;
         }
-        // Release the shard's records first, so that the fetch stays within its reserved memory.
+
+        // Release the records from the shard's first read, so that the fetch stays within its
+        // reserved memory.
         for slot_index in &slots {
             if let Some(outcome) = results.get_mut(*slot_index) {
                 total -= outcome.bytes;
@@ -40,18 +43,22 @@ pub(super) async fn refill(
                 outcome.retained_bytes = 0;
             }
         }
+
+        // Read the shard again, within what is bytes_left of both the byte limit and the reserved memory.
         let mut found = Parts::new();
         let reads = group_by_shard(broker, partitions, params, &slots, false, 0, &mut found);
-        // The slots have several owners if a topic has been recreated meanwhile.
-        let left = (bytes_max - total) / reads.len().max(1);
+        // Divide what is bytes_left, because the slots have several owners if a topic has been recreated
+        // meanwhile.
+        let bytes_left = (bytes_max - total) / reads.len().max(1);
         let memory_left = (bytes_max + SLACK_BYTES).saturating_sub(results.retained_bytes());
         let memory_left = memory_left / reads.len().max(1);
         let request = |parts| {
-            let mut request = request(parts, left);
-            request.bytes_max = left.min(memory_left.saturating_sub(request.slack_max));
+            let mut request = request(parts, bytes_left);
+            request.bytes_max = bytes_left.min(memory_left.saturating_sub(request.slack_max));
             request
         };
         read_all(broker, params, reads, request, &mut found).await;
+
         let is_limit_reached = found.iter().any(|(_, read)| read.more || read.starved);
         for (slot_index, outcome) in found {
             total += outcome.bytes;
@@ -73,18 +80,25 @@ fn slots_of_limited_shards(
     results: &ReadResults,
 ) -> Vec<Vec<usize>> {
     let partitions = partitions.borrow();
+
+    // Group the slots with data by shard. A slot is identified by its rank, which is its position
+    // in `ready`.
     let mut by_shard = ByShard::new();
     for (rank, &slot_index) in ready.iter().enumerate() {
-        if let (Some(slot), Some(outcome)) = (partitions.slot(slot_index), results.get(slot_index))
+        if let Some(slot) = partitions.slot(slot_index)
+            && let Some(outcome) = results.get(slot_index)
             && (outcome.bytes > 0 || outcome.more)
         {
             let tp = TopicPartition::new(slot.topic_id, slot.request.partition);
             items_of(&mut by_shard, broker.owner(tp)).push(rank);
         }
     }
+
+    // Keep the shards that have more data, ordered by their first slot.
     let is_limited = |rank: &usize| results.get(ready[*rank]).is_some_and(|read| read.more);
     by_shard.retain(|(_, ranks)| ranks.iter().any(is_limited));
     by_shard.sort_unstable_by_key(|(_, ranks)| ranks[0]);
+
     let slots = |ranks: &[usize]| ranks.iter().map(|rank| ready[*rank]).collect();
     by_shard.iter().map(|(_, ranks)| slots(ranks)).collect()
 }

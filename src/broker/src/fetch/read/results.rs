@@ -73,16 +73,18 @@ impl ReadResults {
 
     /// Merges the results of a later read pass, which replace earlier results for the same slot.
     pub(crate) fn update(&mut self, later: ReadResults) {
-        if self
+        let replaces_all = self
             .iter()
-            .all(|(slot_index, _)| later.get(*slot_index).is_some())
-        {
+            .all(|(slot_index, _)| later.get(*slot_index).is_some());
+        if replaces_all {
             *self = later;
             return;
         }
+
         let earlier = std::mem::replace(&mut self.found, later.found);
         self.found.extend(earlier);
-        // The sort is stable, so the later result stays first.
+        // The sort is stable, so the later result for a slot stays first and survives the
+        // deduplication.
         self.found.sort_by_key(|(slot_index, _)| *slot_index);
         self.found.dedup_by_key(|(slot_index, _)| *slot_index);
     }

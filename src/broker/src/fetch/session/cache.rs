@@ -127,6 +127,7 @@ impl SessionCache {
         let Some(session) = self.sessions.get(&id) else {
             return Err(BrokerError::FetchSessionIdNotFound { id });
         };
+
         let expected = session.epoch.get();
         // If an earlier fetch is still waiting, the client has abandoned that connection and must create a new session.
         if expected != epoch || session.busy.get() || session.cancelled.get() {
@@ -138,6 +139,7 @@ impl SessionCache {
         if session.uses_topic_ids != uses_topic_ids {
             return Err(BrokerError::FetchSessionTopicId);
         }
+
         session.epoch.set(next_epoch(expected));
         session.last_used.set(now);
         session.busy.set(true);
@@ -159,12 +161,15 @@ impl SessionCache {
         if !self.make_room(partitions.len(), now) {
             return Err(Box::new(partitions));
         }
+
+        // Pick an unused session ID. ID 0 means no session.
         let id = loop {
             let id = self.candidate(random());
             if id > 0 && !self.sessions.contains_key(&id) {
                 break id;
             }
         };
+
         let session = Rc::new(Session {
             id,
             epoch: Cell::new(next_epoch(INITIAL_EPOCH)),
@@ -182,12 +187,15 @@ impl SessionCache {
     /// Maps a random number to a session ID of this shard.
     fn candidate(&self, random: u64) -> i32 {
         let shards = i32::from(self.shards);
-        let rows = i32::MAX / shards;
-        let row = i32::try_from(random % u64::from(rows.unsigned_abs()))
+        // The IDs of a shard are `shard`, `shard + shards`, `shard + 2 * shards` and so on.
+        let ids_per_shard = i32::MAX / shards;
+        let index = i32::try_from(random % u64::from(ids_per_shard.unsigned_abs()))
             .expect("a remainder of an i32 fits");
-        row * shards + i32::from(self.shard.0)
+        index * shards + i32::from(self.shard.0)
     }
 
+    /// Evicts sessions until a new one with `partitions` partitions fits. Returns false if that is
+    /// not possible.
     fn make_room(&mut self, partitions: usize, now: Instant) -> bool {
         if partitions > self.partitions_max {
             return false;
@@ -202,33 +210,31 @@ impl SessionCache {
 
     /// Evicts one session in favour of a new one with `partitions` partitions. Returns false if none is evictable.
     fn evict(&mut self, partitions: usize, now: Instant) -> bool {
-        let Some(oldest) = self
+        let victim = self
+            .longest_idle(now)
+            .or_else(|| self.smallest_old(partitions, now));
+        victim.is_some_and(|id| self.sessions.remove(&id).is_some())
+    }
+
+    /// Returns the ID of the least recently used session, if it has been idle for over [`EVICTION_AGE`].
+    fn longest_idle(&self, now: Instant) -> Option<i32> {
+        let session = self
             .sessions
             .values()
-            .min_by_key(|session| session.last_used.get())
-        else {
-            return false;
-        };
-        let victim = if now - oldest.last_used.get() > EVICTION_AGE {
-            Some(oldest.id)
-        } else {
-            let old_enough = self
-                .sessions
-                .values()
-                .filter(|session| now - session.created > EVICTION_AGE);
-            old_enough
-                .map(|session| {
-                    (
-                        session.partitions.borrow().len(),
-                        session.last_used.get(),
-                        session.id,
-                    )
-                })
-                .min()
-                .filter(|(size, _, _)| *size <= partitions)
-                .map(|(_, _, id)| id)
-        };
-        victim.is_some_and(|id| self.sessions.remove(&id).is_some())
+            .min_by_key(|session| session.last_used.get())?;
+        let idle_time = now - session.last_used.get();
+        (idle_time > EVICTION_AGE).then_some(session.id)
+    }
+
+    /// Returns the ID of the smallest session that is older than [`EVICTION_AGE`], if it has at most `partitions_max` partitions. Among equals, the least recently used session is chosen.
+    fn smallest_old(&self, partitions_max: usize, now: Instant) -> Option<i32> {
+        let size = |session: &Session| session.partitions.borrow().len();
+        let session = self
+            .sessions
+            .values()
+            .filter(|session| now - session.created > EVICTION_AGE)
+            .min_by_key(|session| (size(session), session.last_used.get(), session.id))?;
+        (size(session) <= partitions_max).then_some(session.id)
     }
 
     /// Panics if an invariant is violated.

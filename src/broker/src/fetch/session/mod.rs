@@ -1,4 +1,9 @@
-//! Fetch sessions (KIP-227). Resolves the partitions of a fetch: those in the request, or those of its session.
+//! Fetch sessions (KIP-227), with which a client lists its partitions once and afterwards sends
+//! only changes.
+//!
+//! [`FetchScope::open`] resolves the partitions of a fetch: either the partitions in the request (a
+//! full fetch), or the partitions of its session (an incremental fetch). [`FetchScope::close`] then
+//! keeps or creates the session.
 
 mod cache;
 mod partitions;
@@ -45,6 +50,8 @@ impl FetchScope {
         let id = request.session_id;
         let epoch = request.session_epoch;
         let sessions = &broker.fetches.sessions;
+
+        // Any other epoch continues a session.
         if epoch != INITIAL_EPOCH && epoch != FINAL_EPOCH {
             let session = sessions
                 .borrow_mut()
@@ -52,15 +59,20 @@ impl FetchScope {
             let before = session.partitions.borrow().len();
             update(broker, &session, request).await;
             let after = session.partitions.borrow().len();
+
+            // End a session that has grown beyond the cache's memory limit.
             if after > before && !sessions.borrow().has_capacity_for(0) {
                 end_session(broker, id);
                 return Err(BrokerError::FetchSessionIdNotFound { id });
             }
-            // A session without partitions is closed.
+
+            // A session without partitions is closed below.
             if after > 0 {
                 return Ok(Self::Incremental(session));
             }
         }
+
+        // A full fetch replaces the session that it names, if there is one.
         end_session(broker, id);
         let requested = std::mem::take(&mut request.partitions);
         Ok(Self::Full {
@@ -101,15 +113,21 @@ impl FetchScope {
                 let mut sessions = broker.fetches.sessions.borrow_mut();
                 let created =
                     sessions.create(partitions.into_inner(), uses_topic_ids, now(), random_u64);
-                created
-                    .inspect_err(|partitions| abandon(broker, partitions))
-                    .map_or(0, |session| session.id)
+                match created {
+                    Ok(session) => session.id,
+                    // The cache is full, so the client continues without a session.
+                    Err(partitions) => {
+                        abandon(broker, &partitions);
+                        0
+                    }
+                }
             }
             Self::Full { .. } => 0,
         }
     }
 }
 
+/// Removes session `id` from the cache, if it exists, and unregisters its watches.
 fn end_session(broker: &Rc<BrokerShard>, id: i32) {
     if let Some(session) = broker.fetches.sessions.borrow_mut().remove(id) {
         abandon(broker, &session.partitions.borrow());
@@ -140,6 +158,7 @@ async fn update(broker: &Rc<BrokerShard>, session: &SessionGuard, request: &Fetc
         }
         (partitions.id, watched)
     };
+
     if !watched.is_empty() {
         Box::pin(unwatch(Rc::clone(broker), set, watched)).await;
     }
@@ -152,12 +171,15 @@ pub(super) async fn unwatch(broker: Rc<BrokerShard>, set: u64, watched: Vec<Topi
     for tp in watched {
         by_shard.entry(broker.owner(tp)).or_default().push(tp);
     }
+
     for (owner, tps) in by_shard {
         if owner == broker.shard {
             broker.unwatch(set, &tps);
         } else {
             let unwatch = async move |broker: &Rc<BrokerShard>| broker.unwatch(set, &tps);
-            drop(broker.submit_to(owner, CallKind::Internal, unwatch).await);
+            // Wait only until the call is queued, and not for its reply.
+            let reply = broker.submit_to(owner, CallKind::Internal, unwatch).await;
+            drop(reply);
         }
     }
 }

@@ -1,8 +1,12 @@
 //! The partitions of a fetch: those of one request, or those cached in a fetch session.
 //!
-//! Tracks which partitions are ready to be read, and owns the ready set through which their owning shards signal new
-//! data. Invariant: for a partition that is not ready, a watch (a request for that signal) was registered on the owning
-//! shard before the last read, so any later append marks the partition ready.
+//! [`FetchPartitions`] keeps one [`Slot`] per partition and tracks which slots are ready to be
+//! read. A slot becomes ready when a request lists its partition, or when the owning shard signals
+//! new data through the ready set. It becomes idle when a read finds nothing to return.
+//! [`FetchPartitions::take_ready`] returns the slots for the next read.
+//!
+//! Invariant: for a partition that is not ready, a watch (a request for that signal) was registered
+//! on the owning shard before the last read, so any later append marks the partition ready.
 
 use crate::Parts;
 use crate::fetch::FetchPartition;
@@ -21,11 +25,14 @@ use uuid::Uuid;
 pub(crate) struct Slot {
     /// The most recent request for the partition.
     pub(crate) request: FetchPartition,
-    /// The offsets in the last response (-1 if none). An incremental response includes only changes.
+    /// The high watermark in the last response, or -1 if there was none. An incremental response
+    /// includes only changes.
     pub(crate) sent_high_watermark: i64,
+    /// The log start offset in the last response, or -1 if there was none.
     pub(crate) sent_log_start: i64,
-    /// The offset at which a pipelined fetch continues: after the last records that were returned in the leader epoch of
-    /// `request`. Any other fetch that lists the partition clears it.
+    /// The offset at which a pipelined fetch continues: after the last records that were returned
+    /// in the leader epoch of `request`. A follower's fetch that lists the partition and is not
+    /// pipelined clears the offset.
     pub(crate) sent_end: Option<i64>,
     /// The partition that this slot watches for new records, if any.
     pub(crate) watched: Option<TopicPartition>,
@@ -41,6 +48,7 @@ pub(crate) struct Slot {
     pub(crate) topic_name: Option<Arc<str>>,
     /// The ID of the topic in the latest read; nil before the first.
     pub(crate) topic_id: Uuid,
+    /// Whether the next read pass must read the partition.
     ready: bool,
 }
 
@@ -51,9 +59,11 @@ pub(crate) struct FetchPartitions {
     /// The ready set through which owning shards signal new data. Allocated on the first watch, because most fetches
     /// find enough data immediately.
     set: Option<Rc<ReadySet>>,
+    /// The capacity of the ready set, in slots.
     set_slots: usize,
     /// One slot per partition. While any partition is watched, the slot count does not exceed the ready set's capacity.
     slots: Parts<Option<Slot>>,
+    /// The indexes of the empty slots.
     free: Vec<usize>,
     /// The slot index of each partition; maintained only above [`LINEAR_SEARCH_MAX`] slots.
     slot_indexes: BTreeMap<(TopicKey, i32), usize>,
@@ -102,6 +112,7 @@ impl FetchPartitions {
         if self.slots.len() > LINEAR_SEARCH_MAX {
             return self.slot_indexes.get(&(topic.clone(), partition)).copied();
         }
+
         let matches = |(_, slot): &(usize, &Slot)| {
             slot.request.partition == partition && slot.request.topic == *topic
         };
@@ -134,28 +145,34 @@ impl FetchPartitions {
         self.put_slot(request);
     }
 
-    /// Like [`Self::put`], for a follower. Its offset is an acknowledgement. Unless it has advanced, the follower may
-    /// have discarded the last response, so the next one repeats the partition's offsets.
+    /// Like [`Self::put`], for a follower, whose fetch offset is an acknowledgement.
     pub(crate) fn put_acknowledgement(&mut self, request: FetchPartition, is_pipelined: bool) {
-        let before = self.index_of(&request.topic, request.partition);
-        let before = before
-            .and_then(|at| self.slot(at))
+        // What the session has sent is relevant only within the same leader epoch.
+        let before = self
+            .index_of(&request.topic, request.partition)
+            .and_then(|slot_index| self.slot(slot_index))
             .filter(|slot| slot.request.current_leader_epoch == request.current_leader_epoch);
         let has_advanced =
             before.is_some_and(|slot| slot.request.fetch_offset < request.fetch_offset);
-        let sent_end = before
-            .and_then(|slot| slot.sent_end)
-            .filter(|_| is_pipelined);
+        let sent_end = match before {
+            Some(slot) if is_pipelined => slot.sent_end,
+            _ => None,
+        };
+
         let slot_index = self.put_slot(request);
         let slot = self.slot_mut(slot_index).expect("the slot was just filled");
         slot.has_acknowledgement = true;
         slot.sent_end = sent_end;
+
+        // A follower whose offset has not advanced may have discarded the last response. Make the
+        // next response repeat the partition's offsets.
         if !has_advanced {
             slot.sent_high_watermark = -1;
             slot.sent_log_start = -1;
         }
     }
 
+    /// Does the work of [`Self::put`], and returns the partition's slot index.
     #[inline]
     fn put_slot(&mut self, request: FetchPartition) -> usize {
         let slot_index = match self.index_of(&request.topic, request.partition) {
@@ -170,11 +187,13 @@ impl FetchPartitions {
         slot_index
     }
 
+    /// Fills a free or new slot with a partition that has none, and returns the slot's index.
     fn insert_slot(&mut self, request: FetchPartition) -> usize {
         let slot_index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
             self.slots.len() - 1
         });
+
         let key = |slot: &Slot| (slot.request.topic.clone(), slot.request.partition);
         let slot = Slot {
             request,
@@ -189,6 +208,9 @@ impl FetchPartitions {
             topic_id: Uuid::nil(),
             ready: false,
         };
+
+        // Build the index when the slots first outgrow the linear search, and keep it up to date
+        // from then on.
         if self.slots.len() == LINEAR_SEARCH_MAX + 1 && self.slot_indexes.is_empty() {
             let others = self
                 .slots()
@@ -198,6 +220,7 @@ impl FetchPartitions {
         if self.slots.len() > LINEAR_SEARCH_MAX {
             self.slot_indexes.insert(key(&slot), slot_index);
         }
+
         self.slots[slot_index] = Some(slot);
         slot_index
     }
@@ -212,6 +235,7 @@ impl FetchPartitions {
         slot.watched
     }
 
+    /// Marks a partition as ready, and queues it last unless it already is ready.
     pub(crate) fn make_ready(&mut self, slot_index: usize) {
         let Some(slot) = self.slots.get_mut(slot_index).and_then(Option::as_mut) else {
             return;
@@ -236,15 +260,19 @@ impl FetchPartitions {
     /// Moves the served partitions to the end of the order, as Kafka's fetch sessions do for fairness.
     pub(crate) fn serve_last(&mut self, served: &[usize]) {
         if self.slots.len() == 1 {
-            return served
-                .iter()
-                .for_each(|slot_index| self.make_ready(*slot_index));
+            // A single slot has no order to change.
+            for slot_index in served {
+                self.make_ready(*slot_index);
+            }
+            return;
         }
+
         let mut is_served = self.false_for_each_slot();
         for slot_index in served {
             is_served[*slot_index] = true;
         }
         self.ready.retain(|slot_index| !is_served[*slot_index]);
+
         for slot_index in served {
             if let Some(slot) = self.slots[*slot_index].as_mut() {
                 slot.ready = true;
@@ -256,10 +284,13 @@ impl FetchPartitions {
     /// Collects the signals from the owning shards and returns all ready slots in serving order.
     pub(crate) fn take_ready(&mut self) -> SlotIndexes {
         self.fit_set();
+
         if let Some(set) = self.set.clone() {
             set.take(|slot_index| self.make_ready(slot_index));
             set.reset_total();
         }
+
+        // Drop the entries of idle and freed slots, and repeated entries.
         let slots = &self.slots;
         self.ready
             .retain(|slot_index| slots[*slot_index].as_ref().is_some_and(|slot| slot.ready));
@@ -269,6 +300,7 @@ impl FetchPartitions {
             self.ready
                 .retain(|slot_index| !std::mem::replace(&mut seen[*slot_index], true));
         }
+
         self.ready.clone()
     }
 
@@ -284,6 +316,7 @@ impl FetchPartitions {
         if slot.watched == Some(tp) && slot.watched_epoch == Some(partition_epoch) {
             return None;
         }
+
         slot.watched = Some(tp);
         slot.tail_snapshot = None;
         slot.watched_epoch = Some(partition_epoch);
@@ -296,6 +329,7 @@ impl FetchPartitions {
         if self.slots.len() <= self.set_slots {
             return;
         }
+
         self.set_slots = self.slots.len() * 2;
         if self.set.take().is_none() {
             return;

@@ -1,4 +1,8 @@
-//! The metadata backup: its contents, its encoding, and its objects `metadata/<number>` in the bucket.
+//! The metadata backup: its contents, its encoding, and its objects `metadata/<number>` in the
+//! bucket.
+//!
+//! Backups are numbered from 1. [`MetadataBackup::store`] creates an object only if its number is
+//! unused, so of two concurrent writers only one succeeds. The highest number is the newest backup.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,6 +28,8 @@ const KEPT_BACKUPS: usize = 5;
 const EPOCH_STEP: i32 = 1000;
 /// The encoded size of a [`TopicEntry`] and its ID.
 const TOPIC_ENTRY_BYTES: usize = 16 + 4 + 2 + 1;
+/// The smallest encoded size of a metadata record, which is the size of its length prefix.
+const RECORD_BYTES_MIN: usize = 4;
 
 /// The reason why a metadata backup could not be found, read or written.
 #[derive(Debug, thiserror::Error)]
@@ -104,15 +110,14 @@ pub(crate) struct TopicEntry {
 pub(crate) fn manifest_kind(topic: &Topic) -> Option<ManifestKind> {
     if topic.config.compact {
         Some(ManifestKind::Snapshot)
+    } else if topic.config.remote_storage_enable {
+        Some(ManifestKind::Tiered)
     } else {
-        topic
-            .config
-            .remote_storage_enable
-            .then_some(ManifestKind::Tiered)
+        None
     }
 }
 
-/// The part of a backup whose change requires a new one.
+/// The part of a backup that is compared to decide whether a new backup is needed.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct BackupContents {
     /// An upper bound of all leader epochs, and of the [generation](Provenance::generation) of all producer IDs.
@@ -125,13 +130,16 @@ pub(crate) struct BackupContents {
 impl BackupContents {
     /// Returns whether the backup records the deletion of a topic whose objects may still be in the bucket.
     pub(crate) fn deletes(&self, topic: Uuid) -> bool {
-        // A backup from before the topic's creation omits it too, so look for the deletion itself. Deletions are the last
-        // records, in order. A record begins with one byte each for its version and its type.
+        // Look for the deletion record itself, because a backup from before the topic's creation
+        // omits the topic too.
         let deletion = MetadataRecord::SetRemoteDeletion {
             id: topic,
             is_pending: true,
         }
         .encode();
+
+        // A binary search works because deletions are the last records, in sorted order. The first
+        // two bytes of a record are its version and its type.
         let is_earlier = |record: &Bytes| !record.starts_with(&deletion[..2]) || *record < deletion;
         let index = self.records.partition_point(is_earlier);
         self.records.get(index) == Some(&deletion) && !self.topics.contains_key(&topic)
@@ -141,7 +149,9 @@ impl BackupContents {
     pub(crate) fn capture(image: &MetadataImage, generation: u64) -> Self {
         let mut epoch_max = i32::try_from(generation).unwrap_or(i32::MAX);
         let mut topics = BTreeMap::new();
+
         for topic in image.backup_topics() {
+            // Find the highest leader epoch and replica count. Replicas that a reassignment is adding do not count.
             let mut replicas = 1;
             for partition in 0..topic.partitions {
                 let derived = PartitionState::unreplicated(topic, partition, generation, 0);
@@ -154,6 +164,7 @@ impl BackupContents {
                         .saturating_sub(state.adding_replicas.len()),
                 );
             }
+
             let entry = TopicEntry {
                 partitions: topic.partitions,
                 replication_factor: u16::try_from(replicas).unwrap_or(u16::MAX),
@@ -161,6 +172,8 @@ impl BackupContents {
             };
             topics.insert(topic.id, entry);
         }
+
+        // Round the bound up, leaving room for at least `EPOCH_STEP` further epochs.
         Self {
             epoch_bound: (epoch_max / EPOCH_STEP + 2).saturating_mul(EPOCH_STEP),
             topics,
@@ -230,6 +243,7 @@ impl MetadataBackup {
         let backup = self.clone();
         let name = object_name(self.number);
         let bytes = spawn_blocking(move || backup.encode()).await;
+
         match bucket
             .put_cluster_object(&name, bytes, PutMode::Create)
             .await
@@ -238,7 +252,9 @@ impl MetadataBackup {
             other => other?,
         }
         count(Counter::RemoteMetadataBackups);
-        // The put of a stale writer also succeeds if its number has been pruned.
+
+        // Prune old backups, and check that this backup is the newest. The put of a stale writer
+        // also succeeds if its number has been pruned.
         let numbers = list_numbers(bucket).await?;
         for old in numbers.iter().rev().skip(KEPT_BACKUPS) {
             bucket.delete_cluster_object(&object_name(*old)).await?;
@@ -275,6 +291,7 @@ impl MetadataBackup {
         out.i32(self.provenance.node_id);
         out.uuid(self.provenance.incarnation);
         out.i32(self.contents.epoch_bound);
+
         out.count(self.contents.topics.len());
         for (id, topic) in &self.contents.topics {
             out.uuid(*id);
@@ -286,6 +303,7 @@ impl MetadataBackup {
                 Some(ManifestKind::Snapshot) => 2,
             });
         }
+
         out.count(self.contents.records.len());
         for record in &self.contents.records {
             out.bytes(record);
@@ -297,11 +315,13 @@ impl MetadataBackup {
         let unknown = |what: &str, value: u8| {
             MetadataError::StoredMetadata(format!("unknown {what} {value}"))
         };
+
         let mut from = Reader::new(bytes);
         match from.u8()? {
             FORMAT_VERSION => {}
             other => return Err(unknown("format version", other)),
         }
+
         let written_ms = from.i64()?;
         let provenance = Provenance {
             generation: from.u64()?,
@@ -310,6 +330,7 @@ impl MetadataBackup {
             incarnation: from.uuid()?,
         };
         let epoch_bound = from.i32()?;
+
         let mut topics = BTreeMap::new();
         for _ in 0..from.count(TOPIC_ENTRY_BYTES)? {
             let id = from.uuid()?;
@@ -330,10 +351,12 @@ impl MetadataBackup {
                 },
             );
         }
-        let records =
-            (0..from.count(4)?).map(|_| from.bytes().map(|record| bytes.slice_ref(record)));
+
+        let records = (0..from.count(RECORD_BYTES_MIN)?)
+            .map(|_| from.bytes().map(|record| bytes.slice_ref(record)));
         let records = records.collect::<Result<_, _>>()?;
         from.finish()?;
+
         Ok(Self {
             number,
             written_ms,

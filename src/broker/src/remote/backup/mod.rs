@@ -1,13 +1,18 @@
 //! Keeps a backup of the cluster metadata in the bucket.
 //!
-//! Shard 0 of every node tracks the newest backup, and passes it to the other shards. After a change, the active broker
-//! with the lowest ID writes the next one. The others wait in the order of their IDs, and write only if it has not.
+//! Shard 0 of every node runs a [`BackupTask`], which tracks the newest backup and passes it to the
+//! other shards. After a metadata change, the active broker with the lowest ID writes the next
+//! backup. The other brokers wait in the order of their IDs, and write only if the backup is still
+//! missing.
+//!
+//! If a restored or copied cluster wrote the newest backup, this node is *fenced*: it stops all its
+//! uploads and deletions.
 //!
 //! # Invariants
 //!
-//! - A backup never replaces one of a later metadata version or generation.
-//! - A partition's manifest is written only after a backup names the partition and bounds its leader epoch, so every
-//!   completed upload can be restored.
+//! - A backup never replaces a backup of a later metadata version or generation.
+//! - A partition's manifest is written only after a backup names the partition and bounds its
+//!   leader epoch, so every completed upload can be restored.
 //! - A topic's objects are deleted only after a backup omits the topic.
 //! - A cluster with diskless topics does not start over in an empty bucket.
 
@@ -38,10 +43,12 @@ use crate::broker::BrokerShard;
 const DEFERRAL_INTERVALS_MAX: usize = 6;
 /// The shortest time between two log messages about failures.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// The number of checks in a row at which all partitions must have a leader before a node that has started uses the
-/// bucket, the most checks in total, and the longest interval between two.
+/// The number of consecutive startup checks at which all partitions must have a leader before the
+/// node uses the bucket.
 const SETTLED_CHECKS: u32 = 5;
+/// The most startup checks, after which the node uses the bucket anyway.
 const STARTUP_CHECKS_MAX: u32 = 60;
+/// The longest interval between two startup checks.
 const STARTUP_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// Returns whether a leader in `leader_epoch` may write the partition's manifest.
@@ -49,11 +56,17 @@ pub(crate) fn is_backed_up(broker: &BrokerShard, tp: TopicPartition, leader_epoc
     if mutant::is(Mutant::ManifestBeforeBackup) {
         return true;
     }
+
     let backup = broker.backup.borrow();
     let image = broker.image.borrow();
-    let (Some(backup), Some(topic)) = (&*backup, image.topic_by_id(tp.topic)) else {
+    let Some(backup) = &*backup else {
         return false;
     };
+    let Some(topic) = image.topic_by_id(tp.topic) else {
+        return false;
+    };
+
+    // The backup must bound the epoch, and name the partition with its current kind of manifest.
     let entry = backup.topics.get(&tp.topic);
     leader_epoch <= backup.epoch_bound
         && entry.is_some_and(|entry| {
@@ -95,6 +108,7 @@ pub(crate) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
     spawn("metadata backup", Box::pin(task.run())).detach();
 }
 
+/// The task on shard 0 that tracks and writes the metadata backups.
 struct BackupTask {
     broker: Rc<BrokerShard>,
     interval: Duration,
@@ -106,24 +120,30 @@ struct BackupTask {
     checked_version: Option<u64>,
     /// The time of the next listing, which detects a restore or a lost backup even if the metadata does not change.
     next_refresh: Instant,
-    /// Whether the newest backup is that of a restored or copied cluster. It stays set for the generation.
+    /// Whether a restored or copied cluster wrote the newest backup or holds the claim. The flag
+    /// stays set for the generation.
     is_fenced: bool,
     /// The generation in which this node has claimed the bucket.
     claimed_in: Option<u64>,
 }
 
 impl BackupTask {
+    /// Updates the backup once per interval, until the broker stops.
     async fn run(mut self) {
         self.wait_for_leaders().await;
+
         let mut next_warning = now();
         let mut next_alarm = now();
         let mut generation = self.broker.bucket_generation();
         while !self.broker.is_stopping() {
+            // Start afresh in a new generation, which a cluster enters when it takes the bucket over.
             if generation != self.broker.bucket_generation() {
                 generation = self.broker.bucket_generation();
                 self.is_fenced = false;
                 self.next_refresh = now();
             }
+
+            // Keep the backup up to date. After a conflict, only raise an alarm periodically.
             let conflict = self.broker.settings().bucket_conflict;
             if !self.is_fenced && conflict == BucketConflict::None {
                 if let Err(error) = self.update().await {
@@ -133,10 +153,14 @@ impl BackupTask {
                         tracing::warn!(%error, "failed to back up the metadata; new partitions are not uploaded until this succeeds");
                     }
                 }
+
                 // A shutdown also ends the wait for the claim, which is no conflict.
                 if self.broker.is_stopping() {
                     return;
                 }
+
+                // The update has found another cluster, so stop the uploads and deletions on all
+                // shards.
                 if self.is_fenced && generation == self.broker.bucket_generation() {
                     self.broker
                         .broadcast(async |broker: &Rc<BrokerShard>| broker.halt_remote())
@@ -150,12 +174,15 @@ impl BackupTask {
                     "a restored or copied cluster with the same ID writes to the bucket; this broker no longer uploads or deletes objects"
                 );
             }
+
+            // Tell the controller about the conflict, until the metadata shows it.
             if self.is_fenced
                 && self.broker.is_remote_halted()
                 && self.broker.settings().bucket_conflict == BucketConflict::None
             {
                 self.broker.record_node_conflict().await;
             }
+
             self.pause(self.interval).await;
         }
     }
@@ -167,14 +194,16 @@ impl BackupTask {
         }
     }
 
-    /// Gives the first leaders of a cluster that has just started time to report a bucket conflict. Every write to the
-    /// bucket needs a known backup, so this holds back all of them, also for partitions that show no conflict themselves.
+    /// Gives the first leaders of a cluster that has just started time to report a bucket conflict.
+    /// Every write to the bucket needs a known backup, so this wait delays all writes, including
+    /// those of partitions that show no conflict themselves.
     async fn wait_for_leaders(&self) {
         let broker = &self.broker;
         let interval = self.interval.min(STARTUP_CHECK_INTERVAL_MAX);
         while broker.bucket().is_none() && !broker.is_stopping() {
             sleep(interval).await;
         }
+
         let mut settled = 0;
         for _ in 0..STARTUP_CHECKS_MAX {
             let image = broker.image();
@@ -186,10 +215,14 @@ impl BackupTask {
             if states.peek().is_none() || settled == SETTLED_CHECKS || broker.is_stopping() {
                 return;
             }
+
+            // Count the consecutive checks at which this node is active and every uploaded
+            // partition has a leader.
             let is_active = image
                 .cluster()
                 .and_then(|cluster| cluster.broker(broker.broker_id()))
                 .is_some_and(|own| own.is_active());
+
             settled = if is_active && states.all(|state| state.leader != NO_LEADER) {
                 settled + 1
             } else {
@@ -202,12 +235,15 @@ impl BackupTask {
     /// Writes a backup if the newest one is out of date.
     async fn update(&mut self) -> Result<(), BackupError> {
         let image = self.broker.image();
-        let (Some(bucket), Some(provenance)) = (self.broker.bucket(), self.provenance(&image))
-        else {
+        let Some(bucket) = self.broker.bucket() else {
             return Ok(());
         };
-        // Takeovers wait for the claim and the backup.
+        let Some(provenance) = self.provenance(&image) else {
+            return Ok(());
+        };
+        // Use the lane of takeovers, because they wait for the claim and the backup.
         let bucket = bucket.in_lane(Lane::Takeover);
+
         if now() >= self.next_refresh {
             self.refresh(&bucket).await?;
         }
@@ -218,9 +254,14 @@ impl BackupTask {
             return Ok(());
         }
         self.record_use_of_bucket().await?;
+
+        // Capture the metadata off the shard's thread.
         let deferral = self.deferral(&image);
         let capture = move || Arc::new(BackupContents::capture(&image, provenance.generation));
         let contents = spawn_blocking(capture).await;
+
+        // Give the nodes with lower IDs time to write the backup, and write it only if it is still
+        // needed afterwards.
         if self.needs_backup(provenance, &contents).await? {
             self.pause(deferral).await;
             self.refresh(&bucket).await?;
@@ -229,11 +270,13 @@ impl BackupTask {
                 return self.write(&bucket, provenance, contents).await;
             }
         }
+
         self.checked_version = Some(provenance.version);
         Ok(())
     }
 
-    /// Leaves the evidence for [`Self::check_not_emptied`] on a cluster node. A standalone broker records every number.
+    /// Records in a cluster node's data directory that the bucket has had a backup, as evidence for
+    /// [`Self::check_not_emptied`]. A standalone broker records every backup number anyway.
     async fn record_use_of_bucket(&self) -> Result<(), BackupError> {
         let broker = &self.broker;
         if let Some(latest) = &self.latest
@@ -249,24 +292,35 @@ impl BackupTask {
         Ok(())
     }
 
-    /// Returns whether the data directory shows that a backup has existed. A number is recorded before its put.
+    /// Returns whether the data directory shows that a backup has existed. A number is recorded
+    /// before its backup is put, so only a number above 1 proves that.
     async fn has_used_bucket(&self) -> Result<bool, BackupError> {
         Ok(self.broker.storage.load_backup_number().await? > Some(1))
     }
 
-    /// Fails if the bucket has lost everything, as with a wrong URL. A backup would allow takeovers, and so new
-    /// records in that bucket.
+    /// Fails if the bucket has lost everything, as happens with a wrong URL. Writing a backup would
+    /// allow diskless takeovers, and with them new records in that bucket.
     async fn check_not_emptied(&mut self, bucket: &Bucket) -> Result<(), BackupError> {
+        if self.latest.is_some() {
+            return Ok(());
+        }
+
+        // Only a diskless topic that forbids unclean leader elections needs this protection.
         let image = self.broker.image();
-        let mut diskless = image.topics().filter(|topic| topic.config.is_diskless);
-        if self.latest.is_none()
-            && let Some(topic) = diskless.find(|topic| !topic.config.unclean_leader_election)
-            && (image.topics().any(|it| image.has_journal_marks(it.id))
-                || self.has_used_bucket().await?)
-            && bucket.topics().await?.is_empty()
-        {
+        let protected = image
+            .topics()
+            .find(|topic| topic.config.is_diskless && !topic.config.unclean_leader_election);
+        let Some(protected) = protected else {
+            return Ok(());
+        };
+
+        let has_journal_marks = image
+            .topics()
+            .any(|topic| image.has_journal_marks(topic.id));
+        let was_used = has_journal_marks || self.has_used_bucket().await?;
+        if was_used && bucket.topics().await?.is_empty() {
             self.next_refresh = now();
-            return Err(BackupError::BucketEmptied(topic.name.to_string()));
+            return Err(BackupError::BucketEmptied(protected.name.to_string()));
         }
         Ok(())
     }
@@ -295,10 +349,15 @@ impl BackupTask {
             .flat_map(|cluster| cluster.brokers());
         let earlier = brokers
             .filter(|other| other.is_active() && other.identity.id < self.broker.broker_id());
-        // Each takes up to one interval to notice the change, and gets another to write.
+        // Each earlier node takes up to one interval to notice the change, and gets another
+        // interval to write.
         self.interval * (2 * earlier.count()).min(DEFERRAL_INTERVALS_MAX) as u32
     }
 
+    /// Returns whether `contents` differ from the newest backup and come from later metadata.
+    ///
+    /// # Errors
+    /// `AheadOfNode` if the newest backup has a metadata version that this node has not reached.
     async fn needs_backup(
         &self,
         own: Provenance,
@@ -307,11 +366,14 @@ impl BackupTask {
         let Some(latest) = &self.latest else {
             return Ok(!self.is_fenced);
         };
+
+        // Compare off the shard's thread, because the contents can be large.
         let old = Arc::clone(&latest.contents);
         let new = Arc::clone(contents);
         if spawn_blocking(move || old == new).await {
             return Ok(false);
         }
+
         let Provenance {
             generation,
             version,
@@ -323,6 +385,8 @@ impl BackupTask {
         Ok((generation, version) < (own.generation, own.version))
     }
 
+    /// Writes the next backup, and publishes it to the shards unless another node has written that
+    /// number first.
     async fn write(
         &mut self,
         bucket: &Bucket,
@@ -331,18 +395,22 @@ impl BackupTask {
     ) -> Result<(), BackupError> {
         let mut number = self.latest.as_ref().map_or(1, |latest| latest.number + 1);
         if !self.broker.is_cluster_node {
-            // A bucket can appear empty for a while: a failing server, a missing mount or a wrong URL. If that lowered
-            // the recorded number, this broker would later take its own backups for those of a copy.
+            // Never lower the recorded number. A bucket can appear empty for a while, because of a
+            // failing server, a missing mount or a wrong URL. With a lower number, this broker
+            // would later mistake its own backups for a copy's.
             number = number.max(self.broker.storage.load_backup_number().await?.unwrap_or(0));
             self.broker.storage.store_backup_number(number).await?;
         }
+
         let backup = MetadataBackup {
             number,
             written_ms: wall_clock_ms(),
             provenance,
             contents,
         };
-        // A put that fails may still take effect, and then matters even if the metadata has changed back.
+
+        // Schedule a listing, and cancel it only after a success. A put that fails may still take
+        // effect, and then matters even if the metadata has changed back.
         let next_refresh = std::mem::replace(&mut self.next_refresh, now());
         if backup.store(bucket).await? {
             self.set_latest(Some(backup)).await;
@@ -353,43 +421,55 @@ impl BackupTask {
         Ok(())
     }
 
-    /// Finds the newest backup, and checks that this cluster wrote it.
+    /// Finds the newest backup, checks that this cluster wrote it, claims the bucket, and publishes
+    /// the backup to the shards.
     async fn refresh(&mut self, bucket: &Bucket) -> Result<(), BackupError> {
         let number = MetadataBackup::latest_number(bucket).await?;
         let is_known = number == self.latest.as_ref().map(|latest| latest.number);
-        let latest = match number {
-            _ if is_known => self.latest.clone(),
-            Some(number) => Some(MetadataBackup::load(bucket, number).await?),
-            None => None,
+        let latest = if is_known {
+            self.latest.clone()
+        } else if let Some(number) = number {
+            Some(MetadataBackup::load(bucket, number).await?)
+        } else {
+            None
         };
-        // A cluster node may only now have reached the version at which it can judge a known backup.
-        if let Some(latest) = latest
-            .as_ref()
-            .filter(|_| !is_known || self.broker.is_cluster_node)
-        {
-            self.is_fenced = self.is_foreign(latest).await?;
+
+        if let Some(latest) = &latest {
+            // Check who wrote the backup. A cluster node checks a known backup again, because the node may only now have reached the metadata version at which it can tell.
+            if !is_known || self.broker.is_cluster_node {
+                self.is_fenced = self.is_foreign(latest).await?;
+            }
+
+            // Do not adopt a first backup that is ahead of this node's metadata. Publishing it would let a copy of older disks upload.
+            let Provenance {
+                generation,
+                version,
+                ..
+            } = latest.provenance;
+            if !self.is_fenced
+                && self.latest.is_none()
+                && generation == self.broker.bucket_generation()
+                && version > self.broker.image().version()
+            {
+                return Err(BackupError::AheadOfNode(version));
+            }
         }
-        // Publishing this backup would let a copy of older disks upload.
-        if let Some(Provenance {
-            generation,
-            version,
-            ..
-        }) = latest.as_ref().map(|latest| latest.provenance)
-            && !self.is_fenced
-            && self.latest.is_none()
-            && generation == self.broker.bucket_generation()
-            && version > self.broker.image().version()
-        {
-            return Err(BackupError::AheadOfNode(version));
-        }
+
+        // Claim the bucket once per generation.
         let generation = self.broker.bucket_generation();
         if !self.is_fenced && self.claimed_in != Some(generation) {
-            let last_writer = latest.as_ref().and_then(|it| self.unknown_writer(it));
+            let last_writer = latest
+                .as_ref()
+                .and_then(|backup| self.unknown_writer(backup));
             self.is_fenced = !Box::pin(claim::acquire(&self.broker, bucket, last_writer)).await?;
             self.claimed_in = Some(generation);
         }
-        if !is_known || self.is_fenced {
-            self.set_latest(latest.filter(|_| !self.is_fenced)).await;
+
+        // A fenced node publishes no backup, which blocks all its writes.
+        if self.is_fenced {
+            self.set_latest(None).await;
+        } else if !is_known {
+            self.set_latest(latest).await;
         }
         self.next_refresh = now() + Duration::from_millis(bucket.config().backup_interval_ms);
         Ok(())
@@ -400,7 +480,8 @@ impl BackupTask {
         let image = self.broker.image();
         let writer = backup.provenance;
         let registered = image.cluster()?.broker(writer.node_id);
-        let is_known = registered.is_some_and(|it| it.identity.incarnation == writer.incarnation);
+        let is_known =
+            registered.is_some_and(|broker| broker.identity.incarnation == writer.incarnation);
         (!is_known).then_some(writer.node_id)
     }
 
@@ -412,13 +493,18 @@ impl BackupTask {
         if other.generation > own.generation {
             return Ok(true);
         }
+
+        // On a standalone broker, the backup is foreign if the data directory never recorded its
+        // number, or if another process wrote it in this generation.
         let is_same_generation = other.generation == own.generation;
         let Some(cluster) = image.cluster() else {
             let recorded = self.broker.storage.load_backup_number().await?;
             return Ok(recorded.is_some_and(|recorded| backup.number > recorded)
                 || (is_same_generation && other.incarnation != own.incarnation));
         };
-        // A registration that is older than the backup and still current identifies the only possible writer.
+
+        // In a cluster, a registration that is older than the backup and still current identifies
+        // the only process that can have written the backup under that node ID.
         let is_other_process = cluster.broker(other.node_id).is_some_and(|writer| {
             writer.epoch.unsigned_abs() < other.version
                 && writer.identity.incarnation != other.incarnation
@@ -426,6 +512,7 @@ impl BackupTask {
         Ok(is_same_generation && other.version <= own.version && is_other_process)
     }
 
+    /// Makes `latest` the newest known backup, on all shards.
     async fn set_latest(&mut self, latest: Option<MetadataBackup>) {
         let contents = latest.as_ref().map(|latest| Arc::clone(&latest.contents));
         self.latest = latest;
