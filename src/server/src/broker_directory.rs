@@ -1,5 +1,8 @@
-//! The brokers that clients see on a listener: those of this process if it is standalone, and those in the metadata on
-//! a cluster node.
+//! The brokers that clients see on a listener.
+//!
+//! A standalone broker advertises the brokers of this process, which are fixed at startup. A
+//! cluster node looks the brokers up in the cluster's metadata, and leaves out those that lack the
+//! client's listener.
 
 use tailwater_metadata::error_code::{LEADER_NOT_AVAILABLE, LISTENER_NOT_FOUND};
 use tailwater_metadata::{BrokerRegistration, ClusterImage, MetadataImage, PartitionState};
@@ -40,8 +43,9 @@ impl Shard {
             .map_or_else(Vec::new, |cluster| self.nodes_of(cluster, true))
     }
 
-    /// Chooses the broker among `live` to which clients send admin requests, or -1. Any will do, because every broker
-    /// forwards them to the active controller. This one is preferred, because the client can reach it.
+    /// Chooses the broker among `live` to which clients send admin requests, or -1 if `live` is
+    /// empty. Every broker forwards such requests to the active controller, so any broker would do.
+    /// The local broker is preferred, because the client is known to reach it.
     pub(crate) fn advertised_controller(&self, live: &[Node]) -> BrokerId {
         let own_id = self.identity.controller().id;
         let chosen = live.iter().find(|node| node.id == own_id).or(live.first());
@@ -56,8 +60,8 @@ impl Shard {
         }
     }
 
-    /// Returns the ID of a partition's leader, or the error code that says why clients of this listener cannot reach
-    /// one.
+    /// Returns the ID of a partition's leader, or the error code that says why clients of this
+    /// listener cannot reach a leader.
     pub(crate) fn advertised_leader(
         &self,
         image: &MetadataImage,
@@ -66,13 +70,15 @@ impl Shard {
         let Some(cluster) = image.cluster() else {
             return Ok(state.leader);
         };
+
         let leader = cluster
             .broker(state.leader)
-            .filter(|broker| !broker.is_fenced);
-        let endpoint = leader
-            .ok_or(LEADER_NOT_AVAILABLE)?
-            .endpoint(&self.listener_security.name);
-        endpoint.map(|_| state.leader).ok_or(LISTENER_NOT_FOUND)
+            .filter(|broker| !broker.is_fenced)
+            .ok_or(LEADER_NOT_AVAILABLE)?;
+        if leader.endpoint(&self.listener_security.name).is_none() {
+            return Err(LISTENER_NOT_FOUND);
+        }
+        Ok(state.leader)
     }
 
     /// Returns the replicas of a partition that clients of this listener cannot reach.
@@ -93,6 +99,7 @@ impl Shard {
         offline.map(BrokerId::from).collect()
     }
 
+    /// Returns either the fenced or the unfenced brokers, as this listener advertises them.
     fn nodes_of(&self, cluster: &ClusterImage, are_fenced: bool) -> Vec<Node> {
         let brokers = cluster
             .brokers()
@@ -100,6 +107,7 @@ impl Shard {
         brokers.filter_map(|broker| self.node_of(broker)).collect()
     }
 
+    /// Returns a broker's address on this listener, or `None` if the broker lacks the listener.
     fn node_of(&self, broker: &BrokerRegistration) -> Option<Node> {
         let endpoint = broker.endpoint(&self.listener_security.name)?;
         Some(Node {

@@ -3,10 +3,12 @@
 
 use std::time::Duration;
 
-/// The maximum bytes per socket read between frames. One buffer of this size serves the whole shard; bytes past the
-/// current frame are charged to the shard's request memory. While less than half of the pool for large frames is free,
-/// reads shrink to [`READ_STEP_UNCHARGED_BYTES`] and the rest stays in the socket. A connection that waits for memory
-/// releases the charge but keeps the bytes.
+/// The maximum bytes per socket read between frames.
+///
+/// One buffer of this size serves the whole shard. Bytes that are read past the current frame are
+/// charged to the shard's request memory. While less than half of the pool for large frames is
+/// free, reads shrink to [`READ_STEP_UNCHARGED_BYTES`] and the rest stays in the socket. A
+/// connection that waits for memory releases the charge but keeps the bytes.
 pub(crate) const READ_STEP_BYTES: usize = 16 * 1024;
 
 /// Bytes that a connection may read ahead without reserving request memory. A connection's only other unaccounted
@@ -126,8 +128,9 @@ pub(crate) const SLOW_PROGRESS_BYTES: usize = 64 * 1024;
 /// stall of the peer. A healthy peer transfers more than this during such a delay.
 pub(crate) const QUEUED_PROGRESS_BYTES: usize = 4 * 1024;
 
-/// A connection is judged to be stalled only if it has polled its socket within this time. Connections are woken every
-/// [`STALL_CHECK_INTERVAL`] to poll; one whose task is delayed for longer than this is checked later.
+/// A connection is judged to be stalled only if it has polled its socket within this time.
+/// Connections are woken every [`STALL_CHECK_INTERVAL`] to poll. If a connection's task is delayed
+/// for longer than this, the check is postponed.
 pub(crate) const STALL_OBSERVATION_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// The interval between checks for stalled peers while others wait for memory.
@@ -228,8 +231,8 @@ const PEER_UNAUTHENTICATED_MAX: usize = 512;
 /// connections to it at once.
 const PEER_UNAUTHENTICATED_PER_SHARD_MIN: usize = 16;
 
-/// Returns the part of [`PEER_CONNECTIONS_MAX`] that may be unauthenticated on each of `shards` shards. At the limit, the
-/// oldest of them is closed.
+/// Returns how many of a shard's [`PEER_CONNECTIONS_MAX`] connections may be unauthenticated, on a
+/// node with `shards` shards. At the limit, the oldest unauthenticated connection is closed.
 pub(crate) fn peer_unauthenticated_per_shard(shards: usize) -> usize {
     (PEER_UNAUTHENTICATED_MAX / shards).max(PEER_UNAUTHENTICATED_PER_SHARD_MIN)
 }
@@ -271,8 +274,9 @@ pub(crate) const CLUSTER_AUTO_CREATE_PAUSE: Duration = Duration::from_secs(1);
 /// instead, so that their clients find the majority if this node is only cut off.
 pub(crate) const SURVIVOR_CONNECTION_AGE_MAX: Duration = Duration::from_secs(5);
 
-/// Returns the file descriptors that a cluster node with `shards` shards must keep free of client connections: for as
-/// many unauthenticated connections as its cluster listener allows, and as many again to and from other nodes.
+/// Returns the number of file descriptors that a cluster node with `shards` shards must keep free
+/// of client connections. They cover the unauthenticated connections that the cluster listener
+/// allows, and as many again for connections to and from other nodes.
 pub fn cluster_file_descriptors(shards: usize) -> usize {
     PREAMBLES_PENDING_MAX + 2 * shards * peer_unauthenticated_per_shard(shards)
 }

@@ -24,6 +24,7 @@ impl ByteSource for Chunks {
         let Some(chunk) = chunks.front_mut() else {
             return Poll::Ready(Ok(0));
         };
+
         let count = chunk.len().min(into.len());
         let (to, _) = into.split_at_mut(count);
         to.copy_from_slice(&chunk.split_to(count));
@@ -63,6 +64,7 @@ pub async fn frames(
         request_bytes_max: frame_bytes_max,
     };
     let mut reader = FrameReader::new(source, resources, control);
+
     let mut frames = Vec::new();
     let ended = loop {
         match reader.next().await {
@@ -70,14 +72,15 @@ pub async fn frames(
                 let held = memory_bytes - memory.available();
                 let bytes = frame.bytes.len() as u64;
                 // Read-ahead bytes of the next frame may be charged too.
-                let most = bytes + READ_STEP_BYTES as u64;
-                assert!((bytes..=most).contains(&held), "{held} for {bytes}");
+                let held_max = bytes + READ_STEP_BYTES as u64;
+                assert!((bytes..=held_max).contains(&held), "{held} for {bytes}");
                 frames.push(frame.bytes);
             }
             Ok(None) => break None,
             Err(error) => break Some(error.to_string()),
         }
     };
+
     assert_eq!(memory.available(), memory_bytes, "all memory is released");
     (frames, ended)
 }

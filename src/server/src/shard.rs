@@ -1,4 +1,10 @@
 //! The per-shard server state that every handler uses.
+//!
+//! A [`Shard`] bundles the shard's broker with its connection registry and memory budgets. Each
+//! listener has its own view of that state ([`Shard::at`]), which differs only in the advertised
+//! addresses and the security settings. [`Shard::serve`] is the entry point for an accepted socket:
+//! it spawns a task that performs the TLS handshake and then serves requests until the connection
+//! closes.
 
 use std::cell::Cell;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -60,6 +66,7 @@ pub(crate) struct Shard {
     pub(crate) registry: Rc<ConnectionRegistry>,
     pub(crate) errors: Rc<RequestErrors>,
     pub(crate) client_metrics: Rc<ClientMetrics>,
+    /// The memory budget for responses that have not been sent yet.
     pub(crate) replies: ResponseMemory,
     pub(crate) large_responses: Rc<LargeResponses>,
     pub(crate) request_memory: RequestMemory,
@@ -67,6 +74,7 @@ pub(crate) struct Shard {
     pub(crate) forwarded_cluster_rpcs: Rc<Semaphore>,
     /// The time until which a cluster node auto-creates no topics, because the controller did not respond.
     pub(crate) auto_create_paused_until: Rc<Cell<Option<Instant>>>,
+    /// The socket read buffer that all connections of the shard share.
     scratch: Scratch,
     pauses: Rc<PauseDetector>,
     limits: ConnectionLimits,
@@ -136,10 +144,12 @@ impl Shard {
         listener_security: Arc<ListenerSecurity>,
         memory: ClusterMemory,
     ) -> Self {
-        // Fetches reserve from the broker's budget. This one is for the other, rarely large, responses.
+        // Fetch responses reserve memory from the broker's budget. `replies` is for the other
+        // responses, which are rarely large.
         let replies = ResponseMemory::new(0);
         self.broker
             .set_replica_response_memory_limit(memory.replies_bytes);
+
         let peers = Self {
             listener_security,
             serves_peers: true,
@@ -164,26 +174,32 @@ impl Shard {
     /// Spawns the background tasks: admin queries, the audit log, and the closing of stalled and idle connections.
     pub(crate) fn spawn_background_tasks(&self, shard_queries: ShardQueries) {
         let shard = tailwater_shards::shard().0;
+
+        // Answer the admin API's queries for this shard's connections.
         let registry = Rc::clone(&self.registry);
-        let connections = async move || {
+        let list_connections = async move || {
             let at = now();
-            let mut all = Vec::new();
-            registry.each(|control| all.push(control.info(shard, at)));
-            all
+            let mut connections = Vec::new();
+            registry.each(|control| connections.push(control.info(shard, at)));
+            connections
         };
-        let responses = shard_queries.connections.serve(shard, connections);
-        tailwater_shards::spawn("admin query", responses).detach();
+        let responder = shard_queries.connections.serve(shard, list_connections);
+        tailwater_shards::spawn("admin query", responder).detach();
+
+        // Answer its queries for this shard's partitions.
         let broker = self.broker.clone();
-        let partitions = async move || {
-            let all = broker.partition_stats().into_iter();
-            all.map(|of| (shard, of)).collect()
+        let list_partitions = async move || {
+            let partitions = broker.partition_stats().into_iter();
+            partitions.map(|stats| (shard, stats)).collect()
         };
-        let responses = shard_queries.partitions.serve(shard, partitions);
-        tailwater_shards::spawn("admin query", responses).detach();
+        let responder = shard_queries.partitions.serve(shard, list_partitions);
+        tailwater_shards::spawn("admin query", responder).detach();
+
         if let Some(audit) = &self.security.audit {
             let writing = Rc::clone(audit).run(self.broker.clone());
             tailwater_shards::spawn("audit log", writing).detach();
         }
+
         tailwater_shards::spawn("pause detector", Rc::clone(&self.pauses).watch()).detach();
         self.spawn_connection_monitors();
     }
@@ -196,8 +212,10 @@ impl Shard {
             replies: self.replies.clone(),
         };
         tailwater_shards::spawn("slow client evictor", evictor.watch()).detach();
+
         let unfinished = slow_client_evictor::close_unfinished(Rc::clone(&self.registry));
         tailwater_shards::spawn("unfinished frames", unfinished).detach();
+
         if let Some(idle_max) = self.limits.idle_max {
             let registry = Rc::clone(&self.registry);
             tailwater_shards::spawn("idle connections", registry.close_idle(idle_max)).detach();
@@ -210,6 +228,7 @@ impl Shard {
         // The address is unavailable only if the client has already disconnected.
         let peer = stream.peer_addr().ok();
         let connection = async move {
+            // The permit counts against the connection limits until the task ends.
             let _permit = permit;
             let registered = shard.registry.register(peer);
             shard.run_connection(stream, registered.control()).await;
@@ -232,6 +251,7 @@ impl Shard {
             );
             return;
         }
+
         let shard = Rc::clone(self);
         let registered = self.registry.register(peer);
         let control = registered.control();
@@ -244,6 +264,7 @@ impl Shard {
         tailwater_shards::spawn("peer connection", connection).detach();
     }
 
+    /// Serves a connection from its TLS handshake until it closes, and logs why it closed.
     async fn run_connection(self: &Rc<Self>, stream: Stream, control: Rc<ConnectionControl>) {
         let peer = control.peer();
         let (transport, principal) = match self.open(stream, &control).await {
@@ -257,20 +278,29 @@ impl Shard {
             }
         };
         let transport = Rc::new(transport);
+
+        // A client certificate may already have authenticated the client.
         let access = Access::new(principal, host_of(peer));
-        if let Some(audit) = self.security.audit.as_ref().filter(|_| access.is_known()) {
+        if let Some(audit) = &self.security.audit
+            && access.is_known()
+        {
             access.audit(audit, Action::Authenticate("TLS", None), "", true);
         }
+
         let session = Session::new(
             Rc::clone(&control),
             access,
             SaslAuthenticator::new(Arc::clone(&self.listener_security)),
         );
-        session.limit_frame_size(if self.serves_peers {
+
+        // Accept only small frames until the client has authenticated.
+        let unauthenticated_frame_bytes_max = if self.serves_peers {
             SMALL_FRAME_BYTES_MAX
         } else {
             self.broker.image().settings().sasl_message_bytes_max
-        });
+        };
+        session.limit_frame_size(unauthenticated_frame_bytes_max);
+
         let resources = Resources {
             request_memory: self.request_memory.clone(),
             scratch: Rc::clone(&self.scratch),
@@ -279,6 +309,11 @@ impl Shard {
         let router = Router::new(Rc::clone(self), session, Rc::clone(&transport));
         let pauses = Rc::clone(&self.pauses);
         let reason = connection::serve(transport, control, resources, pauses, &router).await;
+        self.log_close(peer, reason);
+    }
+
+    /// Logs why a connection closed. Security failures are more prominent than other reasons.
+    fn log_close(&self, peer: Option<SocketAddr>, reason: CloseReason) {
         let shown = peer.map(tracing::field::display);
         let listener = &self.listener_security.name;
         match reason {
@@ -325,6 +360,8 @@ impl Shard {
         let Some(config) = self.listener_security.tls() else {
             return Ok((Transport::new(stream, None), Principal::anonymous()));
         };
+
+        // Abandon the handshake if it takes too long or the connection is told to stop.
         let accepting = async {
             let handshake = pin!(Tls::accept(
                 &stream,
@@ -339,6 +376,8 @@ impl Shard {
         let tls = timeout(AUTH_TIMEOUT, Box::pin(accepting)).await;
         let tls = tls.unwrap_or(Err(HandshakeError::TooSlow))?;
         count(Counter::TlsHandshakeSuccesses);
+
+        // Map the client's certificate, if it sent one, to a principal.
         let certificate = tls.peer_certificate();
         let principal = match certificate.map(|der| self.listener_security.owner_of(&der)) {
             Some(Some(principal)) => principal,
@@ -352,6 +391,7 @@ impl Shard {
     }
 }
 
+/// Returns the peer's IP address, or 0.0.0.0 if the address is unknown.
 fn host_of(peer: Option<SocketAddr>) -> IpAddr {
     peer.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |peer| peer.ip())
 }

@@ -20,39 +20,54 @@ impl ServerConfig {
     /// # Errors
     /// A message that names the invalid setting.
     pub(crate) fn check_addresses(&self) -> Result<(), StartError> {
+        self.check_ports()?;
+        self.check_shard_broker_ids()
+    }
+
+    /// Checks each listener, and that no two listeners use the same port at the same IP address.
+    fn check_ports(&self) -> Result<(), StartError> {
         let shards = self.cpus.len();
         let mut taken: Vec<(&ListenerConfig, RangeInclusive<u16>)> = Vec::new();
         for listener in &self.listeners {
             listener.check(shards)?;
-            for ports in listener
-                .ports(shards)
-                .into_iter()
-                .filter(|ports| *ports.start() != 0)
-            {
-                let meets = |(other, held): &&(&ListenerConfig, RangeInclusive<u16>)| {
-                    held.start() <= ports.end()
-                        && ports.start() <= held.end()
-                        && other.listen.ip() == listener.listen.ip()
-                };
-                if let Some((other, _)) = taken.iter().find(meets) {
-                    return Err(StartError::Config(format!(
-                        "listeners {} and {} both use port {}",
-                        other.name,
-                        listener.name,
-                        ports.start()
-                    )));
+
+            for ports in listener.ports(shards) {
+                // Port 0 picks any free port, so it conflicts with nothing.
+                if *ports.start() == 0 {
+                    continue;
+                }
+
+                for (other, other_ports) in &taken {
+                    let overlaps =
+                        other_ports.start() <= ports.end() && ports.start() <= other_ports.end();
+                    if overlaps && other.listen.ip() == listener.listen.ip() {
+                        return Err(StartError::Config(format!(
+                            "listeners {} and {} both use port {}",
+                            other.name,
+                            listener.name,
+                            ports.start()
+                        )));
+                    }
                 }
                 taken.push((listener, ports));
             }
         }
-        let spare = i32::try_from(shards)
+        Ok(())
+    }
+
+    /// Checks that the shards' broker IDs, which are `node_id * SHARD_IDS + shard`, fit in an `i32`.
+    fn check_shard_broker_ids(&self) -> Result<(), StartError> {
+        let shards = self.cpus.len();
+        let first_id_max = i32::try_from(shards)
             .ok()
-            .and_then(|n| i32::MAX.checked_sub(n - 1));
-        let most = spare.map_or(0, |spare| spare / SHARD_IDS);
-        let is_too_large = self.node_id > most || shards > usize::try_from(SHARD_IDS).unwrap_or(0);
+            .and_then(|shards| i32::MAX.checked_sub(shards - 1));
+        let node_id_max = first_id_max.map_or(0, |first_id| first_id / SHARD_IDS);
+
+        let is_too_large =
+            self.node_id > node_id_max || shards > usize::try_from(SHARD_IDS).unwrap_or(0);
         if self.has_shard_ports() && is_too_large {
             return Err(StartError::Config(format!(
-                "node-id={} is too large for shard-direct: the broker IDs of the {shards} shards start at {SHARD_IDS} * node-id, so the maximum is {most}",
+                "node-id={} is too large for shard-direct: the broker IDs of the {shards} shards start at {SHARD_IDS} * node-id, so the maximum is {node_id_max}",
                 self.node_id
             )));
         }
@@ -62,7 +77,7 @@ impl ServerConfig {
     /// Returns the addresses for each shard to bind, in listener order. Each list is empty without shard-direct
     /// routing.
     pub(crate) fn shard_addrs(&self) -> Vec<Vec<SocketAddr>> {
-        let of = |shard| {
+        let addrs_of_shard = |shard| {
             let listeners = self.listeners.iter();
             listeners
                 .filter_map(|listener| {
@@ -71,7 +86,7 @@ impl ServerConfig {
                 })
                 .collect()
         };
-        (0..self.cpus.len()).map(of).collect()
+        (0..self.cpus.len()).map(addrs_of_shard).collect()
     }
 
     /// Returns the brokers advertised on a listener, given the bound bootstrap address `addr` and the shards'
@@ -95,6 +110,7 @@ impl ServerConfig {
             .collect()
     }
 
+    /// Builds the advertised broker for a shard that is bound to `addr`.
     fn node(
         &self,
         id: i32,
@@ -121,6 +137,8 @@ impl ServerConfig {
         if !self.has_shard_ports() {
             return Nodes::one(self.node_id);
         }
+
+        // Compute the advertised brokers by listener, and then regroup them by shard.
         let of_listener = |(index, listener): (usize, &ListenerConfig)| {
             let addrs: Vec<SocketAddr> = shards
                 .iter()
@@ -130,11 +148,13 @@ impl ServerConfig {
             self.nodes(listener, listener.listen, &addrs)
         };
         let nodes: Vec<Vec<Node>> = self.listeners.iter().enumerate().map(of_listener).collect();
+
         let configs = shards.iter().enumerate().map(|(shard, addrs)| {
             let of_shard = nodes.iter().filter_map(|nodes| nodes.get(shard));
             shard_configs(&self.listeners, &of_shard.collect::<Vec<_>>(), addrs)
         });
         let all = Nodes::each_shard(self.node_id, configs.collect());
+
         for (index, node) in (0_u16..).zip(nodes.iter().flatten().take(shards.len())) {
             assert_eq!(
                 all.id(ShardId(index)),
@@ -150,49 +170,57 @@ impl ListenerConfig {
     /// Returns the listener's port ranges: the bootstrap port and the shards' ports.
     fn ports(&self, shards: usize) -> Vec<RangeInclusive<u16>> {
         let port = self.listen.port();
-        let direct = self.shard_direct.as_ref().map(|direct| {
+        let mut ranges = vec![port..=port];
+        if let Some(direct) = &self.shard_direct {
             let last = nth_port(direct.port_base, shards.saturating_sub(1));
-            direct.port_base..=last
-        });
-        [Some(port..=port), direct].into_iter().flatten().collect()
+            ranges.push(direct.port_base..=last);
+        }
+        ranges
     }
 
+    /// Checks that clients get an address that they can connect to, and that there are ports for
+    /// all shards.
     fn check(&self, shards: usize) -> Result<(), StartError> {
-        let refuse = |error_message: String| Err(StartError::Config(error_message));
+        let reject = |error_message: String| Err(StartError::Config(error_message));
         let Some(direct) = &self.shard_direct else {
             if self.listen.ip().to_canonical().is_unspecified() && self.advertise.is_none() {
-                return refuse(format!(
+                return reject(format!(
                     "listening on {} requires an advertised address for clients; set --advertise",
                     self.listen
                 ));
             }
             return Ok(());
         };
+
         if self.advertise.is_some() {
-            return refuse(
+            return reject(
                 "shard-direct advertises the shards' own addresses; set \
                  advertise-shards in place of advertise"
                     .to_owned(),
             );
         }
+
         if self.listen.ip().to_canonical().is_unspecified() && direct.advertise.is_none() {
-            return refuse(format!(
+            return reject(format!(
                 "listening on {} requires an advertised address for clients; set --advertise-shards",
                 self.listen
             ));
         }
+
+        // The shards' ports must exist and must not include the bootstrap port.
         let listen = self.listen.port();
         let base = direct.port_base;
         let last = last_port("shard-port-base", base, shards)?;
         if base != 0 && (base..=last).contains(&listen) {
-            return refuse(format!(
+            return reject(format!(
                 "shard-port-base={base} with {shards} shards uses ports {base} to {last}, which include the listen port {listen}"
             ));
         }
+
         if let Some(Advertised { port, .. }) = &direct.advertise {
             last_port("advertise-shards", *port, shards)?;
             if base == 0 && *port != 0 {
-                return refuse(format!(
+                return reject(format!(
                     "advertise-shards starts at port {port}, but shard-port-base=0 picks arbitrary ports; set both, or advertise port 0"
                 ));
             }
@@ -203,16 +231,21 @@ impl ListenerConfig {
 
 /// Returns the last shard's port, or 0 if ports are assigned automatically.
 fn last_port(key: &str, base: u16, shards: usize) -> Result<u16, StartError> {
-    let last = u16::try_from(shards.saturating_sub(1)).ok();
-    match last.and_then(|last| base.checked_add(last)) {
-        _ if base == 0 => Ok(0),
-        Some(last) => Ok(last),
-        None => Err(StartError::Config(format!(
-            "{key} starts at port {base}, so {shards} shards would exceed port 65535"
-        ))),
+    if base == 0 {
+        return Ok(0);
     }
+
+    let last_shard = u16::try_from(shards.saturating_sub(1)).ok();
+    last_shard
+        .and_then(|last_shard| base.checked_add(last_shard))
+        .ok_or_else(|| {
+            StartError::Config(format!(
+                "{key} starts at port {base}, so {shards} shards would exceed port 65535"
+            ))
+        })
 }
 
+/// Returns the port of a shard, or 0 if ports are assigned automatically.
 fn nth_port(base: u16, shard: usize) -> u16 {
     if base == 0 {
         return 0;
@@ -231,6 +264,8 @@ fn shard_configs(
     let id = nodes
         .first()
         .map_or_else(String::new, |node| node.id.to_string());
+
+    // Both lists have the form `NAME://HOST:PORT,NAME://HOST:PORT`.
     let listed = |addresses: Vec<String>| {
         let named = listeners.iter().zip(addresses);
         let named = named.map(|(listener, address)| format!("{}://{address}", listener.name));
@@ -238,6 +273,7 @@ fn shard_configs(
     };
     let listens = listed(addrs.iter().map(SocketAddr::to_string).collect());
     let advertised_listeners = listed(nodes.iter().map(|node| node.address()).collect());
+
     [
         ("broker.id", id.clone()),
         ("node.id", id),

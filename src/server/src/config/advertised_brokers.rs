@@ -76,17 +76,17 @@ impl ServerConfig {
         shards: &[Vec<SocketAddr>],
         cluster_id: Uuid,
     ) -> Vec<Identity> {
-        let of = |(index, (listener, addr)): (usize, (_, &SocketAddr))| {
-            let shard_ports = shards.iter().filter_map(|shard| shard.get(index)).copied();
-            let nodes = self.nodes(listener, *addr, &shard_ports.collect::<Vec<_>>());
-            Identity::new(nodes, cluster_id)
-        };
-        self.listeners
-            .iter()
-            .zip(addrs)
-            .enumerate()
-            .map(of)
-            .collect()
+        let mut identities = Vec::new();
+        for (index, (listener, addr)) in self.listeners.iter().zip(addrs).enumerate() {
+            let shard_addrs: Vec<SocketAddr> = shards
+                .iter()
+                .filter_map(|shard| shard.get(index))
+                .copied()
+                .collect();
+            let nodes = self.nodes(listener, *addr, &shard_addrs);
+            identities.push(Identity::new(nodes, cluster_id));
+        }
+        identities
     }
 }
 

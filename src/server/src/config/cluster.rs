@@ -11,7 +11,8 @@ use crate::security::AuditSink;
 /// The name of the cluster listener in logs.
 pub(crate) const CLUSTER_LISTENER: &str = "CLUSTER";
 
-/// The shortest cluster secret, in bytes. Anyone who can observe or intercept an authentication can guess offline.
+/// The shortest cluster secret, in bytes. Anyone who observes or intercepts an authentication can
+/// try to guess the secret offline, so it must be long.
 const SECRET_BYTES_MIN: usize = 32;
 
 /// How to set up the cluster secret, for error messages.
@@ -36,12 +37,14 @@ impl ServerConfig {
                     .to_owned(),
             );
         }
+
         let audit = self.security.audit_log.as_deref().map(AuditSink::parse);
         if let Some(AuditSink::Topic(topic)) = audit {
             return Err(format!(
                 "--audit-log topic:{topic} is not supported in a cluster, because a node can write only to the partitions that it leads; set --audit-log to a file"
             ));
         }
+
         let mut listeners = self.listeners.iter();
         if let Some(listener) = listeners.find(|listener| overlap(listener.listen, cluster.listen))
         {
@@ -51,10 +54,12 @@ impl ServerConfig {
                 cluster.listen.port()
             ));
         }
+
         self.check_cluster_secret(cluster, settings)
     }
 
-    /// Checks that peers must authenticate if anything else is secured, because a peer may do everything.
+    /// Checks the cluster secrets. A secret is required as soon as any listener is secured or ACLs
+    /// are enforced, because a peer on the cluster listener may do everything.
     fn check_cluster_secret(
         &self,
         cluster: &ClusterConfig,
@@ -67,14 +72,18 @@ impl ServerConfig {
                 "--cluster-secondary-secret-file needs a secret of at least {SECRET_BYTES_MIN} bytes, and --cluster-secret-file"
             ));
         }
+
         if let Some(secret) = &self.security.cluster_secret {
-            return match secret.0.len() {
-                bytes @ ..SECRET_BYTES_MIN => Err(format!(
+            let bytes = secret.0.len();
+            if bytes < SECRET_BYTES_MIN {
+                return Err(format!(
                     "the cluster secret has {bytes} bytes and needs at least {SECRET_BYTES_MIN}; {SECRET_ADVICE}"
-                )),
-                _ => Ok(()),
-            };
+                ));
+            }
+            return Ok(());
         }
+
+        // There is no secret. That is an error if anything else is secured.
         let mut listeners = self.listeners.iter();
         let secured = listeners.find(|listener| listener.tls.is_some() || listener.sasl.is_some());
         let reason = match secured {

@@ -205,12 +205,14 @@ impl ServerConfig {
     pub(crate) fn broker_pairs(&self) -> BTreeMap<String, String> {
         let mut pairs = self.broker.clone();
         let mut put = |name: &str, value: String| pairs.insert(name.to_owned(), value);
+
         for name in ["broker.id", "node.id"] {
             put(name, self.node_id.to_string());
         }
         for name in ["log.dir", "log.dirs"] {
             put(name, self.data_dir.display().to_string());
         }
+
         if let Some(remote) = &self.remote {
             put(REMOTE_STORAGE_SYSTEM_CONFIG, "true".to_owned());
             put(
@@ -218,6 +220,7 @@ impl ServerConfig {
                 remote.task_interval_ms.to_string(),
             );
         }
+
         if let Some(cluster) = &self.cluster {
             let voters = cluster.voters.iter();
             let voters = voters.map(|voter| format!("{}@{}", voter.node_id, voter.address));
@@ -226,15 +229,20 @@ impl ServerConfig {
                 voters.collect::<Vec<_>>().join(","),
             );
         }
-        let listeners = self.listeners.iter();
-        let listeners =
-            listeners.map(|listener| format!("{}://{}", listener.name, listener.listen));
-        put("listeners", listeners.collect::<Vec<_>>().join(","));
+
+        let listeners: Vec<String> = self
+            .listeners
+            .iter()
+            .map(|listener| format!("{}://{}", listener.name, listener.listen))
+            .collect();
+        put("listeners", listeners.join(","));
+
         // A shard's memory may cap the request size below the default, so report the effective limit.
-        let request = self.request_bytes_max();
-        if request < self.limits.request_bytes_max {
-            put(REQUEST_BYTES_MAX, request.to_string());
+        let request_bytes_max = self.request_bytes_max();
+        if request_bytes_max < self.limits.request_bytes_max {
+            put(REQUEST_BYTES_MAX, request_bytes_max.to_string());
         }
+
         let advertised_listeners = self.listeners.iter().filter_map(|listener| {
             let Advertised { host, port } = listener.advertise.as_ref()?;
             Some(format!(
@@ -292,6 +300,7 @@ impl ServerConfig {
         self.frame_memory_bytes() - PRODUCE_OVERHEAD_BYTES
     }
 
+    /// Returns the size of a shard's memory pool for large frames.
     fn frame_memory_bytes(&self) -> usize {
         let bytes = large_frames_bytes(self.memory_plan().requests_bytes);
         usize::try_from(bytes).unwrap_or(usize::MAX)

@@ -21,6 +21,6 @@ pub trait Loggers: Debug + Send + Sync {
     /// Returns the effective level of every logger.
     fn list(&self) -> BTreeMap<String, LevelFilter>;
 
-    /// Sets the level of a listed logger. `None` undoes that.
+    /// Sets the level of a listed logger. `None` removes the level that was set.
     fn set(&self, logger: &str, level: Option<LevelFilter>);
 }

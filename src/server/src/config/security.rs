@@ -14,7 +14,8 @@ pub struct SecurityConfig {
     pub token_secret: Option<Secret>,
     /// The user that is created at first startup.
     pub first_user: Option<FirstUser>,
-    /// The user of the services that this node runs, and the ACLs that it needs. What is missing is created at startup.
+    /// The user of the services that this node runs, and the ACLs that the user needs. The user and
+    /// the ACLs are created at startup if they are missing.
     pub services_user: Option<(FirstUser, Vec<Acl>)>,
     /// The audit log's destination: a file, or `topic:NAME`.
     pub audit_log: Option<String>,

@@ -30,30 +30,60 @@ use crate::request::RequestContext;
 use crate::shard::Shard;
 
 /// An error code and its message.
-type Rejection = (i16, &'static str);
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Rejection {
+    code: i16,
+    message: &'static str,
+}
 
-const DENIED: Rejection = (
-    CLUSTER_AUTHORIZATION_FAILED,
-    "Cluster authorization failed.",
-);
-const DISABLED: Rejection = (SECURITY_DISABLED, "No Authorizer is configured.");
-const UNKNOWN: Rejection = (INVALID_REQUEST, "Unknown patternFilter or entryFilter.");
+const DENIED: Rejection = Rejection {
+    code: CLUSTER_AUTHORIZATION_FAILED,
+    message: "Cluster authorization failed.",
+};
+const DISABLED: Rejection = Rejection {
+    code: SECURITY_DISABLED,
+    message: "No Authorizer is configured.",
+};
+const UNKNOWN_FILTER: Rejection = Rejection {
+    code: INVALID_REQUEST,
+    message: "Unknown patternFilter or entryFilter.",
+};
+
+/// The code of `ANY` in each of the protocol's ACL enums. It is valid only in filters.
+const ANY_CODE: i8 = 1;
+/// The code of the pattern type `MATCH`, which is valid only in filters.
+const MATCH_CODE: i8 = 2;
 
 /// Returns the error if no authorizer is configured, or the client lacks permission for `operation` on the cluster.
 fn rejection(shard: &Shard, context: &RequestContext, operation: Operation) -> Option<Rejection> {
     let authorizer = context.authorizer(shard);
-    if authorizer.has_rules() {
-        (!authorizer.authorize_cluster(operation)).then_some(DENIED)
-    } else {
-        Some(DISABLED)
+    if !authorizer.has_rules() {
+        return Some(DISABLED);
     }
+    if !authorizer.authorize_cluster(operation) {
+        return Some(DENIED);
+    }
+    None
 }
 
+/// Handles DescribeAcls: returns the ACLs that match the filter, grouped by resource.
 pub(crate) async fn describe(
     shard: &Shard,
     context: &RequestContext,
     request: DescribeAclsRequest,
 ) -> Response {
+    let rejected = |Rejection { code, message }| {
+        let response = DescribeAclsResponse::default().with_error_code(code);
+        Response::DescribeAcls(response.with_error_message(Some(text(message))))
+    };
+    if let Some(mut rejection) = rejection(shard, context, Operation::Describe) {
+        if rejection == DISABLED {
+            rejection.message = "No Authorizer is configured on the broker";
+        }
+        return rejected(rejection);
+    }
+
+    // The request has the same fields as a filter of DeleteAcls, so both share one parser.
     let filter = DeleteAclsFilter::default()
         .with_resource_type_filter(request.resource_type_filter)
         .with_pattern_type_filter(request.pattern_type_filter)
@@ -62,23 +92,10 @@ pub(crate) async fn describe(
         .with_host_filter(request.host_filter)
         .with_operation(request.operation)
         .with_permission_type(request.permission_type);
-    let response = DescribeAclsResponse::default();
-    let rejected = |(code, error_message): Rejection| {
-        let response = DescribeAclsResponse::default().with_error_code(code);
-        Response::DescribeAcls(response.with_error_message(Some(text(error_message))))
-    };
-    if let Some(rejection) = rejection(shard, context, Operation::Describe) {
-        return rejected(match rejection {
-            DISABLED => (
-                SECURITY_DISABLED,
-                "No Authorizer is configured on the broker",
-            ),
-            rejection => rejection,
-        });
-    }
     let Some(filter) = read_filter(&filter) else {
-        return rejected(UNKNOWN);
+        return rejected(UNKNOWN_FILTER);
     };
+
     let mut resources: BTreeMap<_, Vec<AclDescription>> = BTreeMap::new();
     let image = shard.broker.image();
     let mut work = YieldBudget::default();
@@ -92,9 +109,10 @@ pub(crate) async fn describe(
             .with_host(text(&*acl.host))
             .with_operation(acl.operation.code())
             .with_permission_type(acl.permission.code());
-        let of = (acl.resource, acl.pattern, acl.name);
-        resources.entry(of).or_default().push(described);
+        let resource_key = (acl.resource, acl.pattern, acl.name);
+        resources.entry(resource_key).or_default().push(described);
     }
+
     let resources = resources
         .into_iter()
         .map(|((resource, pattern, name), acls)| {
@@ -104,7 +122,9 @@ pub(crate) async fn describe(
                 .with_resource_name(text(&*name))
                 .with_acls(acls)
         });
-    Response::DescribeAcls(response.with_resources(resources.collect_yielding().await))
+    Response::DescribeAcls(
+        DescribeAclsResponse::default().with_resources(resources.collect_yielding().await),
+    )
 }
 
 /// Parses an ACL filter. Returns `None` for values that Kafka does not define.
@@ -120,6 +140,7 @@ fn read_filter(filter: &DeleteAclsFilter) -> Option<AclFilter> {
     })
 }
 
+/// Handles CreateAcls: creates the valid ACLs and rejects each invalid ACL separately.
 pub(crate) async fn create(
     shard: &Shard,
     context: &RequestContext,
@@ -133,25 +154,28 @@ pub(crate) async fn create(
             .with_error_code(code)
             .with_error_message(message)
     };
-    if let Some((code, error_message)) = rejection(shard, context, Operation::Alter) {
+    if let Some(Rejection { code, message }) = rejection(shard, context, Operation::Alter) {
         return response(vec![
-            result(code, error_message.to_owned());
+            result(code, message.to_owned());
             request.creations.len()
         ]);
     }
-    let read: Vec<Result<Acl, String>> = request
+
+    // The valid ACLs are created in one call, so they share its outcome.
+    let parsed: Vec<Result<Acl, String>> = request
         .creations
         .iter()
         .map(read_acl)
         .collect_yielding()
         .await;
-    let acls = read.iter().filter_map(|acl| acl.as_ref().ok()).cloned();
-    let outcome = match shard.broker.create_acls(acls.collect()).await {
-        Ok(()) => (NONE, String::new()),
-        Err(error) => (error.code(), error.to_string()),
+    let valid = parsed.iter().filter_map(|acl| acl.as_ref().ok()).cloned();
+    let outcome = match shard.broker.create_acls(valid.collect()).await {
+        Ok(()) => result(NONE, String::new()),
+        Err(error) => result(error.code(), error.to_string()),
     };
-    let results = read.into_iter().map(|read| match read {
-        Ok(_) => result(outcome.0, outcome.1.clone()),
+
+    let results = parsed.into_iter().map(|acl| match acl {
+        Ok(_) => outcome.clone(),
         Err(error_message) => result(INVALID_REQUEST, error_message),
     });
     response(results.collect_yielding().await)
@@ -159,7 +183,7 @@ pub(crate) async fn create(
 
 /// Validates an ACL with Kafka's checks, in the same order and with the same messages.
 fn read_acl(creation: &AclCreation) -> Result<Acl, String> {
-    let word = |code: i8| if code == 1 { "ANY" } else { "UNKNOWN" };
+    let invalid_name = |code: i8| if code == ANY_CODE { "ANY" } else { "UNKNOWN" };
     let resource = ResourceType::from_code(creation.resource_type);
     if resource == Some(ResourceType::Cluster) && *creation.resource_name != *"kafka-cluster" {
         return Err("The only valid name for the CLUSTER resource is kafka-cluster".to_owned());
@@ -167,19 +191,29 @@ fn read_acl(creation: &AclCreation) -> Result<Acl, String> {
     if creation.resource_name.is_empty() {
         return Err("Invalid empty resource name".to_owned());
     }
-    let resource =
-        resource.ok_or_else(|| format!("Invalid resourceType {}", word(creation.resource_type)))?;
+
+    let resource = resource.ok_or_else(|| {
+        format!(
+            "Invalid resourceType {}",
+            invalid_name(creation.resource_type)
+        )
+    })?;
     let pattern = NamePattern::from_code(creation.resource_pattern_type).ok_or_else(|| {
         let name = match creation.resource_pattern_type {
-            2 => "MATCH",
-            code => word(code),
+            MATCH_CODE => "MATCH",
+            code => invalid_name(code),
         };
         format!("Invalid patternType {name}")
     })?;
     let operation = Operation::from_code(creation.operation)
-        .ok_or_else(|| format!("Invalid operation {}", word(creation.operation)))?;
-    let permission = Permission::from_code(creation.permission_type)
-        .ok_or_else(|| format!("Invalid permissionType {}", word(creation.permission_type)))?;
+        .ok_or_else(|| format!("Invalid operation {}", invalid_name(creation.operation)))?;
+    let permission = Permission::from_code(creation.permission_type).ok_or_else(|| {
+        format!(
+            "Invalid permissionType {}",
+            invalid_name(creation.permission_type)
+        )
+    })?;
+
     if !creation.principal.contains(':') {
         return Err(format!(
             "Could not parse principal from `{}` (no colon is present separating the principal type from the \
@@ -187,6 +221,7 @@ fn read_acl(creation: &AclCreation) -> Result<Acl, String> {
             &*creation.principal
         ));
     }
+
     Ok(Acl {
         resource,
         pattern,
@@ -198,6 +233,7 @@ fn read_acl(creation: &AclCreation) -> Result<Acl, String> {
     })
 }
 
+/// Handles DeleteAcls: deletes the ACLs that match each valid filter, and returns them by filter.
 pub(crate) async fn delete(
     shard: &Shard,
     context: &RequestContext,
@@ -210,16 +246,17 @@ pub(crate) async fn delete(
             .with_error_code(code)
             .with_error_message(Some(text(error_message)))
     };
-    if let Some((code, error_message)) = rejection(shard, context, Operation::Alter) {
-        return response(vec![rejected(code, error_message); request.filters.len()]);
+    if let Some(Rejection { code, message }) = rejection(shard, context, Operation::Alter) {
+        return response(vec![rejected(code, message); request.filters.len()]);
     }
-    let read: Vec<Option<AclFilter>> = request
+
+    let parsed: Vec<Option<AclFilter>> = request
         .filters
         .iter()
         .map(read_filter)
         .collect_yielding()
         .await;
-    let filters = read.iter().flatten().cloned().collect();
+    let filters = parsed.iter().flatten().cloned().collect();
     let mut deleted = match shard.broker.delete_acls(filters).await {
         Ok(deleted) => deleted.into_iter(),
         Err(error) => {
@@ -227,8 +264,10 @@ pub(crate) async fn delete(
             return response(vec![rejected; request.filters.len()]);
         }
     };
-    let results = read.into_iter().map(|read| match read {
-        None => rejected(UNKNOWN.0, UNKNOWN.1),
+
+    // `deleted` has one entry for each valid filter, in request order.
+    let results = parsed.into_iter().map(|filter| match filter {
+        None => rejected(UNKNOWN_FILTER.code, UNKNOWN_FILTER.message),
         Some(_) => {
             let removed = deleted.next().unwrap_or_default().into_iter();
             DeleteAclsFilterResult::default().with_matching_acls(removed.map(matching).collect())

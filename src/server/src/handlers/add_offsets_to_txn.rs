@@ -30,13 +30,19 @@ pub(crate) async fn handle(
         } else if !authorizer.authorize_group(Operation::Read, &request.group_id) {
             GROUP_AUTHORIZATION_FAILED
         } else {
-            added(shard, context.header.version, &request).await
+            add_offsets_partition(shard, context.header.version, &request).await
         };
     let response = AddOffsetsToTxnResponse::default().with_error_code(error_code);
     Response::AddOffsetsToTxn(response)
 }
 
-async fn added(shard: &Shard, version: i16, request: &AddOffsetsToTxnRequest) -> i16 {
+/// Adds the partition that stores the group's offsets to the transaction, and returns the error
+/// code.
+async fn add_offsets_partition(
+    shard: &Shard,
+    version: i16,
+    request: &AddOffsetsToTxnRequest,
+) -> i16 {
     if let Err(error) = shard.broker.ensure_group_coordinators().await {
         tracing::warn!(%error, "failed to create the consumer offsets topic");
         return COORDINATOR_NOT_AVAILABLE;
@@ -44,6 +50,7 @@ async fn added(shard: &Shard, version: i16, request: &AddOffsetsToTxnRequest) ->
     let Some(partitions) = shard.broker.partition_of_group(&request.group_id) else {
         return COORDINATOR_NOT_AVAILABLE;
     };
+
     let add = AddPartitions {
         id: Arc::from(&**request.transactional_id),
         producer_id: request.producer_id.0,

@@ -39,39 +39,43 @@ pub(crate) async fn handle(
     let version = context.header.version;
     let response = AddPartitionsToTxnResponse::default();
     let authorizer = &context.authorizer(shard);
-    Response::AddPartitionsToTxn(if version >= BATCHED_FROM {
+
+    if version >= BATCHED_FROM {
         if !authorizer.authorize_cluster(Operation::ClusterAction) {
             let denied = response.with_error_code(CLUSTER_AUTHORIZATION_FAILED);
             return Response::AddPartitionsToTxn(denied);
         }
+
         let transactions = request.transactions.into_iter();
         let results = transactions.map(|transaction| async move {
             AddPartitionsToTxnResult::default()
                 .with_transactional_id(transaction.transactional_id.clone())
-                .with_topic_results(one(shard, authorizer, version, transaction).await)
+                .with_topic_results(add_or_verify(shard, authorizer, version, transaction).await)
         });
-        response.with_results_by_transaction(join_in_chunks(results).await)
-    } else {
-        let transaction = AddPartitionsToTxnTransaction::default()
-            .with_transactional_id(request.v3_and_below_transactional_id)
-            .with_producer_id(request.v3_and_below_producer_id)
-            .with_producer_epoch(request.v3_and_below_producer_epoch)
-            .with_topics(request.v3_and_below_topics);
-        let results = if authorizer
-            .authorize_transactional_id(Operation::Write, &transaction.transactional_id)
-        {
-            one(shard, authorizer, version, transaction).await
+        let results = join_in_chunks(results).await;
+        return Response::AddPartitionsToTxn(response.with_results_by_transaction(results));
+    }
+
+    // Older versions carry a single transaction in top-level fields.
+    let transaction = AddPartitionsToTxnTransaction::default()
+        .with_transactional_id(request.v3_and_below_transactional_id)
+        .with_producer_id(request.v3_and_below_producer_id)
+        .with_producer_epoch(request.v3_and_below_producer_epoch)
+        .with_topics(request.v3_and_below_topics);
+    let results =
+        if authorizer.authorize_transactional_id(Operation::Write, &transaction.transactional_id) {
+            add_or_verify(shard, authorizer, version, transaction).await
         } else {
             reply(transaction.topics, |_, _| {
                 TRANSACTIONAL_ID_AUTHORIZATION_FAILED
             })
         };
-        response.with_results_by_topic_v3_and_below(results)
-    })
+    Response::AddPartitionsToTxn(response.with_results_by_topic_v3_and_below(results))
 }
 
-/// Adds all or none of the partitions to one transaction. With `verify_only`, reports those that are not part of it.
-async fn one(
+/// Adds all or none of the partitions to one transaction. With `verify_only`, adds nothing and
+/// reports the partitions that are not part of the transaction.
+async fn add_or_verify(
     shard: &Shard,
     authorizer: &Authorizer<'_>,
     version: i16,
@@ -79,19 +83,22 @@ async fn one(
 ) -> Vec<AddPartitionsToTxnTopicResult> {
     let topics = transaction.topics;
     let partitions = partitions_of(topics.iter().map(|topic| (&topic.name, &topic.partitions)));
+
+    // Attempt nothing if any partition is unknown or any topic is denied.
     let image = shard.broker.image();
     let exists = |name: &str, partition: i32| {
-        let has = image.topic(name).map_or(0, |topic| topic.partitions);
-        (0..has).contains(&partition)
+        let partition_count = image.topic(name).map_or(0, |topic| topic.partitions);
+        (0..partition_count).contains(&partition)
     };
-    let mut all = partitions.iter();
-    let all_exist = all.all(|(name, indexes)| indexes.iter().all(|index| exists(name, *index)));
-    // Other brokers have already authorized their clients.
-    let denied =
+    let all_exist = partitions
+        .iter()
+        .all(|(name, indexes)| indexes.iter().all(|index| exists(name, *index)));
+    // Batched requests come from other brokers, which have already authorized their clients.
+    let is_denied =
         |name: &str| version < BATCHED_FROM && !authorizer.authorize_topic(Operation::Write, name);
     let denied: BTreeSet<Arc<str>> = partitions
         .keys()
-        .filter(|name| denied(name))
+        .filter(|name| is_denied(name))
         .cloned()
         .collect();
     if !all_exist || !denied.is_empty() {
@@ -106,8 +113,10 @@ async fn one(
             }
         });
     }
+
     // The request may wait for a long time, and must not keep an old metadata image alive.
     drop(image);
+
     let add = AddPartitions {
         id: Arc::from(&**transaction.transactional_id),
         producer_id: transaction.producer_id.0,
@@ -115,21 +124,24 @@ async fn one(
         version: transaction_version(version),
         partitions,
     };
-    let missing = pin!(async {
-        match transaction.verify_only {
-            true => shard.broker.verify_in_transaction(add).await,
-            false => {
-                let added = shard.broker.add_to_transaction(add).await;
-                added.map(|()| Partitions::new())
-            }
+
+    // Ask the coordinator. The result lists the partitions that are missing from the transaction.
+    let coordinator_call = pin!(async {
+        if transaction.verify_only {
+            shard.broker.verify_in_transaction(add).await
+        } else {
+            let added = shard.broker.add_to_transaction(add).await;
+            added.map(|()| Partitions::new())
         }
     });
     let missing = if shard.serves_peers {
-        let missing = timeout(PEER_WAIT_MAX, missing).await;
-        missing.unwrap_or(Err(TransactionError::ConcurrentTransactions))
+        // Another node gets a retriable error instead of a long wait.
+        let result = timeout(PEER_WAIT_MAX, coordinator_call).await;
+        result.unwrap_or(Err(TransactionError::ConcurrentTransactions))
     } else {
-        missing.await
+        coordinator_call.await
     };
+
     match missing {
         Err(error) => reply(topics, |_, _| code(error, version, FENCED_FROM)),
         Ok(missing) => reply(topics, |name, partition| {
@@ -145,6 +157,8 @@ async fn one(
     }
 }
 
+/// Builds the results for `topics`, with the error code that `code` returns for each topic name and
+/// partition.
 fn reply(
     topics: Vec<AddPartitionsToTxnTopic>,
     code: impl Fn(&str, i32) -> i16,
@@ -154,6 +168,7 @@ fn reply(
             .with_partition_index(partition)
             .with_partition_error_code(code(name, partition))
     };
+
     let topics = topics.into_iter().map(|topic| {
         let results = topic
             .partitions

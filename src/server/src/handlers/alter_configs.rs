@@ -1,5 +1,7 @@
-//! AlterConfigs, which replaces all overrides of a resource, and IncrementalAlterConfigs, which changes individual
-//! ones.
+//! AlterConfigs, which replaces all overrides of a resource, and IncrementalAlterConfigs, which
+//! changes individual overrides.
+//!
+//! Both requests are converted to [`ConfigChange`]s and go through `alter`.
 
 use tailwater_broker::BrokerError;
 use tailwater_broker::ConfigOutcome;
@@ -24,6 +26,7 @@ use crate::request::RequestContext;
 use crate::security::refresh;
 use crate::shard::Shard;
 
+/// Handles AlterConfigs.
 pub(crate) async fn replace(
     shard: &Shard,
     context: &RequestContext,
@@ -31,12 +34,18 @@ pub(crate) async fn replace(
 ) -> Response {
     let changes = request.resources.into_iter().map(|requested| {
         let configs = requested.configs.into_iter();
-        let entries = configs.map(|c| (c.name.to_string(), c.value.map(|v| v.to_string())));
+        let entries = configs.map(|config| {
+            (
+                config.name.to_string(),
+                config.value.map(|value| value.to_string()),
+            )
+        });
         ConfigChange {
             resource: config_resource(requested.resource_type, &requested.resource_name),
             alteration: Alteration::Replace(entries.collect()),
         }
     });
+
     let outcomes = alter(shard, context, changes, request.validate_only).await;
     let responses = outcomes.map(|(resource, result)| {
         alter_configs_response::AlterConfigsResourceResponse::default()
@@ -50,6 +59,7 @@ pub(crate) async fn replace(
     )
 }
 
+/// Handles IncrementalAlterConfigs.
 pub(crate) async fn change(
     shard: &Shard,
     context: &RequestContext,
@@ -65,6 +75,7 @@ pub(crate) async fn change(
             alteration: Alteration::Operations(operations.collect()),
         }
     });
+
     let outcomes = alter(shard, context, changes, request.validate_only).await;
     let responses = outcomes.map(|(resource, result)| {
         incremental_alter_configs_response::AlterConfigsResourceResponse::default()
@@ -85,23 +96,29 @@ async fn alter(
     validate_only: bool,
 ) -> impl Iterator<Item = ConfigOutcome> {
     let authorizer = context.authorizer(shard);
+
+    // Sort the changes into those that go to the broker's metadata and those whose outcome is
+    // decided here.
     let mut allowed = Vec::new();
     let mut decided = Vec::new();
     let mut work = YieldBudget::default();
     for mut change in changes {
         work.spend(1 + change.alteration.values().len()).await;
-        let rejection =
-            match authorize_config(&authorizer, Operation::AlterConfigs, &change.resource) {
-                None if change.resource.kind == ResourceKind::GROUP => {
-                    Box::pin(authorize_dead_letters(shard, context, &mut change))
-                        .await
-                        .err()
-                }
-                None => refresh::check(shard, change.alteration.values())
-                    .await
-                    .err(),
-                rejection => rejection,
-            };
+
+        let rejection = if let Some(denied) =
+            authorize_config(&authorizer, Operation::AlterConfigs, &change.resource)
+        {
+            Some(denied)
+        } else if change.resource.kind == ResourceKind::GROUP {
+            Box::pin(authorize_dead_letters(shard, context, &mut change))
+                .await
+                .err()
+        } else {
+            refresh::check(shard, change.alteration.values())
+                .await
+                .err()
+        };
+
         match rejection {
             Some(error) => decided.push((change.resource, Err(error))),
             None if change.resource.kind == ResourceKind::BROKER_LOGGER => {
@@ -113,18 +130,22 @@ async fn alter(
             None => allowed.push(change),
         }
     }
-    // Log levels must also be changeable while there is no controller.
+
+    // Skip the call if it has nothing to do, because log levels must also be changeable while there
+    // is no controller.
     let outcomes = if allowed.is_empty() {
         Vec::new()
     } else {
         shard.broker.alter_configs(allowed, validate_only).await
     };
+
     refresh::renew_certificates(&shard.broker, &shard.security.listener_securities).await;
     outcomes.into_iter().chain(decided)
 }
 
-/// Checks that whoever configures a group's dead letters may write their topic and read the group's topics, and adds them to the change
-/// as its owner.
+/// Authorizes a change of a share group's dead-letter settings. The client must be allowed to write
+/// the dead-letter topic and to read the group's topics. The client is then added to `change` as
+/// the owner, in whose name dead letters are written.
 async fn authorize_dead_letters(
     shard: &Shard,
     context: &RequestContext,
@@ -134,10 +155,8 @@ async fn authorize_dead_letters(
     let access = &context.session.access;
     let values = change.alteration.values();
     let value_of = |key| {
-        values
-            .iter()
-            .find(|it| it.0 == key)
-            .map(|it| it.1.as_deref().unwrap_or_default().trim())
+        let (_, value) = values.iter().find(|(name, _)| *name == key)?;
+        Some(value.as_deref().unwrap_or_default().trim())
     };
     if value_of(DEAD_LETTER_OWNER_CONFIG).is_some() {
         return Err(MetadataError::InvalidConfig(format!(
@@ -145,6 +164,9 @@ async fn authorize_dead_letters(
         ))
         .into());
     }
+
+    // Find the dead-letter topic that the change affects: the topic that it sets, or the stored
+    // topic if it changes only what is copied.
     let stored: Option<String> = authorizer.image().resource_value(
         change.resource.kind,
         &change.resource.name,
@@ -154,6 +176,7 @@ async fn authorize_dead_letters(
     let Some(target) = value_of(DEAD_LETTER_TOPIC_CONFIG).or(unchanged) else {
         return Ok(());
     };
+
     if !target.is_empty() && authorizer.has_rules() {
         // Each write is authorized again, so an unavailable coordinator need not fail the change.
         let sources = shard
@@ -165,17 +188,24 @@ async fn authorize_dead_letters(
             .iter()
             .filter_map(|id| authorizer.image().topic_by_id(*id));
         if !authorizer.authorize_topic(Operation::Write, target)
-            || !sources.all(|it| authorizer.authorize_topic(Operation::Read, &it.name))
+            || !sources.all(|topic| authorizer.authorize_topic(Operation::Read, &topic.name))
         {
             return Err(BrokerError::DeadLetterTopicDenied(target.to_owned()));
         }
     }
+
+    // Record the owner. An empty topic name turns dead letters off, and removes the owner.
     let key = DEAD_LETTER_OWNER_CONFIG.to_owned();
     let owner = (!target.is_empty()).then(|| encode_owner(&access.principal(), access.host()));
     match &mut change.alteration {
-        Alteration::Replace(entries) => entries.extend(owner.is_some().then_some((key, owner))),
+        Alteration::Replace(entries) => {
+            if owner.is_some() {
+                entries.push((key, owner));
+            }
+        }
         Alteration::Operations(operations) => {
-            operations.push((key, if owner.is_some() { SET } else { DELETE }, owner))
+            let operation = if owner.is_some() { SET } else { DELETE };
+            operations.push((key, operation, owner));
         }
     }
     Ok(())

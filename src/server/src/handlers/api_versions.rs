@@ -23,6 +23,11 @@ const FEATURES_OF_ZERO_FROM: i16 = 4;
 /// The first version with the client's software name and version.
 const CLIENT_SOFTWARE_FROM: i16 = 3;
 
+/// The bytes of the client's software name, and of its version, that the session keeps.
+const SOFTWARE_NAME_BYTES_MAX: usize = 64;
+
+/// Handles ApiVersions: records the client's software, and returns the APIs and features that this
+/// listener offers.
 pub(crate) fn handle(
     shard: &Shard,
     context: &RequestContext,
@@ -32,41 +37,52 @@ pub(crate) fn handle(
         &request.client_software_name,
         &request.client_software_version,
     ];
-    let bad = context.header.version >= CLIENT_SOFTWARE_FROM
+    let is_invalid = context.header.version >= CLIENT_SOFTWARE_FROM
         && names.into_iter().any(|name| !is_software_name(name));
-    context
-        .session
-        .telemetry
-        .software
-        .replace(names.map(|name| name[..name.floor_char_boundary(64)].to_owned()));
-    Response::ApiVersions(if bad {
-        ApiVersionsResponse::default().with_error_code(INVALID_REQUEST)
-    } else if shard.serves_peers {
-        api_versions::response_with(PEER_APIS)
-    } else {
-        let image = shard.broker.image();
-        let mut response = features(context.header.version, &image);
-        // A client that sees these sends requests, and librdkafka prints a message.
-        let telemetry = [ApiKey::GetTelemetrySubscriptions, ApiKey::PushTelemetry].map(Some);
-        if subscriptions(&image).next().is_none() {
-            response
-                .api_keys
-                .retain(|it| !telemetry.contains(&ApiKey::from_key(it.api_key)));
-        }
-        if let Some(client) = forwarded_for(&request) {
-            let hosts = context.authorizer(shard).forward_for(client);
-            // Only an authenticated client may learn the hosts in its ACLs.
-            let admitted = context.session.sasl.admit(ApiKey::Metadata);
-            let hosts = admitted.map_or(AclHosts::Any, |()| hosts);
-            response = hosts.add_to(response);
-        }
-        response
-    })
+    let truncated =
+        names.map(|name| name[..name.floor_char_boundary(SOFTWARE_NAME_BYTES_MAX)].to_owned());
+    context.session.telemetry.software.replace(truncated);
+    if is_invalid {
+        return Response::ApiVersions(
+            ApiVersionsResponse::default().with_error_code(INVALID_REQUEST),
+        );
+    }
+
+    if shard.serves_peers {
+        return Response::ApiVersions(api_versions::response_with(PEER_APIS));
+    }
+
+    let image = shard.broker.image();
+    let mut response = features(context.header.version, &image);
+
+    // Hide the telemetry APIs while there are no subscriptions. A client that sees the APIs calls them, and librdkafka prints a message.
+    if subscriptions(&image).next().is_none() {
+        response.api_keys.retain(|api| {
+            !matches!(
+                ApiKey::from_key(api.api_key),
+                Some(ApiKey::GetTelemetrySubscriptions | ApiKey::PushTelemetry)
+            )
+        });
+    }
+
+    // The request may name the client on whose behalf this connection is used.
+    if let Some(client) = forwarded_for(&request) {
+        let hosts = context.authorizer(shard).forward_for(client);
+        // Only an authenticated client may learn the hosts in its ACLs.
+        let is_authenticated = context.session.sasl.admit(ApiKey::Metadata).is_ok();
+        let hosts = if is_authenticated {
+            hosts
+        } else {
+            AclHosts::Any
+        };
+        response = hosts.add_to(response);
+    }
+    Response::ApiVersions(response)
 }
 
-/// The features that clients check: the consumer, share and streams protocols, and transactions in which produce requests
-/// add their own partitions (KIP-890). Each level is the maximum supported one, and on a standalone broker also the
-/// finalized one.
+/// The features that clients check, with their levels: the consumer, share and streams protocols,
+/// and transactions in which produce requests add their own partitions (KIP-890). Each level is the
+/// maximum that is supported. On a standalone broker, it is also the finalized level.
 const FEATURES: [(&str, i16); 4] = [
     ("group.version", 1),
     (SHARE_FEATURE, 1),
@@ -80,6 +96,9 @@ fn features(version: i16, image: &MetadataImage) -> ApiVersionsResponse {
     if version < FEATURES_FROM {
         return response;
     }
+
+    // Add the finalized features. A cluster has them in its metadata, and a standalone broker
+    // enables all features.
     let finalized = |name: StrBytes, level: i16| {
         FinalizedFeatureKey::default()
             .with_name(name)
@@ -107,6 +126,9 @@ fn features(version: i16, image: &MetadataImage) -> ApiVersionsResponse {
     if version < FEATURES_OF_ZERO_FROM {
         return response;
     }
+
+    // Add the supported features. Most have a minimum level of 0, which older versions do not
+    // allow.
     let supported = FEATURES.map(|(name, level)| {
         SupportedFeatureKey::default()
             .with_name(StrBytes::from_static_str(name))
@@ -133,11 +155,12 @@ pub(crate) fn unsupported(header: &RequestHeader) -> Option<Encoded> {
     Some(api_versions::unsupported_response(header))
 }
 
-/// KIP-511: letters, digits, dots and hyphens, beginning and ending with a letter or a digit.
+/// Returns whether `name` is a valid client software name or version (KIP-511): letters, digits,
+/// dots and hyphens, beginning and ending with a letter or a digit.
 fn is_software_name(name: &str) -> bool {
-    let ends = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
-    ends(name.chars().next())
-        && ends(name.chars().next_back())
+    let is_alphanumeric = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
+    is_alphanumeric(name.chars().next())
+        && is_alphanumeric(name.chars().next_back())
         && name
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || c == '.' || c == '-')

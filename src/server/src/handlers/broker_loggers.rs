@@ -12,17 +12,16 @@ use tracing::level_filters::LevelFilter;
 use crate::config::Loggers;
 use crate::shard::Shard;
 
+/// Returns the levels of the requested loggers as config entries.
 pub(super) fn describe(
     shard: &Shard,
     query: &ConfigQuery,
 ) -> Result<Vec<ConfigEntry>, BrokerError> {
     let mut levels = loggers_of(shard, &query.resource.name)?.list();
-    levels.retain(|name, _| {
-        query
-            .names
-            .as_ref()
-            .is_none_or(|names| names.contains(name))
-    });
+    if let Some(names) = &query.names {
+        levels.retain(|name, _| names.contains(name));
+    }
+
     let entries = levels.into_iter().map(|(name, level)| ConfigEntry {
         name,
         value: Some(level.to_string().to_uppercase()),
@@ -46,19 +45,20 @@ pub(super) fn alter(
     let Alteration::Operations(operations) = &change.alteration else {
         return Err(InvalidRequest("Log levels need IncrementalAlterConfigs.".to_owned()).into());
     };
+
+    // Validate every operation before any level is set.
     let known = loggers.list();
     let mut levels = BTreeMap::new();
     for (logger, operation, value) in operations {
         if !known.contains_key(logger) {
             return Err(InvalidConfig(format!("Logger {logger:.255} does not exist!")).into());
         }
-        if levels
-            .insert(logger, new_level(*operation, value.as_deref())?)
-            .is_some()
-        {
+        let level = new_level(*operation, value.as_deref())?;
+        if levels.insert(logger, level).is_some() {
             return Err(InvalidRequest("Error due to duplicate config keys".to_owned()).into());
         }
     }
+
     if !validate_only {
         for (logger, level) in levels {
             loggers.set(logger, level);
@@ -67,26 +67,32 @@ pub(super) fn alter(
     Ok(())
 }
 
+/// Parses one operation on a logger. Returns the new level, or `None` if the operation deletes the
+/// level.
 fn new_level(operation: i8, value: Option<&str>) -> Result<Option<LevelFilter>, MetadataError> {
-    Ok(Some(match (operation, value.unwrap_or_default()) {
-        (DELETE, _) => return Ok(None),
-        (SET, "OFF") => LevelFilter::OFF,
-        (SET, "FATAL" | "ERROR") => LevelFilter::ERROR,
-        (SET, "WARN") => LevelFilter::WARN,
-        (SET, "INFO") => LevelFilter::INFO,
-        (SET, "DEBUG") => LevelFilter::DEBUG,
-        (SET, "TRACE") => LevelFilter::TRACE,
-        (SET, other) => {
+    if operation == DELETE {
+        return Ok(None);
+    }
+    if operation != SET {
+        return Err(InvalidRequest(
+            "A log level can only be set or deleted.".to_owned(),
+        ));
+    }
+
+    let level = match value.unwrap_or_default() {
+        "OFF" => LevelFilter::OFF,
+        "FATAL" | "ERROR" => LevelFilter::ERROR,
+        "WARN" => LevelFilter::WARN,
+        "INFO" => LevelFilter::INFO,
+        "DEBUG" => LevelFilter::DEBUG,
+        "TRACE" => LevelFilter::TRACE,
+        other => {
             return Err(InvalidConfig(format!(
                 "Unknown log level {other:.255}. Use OFF, FATAL, ERROR, WARN, INFO, DEBUG or TRACE."
             )));
         }
-        _ => {
-            return Err(InvalidRequest(
-                "A log level can only be set or deleted.".to_owned(),
-            ));
-        }
-    }))
+    };
+    Ok(Some(level))
 }
 
 /// Returns this process's loggers, if `broker_id` is one of its IDs.

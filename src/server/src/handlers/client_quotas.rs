@@ -1,8 +1,12 @@
 //! DescribeClientQuotas and AlterClientQuotas (KIP-546, KIP-612).
+//!
+//! A quota belongs to an entity, which has up to three parts: a user, a client ID and an IP
+//! address. Each part is either a name or the default for that type.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use tailwater_broker::BrokerError;
 use tailwater_metadata::error_code::{
     CLUSTER_AUTHORIZATION_FAILED, INVALID_REQUEST, NONE, UNSUPPORTED_VERSION,
 };
@@ -29,6 +33,36 @@ use crate::shard::Shard;
 /// Kafka's quota entity types.
 const PARTS: [&str; 3] = ["user", "client-id", "ip"];
 
+/// An error code and its message.
+struct Rejection {
+    code: i16,
+    message: String,
+}
+
+impl Rejection {
+    fn invalid(message: impl Into<String>) -> Self {
+        Self {
+            code: INVALID_REQUEST,
+            message: message.into(),
+        }
+    }
+
+    fn denied() -> Self {
+        Self {
+            code: CLUSTER_AUTHORIZATION_FAILED,
+            message: "Cluster authorization failed.".to_owned(),
+        }
+    }
+
+    fn from_error(error: &BrokerError) -> Self {
+        Self {
+            code: error.code(),
+            message: error.to_string(),
+        }
+    }
+}
+
+/// Returns the type and name of each part that `entity` has.
 fn parts(entity: &Entity) -> impl Iterator<Item = (&'static str, &EntityName)> {
     let all = [&entity.user, &entity.client, &entity.ip];
     PARTS
@@ -45,33 +79,38 @@ fn to_wire(name: &EntityName) -> Option<StrBytes> {
     }
 }
 
+/// Handles DescribeClientQuotas: returns the quotas of the entities that match the filter.
 pub(crate) async fn describe(
     shard: &Shard,
     context: &RequestContext,
     request: DescribeClientQuotasRequest,
 ) -> Response {
-    let rejected = |code, error_message: String| {
-        let response = DescribeClientQuotasResponse::default().with_entries(None);
-        let response = response.with_error_code(code);
-        Response::DescribeClientQuotas(response.with_error_message(Some(text(error_message))))
+    let rejected = |Rejection { code, message }| {
+        let response = DescribeClientQuotasResponse::default()
+            .with_entries(None)
+            .with_error_code(code)
+            .with_error_message(Some(text(message)));
+        Response::DescribeClientQuotas(response)
     };
     if !context
         .authorizer(shard)
         .authorize_cluster(Operation::DescribeConfigs)
     {
-        let error_message = "Cluster authorization failed.".to_owned();
-        return rejected(CLUSTER_AUTHORIZATION_FAILED, error_message);
+        return rejected(Rejection::denied());
     }
-    if let Err((code, error_message)) = check(&request.components) {
-        return rejected(code, error_message);
+    if let Err(rejection) = check_filter(&request.components) {
+        return rejected(rejection);
     }
+
     let image = shard.broker.image();
-    let all = image.security().quotas.iter();
-    let picked = all
-        .filter_yielding(|(entity, _)| picks(&request, entity))
-        .await
-        .into_iter();
-    let entries = picked.map(|(entity, quotas)| {
+    let matching = image
+        .security()
+        .quotas
+        .iter()
+        .filter_yielding(|(entity, _)| matches_filter(&request, entity))
+        .await;
+
+    let entries = matching.into_iter().map(|(entity, quotas)| {
         let parts = parts(entity).map(|(kind, name)| {
             DescribedPart::default()
                 .with_entity_type(text(kind))
@@ -95,8 +134,9 @@ const EXACT: i8 = 0;
 const DEFAULT: i8 = 1;
 const ANY: i8 = 2;
 
-fn check(components: &[ComponentData]) -> Result<(), (i16, String)> {
-    let invalid = |error_message: &str| Err((INVALID_REQUEST, error_message.to_owned()));
+/// Validates the components of a DescribeClientQuotas filter.
+fn check_filter(components: &[ComponentData]) -> Result<(), Rejection> {
+    let invalid = |error_message: &str| Err(Rejection::invalid(error_message));
     let mut seen = BTreeSet::new();
     for component in components {
         let kind = &*component.entity_type;
@@ -107,9 +147,12 @@ fn check(components: &[ComponentData]) -> Result<(), (i16, String)> {
             return invalid(&format!("Duplicate {kind} filter component entity type"));
         }
         if !PARTS.contains(&kind) {
-            let error_message = format!("Custom entity type '{kind}' not supported");
-            return Err((UNSUPPORTED_VERSION, error_message));
+            return Err(Rejection {
+                code: UNSUPPORTED_VERSION,
+                message: format!("Custom entity type '{kind}' not supported"),
+            });
         }
+
         match (component.match_type, &component._match) {
             (EXACT, None) => {
                 return invalid("Request specified MATCH_TYPE_EXACT, but set match string to null");
@@ -128,6 +171,7 @@ fn check(components: &[ComponentData]) -> Result<(), (i16, String)> {
             (other, _) => return invalid(&format!("Unknown match type {other}")),
         }
     }
+
     if seen.contains("ip") && seen.len() > 1 {
         return invalid(
             "Invalid entity filter component combination, IP filter component should not be used with user or clientId filter component.",
@@ -136,24 +180,29 @@ fn check(components: &[ComponentData]) -> Result<(), (i16, String)> {
     Ok(())
 }
 
-fn picks(request: &DescribeClientQuotasRequest, entity: &Entity) -> bool {
-    let holds = |component: &ComponentData| {
-        let part = parts(entity).find(|(kind, _)| **kind == *component.entity_type);
-        match (component.match_type, part) {
-            (_, None) => false,
-            (EXACT, Some((_, EntityName::One(name)))) => component
+/// Returns whether `entity` matches every component of the filter. With a strict filter, the entity must also have no other parts.
+fn matches_filter(request: &DescribeClientQuotasRequest, entity: &Entity) -> bool {
+    if request.strict && parts(entity).count() != request.components.len() {
+        return false;
+    }
+
+    request.components.iter().all(|component| {
+        let Some((_, name)) = parts(entity).find(|(kind, _)| **kind == *component.entity_type)
+        else {
+            return false;
+        };
+        match (component.match_type, name) {
+            (EXACT, EntityName::One(name)) => component
                 ._match
                 .as_ref()
                 .is_some_and(|expected| **expected == **name),
-            (DEFAULT, Some((_, name))) => *name == EntityName::Default,
-            (ANY, Some(_)) => true,
+            (DEFAULT, EntityName::Default) | (ANY, _) => true,
             _ => false,
         }
-    };
-    let is_strict_enough = !request.strict || parts(entity).count() == request.components.len();
-    is_strict_enough && request.components.iter().all(holds)
+    })
 }
 
+/// Handles AlterClientQuotas. Each entry succeeds or fails on its own.
 pub(crate) async fn alter(
     shard: &Shard,
     context: &RequestContext,
@@ -162,62 +211,76 @@ pub(crate) async fn alter(
     let is_allowed = context
         .authorizer(shard)
         .authorize_cluster(Operation::AlterConfigs);
+
+    // Validate each entry, and collect the valid entries as alterations.
     let mut alterations = Vec::new();
-    let mut seen = BTreeSet::new();
-    let read: Vec<Result<(), (i16, String)>> = request
-        .entries
-        .iter()
-        .map(|entry| {
-            let invalid = |error_message| (INVALID_REQUEST, error_message);
-            if !is_allowed {
-                let error_message = "Cluster authorization failed.".to_owned();
-                return Err((CLUSTER_AUTHORIZATION_FAILED, error_message));
-            }
-            let entity = read_entity(&entry.entity).map_err(invalid)?;
-            let mut keys = BTreeSet::new();
-            if let Some(twice) = entry.ops.iter().find(|op| !keys.insert(&*op.key)) {
-                let error_message = format!("Duplicate quota key {}", &*twice.key);
-                return Err(invalid(error_message));
-            }
-            if !seen.insert(entity.clone()) {
-                return Err(invalid("Ignoring duplicate entity".to_owned()));
-            }
-            let ops = entry.ops.iter();
-            let ops = ops.map(|op| (op.key.to_string(), (!op.remove).then_some(op.value)));
-            alterations.push((entity, ops.collect()));
-            Ok(())
-        })
-        .collect_yielding()
-        .await;
-    let validate_only = request.validate_only;
+    let mut seen_entities = BTreeSet::new();
+    let validations = request.entries.iter().map(|entry| {
+        if !is_allowed {
+            return Err(Rejection::denied());
+        }
+
+        let entity = read_entity(&entry.entity).map_err(Rejection::invalid)?;
+        let mut seen_keys = BTreeSet::new();
+        if let Some(duplicate) = entry.ops.iter().find(|op| !seen_keys.insert(&*op.key)) {
+            return Err(Rejection::invalid(format!(
+                "Duplicate quota key {}",
+                &*duplicate.key
+            )));
+        }
+        if !seen_entities.insert(entity.clone()) {
+            return Err(Rejection::invalid("Ignoring duplicate entity"));
+        }
+
+        let ops = entry.ops.iter().map(|op| {
+            let new_value = if op.remove { None } else { Some(op.value) };
+            (op.key.to_string(), new_value)
+        });
+        alterations.push((entity, ops.collect()));
+        Ok(())
+    });
+    let validations: Vec<Result<(), Rejection>> = validations.collect_yielding().await;
+
     let altered = if alterations.is_empty() {
         Ok(Vec::new())
     } else {
-        shard.broker.alter_quotas(alterations, validate_only).await
+        shard
+            .broker
+            .alter_quotas(alterations, request.validate_only)
+            .await
     };
+
+    // The broker returned either one outcome for each valid entry, in order, or one error for all.
     let mut altered = altered.map(Vec::into_iter);
-    let entries = request.entries.into_iter().zip(read).map(|(entry, read)| {
-        let outcome = read.and_then(|()| match &mut altered {
-            Ok(altered) => {
-                let outcome = altered.next().expect("each alteration has an outcome");
-                outcome.map_err(|error| (error.code(), error.to_string()))
-            }
-            Err(error) => Err((error.code(), error.to_string())),
+    let mut next_outcome = || match &mut altered {
+        Ok(outcomes) => {
+            let outcome = outcomes.next().expect("each alteration has an outcome");
+            outcome.map_err(|error| Rejection {
+                code: error.code(),
+                message: error.to_string(),
+            })
+        }
+        Err(error) => Err(Rejection::from_error(error)),
+    };
+    let entries = request
+        .entries
+        .into_iter()
+        .zip(validations)
+        .map(|(entry, validation)| {
+            let (code, error_message) = match validation.and_then(|()| next_outcome()) {
+                Ok(()) => (NONE, None),
+                Err(rejection) => (rejection.code, Some(text(rejection.message))),
+            };
+            let entity = entry.entity.into_iter().map(|part| {
+                ResponseEntity::default()
+                    .with_entity_type(part.entity_type)
+                    .with_entity_name(part.entity_name)
+            });
+            AlteredEntry::default()
+                .with_error_code(code)
+                .with_error_message(error_message)
+                .with_entity(entity.collect())
         });
-        let (code, error_message) = match outcome {
-            Ok(()) => (NONE, None),
-            Err((code, error_message)) => (code, Some(text(error_message))),
-        };
-        let entity = entry.entity.into_iter().map(|part| {
-            ResponseEntity::default()
-                .with_entity_type(part.entity_type)
-                .with_entity_name(part.entity_name)
-        });
-        AlteredEntry::default()
-            .with_error_code(code)
-            .with_error_message(error_message)
-            .with_entity(entity.collect())
-    });
     let response = AlterClientQuotasResponse::default();
     Response::AlterClientQuotas(response.with_entries(entries.collect_yielding().await))
 }
@@ -227,6 +290,7 @@ fn read_entity(parts: &[AlteredPart]) -> Result<Entity, String> {
     if parts.is_empty() {
         return Err("Invalid empty client quota entity".to_owned());
     }
+
     let mut entity = Entity::default();
     for part in parts {
         let kind = &*part.entity_type;
@@ -247,6 +311,7 @@ fn read_entity(parts: &[AlteredPart]) -> Result<Entity, String> {
             ));
         }
     }
+
     if let Some(ip) = &entity.ip {
         if entity.user.is_some() || entity.client.is_some() {
             return Err("Invalid quota entity combination, IP entity shouldnot be combined with User or ClientId".to_owned());

@@ -25,9 +25,12 @@ pub(crate) async fn handle(
             .borrow_mut()
             .try_park(&shard.request_memory);
     }
-    let permit = match tailwater_shards::shard() {
-        ShardId(0) => None,
-        _ => Some(shard.forwarded_cluster_rpcs.acquire(1).await),
+
+    // The control plane runs on shard 0. Every other shard limits how many requests it forwards there at a time.
+    let permit = if tailwater_shards::shard() == ShardId(0) {
+        None
+    } else {
+        Some(shard.forwarded_cluster_rpcs.acquire(1).await)
     };
     let (error_code, response) = match shard.broker.handle_peer_request(payload).await {
         Ok(response) if response.len() > PAYLOAD_BYTES_MAX => (MESSAGE_TOO_LARGE, Bytes::new()),
@@ -36,13 +39,15 @@ pub(crate) async fn handle(
     };
     drop(permit);
     stages.stamp_done();
-    let held = if response.len() > SMALL_FRAME_BYTES_MAX {
+
+    // Charge a large response to the response memory until it is sent.
+    let reservation = if response.len() > SMALL_FRAME_BYTES_MAX {
         Some(shard.replies.reserve(response.len() as u64, false).await)
     } else {
         None
     };
     context.reply(
         Some(encode_response(&context.header, error_code, response)),
-        held,
+        reservation,
     )
 }

@@ -25,7 +25,7 @@ pub(super) const QUOTA_EXCEEDED: &str = "The throttling quota has been exceeded.
 /// How long a request without a timeout of its own waits for the controller.
 pub(super) const CONTROLLER_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// Converts a request's timeout. A negative one becomes zero.
+/// Converts a request's timeout. A negative timeout becomes zero.
 pub(super) fn milliseconds(ms: i32) -> Duration {
     Duration::from_millis(u64::try_from(ms).unwrap_or(0))
 }
@@ -139,7 +139,8 @@ pub(super) fn authorize_config(
         {
             Some(BrokerError::ClusterDenied)
         }
-        // A link can import ACLs and make any topic read-only, so changing one takes the permission to change ACLs too.
+        // Changing a link also requires the permission to change ACLs, because a link can import
+        // ACLs and make any topic read-only.
         ResourceKind::LINK
             if !authorizer.authorize_cluster(operation)
                 || operation == Operation::AlterConfigs
@@ -176,11 +177,8 @@ pub(super) fn authorize_cluster(
 pub(super) fn check_name_length(name: &str) -> Result<(), BrokerError> {
     const NAME_BYTES_MAX: usize = 249;
     if name.len() > NAME_BYTES_MAX {
-        Err(MetadataError::InvalidTopic(format!(
-            "A topic name is longer than {NAME_BYTES_MAX} characters."
-        ))
-        .into())
-    } else {
-        Ok(())
+        let message = format!("A topic name is longer than {NAME_BYTES_MAX} characters.");
+        return Err(MetadataError::InvalidTopic(message).into());
     }
+    Ok(())
 }

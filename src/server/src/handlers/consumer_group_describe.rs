@@ -37,6 +37,7 @@ pub(crate) async fn handle(
         .into_iter()
         .partition_yielding(|group| authorizer.authorize_group(Operation::Describe, group))
         .await;
+
     let responses = request_each(shard, context, groups, Request::ConsumerDescribe).await;
     let groups = responses.map(|(id, response)| {
         let operations = if request.include_authorized_operations {
@@ -46,7 +47,7 @@ pub(crate) async fn handle(
         };
         match response {
             Ok(Reply::ConsumerDescribed(Ok(group))) if can_describe(&authorizer, &group) => {
-                found(id, group).with_authorized_operations(operations)
+                described_group(id, group).with_authorized_operations(operations)
             }
             Ok(Reply::ConsumerDescribed(Ok(_))) => {
                 failed(id, &GroupError::TopicDenied).with_error_message(Some(text(TOPICS_DENIED)))
@@ -55,13 +56,15 @@ pub(crate) async fn handle(
             Ok(other) => unexpected_response(&other),
         }
     });
+
     let denied = denied.into_iter();
     let denied = denied.map(|id| failed(id, &GroupError::Denied).with_error_message(None));
     let groups = denied.chain(groups).collect_weighted(entries).await;
     Response::ConsumerGroupDescribe(ConsumerGroupDescribeResponse::default().with_groups(groups))
 }
 
-/// Counts the members and topics in the description of a group.
+/// Counts the members and topics in the description of a group, as a measure of the work to build
+/// it.
 fn entries(group: &DescribedGroup) -> usize {
     let topics = |member: &Member| {
         member.subscribed_topic_names.len()
@@ -78,7 +81,7 @@ fn can_describe(authorizer: &Authorizer<'_>, group: &ConsumerDescription) -> boo
     topics.all(|topic| authorizer.authorize_topic(Operation::Describe, &topic.name))
 }
 
-fn found(id: GroupId, description: ConsumerDescription) -> DescribedGroup {
+fn described_group(id: GroupId, description: ConsumerDescription) -> DescribedGroup {
     DescribedGroup::default()
         .with_group_id(id)
         .with_group_state(text(description.state))
@@ -88,6 +91,7 @@ fn found(id: GroupId, description: ConsumerDescription) -> DescribedGroup {
         .with_members(description.members.into_iter().map(member).collect())
 }
 
+/// Builds the entry for a group that cannot be described.
 fn failed(id: GroupId, error: &GroupError) -> DescribedGroup {
     DescribedGroup::default()
         .with_group_id(id)

@@ -1,4 +1,8 @@
 //! ConsumerGroupHeartbeat: a member joins, stays in or leaves a consumer group (KIP-848).
+//!
+//! The handler authorizes the request and passes it to the group's coordinator. If the member
+//! subscribes by a regular expression that the coordinator needs matches for, the handler computes
+//! the matches with the client's permissions and sends the heartbeat again.
 
 use std::sync::Arc;
 
@@ -31,7 +35,8 @@ pub(crate) async fn handle(
     if !names.all(|name| authorizer.authorize_topic(Operation::Describe, name)) {
         return Response::ConsumerGroupHeartbeat(failed(&GroupError::TopicDenied));
     }
-    let mut heartbeat = heartbeat(context, request);
+
+    let mut heartbeat = from_request(context, request);
     heartbeat.access_scope = authorizer.topic_scope();
     let result = match send(shard, heartbeat.clone()).await {
         Err(GroupError::UnresolvedRegex(regex)) => {
@@ -39,9 +44,11 @@ pub(crate) async fn handle(
         }
         result => result,
     };
-    Response::ConsumerGroupHeartbeat(result.map_or_else(|error| failed(&error), responded))
+
+    Response::ConsumerGroupHeartbeat(result.map_or_else(|error| failed(&error), to_response))
 }
 
+/// Sends a heartbeat to the group's coordinator.
 async fn send(
     shard: &Shard,
     heartbeat: ConsumerHeartbeat,
@@ -64,6 +71,7 @@ async fn resolve_and_send(
 ) -> Result<ConsumerHeartbeatReply, GroupError> {
     let principal = context.session.access.principal();
     let mut pattern = shard.regex_queue.compile(&principal, &regex).await?;
+
     // Take the metadata image only after the wait to compile the pattern, and use that one image for the topics, the
     // ACLs and the member's access scope.
     let authorizer = context.authorizer(shard);
@@ -79,11 +87,12 @@ async fn resolve_and_send(
         topics: pattern.filter(names, |name| name, is_visible).await?,
         metadata_version: authorizer.image().version(),
     });
+
     drop(pattern);
     send(shard, heartbeat).await
 }
 
-fn heartbeat(
+fn from_request(
     context: &RequestContext,
     request: ConsumerGroupHeartbeatRequest,
 ) -> ConsumerHeartbeat {
@@ -112,7 +121,7 @@ fn heartbeat(
     }
 }
 
-fn responded(reply: ConsumerHeartbeatReply) -> ConsumerGroupHeartbeatResponse {
+fn to_response(reply: ConsumerHeartbeatReply) -> ConsumerGroupHeartbeatResponse {
     let assignment = reply.assignment.map(|topics| {
         let topics = topics.into_iter().map(|(topic, partitions)| {
             TopicPartitions::default()

@@ -1,4 +1,4 @@
-//! CreatePartitions.
+//! CreatePartitions: adds partitions to existing topics.
 
 use tailwater_broker::{BrokerError, code_of};
 use tailwater_metadata::error_code::THROTTLING_QUOTA_EXCEEDED;
@@ -25,27 +25,31 @@ pub(crate) async fn handle(
         .into_iter()
         .partition_yielding(|topic| authorizer.authorize_topic(Operation::Alter, &topic.name))
         .await;
+
+    // Charge the new partitions to the client's mutation quota (KIP-599).
     let image = shard.broker.image();
-    let (allowed, late) = allowed
+    let (allowed, throttled) = allowed
         .into_iter()
         .partition_yielding(|topic| {
             let current = image.topic(&topic.name).map_or(0, |topic| topic.partitions);
-            let more = usize::try_from(topic.count.saturating_sub(current)).unwrap_or(0);
-            request.validate_only || context.try_charge_mutations(shard, more)
+            let added = usize::try_from(topic.count.saturating_sub(current)).unwrap_or(0);
+            request.validate_only || context.try_charge_mutations(shard, added)
         })
         .await;
-    let late = late.into_iter().map(|topic| {
+    let throttled = throttled.into_iter().map(|topic| {
         CreatePartitionsTopicResult::default()
             .with_name(topic.name)
             .with_error_code(THROTTLING_QUOTA_EXCEEDED)
             .with_error_message(Some(text(QUOTA_EXCEEDED)))
     });
+
     let topics = allowed.into_iter().map(translate).collect_yielding().await;
     let timeout = milliseconds(request.timeout_ms);
     let outcomes = shard
         .broker
         .create_partitions(topics, request.validate_only, timeout)
         .await;
+
     let denied = denied
         .into_iter()
         .map(|topic| (topic.name.to_string(), Err(BrokerError::TopicDenied)));
@@ -64,7 +68,7 @@ pub(crate) async fn handle(
     });
     Response::CreatePartitions(
         CreatePartitionsResponse::default()
-            .with_results(results.chain(late).collect_yielding().await),
+            .with_results(results.chain(throttled).collect_yielding().await),
     )
 }
 
@@ -73,7 +77,9 @@ fn translate(topic: CreatePartitionsTopic) -> CreatePartitions {
         name: topic.name.to_string(),
         count: topic.count,
         assignments: topic.assignments.map(|assignments| {
-            let brokers = assignments.into_iter().map(|a| a.broker_ids);
+            let brokers = assignments
+                .into_iter()
+                .map(|assignment| assignment.broker_ids);
             brokers
                 .map(|ids| ids.into_iter().map(|id| id.0).collect())
                 .collect()

@@ -1,4 +1,7 @@
 //! CreateTopics.
+//!
+//! Each topic is authorized and then charged to the client's mutation quota (KIP-599). The topics
+//! that pass both checks are created in one call to the broker.
 
 use tailwater_broker::{BrokerError, ResponseBudget};
 use tailwater_metadata::config::ConfigEntry;
@@ -35,12 +38,15 @@ pub(crate) async fn handle(
             authorizer.authorize_topic_or_cluster(Operation::Create, &topic.name)
         })
         .await;
-    let default = shard.broker.image().settings().num_partitions;
-    let (allowed, late) = allowed
+
+    // Charge each topic's partitions to the quota. A count of -1 stands for the number of manual
+    // assignments or, without any, for the broker's default.
+    let default_partitions = shard.broker.image().settings().num_partitions;
+    let (allowed, throttled) = allowed
         .into_iter()
         .partition_yielding(|topic| {
             let requested = match (topic.num_partitions, topic.assignments.len()) {
-                (-1, 0) => default,
+                (-1, 0) => default_partitions,
                 (-1, assigned) => i32::try_from(assigned).unwrap_or(i32::MAX),
                 (requested, _) => requested,
             };
@@ -48,6 +54,7 @@ pub(crate) async fn handle(
                 || context.try_charge_mutations(shard, usize::try_from(requested).unwrap_or(0))
         })
         .await;
+
     let topics = allowed
         .into_iter()
         .map(translate)
@@ -58,7 +65,10 @@ pub(crate) async fn handle(
         .broker
         .create_topics(topics, request.validate_only, timeout)
         .await;
+
+    // Build the results: the broker's outcomes first, then the topics that were rejected here.
     let described = context.header.version >= DESCRIBED_FROM;
+
     let rejected = |topics: Vec<CreatableTopic>, code, error_message: &'static str| {
         topics.into_iter().map(move |topic| {
             CreatableTopicResult::default()
@@ -68,7 +78,7 @@ pub(crate) async fn handle(
         })
     };
     let denied = rejected(denied, TOPIC_AUTHORIZATION_FAILED, "Authorization failed.");
-    let late = rejected(late, THROTTLING_QUOTA_EXCEEDED, QUOTA_EXCEEDED);
+    let throttled = rejected(throttled, THROTTLING_QUOTA_EXCEEDED, QUOTA_EXCEEDED);
     let budget = shard.large_responses.budget(context);
     let topics = outcomes
         .into_iter()
@@ -86,7 +96,7 @@ pub(crate) async fn handle(
             }
         })
         .chain(denied)
-        .chain(late);
+        .chain(throttled);
     let topics = topics.collect_weighted(|topic| topic.configs.as_ref().map_or(0, Vec::len));
     Response::CreateTopics(CreateTopicsResponse::default().with_topics(topics.await))
 }
@@ -103,11 +113,17 @@ fn translate(topic: CreatableTopic) -> CreateTopic {
         replication_factor: topic.replication_factor,
         assignments: assignments.collect(),
         configs: configs
-            .map(|c| (c.name.to_string(), c.value.map(|v| v.to_string())))
+            .map(|config| {
+                (
+                    config.name.to_string(),
+                    config.value.map(|value| value.to_string()),
+                )
+            })
             .collect(),
     }
 }
 
+/// Builds the fields of a topic's result that every version has.
 fn reply(name: &str, result: &Result<CreatedTopic, BrokerError>) -> CreatableTopicResult {
     CreatableTopicResult::default()
         .with_name(topic_name(name))
@@ -131,6 +147,7 @@ fn describe(
     if budget.is_exceeded() {
         return undescribed(result, POLICY_VIOLATION);
     }
+
     let entries = shard.broker.created_topic_configs(created);
     let bytes = |entry: &ConfigEntry| {
         size_of::<CreatableTopicConfigs>()
@@ -140,6 +157,7 @@ fn describe(
     if !budget.try_charge(entries.iter().map(bytes).sum()) {
         return undescribed(result, POLICY_VIOLATION);
     }
+
     let configs = entries.into_iter().map(|entry| {
         CreatableTopicConfigs::default()
             .with_name(text(entry.name))

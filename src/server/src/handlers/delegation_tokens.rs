@@ -1,4 +1,8 @@
 //! Creating, renewing, expiring and describing delegation tokens (KIP-48, KIP-373).
+//!
+//! The metadata stores a token's ID, owner and times, but not its HMAC, which serves as the token's
+//! password. The HMAC is computed from the ID and `delegation.token.secret.key` whenever it is
+//! needed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,17 +36,18 @@ const REQUESTER_FROM: i16 = 3;
 /// The value of an absent timestamp in a response.
 const NO_TIME: i64 = -1;
 
-/// Returns whether the client may use the token APIs: it must be authenticated, and not with a delegation token.
-/// An edge site may not, because tokens need no ACL, and no quota covers their metadata.
+/// Returns whether the client may use the token APIs. The client must be authenticated, and not
+/// with a delegation token. An edge site may not use the APIs, because creating a token needs no
+/// ACL and no quota covers the tokens' metadata.
 fn can_use_token_apis(shard: &Shard, context: &RequestContext) -> bool {
     let principal = context.session.access.principal();
     let protocol = shard.listener_security.protocol;
-    let is_known = protocol.uses_sasl || (protocol.uses_tls && !principal.is_anonymous());
-    is_known && !principal.by_token && site_of_user(principal.name()).is_none()
+    let is_authenticated = protocol.uses_sasl || (protocol.uses_tls && !principal.is_anonymous());
+    is_authenticated && !principal.by_token && site_of_user(principal.name()).is_none()
 }
 
-/// Whether the requester has a role through an OAuth group. A delegation token carries no groups, so its holder
-/// would escape the DENY ACLs of that role.
+/// Returns whether the requester has a role through an OAuth group. A delegation token carries no
+/// groups, so its holder would escape the DENY ACLs of that role.
 fn has_role_by_group(shard: &Shard, context: &RequestContext) -> bool {
     let principal = context.session.access.principal();
     let mut without_groups = principal.clone();
@@ -60,11 +65,13 @@ fn fields(principal: &str) -> (StrBytes, StrBytes) {
     (text(kind), text(name))
 }
 
+/// Handles CreateDelegationToken.
 pub(crate) async fn create(
     shard: &Shard,
     context: &RequestContext,
     request: CreateDelegationTokenRequest,
 ) -> Response {
+    // The token belongs to the requester unless the request names another owner.
     let requester = Arc::clone(context.session.access.principal().full());
     let named = request
         .owner_principal_name
@@ -77,6 +84,8 @@ pub(crate) async fn create(
         }
         None => Arc::clone(&requester),
     };
+
+    // Error responses name the owner and the requester too.
     let (owner_kind, owner_name) = fields(&owner);
     let (requester_kind, requester_name) = requester_fields(context, &requester);
     let response = CreateDelegationTokenResponse::default()
@@ -88,6 +97,7 @@ pub(crate) async fn create(
         .with_expiry_timestamp_ms(NO_TIME)
         .with_max_timestamp_ms(NO_TIME);
     let rejected = |code| Response::CreateDelegationToken(response.clone().with_error_code(code));
+
     let is_own = owner == requester;
     if !can_use_token_apis(shard, context) || (is_own && has_role_by_group(shard, context)) {
         return rejected(DELEGATION_TOKEN_REQUEST_NOT_ALLOWED);
@@ -106,9 +116,11 @@ pub(crate) async fn create(
     {
         return rejected(INVALID_PRINCIPAL_TYPE);
     }
+
     let Some(secret) = shard.security.token_secret.clone() else {
         return rejected(DELEGATION_TOKEN_AUTH_DISABLED);
     };
+
     let token = new_token(shard, &request, owner, requester);
     let hmac = Token::hmac(&token.id, &secret.0);
     let reply = response
@@ -142,10 +154,12 @@ fn new_token(
     requester: Arc<str>,
 ) -> Token {
     let [renewed_ms, life_ms, _] = shard.broker.image().settings().token_times_ms;
-    let life_ms = match request.max_lifetime_ms {
-        1.. => life_ms.min(request.max_lifetime_ms),
-        _ => life_ms,
+    let life_ms = if request.max_lifetime_ms > 0 {
+        life_ms.min(request.max_lifetime_ms)
+    } else {
+        life_ms
     };
+
     let now_ms = wall_clock_ms();
     let max_ms = now_ms.saturating_add(life_ms);
     let renewers = request.renewers.iter();
@@ -162,69 +176,85 @@ fn new_token(
     }
 }
 
-/// Sets the expiry of the token with this HMAC. Returns the error code and the new expiry time in ms.
-async fn change(
+/// Sets the expiry of the token with this HMAC. Returns the new expiry time in ms, or an error code.
+async fn set_expiry(
     shard: &Shard,
     context: &RequestContext,
     hmac: &[u8],
     period_ms: i64,
-) -> (i16, i64) {
+) -> Result<i64, i16> {
     if !can_use_token_apis(shard, context) {
-        return (DELEGATION_TOKEN_REQUEST_NOT_ALLOWED, NO_TIME);
+        return Err(DELEGATION_TOKEN_REQUEST_NOT_ALLOWED);
     }
     let Some(secret) = shard.security.token_secret.clone() else {
-        return (DELEGATION_TOKEN_AUTH_DISABLED, NO_TIME);
+        return Err(DELEGATION_TOKEN_AUTH_DISABLED);
     };
+
     // The token ID cannot be derived from an HMAC, so compare against every token's HMAC on a worker thread.
     let tokens = shard.broker.image().security().tokens.clone();
     let hmac = hmac.to_vec();
     let found = spawn_blocking(move || {
-        let is_it = |id: &&Arc<str>| same_secret(&Token::hmac(id, &secret.0), &hmac);
-        tokens.keys().find(is_it).cloned()
+        let has_hmac = |id: &&Arc<str>| same_secret(&Token::hmac(id, &secret.0), &hmac);
+        tokens.keys().find(has_hmac).cloned()
     });
     let Some(id) = found.await else {
-        return (DELEGATION_TOKEN_NOT_FOUND, NO_TIME);
+        return Err(DELEGATION_TOKEN_NOT_FOUND);
     };
+
     let principal = Arc::clone(context.session.access.principal().full());
-    let moved =
-        shard
-            .broker
-            .set_token_expiry(Arc::clone(&id), principal, period_ms, wall_clock_ms());
-    let (code, expiry_ms) = match moved.await {
-        Ok(expiry_ms) => (NONE, expiry_ms),
-        Err(error) => (error.code(), NO_TIME),
+    let result = shard
+        .broker
+        .set_token_expiry(Arc::clone(&id), principal, period_ms, wall_clock_ms())
+        .await
+        .map_err(|error| error.code());
+
+    let change = || Change::SetTokenExpiry {
+        id,
+        expiry_ms: result.unwrap_or(NO_TIME),
     };
-    let change = || Change::SetTokenExpiry { id, expiry_ms };
-    context.authorizer(shard).audit_change(code, change);
-    (code, expiry_ms)
+    context
+        .authorizer(shard)
+        .audit_change(result.err().unwrap_or(NONE), change);
+    result
 }
 
+/// Handles RenewDelegationToken. The renewal period is capped at the configured maximum, which is
+/// also the default.
 pub(crate) async fn renew(
     shard: &Shard,
     context: &RequestContext,
     request: RenewDelegationTokenRequest,
 ) -> Response {
-    let [most_ms, ..] = shard.broker.image().settings().token_times_ms;
-    let period_ms = match request.renew_period_ms {
-        1.. => most_ms.min(request.renew_period_ms),
-        _ => most_ms,
+    let [period_ms_max, ..] = shard.broker.image().settings().token_times_ms;
+    let period_ms = if request.renew_period_ms > 0 {
+        period_ms_max.min(request.renew_period_ms)
+    } else {
+        period_ms_max
     };
-    let (code, ends_ms) = change(shard, context, &request.hmac, period_ms).await;
-    let response = RenewDelegationTokenResponse::default().with_error_code(code);
-    Response::RenewDelegationToken(response.with_expiry_timestamp_ms(ends_ms))
+
+    let result = set_expiry(shard, context, &request.hmac, period_ms).await;
+    let response = RenewDelegationTokenResponse::default()
+        .with_error_code(result.err().unwrap_or(NONE))
+        .with_expiry_timestamp_ms(result.unwrap_or(NO_TIME));
+    Response::RenewDelegationToken(response)
 }
 
+/// Handles ExpireDelegationToken.
 pub(crate) async fn expire(
     shard: &Shard,
     context: &RequestContext,
     request: ExpireDelegationTokenRequest,
 ) -> Response {
     let period_ms = request.expiry_time_period_ms;
-    let (code, ends_ms) = change(shard, context, &request.hmac, period_ms).await;
-    let response = ExpireDelegationTokenResponse::default().with_error_code(code);
-    Response::ExpireDelegationToken(response.with_expiry_timestamp_ms(ends_ms))
+    let result = set_expiry(shard, context, &request.hmac, period_ms).await;
+    let response = ExpireDelegationTokenResponse::default()
+        .with_error_code(result.err().unwrap_or(NONE))
+        .with_expiry_timestamp_ms(result.unwrap_or(NO_TIME));
+    Response::ExpireDelegationToken(response)
 }
 
+/// Handles DescribeDelegationToken: returns the tokens of the requested owners that the client may
+/// see, with their HMACs.
 pub(crate) async fn describe(
     shard: &Shard,
     context: &RequestContext,
@@ -241,6 +271,7 @@ pub(crate) async fn describe(
     let Some(secret) = &shard.security.token_secret else {
         return rejected(DELEGATION_TOKEN_AUTH_DISABLED);
     };
+
     let requester = Arc::clone(context.session.access.principal().full());
     let owners = request.owners.map(|owners| {
         let owners = owners.into_iter();
@@ -252,6 +283,8 @@ pub(crate) async fn describe(
         });
         owner.collect::<BTreeSet<String>>()
     });
+
+    // A client sees the tokens that it is a party to, and the tokens that an ACL lets it describe.
     let authorizer = context.authorizer(shard);
     let image = shard.broker.image();
     let is_wanted = |token: &&Arc<Token>| {
@@ -272,6 +305,7 @@ pub(crate) async fn describe(
                     &token.owner,
                 ))
     };
+
     let tokens = image
         .security()
         .tokens

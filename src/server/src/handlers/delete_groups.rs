@@ -18,16 +18,19 @@ pub(crate) async fn handle(
     context: &RequestContext,
     request: DeleteGroupsRequest,
 ) -> Response {
+    // A group that is named twice is deleted, and reported, once.
     let mut seen = BTreeSet::new();
     let groups = request.groups_names.into_iter();
     let groups = groups
         .filter_yielding(|group| seen.insert(group.clone()))
         .await;
+
     let authorizer = context.authorizer(shard);
     let (groups, denied) = groups
         .into_iter()
         .partition_yielding(|group| authorizer.authorize_group(Operation::Delete, group))
         .await;
+
     let responses = request_each(shard, context, groups, Request::Delete).await;
     let results = responses.map(|(id, response)| {
         let result = match response {
@@ -39,6 +42,7 @@ pub(crate) async fn handle(
             .with_group_id(id)
             .with_error_code(code_of(&result))
     });
+
     let denied = denied.into_iter().map(|id| {
         DeletableGroupResult::default()
             .with_group_id(id)

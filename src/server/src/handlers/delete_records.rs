@@ -22,6 +22,7 @@ pub(crate) async fn handle(
     context: &RequestContext,
     request: DeleteRecordsRequest,
 ) -> Response {
+    // Flatten the request into one list of partitions. The lookup of a topic also authorizes it.
     let authorizer = context.authorizer(shard);
     let parts = request.topics.iter().flat_map(|topic| {
         let found = authorizer.topic_named(Operation::Delete, &topic.name);
@@ -32,10 +33,13 @@ pub(crate) async fn handle(
         })
     });
     let parts = parts.collect_yielding().await;
+
     let outcomes = shard
         .broker
         .delete_records(parts, milliseconds(request.timeout_ms))
         .await;
+
+    // The outcomes are in request order, so they can be grouped by topic again.
     let mut outcomes = outcomes.into_iter();
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|partition| {

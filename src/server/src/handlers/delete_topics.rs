@@ -30,6 +30,7 @@ pub(crate) async fn handle(
         request.topic_names.into_iter().map(by_name).collect()
     };
     let (keys, mut responses) = validate_topics(states);
+
     let authorizer = context.authorizer(shard);
     let image = shard.broker.image();
     let (keys, denied) = keys
@@ -43,18 +44,22 @@ pub(crate) async fn handle(
             name.is_none_or(|name| authorizer.authorize_topic_or_cluster(Operation::Delete, name))
         })
         .await;
-    let (keys, late) = keys
+
+    // Charge the deleted partitions to the client's mutation quota (KIP-599).
+    let (keys, throttled) = keys
         .into_iter()
         .partition_yielding(|key| {
             let partitions = image.topic_by_key(key).map_or(0, |topic| topic.partitions);
             context.try_charge_mutations(shard, usize::try_from(partitions).unwrap_or(0))
         })
         .await;
-    responses.extend(late.into_iter().map(|key| {
+    responses.extend(throttled.into_iter().map(|key| {
         response(DeletedTopic::from_key(key, Ok(())))
             .with_error_code(error_code::THROTTLING_QUOTA_EXCEEDED)
             .with_error_message(Some(text(QUOTA_EXCEEDED)))
     }));
+
+    // A client that gave a topic ID learns the topic's name only if it may describe the topic.
     let denied = denied.into_iter().map(|key| {
         let mut denied = DeletedTopic::from_key(key, Err(BrokerError::TopicDenied));
         if let Some(id) = denied.id {
@@ -64,6 +69,7 @@ pub(crate) async fn handle(
         response(denied)
     });
     responses.append(&mut denied.collect_yielding().await);
+
     let deleted = shard
         .broker
         .delete_topics(keys, milliseconds(request.timeout_ms))

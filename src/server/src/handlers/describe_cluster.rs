@@ -9,7 +9,7 @@ use crate::config::advertised_brokers::Node;
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
-/// The endpoint type of brokers; controllers have 2.
+/// The endpoint types that a request can ask for.
 const BROKERS: i8 = 1;
 const CONTROLLERS: i8 = 2;
 
@@ -30,12 +30,14 @@ pub(crate) fn handle(
         brokers.extend(fenced.iter().map(|node| broker(node).with_is_fenced(true)));
         brokers.sort_by_key(|broker| broker.broker_id);
     }
+
     // Version 0 has no endpoint type and always means brokers.
     let requested = if context.header.version == 0 {
         BROKERS
     } else {
         request.endpoint_type
     };
+
     let response = DescribeClusterResponse::default();
     Response::DescribeCluster(match requested {
         BROKERS => response

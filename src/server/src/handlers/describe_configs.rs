@@ -1,4 +1,8 @@
 //! DescribeConfigs.
+//!
+//! Most resources are described by the broker from its metadata. A few read-only keys report the
+//! status of this node or of a link instead. Those status keys are returned only to a query that
+//! names exactly one of them; see `status_entries`.
 
 use tailwater_broker::{BrokerError, ResponseBudget};
 use tailwater_client::{AdminListener, split_config_value};
@@ -41,53 +45,29 @@ pub(crate) async fn handle(
     let budget = shard.large_responses.budget(context);
     let mut work = YieldBudget::default();
     let mut results = Vec::with_capacity(request.resources.len());
-    let mut problems: Option<ConfigEntry> = None;
+    let mut cached_problems: Option<ConfigEntry> = None;
     for resource in request.resources {
         if budget.is_exceeded() {
             results.push(too_large(resource.resource_type, resource.resource_name));
             work.spend(1).await;
             continue;
         }
+
         let query = translate(resource);
-        let outcomes =
-            match authorize_config(&authorizer, required_operation(&query), &query.resource) {
-                Some(error) => vec![(query.resource, Err(error))],
-                None if requests_only(&query, ResourceKind::LINK, STATUS_CONFIG) => {
-                    let entries = Box::pin(link_status(shard, &query.resource.name)).await;
-                    vec![(query.resource, entries)]
-                }
-                None if requests_only(&query, ResourceKind::Broker, BalancerStatus::CONFIG) => {
-                    vec![(query.resource, Ok(Box::pin(balancer_status(shard)).await))]
-                }
-                None if requests_only(&query, ResourceKind::Topic, ENCRYPTED_CONFIG) => {
-                    let entry = read_only(ENCRYPTED_CONFIG, shard.is_encrypted.to_string());
-                    vec![(query.resource, Ok(vec![entry]))]
-                }
-                None if requests_only(&query, ResourceKind::Broker, OPTIMIZED_CONFIG) => {
-                    let entry = read_only(OPTIMIZED_CONFIG, (!cfg!(debug_assertions)).to_string());
-                    vec![(query.resource, Ok(vec![entry]))]
-                }
-                None if requests_only(&query, ResourceKind::Broker, BrokerProblem::CONFIG) => {
-                    // One round trip to the shards, however often a request repeats the resource.
-                    let entry = match &problems {
-                        Some(entry) => entry,
-                        None => problems.insert(Box::pin(broker_problems(shard)).await),
-                    };
-                    vec![(query.resource, Ok(vec![entry.clone()]))]
-                }
-                None if requests_only(&query, ResourceKind::Broker, AdminListener::CONFIG) => {
-                    let admin = shard.process.admin.iter();
-                    let entries = admin.map(|it| read_only(AdminListener::CONFIG, it.to_string()));
-                    vec![(query.resource, Ok(entries.collect()))]
-                }
-                None if query.resource.kind == ResourceKind::BROKER_LOGGER => {
-                    let entries = broker_loggers::describe(shard, &query);
-                    vec![(query.resource, entries)]
-                }
-                None => shard
-                    .broker
-                    .describe_configs(vec![query], synonyms, documentation),
-            };
+        let denied = authorize_config(&authorizer, required_operation(&query), &query.resource);
+        let outcomes = if let Some(error) = denied {
+            vec![(query.resource, Err(error))]
+        } else if let Some(entries) = status_entries(shard, &query, &mut cached_problems).await {
+            vec![(query.resource, entries)]
+        } else if query.resource.kind == ResourceKind::BROKER_LOGGER {
+            let entries = broker_loggers::describe(shard, &query);
+            vec![(query.resource, entries)]
+        } else {
+            shard
+                .broker
+                .describe_configs(vec![query], synonyms, documentation)
+        };
+
         for (resource, outcome) in outcomes {
             let result = response(resource, outcome);
             work.spend(KEYS_PER_RESOURCE + result.configs.len()).await;
@@ -101,6 +81,40 @@ pub(crate) async fn handle(
     Response::DescribeConfigs(DescribeConfigsResponse::default().with_results(results))
 }
 
+/// Returns the entries for a query that requests one of the status keys, or `None` for any other query.
+///
+/// `cached_problems` keeps the broker's problems for the rest of the request, so that repeating the resource costs no further round trip to the shards.
+async fn status_entries(
+    shard: &Shard,
+    query: &ConfigQuery,
+    cached_problems: &mut Option<ConfigEntry>,
+) -> Option<Result<Vec<ConfigEntry>, BrokerError>> {
+    if requests_only(query, ResourceKind::LINK, STATUS_CONFIG) {
+        return Some(Box::pin(link_status(shard, &query.resource.name)).await);
+    }
+
+    let entries = if requests_only(query, ResourceKind::Broker, BalancerStatus::CONFIG) {
+        Box::pin(balancer_status(shard)).await
+    } else if requests_only(query, ResourceKind::Topic, ENCRYPTED_CONFIG) {
+        vec![read_only(ENCRYPTED_CONFIG, shard.is_encrypted.to_string())]
+    } else if requests_only(query, ResourceKind::Broker, OPTIMIZED_CONFIG) {
+        let is_optimized = !cfg!(debug_assertions);
+        vec![read_only(OPTIMIZED_CONFIG, is_optimized.to_string())]
+    } else if requests_only(query, ResourceKind::Broker, BrokerProblem::CONFIG) {
+        if cached_problems.is_none() {
+            *cached_problems = Some(Box::pin(broker_problems(shard)).await);
+        }
+        Vec::from_iter(cached_problems.clone())
+    } else if requests_only(query, ResourceKind::Broker, AdminListener::CONFIG) {
+        let admin = shard.process.admin.as_ref();
+        Vec::from_iter(admin.map(|listener| read_only(AdminListener::CONFIG, listener.to_string())))
+    } else {
+        return None;
+    };
+    Some(Ok(entries))
+}
+
+/// Returns whether `query` is for a resource of this `kind` and requests no key but `name`.
 fn requests_only(query: &ConfigQuery, kind: ResourceKind, name: &str) -> bool {
     query.resource.kind == kind
         && query
@@ -109,12 +123,13 @@ fn requests_only(query: &ConfigQuery, kind: ResourceKind, name: &str) -> bool {
             .is_some_and(|names| names.iter().eq([name]))
 }
 
-/// Returns the permission that a query needs. Any consumer may learn where a topic's offsets come from.
+/// Returns the permission that a query needs. A topic's `link.` keys say where its offsets come
+/// from, which any consumer may learn, so they need only `Describe`.
 fn required_operation(query: &ConfigQuery) -> Operation {
     let is_about_origin = query
         .names
         .as_ref()
-        .is_some_and(|names| names.iter().all(|it| it.starts_with("link.")));
+        .is_some_and(|names| names.iter().all(|name| name.starts_with("link.")));
     match query.resource.kind {
         ResourceKind::Topic if is_about_origin => Operation::Describe,
         _ => Operation::DescribeConfigs,
@@ -124,17 +139,19 @@ fn required_operation(query: &ConfigQuery) -> Operation {
 /// Returns the status of a link as a config entry, so that reading it needs no separate port or permission.
 async fn link_status(shard: &Shard, link: &str) -> Result<Vec<ConfigEntry>, BrokerError> {
     let status = shard.broker.link_status(link).await?;
-    let json = serde_json::to_string(&status).expect("it is plain data");
+    let json = serde_json::to_string(&status).expect("the status is plain data");
     Ok(vec![read_only(STATUS_CONFIG, json)])
 }
 
 /// Returns the balancer's status if this node is the active controller, and otherwise no entry.
 async fn balancer_status(shard: &Shard) -> Vec<ConfigEntry> {
     let status = shard.broker.balancer_status().await;
-    let json = status.map(|it| serde_json::to_string(&*it).expect("it is plain data"));
+    let json =
+        status.map(|status| serde_json::to_string(&*status).expect("the status is plain data"));
     Vec::from_iter(json.map(|json| read_only(BalancerStatus::CONFIG, json)))
 }
 
+/// Returns the broker's current problems as a comma-separated config entry.
 async fn broker_problems(shard: &Shard) -> ConfigEntry {
     let problems = shard.broker.problems().await;
     let names = Vec::from_iter(problems.into_iter().map(BrokerProblem::name));
@@ -165,16 +182,18 @@ fn too_large(resource_type: i8, name: StrBytes) -> DescribeConfigsResult {
 
 /// Returns the bytes that the entries of a result take in memory.
 fn weight(result: &DescribeConfigsResult) -> usize {
-    let text = |text: &Option<StrBytes>| text.as_ref().map_or(0, |text| text.len());
+    let text_bytes = |text_bytes: &Option<StrBytes>| {
+        text_bytes.as_ref().map_or(0, |text_bytes| text_bytes.len())
+    };
     let configs = result.configs.iter().map(|config| {
         let synonyms = config
             .synonyms
             .iter()
-            .map(|synonym| size_of_val(synonym) + synonym.name.len() + text(&synonym.value));
+            .map(|synonym| size_of_val(synonym) + synonym.name.len() + text_bytes(&synonym.value));
         size_of_val(config)
             + config.name.len()
-            + text(&config.value)
-            + text(&config.documentation)
+            + text_bytes(&config.value)
+            + text_bytes(&config.documentation)
             + synonyms.sum::<usize>()
     });
     configs.sum()
@@ -212,7 +231,7 @@ fn response(
 
 /// Returns one entry, or several if the value is too long for one string.
 fn split(mut entry: ConfigEntry) -> Vec<ConfigEntry> {
-    let Some(value) = entry.value.take_if(|it| it.len() > i16::MAX as usize) else {
+    let Some(value) = entry.value.take_if(|value| value.len() > i16::MAX as usize) else {
         return vec![entry];
     };
     let with_part = |part: &str| ConfigEntry {

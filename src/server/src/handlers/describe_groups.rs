@@ -13,7 +13,8 @@ use crate::request::RequestContext;
 use crate::security::AUTHORIZED_OPERATIONS_OMITTED;
 use crate::shard::Shard;
 
-/// The first version that reports an unknown group as an error. Earlier ones report it as `Dead`.
+/// The first version that reports an unknown group as an error. Earlier versions report the group
+/// as `Dead`.
 const NOT_FOUND_FROM: i16 = 6;
 
 /// Kafka's state name for a group that does not exist.
@@ -31,6 +32,7 @@ pub(crate) async fn handle(
         .into_iter()
         .partition_yielding(|group| authorizer.authorize_group(Operation::Describe, group))
         .await;
+
     let responses = request_each(shard, context, groups, Request::Describe).await;
     let is_requested = request.include_authorized_operations;
     let groups = responses.map(|(id, response)| {
@@ -45,10 +47,13 @@ pub(crate) async fn handle(
             Err(error) => Err(error),
         };
         match described {
-            Ok(description) => found(id, description).with_authorized_operations(operations),
+            Ok(description) => {
+                described_group(id, description).with_authorized_operations(operations)
+            }
             Err(error) => failed(version, id, &error, operations),
         }
     });
+
     let denied = denied.into_iter();
     let denied = denied.map(|id| {
         failed(
@@ -65,7 +70,7 @@ pub(crate) async fn handle(
     Response::DescribeGroups(DescribeGroupsResponse::default().with_groups(groups))
 }
 
-fn found(id: GroupId, description: Description) -> DescribedGroup {
+fn described_group(id: GroupId, description: Description) -> DescribedGroup {
     DescribedGroup::default()
         .with_group_id(id)
         .with_group_state(text(description.state))
@@ -74,6 +79,8 @@ fn found(id: GroupId, description: Description) -> DescribedGroup {
         .with_members(description.members.into_iter().map(member).collect())
 }
 
+/// Builds the entry for a group that cannot be described. Error messages are sent only from version
+/// [`NOT_FOUND_FROM`] on.
 fn failed(version: i16, id: GroupId, error: &GroupError, operations: i32) -> DescribedGroup {
     let group = DescribedGroup::default()
         .with_group_id(id)

@@ -34,12 +34,15 @@ pub(crate) async fn handle(
         let denied = response.with_error_code(error_code::CLUSTER_AUTHORIZATION_FAILED);
         return Response::DescribeLogDirs(denied);
     }
+
     let described = Box::pin(describe(shard, request)).await;
     Response::DescribeLogDirs(
         described.unwrap_or_else(|error| response.with_error_code(error.code())),
     )
 }
 
+/// Describes the log directory. The partitions' traffic and the directory's cordon are added as
+/// tagged fields.
 async fn describe(
     shard: &Shard,
     request: DescribeLogDirsRequest,
@@ -52,17 +55,19 @@ async fn describe(
             .collect()
     });
     let dir = shard.broker.describe_log_dirs(query).await?;
+
     let mut response = DescribeLogDirsResponse::default();
     if wants_traffic {
         response = PartitionTraffic::add_to(response, &traffic(shard, &dir).await?);
     }
+
     let image = shard.broker.image();
     let mut result = reply(dir);
-    if image
+    let is_cordoned = image
         .settings()
         .value(CORDON_CONFIG)
-        .is_some_and(|it| !it.is_empty())
-    {
+        .is_some_and(|dirs| !dirs.is_empty());
+    if is_cordoned {
         result = result.with_unknown_tagged_field(CORDONED_TAG, Default::default());
     }
     Ok(response.with_results(vec![result]))
@@ -72,11 +77,12 @@ async fn describe(
 async fn traffic(shard: &Shard, dir: &LogDir) -> Result<Vec<PartitionTraffic>, BrokerError> {
     let rates = shard.broker.partition_traffic().await?;
     let image = shard.broker.image();
+
     let mut all = Vec::new();
     for (name, partitions) in &dir.topics {
         let of_topic = image.topic(name).and_then(|topic| rates.get(&topic.id));
         for (index, _) in partitions {
-            let rates = of_topic.and_then(|it| it.get(index));
+            let rates = of_topic.and_then(|partition_rates| partition_rates.get(index));
             let (in_bytes_per_s, out_bytes_per_s) = rates.copied().unwrap_or_default();
             all.push(PartitionTraffic {
                 in_bytes_per_s,

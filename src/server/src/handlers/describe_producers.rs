@@ -29,8 +29,12 @@ pub(crate) async fn handle(
             .map(move |index| (found, *index))
     });
     let requested = requested.collect_yielding().await;
+
     let budget = shard.large_responses.budget(context);
     let mut results = shard.broker.producers(requested, &budget).await.into_iter();
+
+    // The results are in request order. An invalid topic name takes precedence over a partition's
+    // own result.
     let mut topics = Vec::new();
     let mut work = YieldBudget::default();
     for topic in request.topics {

@@ -1,4 +1,7 @@
 //! DescribeTopicPartitions: topics in name order, with pagination (KIP-966).
+//!
+//! A page holds a limited number of partitions. If more remain, the response has a cursor that
+//! names the next topic and partition, and the client sends that cursor in its next request.
 
 use std::collections::BTreeSet;
 
@@ -32,6 +35,9 @@ pub(crate) async fn handle(
         Some(cursor) => (cursor.topic_name.0.clone(), cursor.partition_index),
         None => (StrBytes::default(), 0),
     };
+
+    // Select the topic names from the cursor on. An empty list means all topics that the client may
+    // describe.
     let authorizer = context.authorizer(shard);
     let is_visible =
         |name: &str| authorizer.is_allowed(Operation::Describe, ResourceType::Topic, name);
@@ -52,12 +58,15 @@ pub(crate) async fn handle(
         let named = request.topics.iter().map(|topic| topic.name.0.clone());
         named.filter(|name| *name >= from).collect_yielding().await
     };
-    let all = request.topics.is_empty();
+
+    let lists_all_topics = request.topics.is_empty();
     // If the request names topics, the cursor must point to one of them.
-    let has_invalid_cursor = request.cursor.is_some() && !all && !names.contains(&from);
+    let has_invalid_cursor =
+        request.cursor.is_some() && !lists_all_topics && !names.contains(&from);
     if has_invalid_cursor || from_partition < 0 {
         return Response::DescribeTopicPartitions(rejected(&request));
     }
+
     let (names, denied) = names
         .into_iter()
         .partition_yielding(|name| authorizer.authorize_topic(Operation::Describe, name))
@@ -99,6 +108,8 @@ struct Page<'a> {
 }
 
 impl Page<'_> {
+    /// Adds the topics in `names` until the page is full. The topic `from` starts at
+    /// `from_partition`, and every other topic at partition 0.
     async fn fill(
         mut self,
         names: &[StrBytes],
@@ -110,31 +121,33 @@ impl Page<'_> {
             work.spend(1).await;
             let first = if name == from { from_partition } else { 0 };
             if self.remaining == 0 {
-                return self.cut(name, 0);
+                return self.finish_at(name, 0);
             }
             let Some(topic) = self.image.topic(name) else {
                 let operations = self.authorizer.operations(ResourceType::Topic, name);
                 self.response.topics.push(unknown(name, operations));
                 continue;
             };
+
             let end = topic.partitions.min(first.saturating_add(self.remaining));
             self.response.topics.push(self.topic(topic, first, end));
             self.remaining -= (end - first).max(0);
             if end < topic.partitions {
-                return self.cut(name, end);
+                return self.finish_at(name, end);
             }
         }
         self.response
     }
 
     /// Finishes the page, with a cursor pointing to the given partition.
-    fn cut(self, name: &str, partition: i32) -> DescribeTopicPartitionsResponse {
+    fn finish_at(self, name: &str, partition: i32) -> DescribeTopicPartitionsResponse {
         let cursor = Cursor::default()
             .with_topic_name(topic_name(name))
             .with_partition_index(partition);
         self.response.with_next_cursor(Some(cursor))
     }
 
+    /// Describes the partitions `first..end` of a topic.
     fn topic(&self, topic: &Topic, first: i32, end: i32) -> DescribeTopicPartitionsResponseTopic {
         let partition = |index| {
             let state = self.shard.broker.partition_state(topic, index);

@@ -28,9 +28,12 @@ pub(crate) async fn handle(
         .into_iter()
         .partition_yielding(|id| authorizer.authorize_transactional_id(Operation::Describe, id))
         .await;
+
     let ids = allowed.iter().map(|id| Arc::from(&***id));
     let budget = shard.large_responses.budget(context);
     let described = shard.broker.describe_transactions(ids, &budget).await;
+
+    // Leave out the topics that the client may not describe.
     let states = allowed.into_iter().zip(described).map(|(id, described)| {
         let mut state = reply(described).with_transactional_id(id);
         let can_describe =
@@ -38,6 +41,7 @@ pub(crate) async fn handle(
         state.topics.retain(can_describe);
         state
     });
+
     let denied = denied.into_iter().map(|id| {
         TransactionState::default()
             .with_transactional_id(id)

@@ -16,6 +16,7 @@ use crate::request::RequestContext;
 use crate::security::Change;
 use crate::shard::Shard;
 
+/// Kafka's election types.
 const PREFERRED: i8 = 0;
 const UNCLEAN: i8 = 1;
 
@@ -29,6 +30,7 @@ pub(crate) async fn handle(
 ) -> Response {
     let elected = elect(shard, context, &request).await;
     let response = ElectLeadersResponse::default().with_error_code(code_of(&elected));
+
     let topic = |name, partitions| {
         ReplicaElectionResult::default()
             .with_topic(name)
@@ -41,7 +43,8 @@ pub(crate) async fn handle(
                 .map(|(name, partitions)| topic(topic_name(&name), partitions));
             results.collect_yielding().await
         }
-        // Version 0 has no error code for the whole request.
+        // Repeat the error for every requested partition, because version 0 has no error code for
+        // the whole request.
         Err(error) => {
             let failed = result(0, &Err(error));
             let requested = request
@@ -63,6 +66,8 @@ pub(crate) async fn handle(
     Response::ElectLeaders(response.with_replica_election_results(results))
 }
 
+/// Has the controller run the elections, and audits each outcome. An error applies to the whole
+/// request.
 async fn elect(
     shard: &Shard,
     context: &RequestContext,
@@ -79,12 +84,14 @@ async fn elect(
             );
         }
     };
+
+    // A null list means all partitions.
     let partitions = match &request.topic_partitions {
         None => None,
         Some(topics) => {
-            topics
-                .iter()
-                .try_for_each(|topic| check_name_length(&topic.topic))?;
+            for topic in topics {
+                check_name_length(&topic.topic)?;
+            }
             let all = topics.iter().flat_map(|topic| {
                 topic
                     .partitions
@@ -94,6 +101,7 @@ async fn elect(
             Some(all.collect_yielding().await)
         }
     };
+
     let election = Election {
         is_unclean,
         partitions,
@@ -105,6 +113,7 @@ async fn elect(
     if let Err(error) = &elected {
         authorizer.audit_change(error.code(), || Change::Interrupted);
     }
+
     let mut results = Results::new();
     let mut work = YieldBudget::default();
     for ((name, partition), outcome) in elected? {

@@ -1,4 +1,5 @@
-//! EndTxn: commits or aborts a transaction. From version 5 it also bumps the producer epoch.
+//! EndTxn: commits or aborts a transaction. From version 5, the request also bumps the producer
+//! epoch.
 
 use std::sync::Arc;
 
@@ -28,6 +29,7 @@ pub(crate) async fn handle(
     {
         return Response::EndTxn(rejected(response, TRANSACTIONAL_ID_AUTHORIZATION_FAILED));
     }
+
     let end_request = EndRequest {
         id: Arc::from(&**request.transactional_id),
         producer_id: request.producer_id.0,

@@ -1,4 +1,9 @@
-//! Fetch: waits until enough data is available. Records beyond 2 KiB are sent without copying.
+//! Fetch: returns records to consumers and to followers, waiting until enough data is available.
+//!
+//! [`handle`] converts the request to the broker's type (`translate`), removes the partitions that
+//! the client may not read (`remove_denied`), and lets the broker read or wait. `encode_response`
+//! then writes the outcome straight into the response frame. Records beyond 2 KiB are sent without
+//! copying.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,52 +59,66 @@ pub(crate) async fn handle(
         shard.errors.count_response(&rejected);
         return context.reply(encode(header, rejected), None);
     }
+
+    // Followers identify themselves with their broker ID. Consumers send a negative ID.
     if request.replica_id >= 0 {
         return Box::pin(handle_follower(shard, context, request, stages)).await;
     }
+
     let mut request = translate(shard, header.version, request);
     request.max_bytes = context.limit_site_fetch(shard, request.max_bytes);
+
     // Each stage below takes time proportional to the number of partitions, so yield periodically.
     let mut work = YieldBudget::default();
     work.spend(request.partitions.len()).await;
-    let denied = match admit(shard, context, &mut request) {
+    let denied = match remove_denied(shard, context, &mut request) {
         Ok(denied) => denied,
         Err(error) => {
             stages.stamp_done();
-            let response = response(shard, header, request.isolation, error.into(), 0);
+            let response = encode_response(shard, header, request.isolation, error.into(), 0);
             return context.reply(encoded(header, response), None);
         }
     };
+
+    // A fetch that waits must move its request to the memory pool for waiting fetches. If that pool
+    // is full, the fetch returns the available data at once.
     if !context.admission.borrow_mut().park(&shard.request_memory) {
         request.max_wait = Duration::ZERO;
     }
     let isolation = request.isolation;
-    let version = context.authorizer(shard).version();
+    let acl_version = context.authorizer(shard).version();
+
     work.spend(request.partitions.len() + denied.len()).await;
-    let (mut outcome, held) = shard.broker.fetch_with_reservation(request, lags).await;
+    let (mut outcome, reservation) = shard.broker.fetch_with_reservation(request, lags).await;
     if outcome.session_id != 0 {
-        // Every partition of the session has been authorized at this ACL version.
+        // Remember that every partition of the fetch session has been authorized at this ACL
+        // version. Incremental fetches do not name the partitions again.
         context
             .session
             .fetches_at
-            .set(Some((version, outcome.session_id)));
+            .set(Some((acl_version, outcome.session_id)));
     }
     outcome.partitions.extend(denied);
     work.spend(outcome.partitions.len()).await;
+
     stages.record_cross_shard_time(outcome.cross_shard_time);
     stages.stamp_done();
+
+    // Charge the bytes of the records to the client's fetch quota.
     let records = outcome
         .partitions
         .iter()
         .flat_map(|fetched| &fetched.records);
-    let read = (QuotaKey::Fetch, records.map(Bytes::len).sum());
-    let wait_ms = context.throttle(shard, Some(read));
-    let response = response(shard, header, isolation, outcome, wait_ms);
-    context.reply(encoded(header, response), held)
+    let usage = (QuotaKey::Fetch, records.map(Bytes::len).sum());
+    let throttle_ms = context.throttle(shard, Some(usage));
+
+    let response = encode_response(shard, header, isolation, outcome, throttle_ms);
+    context.reply(encoded(header, response), reservation)
 }
 
-/// Handles a follower's fetch, to which no ACLs or quotas apply. It stops waiting when the follower sends another
-/// request, so that a follower can change its partitions without a new connection.
+/// Handles a follower's fetch, to which no ACLs or quotas apply. The fetch stops waiting when the
+/// follower sends another request, so that a follower can change its partitions without a new
+/// connection.
 async fn handle_follower(
     shard: &Shard,
     context: &RequestContext,
@@ -114,6 +133,7 @@ async fn handle_follower(
     };
     let is_pipelined = request.is_pipelined;
     let mut request = translate(shard, header.version, request);
+
     if !context.admission.borrow_mut().park(&shard.request_memory) {
         request.max_wait = Duration::ZERO;
     }
@@ -125,11 +145,12 @@ async fn handle_follower(
         is_pipelined,
         interrupt,
     );
-    let (outcome, held) = fetch.await;
+    let (outcome, reservation) = fetch.await;
+
     stages.record_cross_shard_time(outcome.cross_shard_time);
     stages.stamp_done();
-    let response = response(shard, header, Isolation::ReadUncommitted, outcome, 0);
-    context.reply(encoded(header, response), held)
+    let response = encode_response(shard, header, Isolation::ReadUncommitted, outcome, 0);
+    context.reply(encoded(header, response), reservation)
 }
 
 /// Removes the partitions that the client may not read from the request, and returns their errors. If there are any,
@@ -138,7 +159,7 @@ async fn handle_follower(
 /// # Errors
 /// The fetch session was created before an ACL change, or by another connection or principal. The client then starts a
 /// new session, in which every partition is authorized again.
-fn admit(
+fn remove_denied(
     shard: &Shard,
     context: &RequestContext,
     request: &mut FetchRequest,
@@ -147,6 +168,9 @@ fn admit(
     if !authorizer.is_on() {
         return Ok(Vec::new());
     }
+
+    // An incremental fetch also reads the session's other partitions, so their earlier
+    // authorization must still hold.
     let is_incremental = request.session_id != 0 && request.session_epoch > 0;
     let authorized_at = Some((authorizer.version(), request.session_id));
     if is_incremental && context.session.fetches_at.get() != authorized_at {
@@ -154,17 +178,20 @@ fn admit(
             id: request.session_id,
         });
     }
+
     let image = shard.broker.image();
     let is_readable = |requested: &FetchPartition| match &requested.topic {
         TopicKey::Name(name) => authorizer.authorize_topic(Operation::Read, name),
         TopicKey::Id(id) => {
             let topic = image.topic_by_id(*id);
+            // The broker reports an unknown topic ID.
             topic.is_none_or(|topic| authorizer.authorize_topic(Operation::Read, &topic.name))
         }
     };
     let all = std::mem::take(&mut request.partitions);
     let (allowed, denied): (Parts<_>, Parts<_>) = all.into_iter().partition(is_readable);
     request.partitions = allowed;
+
     if !denied.is_empty() {
         request.max_wait = Duration::ZERO;
     }
@@ -185,9 +212,13 @@ fn rejection(request: &WireRequest, accepts_followers: bool) -> Option<i16> {
     if !matches!(request.isolation_level, 0 | 1) {
         return Some(UNKNOWN_SERVER_ERROR);
     }
-    (request.replica_id >= 0 && !accepts_followers).then_some(NOT_LEADER_OR_FOLLOWER)
+    if request.replica_id >= 0 && !accepts_followers {
+        return Some(NOT_LEADER_OR_FOLLOWER);
+    }
+    None
 }
 
+/// Builds the response to a rejected request, with `error_code` on every requested partition.
 fn rejected(request: WireRequest, error_code: i16) -> FetchResponse {
     let topics = request.topics.into_iter().map(|topic| FetchTopicResponse {
         partitions: topic
@@ -197,6 +228,9 @@ fn rejected(request: WireRequest, error_code: i16) -> FetchResponse {
             .collect(),
         topic: topic.topic,
     });
+
+    // NOT_LEADER_OR_FOLLOWER is an error of partitions, so it is not repeated for the whole
+    // request.
     let error_code = if error_code == UNKNOWN_SERVER_ERROR {
         error_code
     } else {
@@ -209,6 +243,7 @@ fn rejected(request: WireRequest, error_code: i16) -> FetchResponse {
     }
 }
 
+/// Converts the request to the broker's type, which has one flat list of partitions.
 fn translate(shard: &Shard, version: i16, request: WireRequest) -> FetchRequest {
     let count = request
         .topics
@@ -228,11 +263,15 @@ fn translate(shard: &Shard, version: i16, request: WireRequest) -> FetchRequest 
             max_bytes: requested.partition_max_bytes,
         }));
     }
+
     let mut forgotten = Vec::new();
     for topic in &request.forgotten {
         let key = topic_key(&topic.topic);
         forgotten.extend(topic.partitions.iter().map(|index| (key.clone(), *index)));
     }
+
+    // The client's rack matters only in a cluster, where it can select a replica to read from
+    // (KIP-392).
     let has_rack = !request.rack_id.is_empty() && shard.broker.is_cluster_node();
     FetchRequest {
         rack: has_rack.then(|| Arc::from(&*request.rack_id)),
@@ -248,20 +287,25 @@ fn translate(shard: &Shard, version: i16, request: WireRequest) -> FetchRequest 
     }
 }
 
-fn response(
+/// Encodes the outcome of a fetch, and counts its error codes for the metrics.
+fn encode_response(
     shard: &Shard,
     header: &RequestHeader,
     isolation: Isolation,
     outcome: FetchOutcome,
-    wait_ms: i32,
+    throttle_ms: i32,
 ) -> Result<Encoded, WireError> {
     if let Some(error) = outcome.error {
         shard.errors.count(ApiKey::Fetch, error.code());
-        return FetchResponseWriter::new(header, wait_ms, error.code(), 0, 0).end(&[]);
+        return FetchResponseWriter::new(header, throttle_ms, error.code(), 0, 0).end(&[]);
     }
+
+    // The response groups partitions by topic. Each run of consecutive partitions of one topic
+    // becomes an entry.
     let mut fetched = outcome.partitions;
-    let topics = fetched.chunk_by(|a, b| a.topic == b.topic).count();
-    let mut response = FetchResponseWriter::new(header, wait_ms, NONE, outcome.session_id, topics);
+    let topic_count = fetched.chunk_by(|a, b| a.topic == b.topic).count();
+    let mut response =
+        FetchResponseWriter::new(header, throttle_ms, NONE, outcome.session_id, topic_count);
     let mut leaders = Vec::new();
     for of_topic in fetched.chunk_by_mut(|a, b| a.topic == b.topic) {
         let Some(first) = of_topic.first() else {
@@ -273,12 +317,14 @@ fn response(
             TopicKey::Id(id) => BorrowedTopicRef::Id(*id),
         };
         let partitions = of_topic.iter_mut().map(|fetched| {
-            let response = partition(shard, isolation, fetched);
+            let response = partition_response(shard, isolation, fetched);
             leaders.extend(response.current_leader);
             response
         });
         response.topic(named, partitions);
     }
+
+    // Add the addresses of the leaders that the partitions' hints name (KIP-951).
     let endpoints = if leaders.is_empty() {
         Vec::new()
     } else {
@@ -287,17 +333,22 @@ fn response(
     response.end(&endpoints)
 }
 
-fn partition(
+/// Builds a partition's entry, moving the records out of `fetched`.
+fn partition_response(
     shard: &Shard,
     isolation: Isolation,
     fetched: &mut FetchedPartition,
 ) -> FetchPartitionResponse {
     let error_code = fetched.error.as_ref().map_or(NONE, BrokerError::code);
     shard.errors.count(ApiKey::Fetch, error_code);
+
     let has_stale_leader = matches!(error_code, NOT_LEADER_OR_FOLLOWER | FENCED_LEADER_EPOCH);
-    let leader = has_stale_leader
-        .then(|| leader_hint(shard, fetched))
-        .flatten();
+    let leader = if has_stale_leader {
+        leader_hint(shard, fetched)
+    } else {
+        None
+    };
+
     FetchPartitionResponse {
         high_watermark: fetched.high_watermark,
         last_stable_offset: fetched.last_stable_offset,
@@ -318,8 +369,13 @@ fn leader_hint(shard: &Shard, fetched: &FetchedPartition) -> Option<CurrentLeade
     let image = shard.broker.image();
     let topic = image.topic_by_key(&fetched.topic)?;
     if let Some(state) = topic.state(fetched.partition) {
-        return (state.leader >= 0).then(|| current_leader(shard, topic, fetched.partition));
+        if state.leader < 0 {
+            return None;
+        }
+        return Some(current_leader(shard, topic, fetched.partition));
     }
+
+    // The metadata has no state for the partition, so use the leader epoch that the fetch found.
     Some(CurrentLeader {
         leader_epoch: fetched.leader_epoch?,
         ..current_leader(shard, topic, fetched.partition)
@@ -338,9 +394,9 @@ fn aborted(
         UNKNOWN_TOPIC_OR_PARTITION | UNKNOWN_TOPIC_ID | TOPIC_AUTHORIZATION_FAILED => true,
         _ => false,
     };
-    let to_wire = |one: &Aborted| AbortedTransaction {
-        producer_id: one.producer_id,
-        first_offset: one.first_offset,
+    let to_wire = |transaction: &Aborted| AbortedTransaction {
+        producer_id: transaction.producer_id,
+        first_offset: transaction.first_offset,
     };
     is_listed.then(|| aborted.iter().map(to_wire).collect())
 }

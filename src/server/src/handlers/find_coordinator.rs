@@ -17,11 +17,14 @@ use crate::shard::Shard;
 
 /// The first version with multiple keys per request.
 const BATCHED_FROM: i16 = 4;
+/// The first version with the key type [`SHARE`].
+const SHARE_FROM: i16 = 6;
 
 /// Kafka's coordinator key types.
 const GROUP: i8 = 0;
 const TRANSACTION: i8 = 1;
-/// From version 6. The key is `GROUP:TOPIC_ID:PARTITION`, and the group's coordinator has the state.
+/// The key type for a share group's state. The key is `GROUP:TOPIC_ID:PARTITION`, and the group's
+/// coordinator has the state.
 const SHARE: i8 = 2;
 
 pub(crate) async fn handle(
@@ -29,60 +32,69 @@ pub(crate) async fn handle(
     context: &RequestContext,
     request: FindCoordinatorRequest,
 ) -> Response {
-    let rejection = rejection(shard, request.key_type).await;
+    let topic_error_code = ensure_internal_topic(shard, request.key_type).await;
+
+    // An error of the key itself takes precedence over that of the internal topic.
     let authorizer = context.authorizer(shard);
-    let rejection = |key: &str| match request.key_type {
+    let error_code_of = |key: &str| match request.key_type {
         GROUP if !authorizer.authorize_group(Operation::Describe, key) => {
             GROUP_AUTHORIZATION_FAILED
         }
         TRANSACTION if !authorizer.authorize_transactional_id(Operation::Describe, key) => {
             TRANSACTIONAL_ID_AUTHORIZATION_FAILED
         }
-        SHARE if context.header.version < 6 => INVALID_REQUEST,
+        SHARE if context.header.version < SHARE_FROM => INVALID_REQUEST,
         SHARE if !authorizer.authorize_cluster(Operation::ClusterAction) => {
             CLUSTER_AUTHORIZATION_FAILED
         }
         SHARE if key.split(':').count() < 3 => INVALID_REQUEST,
-        _ => rejection,
+        _ => topic_error_code,
     };
+    let find = |key: StrBytes| coordinator_entry(shard, error_code_of(&key), request.key_type, key);
+
     let response = FindCoordinatorResponse::default();
-    Response::FindCoordinator(if context.header.version >= BATCHED_FROM {
-        let coordinator = |key: StrBytes| found(shard, rejection(&key), request.key_type, key);
-        let keys = request.coordinator_keys.into_iter();
-        response.with_coordinators(keys.map(coordinator).collect_yielding().await)
-    } else {
-        let found = found(
-            shard,
-            rejection(&request.key),
-            request.key_type,
-            request.key,
-        );
+    if context.header.version >= BATCHED_FROM {
+        let coordinators = request
+            .coordinator_keys
+            .into_iter()
+            .map(find)
+            .collect_yielding()
+            .await;
+        return Response::FindCoordinator(response.with_coordinators(coordinators));
+    }
+
+    // Older versions have a single key, and its result in top-level fields.
+    let coordinator = find(request.key);
+    Response::FindCoordinator(
         response
-            .with_error_code(found.error_code)
-            .with_error_message(Some(text(error_message(found.error_code))))
-            .with_node_id(found.node_id)
-            .with_host(found.host)
-            .with_port(found.port)
-    })
+            .with_error_code(coordinator.error_code)
+            .with_error_message(Some(text(error_message(coordinator.error_code))))
+            .with_node_id(coordinator.node_id)
+            .with_host(coordinator.host)
+            .with_port(coordinator.port),
+    )
 }
 
 /// Returns the coordinator of a group or transactional ID, or an entry with the error code.
-fn found(shard: &Shard, rejection: i16, key_type: i8, key: StrBytes) -> Coordinator {
+fn coordinator_entry(shard: &Shard, error_code: i16, key_type: i8, key: StrBytes) -> Coordinator {
     let node = coordinator_node(shard, key_type, &key);
     let reply = Coordinator::default()
         .with_key(key)
         .with_node_id(BrokerId::from(-1))
         .with_port(-1)
         .with_error_message(Some(StrBytes::new()));
-    match (rejection, node) {
-        (NONE, Some(node)) => reply
-            .with_node_id(broker_id(&node))
-            .with_host(node.host)
-            .with_port(i32::from(node.port)),
-        // The internal topic is not in this broker's metadata, or the key's partition has no reachable leader.
-        (NONE, None) => reply.with_error_code(COORDINATOR_NOT_AVAILABLE),
-        _ => reply.with_error_code(rejection),
+    if error_code != NONE {
+        return reply.with_error_code(error_code);
     }
+
+    let Some(node) = node else {
+        // The internal topic is not in this broker's metadata, or the key's partition has no reachable leader.
+        return reply.with_error_code(COORDINATOR_NOT_AVAILABLE);
+    };
+    reply
+        .with_node_id(broker_id(&node))
+        .with_host(node.host)
+        .with_port(i32::from(node.port))
 }
 
 /// Returns the broker that coordinates a key, with its address on the request's listener.
@@ -90,6 +102,7 @@ fn coordinator_node(shard: &Shard, key_type: i8, key: &str) -> Option<Node> {
     let broker = &shard.broker;
     let id = match key_type {
         TRANSACTION => broker.transaction_coordinator_node(key),
+        // The group ID may itself contain colons, so split the key from the right.
         SHARE => broker.group_coordinator_node(key.rsplitn(3, ':').last()?),
         _ => broker.group_coordinator_node(key),
     }?;
@@ -97,7 +110,7 @@ fn coordinator_node(shard: &Shard, key_type: i8, key: &str) -> Option<Node> {
 }
 
 /// Ensures that the coordinators' internal topic exists. Returns the error code, or [`NONE`] on success.
-async fn rejection(shard: &Shard, key_type: i8) -> i16 {
+async fn ensure_internal_topic(shard: &Shard, key_type: i8) -> i16 {
     let ensured = match key_type {
         GROUP | SHARE => shard.broker.ensure_group_coordinators().await,
         TRANSACTION => shard.broker.ensure_transaction_coordinators().await,

@@ -16,6 +16,9 @@ use crate::request::RequestContext;
 use crate::security::{AUTHORIZED_OPERATIONS_OMITTED, Authorizer};
 use crate::shard::Shard;
 
+/// The longest ID of a share group, in bytes.
+pub(super) const SHARE_GROUP_ID_BYTES_MAX: usize = 1024;
+
 /// Copies a string from a request, so that group state does not keep the frame alive.
 pub(super) fn owned(text: &StrBytes) -> Arc<str> {
     Arc::from(&**text)
@@ -89,19 +92,19 @@ pub(super) fn error_fields<T>(result: &Result<T, GroupError>) -> (i16, Option<Ar
     )
 }
 
-/// Checks that all nodes know a kind of group.
+/// Checks that `feature` is enabled, which means that all nodes know the kind of group that it
+/// stands for.
 pub(super) fn check_feature(
     authorizer: &Authorizer<'_>,
     feature: &'static str,
 ) -> Result<(), GroupError> {
-    authorizer
-        .image()
-        .has_feature(feature, 1)
-        .then_some(())
-        .ok_or(GroupError::FeatureDisabled(feature))
+    if !authorizer.image().has_feature(feature, 1) {
+        return Err(GroupError::FeatureDisabled(feature));
+    }
+    Ok(())
 }
 
-/// Checks a feature, and that the client may perform `operation` on a group.
+/// Checks that `feature` is enabled, and that the client may perform `operation` on a group.
 pub(super) fn admit(
     authorizer: &Authorizer<'_>,
     feature: &'static str,
@@ -109,10 +112,10 @@ pub(super) fn admit(
     group: &str,
 ) -> Result<(), GroupError> {
     check_feature(authorizer, feature)?;
-    authorizer
-        .authorize_group(operation, group)
-        .then_some(())
-        .ok_or(GroupError::Denied)
+    if !authorizer.authorize_group(operation, group) {
+        return Err(GroupError::Denied);
+    }
+    Ok(())
 }
 
 /// Checks that the client may describe all these topics.
@@ -120,14 +123,24 @@ pub(super) fn authorize_topics<'a>(
     authorizer: &Authorizer<'_>,
     names: impl IntoIterator<Item = &'a Arc<str>>,
 ) -> Result<(), GroupError> {
-    names
-        .into_iter()
-        .all(|name| authorizer.authorize_topic(Operation::Describe, name))
-        .then_some(())
-        .ok_or(GroupError::TopicDenied)
+    for name in names {
+        if !authorizer.authorize_topic(Operation::Describe, name) {
+            return Err(GroupError::TopicDenied);
+        }
+    }
+    Ok(())
 }
 
-/// Asks for the descriptions of share groups or streams groups. Returns each group with its authorized operations and its reply.
+/// The outcome of describing one share group or streams group.
+pub(super) struct DescribeOutcome {
+    pub(super) group: Arc<str>,
+    /// The client's authorized operations on the group, as a bit field.
+    pub(super) operations: i32,
+    /// The coordinator's reply, or the reason why there is none.
+    pub(super) reply: Result<Reply, GroupError>,
+}
+
+/// Requests the descriptions of share groups or streams groups. Returns the outcomes in the order of `groups`.
 pub(super) async fn describe_each(
     shard: &Shard,
     context: &RequestContext,
@@ -135,37 +148,41 @@ pub(super) async fn describe_each(
     groups: Vec<Arc<str>>,
     with_operations: bool,
     request: fn(Arc<str>) -> Request,
-) -> Vec<(Arc<str>, i32, Result<Reply, GroupError>)> {
+) -> Vec<DescribeOutcome> {
     let authorizer = context.authorizer(shard);
     let check = |id: &Arc<str>| {
-        admit(&authorizer, feature, Operation::Describe, id).and(
-            (!id.is_empty())
-                .then_some(())
-                .ok_or(GroupError::InvalidGroupId),
-        )
+        admit(&authorizer, feature, Operation::Describe, id)?;
+        if id.is_empty() {
+            return Err(GroupError::InvalidGroupId);
+        }
+        Ok(())
     };
     let checks: Vec<_> = groups.iter().map(check).collect_yielding().await;
+
+    // Only the groups that passed their check go to a coordinator, and only they have a reply.
     let admitted = groups
         .iter()
         .zip(&checks)
-        .filter(|it| it.1.is_ok())
+        .filter(|(_, check)| check.is_ok())
         .map(|(id, _)| (id.clone(), request(id.clone())));
     let mut replies = shard
         .broker
         .call_group_coordinators(admitted, &shard.large_responses.budget(context))
         .await
         .into_iter();
-    let all = groups.into_iter().zip(checks).map(|(id, check)| {
+
+    let all = groups.into_iter().zip(checks).map(|(group, check)| {
         let operations = if with_operations && check.is_ok() {
-            authorizer.operations(ResourceType::Group, &id)
+            authorizer.operations(ResourceType::Group, &group)
         } else {
             AUTHORIZED_OPERATIONS_OMITTED
         };
-        (
-            id,
+        let reply = check.and_then(|()| replies.next().expect("each request has a reply"));
+        DescribeOutcome {
+            group,
             operations,
-            check.and_then(|()| replies.next().expect("each request has a reply")),
-        )
+            reply,
+        }
     });
     all.collect_yielding().await
 }

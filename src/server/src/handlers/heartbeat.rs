@@ -22,28 +22,30 @@ pub(crate) async fn handle(
         let denied = HeartbeatResponse::default().with_error_code(GroupError::Denied.code());
         return Response::Heartbeat(denied);
     }
+
     let heartbeat = Heartbeat {
         group: group.clone(),
         generation: request.generation_id,
         member: owned(&request.member_id),
         instance: owned_option(request.group_instance_id.as_ref()),
     };
-    let result = match shard
+    let reply = shard
         .broker
         .call_group_coordinator(group, Request::Heartbeat(heartbeat))
-        .await
-    {
+        .await;
+    let result = match reply {
         Ok(Reply::Heartbeat(result)) => result,
         Ok(other) => unexpected_response(&other),
         Err(error) => Err(error),
     };
-    let code = code_of(&while_loading(result));
+
+    let code = code_of(&ignore_loading(result));
     Response::Heartbeat(HeartbeatResponse::default().with_error_code(code))
 }
 
 /// Reports success while the coordinator is loading, as Kafka does, because some clients treat any error here as fatal.
 /// A later heartbeat gets the real result.
-fn while_loading(result: Result<(), GroupError>) -> Result<(), GroupError> {
+fn ignore_loading(result: Result<(), GroupError>) -> Result<(), GroupError> {
     match result {
         Err(GroupError::CoordinatorLoadInProgress) => Ok(()),
         other => other,
@@ -56,10 +58,10 @@ mod tests {
 
     #[test]
     fn heartbeat_succeeds_while_coordinator_is_loading() {
-        let loading = while_loading(Err(GroupError::CoordinatorLoadInProgress));
+        let loading = ignore_loading(Err(GroupError::CoordinatorLoadInProgress));
         assert_eq!(code_of(&loading), 0);
-        let unknown = while_loading(Err(GroupError::UnknownMemberId));
+        let unknown = ignore_loading(Err(GroupError::UnknownMemberId));
         assert_eq!(code_of(&unknown), GroupError::UnknownMemberId.code());
-        assert_eq!(code_of(&while_loading(Ok(()))), 0);
+        assert_eq!(code_of(&ignore_loading(Ok(()))), 0);
     }
 }

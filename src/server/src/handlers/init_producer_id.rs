@@ -1,4 +1,5 @@
-//! InitProducerId: allocates a new producer ID, or returns that of a transactional ID with a bumped epoch.
+//! InitProducerId: allocates a new producer ID, or returns the producer ID of a transactional ID
+//! with a bumped epoch.
 
 use std::sync::Arc;
 
@@ -25,41 +26,44 @@ pub(crate) async fn handle(
     context: &RequestContext,
     request: InitProducerIdRequest,
 ) -> Response {
-    let known = (request.producer_id.0, request.producer_epoch);
     // The producer ID and epoch must be both present or both absent.
-    if (known.0 == NO_ID) != (known.1 == NO_EPOCH) {
+    let has_id = request.producer_id.0 != NO_ID;
+    let has_epoch = request.producer_epoch != NO_EPOCH;
+    if has_id != has_epoch {
         return rejected(INVALID_REQUEST);
     }
+
     let authorizer = context.authorizer(shard);
-    let denied = match &request.transactional_id {
-        Some(id) if !authorizer.authorize_transactional_id(Operation::Write, id) => {
-            Some(TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
-        }
-        Some(_) => None,
+    let result = match request.transactional_id {
+        // An idempotent producer always gets a new ID with epoch 0.
         None => {
             let is_authorized = authorizer.is_allowed_on_cluster(Operation::IdempotentWrite)
                 || authorizer.is_allowed_on_any_topic(Operation::Write);
-            (!is_authorized).then_some(CLUSTER_AUTHORIZATION_FAILED)
+            if !is_authorized {
+                return rejected(CLUSTER_AUTHORIZATION_FAILED);
+            }
+
+            let allocated = shard.broker.allocate_producer_id().await;
+            allocated.map(|id| (id, 0)).map_err(|error| error.code())
         }
-    };
-    if let Some(error_code) = denied {
-        return rejected(error_code);
-    }
-    let given = match request.transactional_id {
-        None => {
-            let fresh = shard.broker.allocate_producer_id().await;
-            fresh.map(|id| (id, 0)).map_err(|error| error.code())
-        }
+        // A transactional producer gets its ID and epoch from the transaction coordinator.
         Some(id) => {
-            let expected = (known.0 != NO_ID).then_some(known);
+            if !authorizer.authorize_transactional_id(Operation::Write, &id) {
+                return rejected(TRANSACTIONAL_ID_AUTHORIZATION_FAILED);
+            }
+
+            let expected = has_id.then_some((request.producer_id.0, request.producer_epoch));
             let timeout_ms = request.transaction_timeout_ms;
             let id = Arc::from(&**id);
-            let given = shard.broker.init_transactional_id(id, timeout_ms, expected);
-            let rejection = |error| code(error, context.header.version, FENCED_FROM);
-            given.await.map_err(rejection)
+            let initialized = shard
+                .broker
+                .init_transactional_id(id, timeout_ms, expected)
+                .await;
+            initialized.map_err(|error| code(error, context.header.version, FENCED_FROM))
         }
     };
-    match given {
+
+    match result {
         Ok((id, epoch)) => Response::InitProducerId(
             InitProducerIdResponse::default()
                 .with_producer_id(ProducerId::from(id))

@@ -15,7 +15,7 @@ use super::groups::{identity, owned, owned_option, shown, shown_option, unexpect
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
-/// The first version with a rebalance timeout. Earlier ones use the session timeout instead.
+/// The first version with a rebalance timeout. Earlier versions use the session timeout instead.
 const REBALANCE_TIMEOUT_FROM: i16 = 1;
 /// The first version in which a new member is assigned an ID and must rejoin with it (KIP-394).
 const KNOWN_MEMBER_FROM: i16 = 4;
@@ -36,14 +36,19 @@ pub(crate) async fn handle(
     {
         return Response::JoinGroup(rejected(&GroupError::Denied, &Arc::from("")));
     }
+
     let mut join = translate(context, request, group.clone());
     join.has_denied_topics = has_denied_topics(shard, context, &join).await;
+
+    // The reply comes only when the rebalance completes, so release the request's memory as soon as
+    // the coordinator has taken the request.
     let response = shard
         .broker
         .call_group_coordinator_parked(&group, Request::Join(join), || {
             context.admission.borrow_mut().release_request()
         })
         .await;
+
     Response::JoinGroup(match response {
         Ok(Reply::Joined(Ok(joined))) => success(joined),
         Ok(Reply::Joined(Err((error, member)))) => rejected(&error, &member),
@@ -58,6 +63,7 @@ async fn has_denied_topics(shard: &Shard, context: &RequestContext, join: &JoinG
     if !authorizer.has_rules() || &*join.protocol_type != "consumer" {
         return false;
     }
+
     let names = join
         .protocols
         .iter()

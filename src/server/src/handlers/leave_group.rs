@@ -28,6 +28,8 @@ pub(crate) async fn handle(
         let denied = LeaveGroupResponse::default().with_error_code(GroupError::Denied.code());
         return Response::LeaveGroup(denied);
     }
+
+    // Older versions name a single member in a top-level field.
     let members = if context.header.version >= BATCHED_FROM {
         request.members
     } else {
@@ -42,24 +44,25 @@ pub(crate) async fn handle(
         group: group.clone(),
         members: leaving.collect_yielding().await,
     };
+
+    let reply = shard
+        .broker
+        .call_group_coordinator(group, Request::Leave(leave))
+        .await;
+
     let response = LeaveGroupResponse::default();
-    Response::LeaveGroup(
-        match shard
-            .broker
-            .call_group_coordinator(group, Request::Leave(leave))
-            .await
-        {
-            Ok(Reply::Left(Ok(members))) => {
-                response.with_members(members.into_iter().map(member).collect_yielding().await)
-            }
-            // For an unknown group, the error is reported for each member.
-            Ok(Reply::Left(Err(GroupError::UnknownMemberId))) => {
-                response.with_members(members.into_iter().map(unknown).collect())
-            }
-            Ok(Reply::Left(Err(error))) | Err(error) => response.with_error_code(error.code()),
-            Ok(other) => unexpected_response(&other),
-        },
-    )
+    let response = match reply {
+        Ok(Reply::Left(Ok(members))) => {
+            response.with_members(members.into_iter().map(member).collect_yielding().await)
+        }
+        // For an unknown group, the error is reported for each member.
+        Ok(Reply::Left(Err(GroupError::UnknownMemberId))) => {
+            response.with_members(members.into_iter().map(unknown).collect())
+        }
+        Ok(Reply::Left(Err(error))) | Err(error) => response.with_error_code(error.code()),
+        Ok(other) => unexpected_response(&other),
+    };
+    Response::LeaveGroup(response)
 }
 
 fn unknown(member: MemberIdentity) -> MemberResponse {

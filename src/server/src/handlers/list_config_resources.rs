@@ -12,6 +12,7 @@ use super::common::text;
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
+/// The resource types that Kafka defines. A request that names no type lists all of them.
 const KINDS: [ResourceKind; 5] = [
     ResourceKind::CLIENT_METRICS,
     ResourceKind::GROUP,
@@ -32,45 +33,54 @@ pub(crate) async fn handle(
             response.with_error_code(CLUSTER_AUTHORIZATION_FAILED),
         );
     }
+
     let types = request.resource_types;
-    if !types
-        .iter()
-        .all(|it| KINDS.contains(&(*it).into()) || *it == ResourceKind::LINK.number())
-    {
+    let is_supported = |number: &i8| {
+        KINDS.contains(&ResourceKind::from(*number)) || *number == ResourceKind::LINK.number()
+    };
+    if !types.iter().all(is_supported) {
         return Response::ListConfigResources(response.with_error_code(UNSUPPORTED_VERSION));
     }
-    let mut wanted = KINDS[..if context.header.version == 0 {
-        1
-    } else {
-        KINDS.len()
-    }]
-        .to_vec();
-    wanted.retain(|it| types.is_empty() || types.contains(&it.number()));
-    // Kafka's clients do not know links, so those are listed only on request.
-    wanted.extend(Some(ResourceKind::LINK).filter(|it| types.contains(&it.number())));
+    let wanted = kinds_to_list(context.header.version, &types);
+
+    // Enumerate every resource as a kind and a name. Each broker is two resources: its configs and its loggers.
     let image = authorizer.image();
-    let brokers = Vec::from_iter(
-        shard
-            .advertised_nodes(authorizer.image())
-            .into_iter()
-            .map(|it| it.id.to_string()),
-    );
+    let nodes = shard.advertised_nodes(image).into_iter();
+    let broker_ids: Vec<String> = nodes.map(|node| node.id.to_string()).collect();
     let brokers = [ResourceKind::BROKER_LOGGER, ResourceKind::Broker]
         .into_iter()
-        .flat_map(|kind| brokers.iter().map(move |id| (kind, &**id)));
-    let all = image
+        .flat_map(|kind| broker_ids.iter().map(move |id| (kind, &**id)));
+    let configured = image
         .configured_resources()
-        .map(|(it, _)| (it.kind, &*it.name))
-        .chain(brokers)
-        .chain(image.topics().map(|it| (ResourceKind::Topic, &*it.name)));
-    let listed = all
-        .filter_yielding(|(kind, _)| wanted.contains(kind))
-        .await
-        .into_iter();
-    let listed = listed.map(|(kind, name)| {
+        .map(|(resource, _)| (resource.kind, &*resource.name));
+    let topics = image
+        .topics()
+        .map(|topic| (ResourceKind::Topic, &*topic.name));
+    let all = configured.chain(brokers).chain(topics);
+
+    let listed = all.filter_yielding(|(kind, _)| wanted.contains(kind)).await;
+    let listed = listed.into_iter().map(|(kind, name)| {
         ConfigResource::default()
             .with_resource_type(kind.number())
             .with_resource_name(text(name))
     });
     Response::ListConfigResources(response.with_config_resources(listed.collect_yielding().await))
+}
+
+/// Returns the kinds of resources to list for a request that names `types`.
+fn kinds_to_list(version: i16, types: &[i8]) -> Vec<ResourceKind> {
+    let mut kinds = if version == 0 {
+        vec![ResourceKind::CLIENT_METRICS]
+    } else {
+        KINDS.to_vec()
+    };
+    if !types.is_empty() {
+        kinds.retain(|kind| types.contains(&kind.number()));
+    }
+
+    // Kafka's clients do not know links, so links are listed only on request.
+    if types.contains(&ResourceKind::LINK.number()) {
+        kinds.push(ResourceKind::LINK);
+    }
+    kinds
 }

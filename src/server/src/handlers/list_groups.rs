@@ -25,19 +25,20 @@ pub(crate) async fn handle(
         types: filter(&request.types_filter).await,
     };
     let response = ListGroupsResponse::default();
-    Response::ListGroups(match shard.broker.list_groups(filters).await {
-        Ok(groups) => {
-            let authorizer = context.authorizer(shard);
-            let lists_all = authorizer.is_allowed_on_cluster(Operation::Describe);
-            let is_visible = |group: &&Listed| {
-                lists_all
-                    || authorizer.is_allowed(Operation::Describe, ResourceType::Group, &group.group)
-            };
-            let visible = groups.iter().filter_yielding(is_visible).await;
-            response.with_groups(visible.into_iter().map(listed).collect_yielding().await)
-        }
-        Err(error) => response.with_error_code(error.code()),
-    })
+    let groups = match shard.broker.list_groups(filters).await {
+        Ok(groups) => groups,
+        Err(error) => return Response::ListGroups(response.with_error_code(error.code())),
+    };
+
+    // A client that may describe the cluster sees all groups. Any other client sees the groups that it may describe.
+    let authorizer = context.authorizer(shard);
+    let lists_all = authorizer.is_allowed_on_cluster(Operation::Describe);
+    let is_visible = |group: &&Listed| {
+        lists_all || authorizer.is_allowed(Operation::Describe, ResourceType::Group, &group.group)
+    };
+    let visible = groups.iter().filter_yielding(is_visible).await;
+    let entries = visible.into_iter().map(listed).collect_yielding().await;
+    Response::ListGroups(response.with_groups(entries))
 }
 
 /// Reduces a state or type filter to the few names that can match, because coordinators compare every group with every

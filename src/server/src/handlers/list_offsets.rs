@@ -1,4 +1,5 @@
-//! ListOffsets: earliest, latest, by time, and the largest timestamp.
+//! ListOffsets: looks up the earliest offset, the latest offset, the offset for a time, or the
+//! offset of the largest timestamp.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,6 +27,12 @@ const DEBUGGING_REPLICA_ID: i32 = -2;
 /// The first version whose clients know OFFSET_NOT_AVAILABLE (KIP-207).
 const OFFSET_NOT_AVAILABLE_FROM: i16 = 5;
 
+/// Kafka's special timestamps, other than -1 (latest) and -2 (earliest), which every version has.
+const MAX_TIMESTAMP: i64 = -3;
+const EARLIEST_LOCAL_TIMESTAMP: i64 = -4;
+const LATEST_TIERED_TIMESTAMP: i64 = -5;
+const EARLIEST_PENDING_UPLOAD_TIMESTAMP: i64 = -6;
+
 pub(crate) async fn handle(
     shard: &Shard,
     context: &RequestContext,
@@ -33,22 +40,29 @@ pub(crate) async fn handle(
 ) -> Response {
     let authorizer = context.authorizer(shard);
     let requested = || {
-        request
-            .topics
-            .iter()
-            .flat_map(|t| t.partitions.iter().map(move |p| (t, p)))
+        request.topics.iter().flat_map(|topic| {
+            topic
+                .partitions
+                .iter()
+                .map(move |partition| (topic, partition))
+        })
     };
-    let twice: BTreeSet<_> =
-        duplicates(requested().map(|(t, p)| (t.name.as_bytes(), p.partition_index))).await;
+    let keys =
+        requested().map(|(topic, partition)| (topic.name.as_bytes(), partition.partition_index));
+    let duplicated: BTreeSet<_> = duplicates(keys).await;
+
+    // Each requested partition gets an entry in `rejections`: either its error, or `None` if it has
+    // a query.
     let mut queries = Vec::new();
     let mut rejections = Vec::new();
     let mut work = YieldBudget::default();
     for (topic, partition) in requested() {
         work.spend(1).await;
-        if twice.contains(&(topic.name.as_bytes(), partition.partition_index)) {
+        if duplicated.contains(&(topic.name.as_bytes(), partition.partition_index)) {
             rejections.push(Some(BrokerError::DuplicatePartition));
             continue;
         }
+
         let target = authorizer.topic_named(Operation::Describe, &topic.name);
         let is_too_new = context.header.version < first_version_of(partition.timestamp);
         if is_too_new && !matches!(target, TopicTarget::Denied) {
@@ -56,6 +70,7 @@ pub(crate) async fn handle(
             rejections.push(Some(BrokerError::UnsupportedVersion(error)));
             continue;
         }
+
         rejections.push(None);
         queries.push(OffsetQuery {
             topic: target,
@@ -64,20 +79,26 @@ pub(crate) async fn handle(
             timestamp: partition.timestamp,
         });
     }
-    let broker = &shard.broker;
-    let isolation = isolation(request.isolation_level);
-    let is_for_replica = request.replica_id.0 == DEBUGGING_REPLICA_ID;
+
+    // A query for a replica's own offsets has no isolation level.
+    let isolation = if request.replica_id.0 == DEBUGGING_REPLICA_ID {
+        None
+    } else {
+        Some(isolation(request.isolation_level))
+    };
     let timeout_ms = u64::try_from(request.timeout_ms).ok().filter(|ms| *ms > 0);
-    let isolation = (!is_for_replica).then_some(isolation);
     let wait_max = timeout_ms.map(Duration::from_millis);
-    let responses = broker
+    let responses = shard
+        .broker
         .list_offsets_within(isolation, queries, wait_max)
         .await;
+
+    // Merge the rejections and the broker's results back into request order.
     let mut responses = responses.into_iter();
     let mut rejections = rejections.into_iter();
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|partition| {
-            let result = match rejections.next().expect("one for each partition") {
+            let result = match rejections.next().expect("each partition has an entry") {
                 Some(error) => Err(error),
                 None => responses
                     .next()
@@ -120,12 +141,12 @@ fn partition_response(
 /// Returns the first version that supports `timestamp`, whose negative values have special meanings.
 fn first_version_of(timestamp: i64) -> i16 {
     match timestamp {
-        -3 => 7,
-        -4 => 8,
-        -5 => 9,
-        -6 => 11,
+        MAX_TIMESTAMP => 7,
+        EARLIEST_LOCAL_TIMESTAMP => 8,
+        LATEST_TIERED_TIMESTAMP => 9,
+        EARLIEST_PENDING_UPLOAD_TIMESTAMP => 11,
         // No version defines these values.
-        ..-6 => i16::MAX,
+        ..EARLIEST_PENDING_UPLOAD_TIMESTAMP => i16::MAX,
         _ => 1,
     }
 }

@@ -20,14 +20,23 @@ use crate::shard::Shard;
 
 /// Kafka's transient transaction states that this broker never enters, because it merges each with the following
 /// transition.
-const NEVER: [&str; 2] = ["Dead", "PrepareEpochFence"];
+const UNUSED_STATES: [&str; 2] = ["Dead", "PrepareEpochFence"];
 
 pub(crate) async fn handle(
     shard: &Shard,
     context: &RequestContext,
     request: ListTransactionsRequest,
 ) -> Response {
-    Response::ListTransactions(listed(shard, context, request).await)
+    let (states, unknown_states) = parse_states(&request.state_filters);
+    let response = ListTransactionsResponse::default().with_unknown_state_filters(unknown_states);
+
+    let response = match list(shard, context, &request, states).await {
+        Ok(transactions) => response
+            .with_error_code(NONE)
+            .with_transaction_states(transactions),
+        Err(error_code) => response.with_error_code(error_code),
+    };
+    Response::ListTransactions(response)
 }
 
 /// Returns the request's regular expression, unless it is absent or empty.
@@ -36,80 +45,76 @@ pub(crate) fn pattern(request: &ListTransactionsRequest) -> Option<&str> {
     pattern.filter(|pattern| !pattern.is_empty())
 }
 
-async fn listed(
-    shard: &Shard,
-    context: &RequestContext,
-    request: ListTransactionsRequest,
-) -> ListTransactionsResponse {
-    let response = ListTransactionsResponse::default();
-    let requested = &request.state_filters;
-    let state = |name: &StrBytes| State::from_name(name);
-    let mut states: Vec<State> = Vec::new();
-    // Deduplicate the states: coordinators compare every transactional ID with the list.
-    for state in requested.iter().filter_map(state) {
-        if !states.contains(&state) {
-            states.push(state);
+/// Splits a state filter into the distinct states that it names, and the names that Kafka does not define.
+fn parse_states(names: &[StrBytes]) -> (Vec<State>, Vec<StrBytes>) {
+    let mut states = Vec::new();
+    let mut unknown = Vec::new();
+    for name in names {
+        match State::from_name(name) {
+            // Drop duplicates, because coordinators compare every transactional ID with the whole list.
+            Some(state) if !states.contains(&state) => states.push(state),
+            None if !UNUSED_STATES.contains(&&**name) => unknown.push(name.clone()),
+            _ => {}
         }
     }
-    let unknown: Vec<StrBytes> = requested
-        .iter()
-        .filter(|name| state(name).is_none() && !NEVER.contains(&&***name))
-        .cloned()
-        .collect();
-    // The filter names only states that never occur.
-    let nothing = states.is_empty() && !requested.is_empty();
-    let response = response.with_unknown_state_filters(unknown);
+    (states, unknown)
+}
+
+/// Returns the transactions that pass the request's filters and that the client may describe, or an error code.
+async fn list(
+    shard: &Shard,
+    context: &RequestContext,
+    request: &ListTransactionsRequest,
+    states: Vec<State>,
+) -> Result<Vec<TransactionState>, i16> {
     let principal = context.session.access.principal();
-    let pattern = match pattern(&request) {
-        Some(pattern) => shard
-            .regex_queue
-            .compile(&principal, pattern)
-            .await
-            .map(Some),
-        None => Ok(None),
+    let pattern = match pattern(request) {
+        Some(pattern) => {
+            let compiled = shard.regex_queue.compile(&principal, pattern).await;
+            Some(compiled.map_err(|error| error.code())?)
+        }
+        None => None,
     };
-    let pattern = match pattern {
-        Ok(pattern) => pattern,
-        Err(error) => return response.with_error_code(error.code()),
-    };
+
+    // A filter that names only states that never occur matches nothing, although its empty list would match everything.
+    let matches_nothing = states.is_empty() && !request.state_filters.is_empty();
     let filters = Filters {
         states,
         producer_ids: Arc::new(request.producer_id_filters.iter().map(|id| id.0).collect()),
         longer_than_ms: (request.duration_filter >= 0).then_some(request.duration_filter),
     };
-    let found = match shard.broker.list_transactions(filters).await {
-        Ok(found) => found,
-        Err(error) => return response.with_error_code(error.code()),
-    };
+    let found = shard
+        .broker
+        .list_transactions(filters)
+        .await
+        .map_err(|error| error.code())?;
+    if matches_nothing {
+        return Ok(Vec::new());
+    }
+
     let authorizer = context.authorizer(shard);
     let is_visible =
         |id: &str| authorizer.is_allowed(Operation::Describe, ResourceType::TransactionalId, id);
-    let found = match pattern {
-        _ if nothing => Vec::new(),
-        Some(mut pattern) => match pattern.filter(found, |listed| &listed.id, is_visible).await {
-            Ok(matched) => {
-                // Acquire the large-response permit while still holding the regex permit, which until then limits how
-                // many lists of matches are in memory.
-                let replies = &shard.large_responses;
-                let lags = context.lags.get();
-                replies
-                    .acquire_permit(context, ResponseClass::FromOthers, lags)
-                    .await;
-                matched
-            }
-            Err(error) => return response.with_error_code(error.code()),
-        },
-        None => {
-            found
-                .into_iter()
-                .filter_yielding(|listed| is_visible(&listed.id))
-                .await
-        }
+    let visible = if let Some(mut pattern) = pattern {
+        let matched = pattern
+            .filter(found, |listed| &listed.id, is_visible)
+            .await
+            .map_err(|error| error.code())?;
+
+        // Acquire the large-response permit while `pattern` still holds the regex permit. Until then, the regex permit limits how many lists of matches are in memory.
+        let lags = context.lags.get();
+        shard
+            .large_responses
+            .acquire_permit(context, ResponseClass::FromOthers, lags)
+            .await;
+        matched
+    } else {
+        found
+            .into_iter()
+            .filter_yielding(|listed| is_visible(&listed.id))
+            .await
     };
-    let states = found.iter().map(reply).collect_yielding().await;
-    response
-        .with_error_code(NONE)
-        .with_transaction_states(states)
+    Ok(visible.iter().map(reply).collect_yielding().await)
 }
 
 fn reply(listed: &Listed) -> TransactionState {

@@ -1,4 +1,7 @@
-//! Metadata: the brokers, and topics by name or ID. May auto-create unknown topics.
+//! Metadata: the brokers, and topics by name or ID.
+//!
+//! [`handle`] parses which topics the request selects, has a `TopicDescriber` build their entries,
+//! and adds the brokers. Unknown topics that are requested by name may be auto-created first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -54,27 +57,17 @@ pub(crate) async fn handle(
         Ok(requested) => requested,
         Err(error_code) => return Response::Metadata(rejected(request, error_code)),
     };
+
     let describer = TopicDescriber {
         context,
         shard,
         version,
         authorizer: context.authorizer(shard),
-        operations: request.include_topic_authorized_operations,
+        includes_operations: request.include_topic_authorized_operations,
     };
     let is_listing = matches!(requested, RequestedTopics::All);
     let topics = match requested {
-        RequestedTopics::All => {
-            let image = shard.broker.image();
-            let is_visible = |topic: &&Arc<Topic>| {
-                let authorizer = &describer.authorizer;
-                authorizer.is_allowed(Operation::Describe, ResourceType::Topic, &topic.name)
-            };
-            let visible = image.topics().filter_yielding(is_visible).await.into_iter();
-            visible
-                .map(|topic| describer.known(&image, topic))
-                .collect_weighted(partitions)
-                .await
-        }
+        RequestedTopics::All => describer.all().await,
         RequestedTopics::Ids(ids) => describer.by_id(&ids).await,
         RequestedTopics::Names(names) => {
             describer
@@ -82,16 +75,18 @@ pub(crate) async fn handle(
                 .await
         }
     };
+
+    // Keep listing a broker for a while after it was fenced: producers and consumers fail over faster if the broker's entry outlasts its leaderships. Requests for all topics come from tools, which get only the live brokers.
     let image = shard.broker.image();
     let live = shard.advertised_nodes(&image);
-    // Producers and consumers fail over faster if a broker outlasts its leaderships. Tools list all topics.
-    let mut leaving = shard.fenced_nodes(&image);
-    leaving.retain(|node| !is_listing && shard.broker.is_recently_fenced(node.id));
+    let mut recently_fenced = shard.fenced_nodes(&image);
+    recently_fenced.retain(|node| !is_listing && shard.broker.is_recently_fenced(node.id));
+
     let is_requested = request.include_cluster_authorized_operations;
     let cluster_operations = describer.authorizer.cluster_operations(is_requested);
     Response::Metadata(
         MetadataResponse::default()
-            .with_brokers(live.iter().chain(&leaving).map(broker).collect())
+            .with_brokers(live.iter().chain(&recently_fenced).map(broker).collect())
             .with_cluster_id(Some(shard.advertised_cluster_id(&image)))
             .with_controller_id(shard.advertised_controller(&live))
             .with_topics(topics)
@@ -121,6 +116,7 @@ async fn requested(
         Some([]) if version < EMPTY_IS_ALL_BEFORE => return Ok(RequestedTopics::All),
         Some(topics) => topics,
     };
+
     let ids: BTreeSet<Uuid> = topics
         .iter()
         .map(|topic| topic.topic_id)
@@ -130,13 +126,16 @@ async fn requested(
     if (IDS_PRESENT_FROM..IDS_WORK_FROM).contains(&version) && (nameless || !ids.is_empty()) {
         return Err(INVALID_REQUEST);
     }
+
+    // If any topic has an ID, the names are ignored.
     if !ids.is_empty() {
         return Ok(RequestedTopics::Ids(ids));
     }
     if nameless {
-        // Neither a name nor an id.
+        // An entry has neither a name nor an ID.
         return Err(UNKNOWN_SERVER_ERROR);
     }
+
     let names = topics
         .iter()
         .filter_map(|topic| topic.name.as_ref())
@@ -144,6 +143,8 @@ async fn requested(
     Ok(RequestedTopics::Names(names.collect_yielding().await))
 }
 
+/// Builds the response to a rejected request, with `error_code` on the response and on every
+/// requested topic.
 fn rejected(request: MetadataRequest, error_code: i16) -> MetadataResponse {
     let topics = request.topics.unwrap_or_default().into_iter().map(|topic| {
         MetadataResponseTopic::default()
@@ -162,41 +163,56 @@ struct TopicDescriber<'a> {
     version: i16,
     authorizer: Authorizer<'a>,
     /// Whether to include authorized operations.
-    operations: bool,
+    includes_operations: bool,
 }
 
 impl TopicDescriber<'_> {
+    /// Returns the client's authorized operations on a topic, if the request asks for them.
     fn operations(&self, name: &str) -> i32 {
-        if self.operations {
+        if self.includes_operations {
             self.authorizer.operations(ResourceType::Topic, name)
         } else {
             AUTHORIZED_OPERATIONS_OMITTED
         }
     }
 
+    /// Describes every topic that the client may describe.
+    async fn all(&self) -> Vec<MetadataResponseTopic> {
+        let image = self.shard.broker.image();
+        let is_visible = |topic: &&Arc<Topic>| {
+            self.authorizer
+                .is_allowed(Operation::Describe, ResourceType::Topic, &topic.name)
+        };
+        let visible = image.topics().filter_yielding(is_visible).await;
+        let entries = visible
+            .into_iter()
+            .map(|topic| self.describe(&image, topic));
+        entries.collect_weighted(partitions).await
+    }
+
+    /// Describes the topics with these IDs. The entry of an unknown or denied topic has no name.
     async fn by_id(&self, ids: &BTreeSet<Uuid>) -> Vec<MetadataResponseTopic> {
         let image = self.shard.broker.image();
         let reply = |id: &Uuid| {
             let nameless = MetadataResponseTopic::default()
                 .with_name(None)
                 .with_topic_id(*id);
-            match image.topic_by_id(*id) {
-                None => nameless.with_error_code(UNKNOWN_TOPIC_ID),
-                Some(topic) => {
-                    if self
-                        .authorizer
-                        .authorize_topic(Operation::Describe, &topic.name)
-                    {
-                        self.known(&image, topic)
-                    } else {
-                        nameless.with_error_code(TOPIC_AUTHORIZATION_FAILED)
-                    }
-                }
+            let Some(topic) = image.topic_by_id(*id) else {
+                return nameless.with_error_code(UNKNOWN_TOPIC_ID);
+            };
+            if !self
+                .authorizer
+                .authorize_topic(Operation::Describe, &topic.name)
+            {
+                return nameless.with_error_code(TOPIC_AUTHORIZATION_FAILED);
             }
+            self.describe(&image, topic)
         };
         ids.iter().map(reply).collect_weighted(partitions).await
     }
 
+    /// Describes the topics with these names, first auto-creating the missing topics if
+    /// `may_create`.
     async fn by_name(
         &self,
         names: &BTreeSet<StrBytes>,
@@ -214,60 +230,74 @@ impl TopicDescriber<'_> {
                 missing.push(Arc::from(&**name));
             }
         }
+
         if may_create && !missing.is_empty() {
-            let can_create_any = self.authorizer.is_allowed_on_cluster(Operation::Create);
-            if !can_create_any && image.settings().auto_create_topics {
-                missing = missing
-                    .into_iter()
-                    .filter_yielding(|name| {
-                        let is_authorized =
-                            self.authorizer.authorize_topic(Operation::Create, name);
-                        if !is_authorized {
-                            rejections.insert(Arc::clone(name), TOPIC_AUTHORIZATION_FAILED);
-                        }
-                        is_authorized
-                    })
-                    .await;
-            }
-            let created = auto_create(self.shard, missing).await;
-            for (name, result) in &created {
-                let change = || Change::AutoCreateTopic(Arc::clone(name));
-                self.authorizer.audit_change(code_of(result), change);
-            }
-            let is_cluster_node = self.shard.broker.is_cluster_node();
-            rejections.extend(created.into_iter().filter_map(|(name, result)| {
-                match code_of(&result) {
-                    // The client's retry gives the leaders time to learn of the topic, as in Kafka.
-                    NONE | REQUEST_TIMED_OUT | NOT_CONTROLLER if is_cluster_node => {
-                        Some((name, LEADER_NOT_AVAILABLE))
-                    }
-                    NONE => None,
-                    error_code => Some((name, error_code)),
-                }
-            }));
+            self.create_missing(&image, missing, &mut rejections).await;
             image = self.shard.broker.image();
         }
+
         let reply = |name: &StrBytes| {
+            // A topic that exists is described, unless it is denied or its leaders may not know of it yet.
             let rejection = rejections.get(&**name).copied();
             let is_denied = rejection == Some(TOPIC_AUTHORIZATION_FAILED);
             let is_listed = !is_denied && rejection != Some(LEADER_NOT_AVAILABLE);
-            match image.topic(name).filter(|_| is_listed) {
-                Some(topic) => self.known(&image, topic),
-                None => MetadataResponseTopic::default()
-                    .with_error_code(rejection.unwrap_or_else(|| unknown_code(name)))
-                    .with_name(Some(TopicName::from(name.clone())))
-                    .with_topic_authorized_operations(if is_denied {
-                        AUTHORIZED_OPERATIONS_OMITTED
-                    } else {
-                        self.operations(name)
-                    }),
+            if is_listed && let Some(topic) = image.topic(name) {
+                return self.describe(&image, topic);
             }
+
+            let operations = if is_denied {
+                AUTHORIZED_OPERATIONS_OMITTED
+            } else {
+                self.operations(name)
+            };
+            MetadataResponseTopic::default()
+                .with_error_code(rejection.unwrap_or_else(|| unknown_code(name)))
+                .with_name(Some(TopicName::from(name.clone())))
+                .with_topic_authorized_operations(operations)
         };
         names.iter().map(reply).collect_weighted(partitions).await
     }
 
+    /// Auto-creates the `missing` topics that the client may create. Adds an error code to `rejections` for each topic that cannot be described afterwards.
+    async fn create_missing(
+        &self,
+        image: &MetadataImage,
+        mut missing: Vec<Arc<str>>,
+        rejections: &mut BTreeMap<Arc<str>, i16>,
+    ) {
+        // Without the permission on the cluster, the client needs the permission on each topic.
+        let can_create_any = self.authorizer.is_allowed_on_cluster(Operation::Create);
+        if !can_create_any && image.settings().auto_create_topics {
+            let can_create = |name: &Arc<str>| {
+                let is_authorized = self.authorizer.authorize_topic(Operation::Create, name);
+                if !is_authorized {
+                    rejections.insert(Arc::clone(name), TOPIC_AUTHORIZATION_FAILED);
+                }
+                is_authorized
+            };
+            missing = missing.into_iter().filter_yielding(can_create).await;
+        }
+
+        let created = auto_create(self.shard, missing).await;
+
+        let is_cluster_node = self.shard.broker.is_cluster_node();
+        for (name, result) in created {
+            let code = code_of(&result);
+            self.authorizer
+                .audit_change(code, || Change::AutoCreateTopic(Arc::clone(&name)));
+
+            if is_cluster_node && matches!(code, NONE | REQUEST_TIMED_OUT | NOT_CONTROLLER) {
+                // Make the client retry, as Kafka does. That gives the leaders time to learn of the topic.
+                rejections.insert(name, LEADER_NOT_AVAILABLE);
+            } else if code != NONE {
+                rejections.insert(name, code);
+            }
+        }
+    }
+
     /// Returns the broker to which the client should send a partition's requests, and the partition's error code.
     fn leader(&self, image: &MetadataImage, state: &PartitionState) -> (i32, i16) {
+        // While this node has no quorum, clients may be sent to a surviving replica. Unless the quorum is known to be down, that applies only to new connections; see `SURVIVOR_CONNECTION_AGE_MAX`.
         let survivor = self.shard.broker.survivor(state);
         if let Some(id) = survivor
             && (self.shard.broker.is_quorum_down()
@@ -275,12 +305,14 @@ impl TopicDescriber<'_> {
         {
             return (id, NONE);
         }
+
         if survivor.is_some() || self.shard.broker.is_isolated_leader(state) {
-            // This broker's metadata is probably stale. Some clients ask the same broker for as long as they stay
-            // connected to it.
+            // Close the connection after the response. This broker's metadata is probably stale,
+            // and some clients ask the same broker for as long as they stay connected to it.
             self.context.closes_connection.set(true);
             return (NO_LEADER, LEADER_NOT_AVAILABLE);
         }
+
         match self.shard.advertised_leader(image, state) {
             Ok(leader) => (leader, NONE),
             Err(_) if self.version < LISTENER_NOT_FOUND_FROM => (NO_LEADER, LEADER_NOT_AVAILABLE),
@@ -288,7 +320,8 @@ impl TopicDescriber<'_> {
         }
     }
 
-    fn known(&self, image: &MetadataImage, topic: &Topic) -> MetadataResponseTopic {
+    /// Builds the entry of an existing topic.
+    fn describe(&self, image: &MetadataImage, topic: &Topic) -> MetadataResponseTopic {
         let partition = |index| {
             let state = self.shard.broker.partition_state(topic, index);
             let (leader, error_code) = self.leader(image, &state);
@@ -320,6 +353,9 @@ async fn auto_create(
     if !broker.is_cluster_node() {
         return broker.auto_create_topics(names).await;
     }
+
+    // After a timeout, fail at once for a while, so that requests do not queue up behind the
+    // controller.
     let paused_until = &shard.auto_create_paused_until;
     if paused_until.get().is_none_or(|until| until <= now()) {
         let creating = broker.auto_create_topics(names.clone());
@@ -328,10 +364,12 @@ async fn auto_create(
             Err(_) => paused_until.set(Some(now() + CLUSTER_AUTO_CREATE_PAUSE)),
         }
     }
+
     let timed_out = |name| (name, Err(BrokerError::RequestTimedOut));
     names.into_iter().map(timed_out).collect_yielding().await
 }
 
+/// Returns the number of partitions in an entry, as a measure of the work to build it.
 fn partitions(topic: &MetadataResponseTopic) -> usize {
     topic.partitions.len()
 }

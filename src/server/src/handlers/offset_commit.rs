@@ -45,6 +45,8 @@ pub(crate) async fn handle(
             .sum();
         return response(request.topics, vec![GroupError::Denied.code(); count]);
     }
+
+    // Resolve and authorize each topic. An error of the topic applies to all of its partitions.
     let mut offsets = OffsetsToCommit::default();
     let mut work = YieldBudget::default();
     for topic in &request.topics {
@@ -62,6 +64,7 @@ pub(crate) async fn handle(
             offsets.add(&image, &name, |topic| offset(topic, partition));
         }
     }
+
     let retention_ms = (version <= RETENTION_UPTO && request.retention_time_ms >= 0)
         .then_some(request.retention_time_ms);
     let group = owned(&request.group_id);
@@ -75,24 +78,27 @@ pub(crate) async fn handle(
         transaction: None,
         offsets,
     };
-    let codes = offsets.commit(async |offsets| committed(shard, version, commit(offsets)).await);
+
+    let codes =
+        offsets.commit(async |offsets| call_coordinator(shard, version, commit(offsets)).await);
     response(request.topics, codes.await)
 }
 
 /// Sends the commit to the coordinator and returns an error code per offset.
-async fn committed(shard: &Shard, version: i16, commit: CommitOffsets) -> Vec<i16> {
+async fn call_coordinator(shard: &Shard, version: i16, commit: CommitOffsets) -> Vec<i16> {
     let group = commit.group.clone();
     let count = commit.offsets.len();
-    let results = match shard
+    let reply = shard
         .broker
         .call_group_coordinator(group, Request::Commit(commit))
-        .await
-    {
+        .await;
+    let results = match reply {
         Ok(Reply::Committed(results)) => results,
         Ok(other) => unexpected_response(&other),
         Err(error) => vec![Err(error); count],
     };
-    let known = |result: Result<(), GroupError>| match result {
+
+    let for_version = |result: Result<(), GroupError>| match result {
         Err(GroupError::GroupIdNotFound(_)) if version < NOT_FOUND_FROM => {
             Err(GroupError::IllegalGeneration)
         }
@@ -100,10 +106,11 @@ async fn committed(shard: &Shard, version: i16, commit: CommitOffsets) -> Vec<i1
     };
     results
         .into_iter()
-        .map(|result| code_of(&known(result)))
+        .map(|result| code_of(&for_version(result)))
         .collect()
 }
 
+/// Returns the name of a requested topic, looking it up by ID in versions that send IDs.
 fn name_of(
     image: &MetadataImage,
     version: i16,
@@ -112,8 +119,8 @@ fn name_of(
     if version < IDS_FROM {
         return Ok(owned(&topic.name));
     }
-    let found = image.topic_by_id(topic.topic_id);
-    let name = found.map(|topic| topic.name.clone());
+    let known = image.topic_by_id(topic.topic_id);
+    let name = known.map(|topic| topic.name.clone());
     name.ok_or(GroupError::UnknownTopicId)
 }
 
@@ -127,6 +134,7 @@ fn offset(topic: TopicRef, partition: &OffsetCommitRequestPartition) -> OffsetTo
     }
 }
 
+/// Builds the response from one error code for each partition, in request order.
 fn response(topics: Vec<OffsetCommitRequestTopic>, codes: Vec<i16>) -> Response {
     let mut codes = codes.into_iter();
     let topics = topics.into_iter().map(|topic| {

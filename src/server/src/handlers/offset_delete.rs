@@ -25,18 +25,23 @@ pub(crate) async fn handle(
         let denied = OffsetDeleteResponse::default().with_error_code(GroupError::Denied.code());
         return Response::OffsetDelete(denied);
     }
+
+    // Send only the partitions that exist and that the client may read to the coordinator.
     let image = shard.broker.image();
     let is_authorized = |name: &str| authorizer.authorize_topic(Operation::Read, name);
-    let known = |name: &str, partition: i32| {
-        let has = image.topic(name).map_or(0, |topic| topic.partitions);
-        is_authorized(name) && (0..has).contains(&partition)
+    let is_deletable = |name: &str, partition: i32| {
+        let partition_count = image.topic(name).map_or(0, |topic| topic.partitions);
+        is_authorized(name) && (0..partition_count).contains(&partition)
     };
     let topics: Vec<_> = request
         .topics
         .iter()
         .map(|topic| {
-            let indexes = topic.partitions.iter().map(|p| p.partition_index);
-            let indexes = indexes.filter(|index| known(&topic.name, *index));
+            let indexes = topic
+                .partitions
+                .iter()
+                .map(|partition| partition.partition_index);
+            let indexes = indexes.filter(|index| is_deletable(&topic.name, *index));
             (owned(&topic.name), indexes.collect::<Vec<i32>>())
         })
         .filter_yielding(|(_, indexes)| !indexes.is_empty())
@@ -48,10 +53,13 @@ pub(crate) async fn handle(
             return Response::OffsetDelete(response);
         }
     };
+
+    // Walk the request again. The coordinator's results are in the same order as the partitions
+    // that were sent.
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| {
             let index = partition.partition_index;
-            let result = if known(&topic.name, index) {
+            let result = if is_deletable(&topic.name, index) {
                 results
                     .next()
                     .expect("the coordinator returns a result for each partition")

@@ -1,5 +1,8 @@
-//! OffsetFetch: the committed offsets of one group or, from version 8, of several. Topics are identified by ID from
-//! version 10.
+//! OffsetFetch: the committed offsets of one group or, from version 8, of several. Topics are
+//! identified by ID from version 10.
+//!
+//! An older request is converted to the batched format on the way in (`one_group`), and its
+//! response is converted back on the way out (`respond`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,11 +11,12 @@ use tailwater_group::{
     FetchOffsets, FetchedOffset, FetchedOffsets, GroupError, OffsetSelection, Reply, Request,
     TopicRef,
 };
+use tailwater_metadata::error_code::NONE;
 use tailwater_security::Operation;
 use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
 use tailwater_wire::messages::offset_fetch_request::{
-    OffsetFetchRequestGroup, OffsetFetchRequestTopics,
+    OffsetFetchRequestGroup, OffsetFetchRequestTopic, OffsetFetchRequestTopics,
 };
 use tailwater_wire::messages::offset_fetch_response::{
     OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
@@ -44,11 +48,14 @@ pub(crate) async fn handle(
     } else {
         vec![one_group(request)]
     };
+
     let image = shard.broker.image();
     let ids = groups
         .iter()
         .flat_map(|group| group.topics.iter().flatten());
     let names = names(&image, ids.map(|topic| topic.topic_id));
+
+    // Ask the coordinators about the groups that the client may describe.
     let authorizer = context.authorizer(shard);
     let is_authorized = |name: &str| authorizer.authorize_topic(Operation::Describe, name);
     let denied: Vec<bool> = groups
@@ -67,44 +74,27 @@ pub(crate) async fn handle(
         .call_group_coordinators(requests, &budget)
         .await
         .into_iter();
+
     let id_of = |name: &str| image.topic(name).map(|topic| topic.id);
-    let groups = groups.into_iter().zip(denied).map(|(group, denied)| {
-        let mut reply = || responses.next().expect("each request has a response");
-        let fetched = if denied {
+    let groups = groups.into_iter().zip(denied).map(|(group, is_denied)| {
+        let fetched = if is_denied {
             Err(GroupError::Denied)
         } else {
-            match reply() {
+            match responses.next().expect("each request has a response") {
                 Ok(Reply::Fetched(fetched)) => fetched,
                 Ok(other) => unexpected_response(&other),
                 Err(error) => Err(error),
             }
         };
-        let is_denied = |topic: &OffsetFetchRequestTopics| match names.get(&topic.topic_id) {
-            Some(name) => !is_authorized(name),
-            None => version < IDS_FROM && !is_authorized(&topic.name),
-        };
-        let hidden = group
-            .topics
-            .iter()
-            .flatten()
-            .filter(|topic| is_denied(topic));
-        let hidden = hidden.map(|topic| failed(topic.clone(), &GroupError::TopicDenied));
-        let hidden: Vec<_> = hidden.collect();
-        let mut group = responded(version, group, fetched, &id_of);
-        if group.error_code == 0 && !denied {
-            // When fetching all topics, omit those that the client may not describe.
-            group.topics.retain(|topic| is_authorized(&topic.name));
-            let keys: BTreeSet<_> = hidden
-                .iter()
-                .map(|entry| (entry.topic_id, &entry.name))
-                .collect();
-            group
-                .topics
-                .retain(|topic| !keys.contains(&(topic.topic_id, &topic.name)));
-            group.topics.extend(hidden);
+
+        let denied_topics = denied_topics(version, &group, &names, &is_authorized);
+        let mut entry = group_entry(version, group, fetched, &id_of);
+        if entry.error_code == NONE && !is_denied {
+            hide_denied_topics(&mut entry, denied_topics, &is_authorized);
         }
-        group
+        entry
     });
+
     let entries = |group: &OffsetFetchResponseGroup| {
         let topics = group.topics.iter();
         topics.map(|topic| 1 + topic.partitions.len()).sum()
@@ -112,30 +102,67 @@ pub(crate) async fn handle(
     respond(version, groups.collect_weighted(entries).await)
 }
 
-fn respond(version: i16, mut groups: Vec<OffsetFetchResponseGroup>) -> Response {
-    let response = OffsetFetchResponse::default();
-    Response::OffsetFetch(if version >= BATCHED_FROM {
-        response.with_groups(groups)
-    } else {
-        let group = groups.pop().expect("older versions have exactly one group");
-        response
-            .with_error_code(if version >= GROUP_ERROR_FROM {
-                group.error_code
-            } else {
-                0
-            })
-            .with_topics(group.topics.into_iter().map(old_topic).collect())
-    })
+/// Returns an error entry for each topic that `group` names and that the client may not describe.
+fn denied_topics(
+    version: i16,
+    group: &OffsetFetchRequestGroup,
+    names: &BTreeMap<Uuid, Arc<str>>,
+    is_authorized: &dyn Fn(&str) -> bool,
+) -> Vec<OffsetFetchResponseTopics> {
+    let is_denied = |topic: &&OffsetFetchRequestTopics| match names.get(&topic.topic_id) {
+        Some(name) => !is_authorized(name),
+        None => version < IDS_FROM && !is_authorized(&topic.name),
+    };
+    let denied = group.topics.iter().flatten().filter(is_denied);
+    denied
+        .map(|topic| failed(topic.clone(), &GroupError::TopicDenied))
+        .collect()
 }
 
+/// Removes the topics that the client may not describe from a group's entry. The topics that the request named are reported with their error entries in `denied`; when all topics were requested, they are simply omitted.
+fn hide_denied_topics(
+    entry: &mut OffsetFetchResponseGroup,
+    denied: Vec<OffsetFetchResponseTopics>,
+    is_authorized: &dyn Fn(&str) -> bool,
+) {
+    entry.topics.retain(|topic| is_authorized(&topic.name));
+
+    // A denied topic ID was not sent to the coordinator, so the entry lists it as unknown. Replace that error.
+    let denied_keys: BTreeSet<_> = denied
+        .iter()
+        .map(|topic| (topic.topic_id, &topic.name))
+        .collect();
+    entry
+        .topics
+        .retain(|topic| !denied_keys.contains(&(topic.topic_id, &topic.name)));
+    entry.topics.extend(denied);
+}
+
+/// Builds the response in the format of `version`.
+fn respond(version: i16, mut groups: Vec<OffsetFetchResponseGroup>) -> Response {
+    let response = OffsetFetchResponse::default();
+    if version >= BATCHED_FROM {
+        return Response::OffsetFetch(response.with_groups(groups));
+    }
+
+    let group = groups.pop().expect("older versions have exactly one group");
+    let error_code = if version >= GROUP_ERROR_FROM {
+        group.error_code
+    } else {
+        NONE
+    };
+    let topics = group.topics.into_iter().map(old_topic).collect();
+    Response::OffsetFetch(response.with_error_code(error_code).with_topics(topics))
+}
+
+/// Converts a request from before version 8 to a group of the batched format.
 fn one_group(request: OffsetFetchRequest) -> OffsetFetchRequestGroup {
     let topics = request.topics.map(|topics| {
-        let topic =
-            |topic: tailwater_wire::messages::offset_fetch_request::OffsetFetchRequestTopic| {
-                OffsetFetchRequestTopics::default()
-                    .with_name(topic.name)
-                    .with_partition_indexes(topic.partition_indexes)
-            };
+        let topic = |topic: OffsetFetchRequestTopic| {
+            OffsetFetchRequestTopics::default()
+                .with_name(topic.name)
+                .with_partition_indexes(topic.partition_indexes)
+        };
         topics.into_iter().map(topic).collect()
     });
     OffsetFetchRequestGroup::default()
@@ -176,7 +203,8 @@ fn translate(
     }
 }
 
-fn responded(
+/// Builds a group's entry from the coordinator's result. `id_of` looks up a topic's ID by name.
+fn group_entry(
     version: i16,
     group: OffsetFetchRequestGroup,
     fetched: Result<FetchedOffsets, GroupError>,
@@ -188,12 +216,12 @@ fn responded(
         // Version 1 can report errors only per partition.
         Err(error) if version < GROUP_ERROR_FROM => {
             let topics = group.topics.into_iter().flatten();
-            return response.with_topics(topics.map(|t| failed(t, &error)).collect());
+            return response.with_topics(topics.map(|topic| failed(topic, &error)).collect());
         }
         Err(error) => return response.with_error_code(error.code()),
     };
+
     let mut topics = Vec::with_capacity(fetched.topics.len());
-    let mut unknown = Vec::new();
     for (topic, partitions) in fetched.topics {
         let TopicRef::Name(name) = topic else {
             unreachable!("the coordinator request uses topic names")
@@ -211,13 +239,14 @@ fn responded(
                 .with_partitions(partitions),
         );
     }
+
+    // A requested ID for which the coordinator returned nothing is unknown.
     if version >= IDS_FROM {
         let known: BTreeSet<Uuid> = topics.iter().map(|topic| topic.topic_id).collect();
         let is_unknown = |topic: &OffsetFetchRequestTopics| !known.contains(&topic.topic_id);
         let requested = group.topics.into_iter().flatten().filter(is_unknown);
-        unknown.extend(requested.map(|topic| failed(topic, &GroupError::UnknownTopicId)));
+        topics.extend(requested.map(|topic| failed(topic, &GroupError::UnknownTopicId)));
     }
-    topics.extend(unknown);
     response.with_topics(topics)
 }
 
@@ -227,7 +256,7 @@ fn partition(fetched: &FetchedOffset) -> OffsetFetchResponsePartitions {
         .with_committed_offset(fetched.offset)
         .with_committed_leader_epoch(fetched.leader_epoch)
         .with_metadata(shown_option(fetched.metadata.as_ref()))
-        .with_error_code(fetched.error.as_ref().map_or(0, GroupError::code))
+        .with_error_code(fetched.error.as_ref().map_or(NONE, GroupError::code))
 }
 
 /// Returns a topic entry with `error` on every partition.

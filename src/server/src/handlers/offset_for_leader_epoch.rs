@@ -20,6 +20,8 @@ pub(crate) async fn handle(
 ) -> Response {
     let image = shard.broker.image();
     let authorizer = context.authorizer(shard);
+
+    // A client with the permission to act as a broker needs no permission on the topics.
     let is_broker =
         authorizer.has_rules() && authorizer.is_allowed_on_cluster(Operation::ClusterAction);
     let queries = request.topics.iter().flat_map(|topic| {
@@ -39,6 +41,8 @@ pub(crate) async fn handle(
         .broker
         .epoch_ends(queries.collect_yielding().await)
         .await;
+
+    // The outcomes are in request order, so they can be grouped by topic again.
     let mut outcomes = outcomes.into_iter();
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|partition| {

@@ -6,8 +6,8 @@ use tailwater_group::{GroupError, OffsetToCommit, TopicRef};
 use tailwater_metadata::MetadataImage;
 use tailwater_metadata::error_code::{UNKNOWN_TOPIC_ID, UNKNOWN_TOPIC_OR_PARTITION};
 
-/// The offsets of one commit request. Those for existing partitions go to the coordinator, and results are returned in
-/// request order.
+/// The offsets of one commit request. The offsets of existing partitions go to the coordinator, and
+/// the results are returned in request order.
 #[derive(Default)]
 pub(super) struct OffsetsToCommit {
     /// The valid offsets, to be sent to the coordinator.
@@ -24,25 +24,32 @@ impl OffsetsToCommit {
         topic: &Result<Arc<str>, GroupError>,
         offset: impl FnOnce(TopicRef) -> OffsetToCommit,
     ) {
-        let checked = topic.clone().and_then(|name| {
-            let topic = image
-                .topic(&name)
-                .ok_or(GroupError::UnknownTopicOrPartition)?;
-            // Refer to the topic by ID, because it may be deleted and re-created before the coordinator gets the
-            // commit.
-            let offset = offset(TopicRef::Id(topic.id));
-            let exists = (0..topic.partitions).contains(&offset.partition);
-            exists
-                .then_some(offset)
-                .ok_or(GroupError::UnknownTopicOrPartition)
-        });
-        self.rejections.push(match checked {
+        match Self::validate(image, topic, offset) {
             Ok(offset) => {
                 self.offsets.push(offset);
-                None
+                self.rejections.push(None);
             }
-            Err(error) => Some(error),
-        });
+            Err(error) => self.rejections.push(Some(error)),
+        }
+    }
+
+    /// Builds an offset with `build`, and checks that its partition exists.
+    fn validate(
+        image: &MetadataImage,
+        topic: &Result<Arc<str>, GroupError>,
+        build: impl FnOnce(TopicRef) -> OffsetToCommit,
+    ) -> Result<OffsetToCommit, GroupError> {
+        let name = topic.as_ref().map_err(GroupError::clone)?;
+        let topic = image
+            .topic(name)
+            .ok_or(GroupError::UnknownTopicOrPartition)?;
+
+        // Refer to the topic by ID, because it may be deleted and re-created before the coordinator gets the commit.
+        let offset = build(TopicRef::Id(topic.id));
+        if !(0..topic.partitions).contains(&offset.partition) {
+            return Err(GroupError::UnknownTopicOrPartition);
+        }
+        Ok(offset)
     }
 
     /// Commits the valid offsets, if any, through `submit`, which returns an error code for each. Returns the error codes
@@ -56,6 +63,7 @@ impl OffsetsToCommit {
         } else {
             submit(self.offsets).await
         };
+
         let mut committed = committed.into_iter();
         let code = |rejection: Option<GroupError>| match rejection {
             Some(error) => error.code(),

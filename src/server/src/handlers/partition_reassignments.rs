@@ -28,12 +28,16 @@ use crate::request::RequestContext;
 use crate::security::Change;
 use crate::shard::Shard;
 
+/// Handles AlterPartitionReassignments: starts or cancels reassignments, and audits the outcome for
+/// each partition.
 pub(crate) async fn alter(
     shard: &Shard,
     context: &RequestContext,
     request: AlterPartitionReassignmentsRequest,
 ) -> Response {
     let outcomes = reassign(shard, context, &request).await;
+
+    // An error of the whole request is repeated for every partition.
     let authorizer = context.authorizer(shard);
     let mut work = YieldBudget::default();
     let mut topics = Vec::new();
@@ -50,11 +54,13 @@ pub(crate) async fn alter(
                 Err(error) => Err(error.clone()),
             };
             position += 1;
+
             authorizer.audit_change(code_of(&outcome), || Change::Reassign {
                 topic: (**topic.name).into(),
                 partition: partition.partition_index,
                 replicas: target(partition),
             });
+
             let response = ReassignablePartitionResponse::default()
                 .with_partition_index(partition.partition_index)
                 .with_error_code(code_of(&outcome));
@@ -66,6 +72,7 @@ pub(crate) async fn alter(
                 .with_partitions(partitions),
         );
     }
+
     Response::AlterPartitionReassignments(
         AlterPartitionReassignmentsResponse::default()
             .with_allow_replication_factor_change(request.allow_replication_factor_change)
@@ -80,17 +87,17 @@ fn target(partition: &ReassignablePartition) -> Option<BrokerIds> {
     Some(partition.replicas.as_ref()?.iter().map(|id| id.0).collect())
 }
 
-/// Returns one result per partition, in request order.
+/// Sends the reassignments to the controller. Returns one result per partition, in request order.
 async fn reassign(
     shard: &Shard,
     context: &RequestContext,
     request: &AlterPartitionReassignmentsRequest,
 ) -> Result<Vec<Result<(), BrokerError>>, BrokerError> {
     authorize_cluster(&context.authorizer(shard), Operation::Alter)?;
-    request
-        .topics
-        .iter()
-        .try_for_each(|topic| check_name_length(&topic.name))?;
+    for topic in &request.topics {
+        check_name_length(&topic.name)?;
+    }
+
     let all = request.topics.iter().flat_map(|topic| {
         let partitions = topic.partitions.iter();
         partitions.map(|partition| {
@@ -105,6 +112,7 @@ async fn reassign(
         reassignments: all.collect_yielding().await,
         allow_replication_factor_change: request.allow_replication_factor_change,
     };
+
     let outcomes = shard
         .broker
         .call_controller(reassignments, milliseconds(request.timeout_ms))
@@ -128,10 +136,12 @@ pub(crate) async fn list(
     if response.error_code != NONE {
         return Response::ListPartitionReassignments(response);
     }
+
     let image = shard.broker.image();
     let mut work = YieldBudget::default();
     let mut topics = Vec::new();
     if let Some(requested) = request.topics {
+        // Merge the entries first, so that a topic or partition that is named twice is listed once.
         let mut by_name = BTreeMap::<_, BTreeSet<i32>>::new();
         for topic in requested {
             work.spend(1 + topic.partition_indexes.len()).await;
@@ -153,22 +163,36 @@ pub(crate) async fn list(
     Response::ListPartitionReassignments(response.with_topics(topics))
 }
 
+/// Returns the ongoing reassignments among a topic's partitions `indexes`, or `None` if there are
+/// none.
 fn ongoing(
     topic: &Topic,
     indexes: impl IntoIterator<Item = i32>,
 ) -> Option<OngoingTopicReassignment> {
-    let partitions = indexes.into_iter().filter_map(|index| {
-        let state = topic.state(index)?;
-        let is_ongoing = !state.adding_replicas.is_empty() || !state.removing_replicas.is_empty();
-        is_ongoing.then(|| {
+    let mut partitions = Vec::new();
+    for index in indexes {
+        let Some(state) = topic.state(index) else {
+            continue;
+        };
+        if state.adding_replicas.is_empty() && state.removing_replicas.is_empty() {
+            continue;
+        }
+
+        partitions.push(
             OngoingPartitionReassignment::default()
                 .with_partition_index(index)
                 .with_replicas(broker_ids(&state.replicas))
                 .with_adding_replicas(broker_ids(&state.adding_replicas))
-                .with_removing_replicas(broker_ids(&state.removing_replicas))
-        })
-    });
-    let partitions: Vec<_> = partitions.collect();
-    let reassignment = OngoingTopicReassignment::default().with_name(topic_name(&topic.name));
-    (!partitions.is_empty()).then(|| reassignment.with_partitions(partitions))
+                .with_removing_replicas(broker_ids(&state.removing_replicas)),
+        );
+    }
+
+    if partitions.is_empty() {
+        return None;
+    }
+    Some(
+        OngoingTopicReassignment::default()
+            .with_name(topic_name(&topic.name))
+            .with_partitions(partitions),
+    )
 }

@@ -1,7 +1,10 @@
 //! Produce: the only API whose requests are pipelined.
 //!
-//! [`begin`] passes the batches to the broker, and [`poll_reply`] waits until `acks` is satisfied. The request is kept
-//! until its response is written, because the response takes its topics and partitions from it.
+//! Other handlers are async functions, and a connection runs one at a time. A produce instead has
+//! two synchronous halves, so that a connection can have many in flight without a future for each:
+//! [`begin`] passes the batches to the broker, and [`poll_reply`] is polled until `acks` is
+//! satisfied. The request is kept until its response is written, because the response repeats the
+//! request's topics and partitions.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -29,18 +32,22 @@ const CAN_ABORT_FROM: i16 = 11;
 /// The first version in which a produce adds its own partitions to the transaction.
 const ADDS_FROM: i16 = 12;
 
-/// The client ID of Kafka's admin tools, the only one allowed to write to internal topics.
+/// The client ID of Kafka's admin tools. No other client may write to internal topics.
 const ADMIN_CLIENT: &str = "__admin_client";
 
-/// Validates a produce and tries to submit its batches without waiting. Returns whether they were submitted; `false`
-/// for any other API.
+/// Validates a produce and tries to submit its batches without waiting. Returns whether the batches
+/// were submitted. Returns `false` for any other API.
 pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
     let Some(Request::Produce(request)) = &mut incoming.body else {
         return false;
     };
-    // If the quota were charged with the response, each new connection could pipeline many requests first.
-    let bytes = (QuotaKey::Produce, incoming.context.frame_bytes);
-    incoming.throttle_ms = incoming.context.throttle(shard, Some(bytes));
+
+    // Charge the quota now. If it were charged with the response, each new connection could
+    // pipeline many requests before it is throttled.
+    let usage = (QuotaKey::Produce, incoming.context.frame_bytes);
+    incoming.throttle_ms = incoming.context.throttle(shard, Some(usage));
+
+    // A transactional produce also needs the permission to write to its transactional ID.
     let version = incoming.context.header.version;
     let transaction = request.transactional_id.as_ref();
     let transaction = transaction.map(|id| ProducerTransaction {
@@ -52,6 +59,7 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
     let is_denied = transaction.as_ref().is_some_and(|transactional| {
         !authorizer.authorize_transactional_id(Operation::Write, &transactional.id)
     });
+
     let produce = incoming.produce.insert(shard.broker.produce(ProduceParams {
         acks: request.acks,
         zstd_allowed: version >= ZSTD_FROM,
@@ -59,24 +67,21 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
         internal_allowed: incoming.context.client_id.as_deref() == Some(ADMIN_CLIENT),
         timeout: milliseconds(request.timeout_ms),
     }));
-    produce.reserve(
-        request
-            .topics
-            .iter()
-            .map(|topic| topic.partitions.len())
-            .sum(),
-    );
+    produce.reserve(partition_count(request));
+
+    // Move each partition's records out of the request. The broker reports an unknown or denied topic as the outcome of the topic's partitions.
     for topic in &mut request.topics {
-        let found = if is_denied {
+        let target = if is_denied {
             TopicTarget::DeniedTransaction
         } else {
             authorizer.topic(Operation::Write, &topic.topic)
         };
         for partition in &mut topic.partitions {
             let records = partition.records.take().unwrap_or_default();
-            produce.add(found, partition.index, records);
+            produce.add(target, partition.index, records);
         }
     }
+
     produce.try_submit()
 }
 
@@ -94,25 +99,25 @@ pub(crate) fn poll_reply(
     else {
         return Poll::Ready(());
     };
+
     ready!(produce.poll(cx));
     in_flight.stages.stamp_produced(produce.times());
+
     let context = &mut incoming.context;
     reply.slow_request = context.slow_request(&in_flight.stages, || subject(shard, request));
     for rejection in produce.outcomes().filter_map(|part| part.as_ref().err()) {
         shard.errors.count(ApiKey::Produce, rejection.error.code());
     }
-    match request.acks {
+
+    if request.acks == 0 {
         // An acks=0 producer reads no response, so an error is signalled by closing the connection.
-        0 => reply.then_close = produce.outcomes().any(Result::is_err),
-        _ => {
-            let response = ProduceResponseWriter::new(
-                pipelined_responses,
-                &context.header,
-                request.topics.len(),
-            );
-            write(shard, response, request, produce, incoming.throttle_ms);
-        }
+        reply.then_close = produce.outcomes().any(Result::is_err);
+    } else {
+        let response =
+            ProduceResponseWriter::new(pipelined_responses, &context.header, request.topics.len());
+        write_response(shard, response, request, produce, incoming.throttle_ms);
     }
+
     // Free the frame's data and its memory reservation now, because the response may wait a long time for a slow
     // reader.
     context.client_id = None;
@@ -122,16 +127,20 @@ pub(crate) fn poll_reply(
     Poll::Ready(())
 }
 
-/// Describes a request by its first partition and the number of other partitions.
-fn subject(shard: &Shard, request: &ProduceRequest) -> String {
-    let count: usize = request
+fn partition_count(request: &ProduceRequest) -> usize {
+    request
         .topics
         .iter()
         .map(|topic| topic.partitions.len())
-        .sum();
+        .sum()
+}
+
+/// Describes a request for the slow-request log, by its first partition and the number of other partitions.
+fn subject(shard: &Shard, request: &ProduceRequest) -> String {
     let Some(topic) = request.topics.first() else {
         return String::new();
     };
+
     let name = match &topic.topic {
         TopicRef::Name(name) => name.to_string(),
         TopicRef::Id(id) => {
@@ -144,27 +153,29 @@ fn subject(shard: &Shard, request: &ProduceRequest) -> String {
         .partitions
         .first()
         .map_or(-1, |partition| partition.index);
-    match count {
+
+    match partition_count(request) {
         0 | 1 => format!("{name}-{index}"),
-        more => format!("{name}-{index} and {} more", more - 1),
+        count => format!("{name}-{index} and {} more", count - 1),
     }
 }
 
-fn write(
+/// Writes the response. The outcomes of `produce` are in the order of the request's partitions.
+fn write_response(
     shard: &Shard,
     mut response: ProduceResponseWriter<'_>,
     request: &ProduceRequest,
     produce: &Produce,
-    wait_ms: i32,
+    throttle_ms: i32,
 ) {
-    let mut parts = produce.outcomes();
+    let mut outcomes = produce.outcomes();
     let mut leaders = Vec::new();
     for topic in &request.topics {
         let partitions = topic.partitions.iter().map(|requested| {
-            let part = parts
+            let outcome = outcomes
                 .next()
                 .expect("the broker returns a result for each partition");
-            let response = partition(shard, &topic.topic, requested.index, part);
+            let response = partition_response(shard, &topic.topic, requested.index, outcome);
             if let Some(leader) = response.current_leader {
                 leaders.push(leader);
             }
@@ -173,23 +184,25 @@ fn write(
         response.topic(&topic.topic, partitions);
     }
     assert!(
-        parts.next().is_none(),
+        outcomes.next().is_none(),
         "the broker returns exactly one result per partition"
     );
+
+    // Add the addresses of the leaders that the partitions' hints name (KIP-951).
     if leaders.is_empty() {
-        response.end(wait_ms, &[])
+        response.end(throttle_ms, &[])
     } else {
-        response.end(wait_ms, &endpoints(shard, leaders.iter()))
+        response.end(throttle_ms, &endpoints(shard, leaders.iter()))
     }
 }
 
-fn partition(
+fn partition_response(
     shard: &Shard,
     topic: &TopicRef,
     index: i32,
-    part: &PartOutcome,
+    outcome: &PartOutcome,
 ) -> ProducePartitionResponse {
-    match part {
+    match outcome {
         Ok(produced) => ProducePartitionResponse {
             error_code: NONE,
             base_offset: produced.base_offset,
@@ -200,25 +213,34 @@ fn partition(
         Err(rejection) => {
             let error_code = rejection.error.code();
             assert_ne!(error_code, NONE, "an error has a nonzero code");
-            let record_errors = rejection.record_errors.iter().cloned();
+
+            let record_errors =
+                rejection
+                    .record_errors
+                    .iter()
+                    .cloned()
+                    .map(|(batch_index, message)| RecordError {
+                        batch_index,
+                        message: message.map(text),
+                    });
+            let current_leader = if error_code == NOT_LEADER_OR_FOLLOWER {
+                leader_of(shard, topic, index)
+            } else {
+                None
+            };
             ProducePartitionResponse {
                 log_start_offset: rejection.log_start_offset,
-                record_errors: record_errors
-                    .map(|(index, message)| RecordError {
-                        batch_index: index,
-                        message: message.map(text),
-                    })
-                    .collect(),
+                record_errors: record_errors.collect(),
                 error_message: rejection.message.clone().map(text),
-                current_leader: (error_code == NOT_LEADER_OR_FOLLOWER)
-                    .then(|| leader_of(shard, topic, index))
-                    .flatten(),
+                current_leader,
                 ..ProducePartitionResponse::with_error(index, error_code)
             }
         }
     }
 }
 
+/// Returns a partition's current leader, or `None` if the topic is unknown or the partition has no
+/// leader.
 fn leader_of(shard: &Shard, topic: &TopicRef, index: i32) -> Option<CurrentLeader> {
     let image = shard.broker.image();
     let topic = match topic {

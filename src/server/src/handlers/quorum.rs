@@ -31,29 +31,17 @@ use crate::shard::Shard;
 
 /// The name under which Kafka's tools ask for the metadata log, as partition 0.
 const METADATA_TOPIC: &str = "__cluster_metadata";
-/// How long DescribeQuorum waits for a controller. It is short, because operators use it when there is none.
+/// How long DescribeQuorum waits for a controller. The wait is short, because operators use the API
+/// when there is no controller.
 const DESCRIBE_WAIT_MAX: Duration = Duration::from_secs(3);
 
+/// Handles DescribeQuorum.
 pub(crate) async fn describe(
     shard: &Shard,
     context: &RequestContext,
     request: DescribeQuorumRequest,
 ) -> Response {
-    let described = async {
-        authorize_cluster(&context.authorizer(shard), Operation::Describe)?;
-        let is_metadata_log = matches!(&request.topics[..], [topic] if *topic.topic_name == *METADATA_TOPIC
-            && matches!(&topic.partitions[..], [partition] if partition.partition_index == 0));
-        if !is_metadata_log {
-            return Ok(unknown_partitions(request));
-        }
-        Ok(reply(
-            &shard
-                .broker
-                .call_controller(Describe, DESCRIBE_WAIT_MAX)
-                .await?,
-        ))
-    };
-    let described: Result<_, BrokerError> = described.await;
+    let described = try_describe(shard, context, request).await;
     let code = code_of(&described);
     let error_message = message(&described);
     Response::DescribeQuorum(
@@ -64,6 +52,35 @@ pub(crate) async fn describe(
     )
 }
 
+/// Asks the controller for the state of the quorum, if the request names the metadata log and nothing else.
+async fn try_describe(
+    shard: &Shard,
+    context: &RequestContext,
+    request: DescribeQuorumRequest,
+) -> Result<DescribeQuorumResponse, BrokerError> {
+    authorize_cluster(&context.authorizer(shard), Operation::Describe)?;
+    if !names_only_metadata_log(&request) {
+        return Ok(unknown_partitions(request));
+    }
+
+    let quorum = shard
+        .broker
+        .call_controller(Describe, DESCRIBE_WAIT_MAX)
+        .await?;
+    Ok(reply(&quorum))
+}
+
+fn names_only_metadata_log(request: &DescribeQuorumRequest) -> bool {
+    let [topic] = &request.topics[..] else {
+        return false;
+    };
+    let [partition] = &topic.partitions[..] else {
+        return false;
+    };
+    *topic.topic_name == *METADATA_TOPIC && partition.partition_index == 0
+}
+
+/// Builds a response that reports every requested partition as unknown.
 fn unknown_partitions(request: DescribeQuorumRequest) -> DescribeQuorumResponse {
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| {
@@ -78,6 +95,7 @@ fn unknown_partitions(request: DescribeQuorumRequest) -> DescribeQuorumResponse 
     DescribeQuorumResponse::default().with_topics(topics.collect())
 }
 
+/// Presents the quorum as Kafka does: as the replicas of the metadata log's only partition.
 fn reply(quorum: &QuorumDescription) -> DescribeQuorumResponse {
     let members = |is_voter| {
         quorum
@@ -110,6 +128,7 @@ fn reply(quorum: &QuorumDescription) -> DescribeQuorumResponse {
             .with_node_id(member.node_id.into())
             .with_listeners(listener.into_iter().collect())
     };
+
     let partition = PartitionData::default()
         .with_leader_id(quorum.leader_id.into())
         .with_leader_epoch(quorum.leader_epoch)
@@ -141,6 +160,7 @@ pub(crate) async fn add_voter(
             .await??)
     };
     let added = added.await;
+
     let change = || Change::SetVoter {
         node_id,
         is_voter: true,
@@ -152,6 +172,7 @@ pub(crate) async fn add_voter(
     Response::AddRaftVoter(response.with_error_message(message(&added)))
 }
 
+/// Removes a voter. The request has no timeout of its own.
 pub(crate) async fn remove_voter(
     shard: &Shard,
     context: &RequestContext,
@@ -168,6 +189,7 @@ pub(crate) async fn remove_voter(
             .await??)
     };
     let removed = removed.await;
+
     let change = || Change::SetVoter {
         node_id,
         is_voter: false,
@@ -179,6 +201,8 @@ pub(crate) async fn remove_voter(
     Response::RemoveRaftVoter(response.with_error_message(message(&removed)))
 }
 
+/// Checks that the client may change the voters, and that the request's cluster ID, if any, is this
+/// cluster's.
 fn check_voter_change(
     shard: &Shard,
     context: &RequestContext,

@@ -1,4 +1,9 @@
 //! SaslHandshake and SaslAuthenticate: mechanism selection and the SASL exchange.
+//!
+//! The state of the exchange is in the session's `SaslAuthenticator`. This module turns its steps
+//! into responses, and reports each success and failure to the metrics, the log and the audit log.
+//! After SaslHandshake version 0, the SASL messages are *bare*: they have a length prefix but no
+//! Kafka header.
 
 use bytes::{BufMut, BytesMut};
 use smallvec::smallvec;
@@ -33,6 +38,28 @@ pub(crate) const BARE: RequestHeader = RequestHeader {
     correlation_id: 0,
 };
 
+/// A response, and whether the connection closes after it.
+struct Outcome<R> {
+    response: R,
+    then_close: bool,
+}
+
+impl<R> Outcome<R> {
+    fn keep_open(response: R) -> Self {
+        Self {
+            response,
+            then_close: false,
+        }
+    }
+
+    fn close(response: R) -> Self {
+        Self {
+            response,
+            then_close: true,
+        }
+    }
+}
+
 /// Handles both APIs. A failed authentication closes the connection after the response is sent.
 pub(crate) async fn handle(
     shard: &Shard,
@@ -41,40 +68,52 @@ pub(crate) async fn handle(
     stages: &mut Stages,
 ) -> Reply {
     let header = &context.header;
-    let (response, fails) = match body {
+    let Outcome {
+        response,
+        then_close,
+    } = match body {
         Request::SaslHandshake(request) => handshake(shard, context, &request),
         Request::SaslAuthenticate(request) => {
-            let (result, fails) = authenticate(shard, context, &request).await;
+            let Outcome {
+                response,
+                then_close,
+            } = authenticate(shard, context, &request).await;
             if header.version == BARE.version {
-                shard.errors.count(header.api, result.error_code);
+                shard.errors.count(header.api, response.error_code);
                 stages.stamp_done();
-                return bare(context, &result, fails);
+                return bare(context, &response, then_close);
             }
-            (Response::SaslAuthenticate(result), fails)
+            Outcome {
+                response: Response::SaslAuthenticate(response),
+                then_close,
+            }
         }
         _ => unreachable!("the router passes only SASL requests"),
     };
+
     shard.errors.count_response(&response);
     stages.stamp_done();
     let mut reply = context.reply(encode(header, response), None);
-    reply.then_close |= fails;
+    reply.then_close |= then_close;
     reply
 }
 
+/// Selects the mechanism that the client asks for. The response lists the listener's mechanisms.
 fn handshake(
     shard: &Shard,
     context: &RequestContext,
     request: &SaslHandshakeRequest,
-) -> (Response, bool) {
+) -> Outcome<Response> {
     let sasl = shard.listener_security.sasl.as_ref();
     let names = sasl.map(|sasl| {
         sasl.mechanisms
             .iter()
             .map(|mechanism| text(mechanism.name()))
     });
+
     let is_bare = context.header.version < WRAPPED_FROM;
     let chosen = context.session.sasl.choose(&request.mechanism, is_bare);
-    let (error_code, fails) = match (sasl, &chosen) {
+    let (error_code, then_close) = match (sasl, &chosen) {
         (None, _) => (ILLEGAL_SASL_STATE, false),
         (Some(_), Ok(())) => (NONE, false),
         (Some(_), Err(failure)) => {
@@ -82,34 +121,39 @@ fn handshake(
             (UNSUPPORTED_SASL_MECHANISM, true)
         }
     };
+
     let response = SaslHandshakeResponse::default()
         .with_error_code(error_code)
         .with_mechanisms(names.into_iter().flatten().collect());
-    (Response::SaslHandshake(response), fails)
+    Outcome {
+        response: Response::SaslHandshake(response),
+        then_close,
+    }
 }
 
+/// Runs one step of the SASL exchange.
 async fn authenticate(
     shard: &Shard,
     context: &RequestContext,
     request: &SaslAuthenticateRequest,
-) -> (SaslAuthenticateResponse, bool) {
+) -> Outcome<SaslAuthenticateResponse> {
     let response = SaslAuthenticateResponse::default();
     let session = &context.session;
     if !session.sasl.is_in_progress() {
         let error_message = "SaslAuthenticate request received after successful authentication";
         let response = response.with_error_code(ILLEGAL_SASL_STATE);
-        return (
-            response.with_error_message(Some(text(error_message))),
-            false,
-        );
+        return Outcome::keep_open(response.with_error_message(Some(text(error_message))));
     }
+
     let previous = session.access.principal();
     let step = session
         .sasl
         .step(shard, &session.access, &request.auth_bytes)
         .await;
     let message = match step {
-        Step::Challenge(challenge) => return (response.with_auth_bytes(challenge.into()), false),
+        Step::Challenge(challenge) => {
+            return Outcome::keep_open(response.with_auth_bytes(challenge.into()));
+        }
         Step::Authenticated(last, lifetime) => {
             // Re-authenticating with an OAuth token that lists different groups changes the client's permissions, so
             // the fetch session must be authorized again.
@@ -117,20 +161,22 @@ async fn authenticate(
             if principal != previous {
                 session.fetches_at.set(None);
             }
+
             session.on_authenticated();
             context.inherit_site_throttle(shard);
             report_success(shard, context);
+
             let lifetime_ms = i64::try_from(lifetime.as_millis()).unwrap_or(i64::MAX);
             let mut response = response.with_auth_bytes(last.into());
             if principal.by_token {
                 response = with_token_owner(response, principal.name());
             }
-            return (response.with_session_lifetime_ms(lifetime_ms), false);
+            return Outcome::keep_open(response.with_session_lifetime_ms(lifetime_ms));
         }
         // Report the failure now, because the client may disconnect instead of acknowledging the rejection.
         Step::TokenRejected(failure) => {
             report_failure(shard, context, &failure);
-            return (response.with_auth_bytes(INVALID_TOKEN.into()), false);
+            return Outcome::keep_open(response.with_auth_bytes(INVALID_TOKEN.into()));
         }
         Step::RejectionAcknowledged(message) => message,
         Step::Failed(failure) => {
@@ -138,10 +184,11 @@ async fn authenticate(
             failure.message
         }
     };
-    // Slows down password guessing.
+
+    // Authentication has failed. Delay the response to slow down password guessing.
     sleep(shard.broker.image().settings().failed_authentication_delay).await;
     let response = response.with_error_code(SASL_AUTHENTICATION_FAILED);
-    (response.with_error_message(Some(text(message))), true)
+    Outcome::close(response.with_error_message(Some(text(message))))
 }
 
 /// Counts and audits a successful authentication.
@@ -166,6 +213,7 @@ fn report_failure(shard: &Shard, context: &RequestContext, failure: &AuthFailure
     shard
         .security
         .log_auth_failure(session.peer(), &shard.listener_security.name, &error);
+
     if let Some(audit) = &shard.security.audit {
         audit.record(&Event {
             user: &attempt.name,
@@ -178,16 +226,18 @@ fn report_failure(shard: &Shard, context: &RequestContext, failure: &AuthFailure
 }
 
 /// Builds a headerless response: a length prefix and the SASL message. Nothing is sent if authentication failed.
-fn bare(context: &RequestContext, result: &SaslAuthenticateResponse, fails: bool) -> Reply {
+fn bare(context: &RequestContext, result: &SaslAuthenticateResponse, then_close: bool) -> Reply {
     let message = &result.auth_bytes;
-    let mut bytes = BytesMut::with_capacity(4 + message.len());
+    let mut bytes = BytesMut::with_capacity(size_of::<i32>() + message.len());
     bytes.put_i32(i32::try_from(message.len()).expect("SASL messages are short"));
     bytes.put_slice(message);
     let encoded = Encoded {
         total_bytes: bytes.len(),
         pieces: smallvec![bytes.freeze()],
     };
-    let mut reply = context.reply(Some(encoded).filter(|_| !fails), None);
-    reply.then_close |= fails;
+
+    let encoded = if then_close { None } else { Some(encoded) };
+    let mut reply = context.reply(encoded, None);
+    reply.then_close |= then_close;
     reply
 }

@@ -1,4 +1,7 @@
 //! ShareFetch and ShareAcknowledge (KIP-932). Records are sent without copying.
+//!
+//! ShareAcknowledge has a subset of the fields of ShareFetch, so it is converted to a ShareFetch
+//! that reads nothing. Both APIs then go through `run`.
 
 use bytes::Bytes;
 use tailwater_broker::response_memory::ResponseReservation;
@@ -15,13 +18,16 @@ use tailwater_security::{Operation, QuotaKey};
 use tailwater_wire::{Flexible, Response, TopicRef};
 
 use super::common::{current_leader, endpoints};
-use super::groups::{admit, error_fields};
+use super::groups::{SHARE_GROUP_ID_BYTES_MAX, admit, error_fields};
 use crate::constants::FETCH_WAIT_MAX;
 use crate::net::connection::Reply;
 use crate::observability::request_stages::Stages;
 use crate::request::RequestContext;
 use crate::request::router::encode;
 use crate::shard::Shard;
+
+/// The longest member ID, in bytes: the length of a UUID in text form.
+const MEMBER_ID_BYTES_MAX: usize = 36;
 
 /// Handles a fetch. `lags` returns whether the client has yet to read earlier responses.
 pub(crate) async fn fetch(
@@ -31,34 +37,30 @@ pub(crate) async fn fetch(
     lags: &dyn Fn() -> bool,
     stages: &mut Stages,
 ) -> Reply {
-    let (mut response, mut held) = respond(shard, run(shard, context, request, true, lags).await);
+    let result = run(shard, context, request, true, lags).await;
+    let (mut response, reservation) = respond(shard, result);
     stages.stamp_done();
-    let records = response
+
+    // Charge the bytes of the records to the client's fetch quota.
+    let partitions = response
         .responses
         .iter()
-        .flat_map(|it| &it.partitions)
-        .flat_map(|it| &it.records.0);
-    response.throttle_time_ms = context.throttle(
-        shard,
-        Some((QuotaKey::Fetch, records.map(Bytes::len).sum())),
-    );
+        .flat_map(|topic| &topic.partitions);
+    let records = partitions.flat_map(|partition| &partition.records.0);
+    let usage = (QuotaKey::Fetch, records.map(Bytes::len).sum());
+    response.throttle_time_ms = context.throttle(shard, Some(usage));
+
     let response = Response::ShareFetch(Flexible(response));
     shard.errors.count_response(&response);
-    let encoded = match held {
-        Some(_) => encode(&context.header, response),
-        // Errors for many partitions can make a large response too.
-        None => shard
-            .large_responses
-            .encode(context, response, lags)
-            .await
-            .map(|(encoded, memory)| {
-                held = memory;
-                encoded
-            }),
-    };
-    context.reply(encoded, held)
+    if reservation.is_some() {
+        return context.reply(encode(&context.header, response), reservation);
+    }
+
+    // No memory is reserved yet, but errors for many partitions can make a large response too.
+    shard.large_responses.encode(context, response, lags).await
 }
 
+/// Handles ShareAcknowledge.
 pub(crate) async fn acknowledge(
     shard: &Shard,
     context: &RequestContext,
@@ -80,15 +82,17 @@ pub(crate) async fn acknowledge(
         ..Default::default()
     };
     let (fetched, _) = respond(shard, run(shard, context, request, false, &|| false).await);
+
+    // Keep only the results of the acknowledgements.
     let topics = fetched.responses.into_iter().map(|topic| {
         let partitions = topic
             .partitions
             .into_iter()
-            .map(|it| AcknowledgedPartition {
-                partition_index: it.partition_index,
-                error_code: it.acknowledge_error_code,
-                error_message: it.acknowledge_error_message,
-                current_leader: it.current_leader,
+            .map(|partition| AcknowledgedPartition {
+                partition_index: partition.partition_index,
+                error_code: partition.acknowledge_error_code,
+                error_message: partition.acknowledge_error_message,
+                current_leader: partition.current_leader,
             });
         AcknowledgedTopic {
             topic_id: topic.topic_id,
@@ -105,6 +109,8 @@ pub(crate) async fn acknowledge(
     }))
 }
 
+/// Validates and authorizes a request, and passes it to the broker. `is_fetch` is false for
+/// ShareAcknowledge.
 async fn run(
     shard: &Shard,
     context: &RequestContext,
@@ -116,7 +122,7 @@ async fn run(
     let group = request
         .group_id
         .as_deref()
-        .filter(|it| it.len() <= 1024)
+        .filter(|id| id.len() <= SHARE_GROUP_ID_BYTES_MAX)
         .ok_or_else(|| invalid("The group ID is missing or too long."))?;
     admit(
         &context.authorizer(shard),
@@ -124,29 +130,30 @@ async fn run(
         Operation::Read,
         group,
     )?;
-    if request
-        .member_id
-        .as_ref()
-        .is_none_or(|it| !(1..=36).contains(&it.len()))
-    {
-        return Err(invalid("The member ID must have 1 to 36 bytes."));
+
+    let member_id_bytes = request.member_id.as_ref().map_or(0, |id| id.len());
+    if !(1..=MEMBER_ID_BYTES_MAX).contains(&member_id_bytes) {
+        return Err(invalid(&format!(
+            "The member ID must have 1 to {MEMBER_ID_BYTES_MAX} bytes."
+        )));
     }
-    if request.is_renew_ack
-        && [
-            request.max_wait_ms,
-            request.min_bytes,
-            request.max_bytes,
-            request.max_records,
-        ] != [0; 4]
-    {
+    let has_fetch_limits = request.max_wait_ms != 0
+        || request.min_bytes != 0
+        || request.max_bytes != 0
+        || request.max_records != 0;
+    if request.is_renew_ack && has_fetch_limits {
         return Err(invalid("A request that renews locks cannot also fetch."));
     }
+
+    // The request may wait only if it fits in the memory pool for waiting fetches.
     let may_wait = context.admission.borrow_mut().park(&shard.request_memory);
-    request.max_wait_ms = request.max_wait_ms.min(if may_wait {
+    let wait_ms_max = if may_wait {
         FETCH_WAIT_MAX.as_millis() as i32
     } else {
         0
-    });
+    };
+    request.max_wait_ms = request.max_wait_ms.min(wait_ms_max);
+
     let authorize = |id| {
         context
             .authorizer(shard)
@@ -164,6 +171,7 @@ async fn run(
     .await
 }
 
+/// Builds the response, and returns it with the memory reservation for its records.
 fn respond(
     shard: &Shard,
     result: Result<ShareOutcome, GroupError>,
@@ -173,37 +181,37 @@ fn respond(
     let image = shard.broker.image();
     let mut responses = Vec::<ShareFetchedTopic>::new();
     let mut leaders = Vec::new();
-    for (tp, mut partition) in outcome.partitions {
-        if [partition.error_code, partition.acknowledge_error_code]
-            .iter()
-            .any(|it| matches!(*it, NOT_LEADER_OR_FOLLOWER | FENCED_LEADER_EPOCH))
-        {
+    for (key, mut partition) in outcome.partitions {
+        // Tell a client that used the wrong broker or leader epoch where the leader is (KIP-951).
+        let is_stale = |code| matches!(code, NOT_LEADER_OR_FOLLOWER | FENCED_LEADER_EPOCH);
+        if is_stale(partition.error_code) || is_stale(partition.acknowledge_error_code) {
             let leader = image
-                .topic_by_id(tp.topic)
-                .map(|topic| current_leader(shard, topic, tp.partition))
-                .filter(|it| it.leader_id >= 0);
-            let (leader_id, leader_epoch) =
-                leader.map_or((-1, -1), |it| (it.leader_id, it.leader_epoch));
+                .topic_by_id(key.topic)
+                .map(|topic| current_leader(shard, topic, key.partition))
+                .filter(|leader| leader.leader_id >= 0);
             partition.current_leader = LeaderIdAndEpoch {
-                leader_id,
-                leader_epoch,
+                leader_id: leader.map_or(-1, |leader| leader.leader_id),
+                leader_epoch: leader.map_or(-1, |leader| leader.leader_epoch),
             };
             leaders.extend(leader);
         }
+
+        // Consecutive partitions of one topic share an entry.
         match responses.last_mut() {
-            Some(last) if last.topic_id == tp.topic => last.partitions.push(partition),
+            Some(last) if last.topic_id == key.topic => last.partitions.push(partition),
             _ => responses.push(ShareFetchedTopic {
-                topic_id: tp.topic,
+                topic_id: key.topic,
                 partitions: vec![partition],
             }),
         }
     }
+
     let nodes = endpoints(shard, leaders.iter()).into_iter();
-    let nodes = nodes.map(|it| LeaderEndpoint {
-        node_id: it.node_id,
-        host: (*it.host).into(),
-        port: it.port,
-        rack: it.rack.as_deref().map(Into::into),
+    let nodes = nodes.map(|node| LeaderEndpoint {
+        node_id: node.node_id,
+        host: (*node.host).into(),
+        port: node.port,
+        rack: node.rack.as_deref().map(Into::into),
     });
     let response = ShareFetchResponse {
         throttle_time_ms: 0,

@@ -1,5 +1,9 @@
-//! The APIs of Kafka's share coordinator (KIP-932), which the group coordinator serves. Only tools use them: Tailwater's nodes
-//! exchange whole states, as `broker/src/share/peer.rs` describes.
+//! The APIs of Kafka's share coordinator (KIP-932), which initialize, read, write and delete the
+//! stored state of share partitions.
+//!
+//! Here the group's coordinator stores that state, and each handler sends it one request per
+//! partition through a `StateAccess`. Only tools use these APIs: Tailwater's nodes exchange whole
+//! states, as `broker/src/share/peer.rs` describes.
 
 use std::sync::Arc;
 
@@ -7,11 +11,12 @@ use tailwater_broker::ResponseBudget;
 use tailwater_codec::messages as m;
 use tailwater_group::{GroupError, Reply, Request, ShareState, StateOperation, StateRequest};
 use tailwater_metadata::SHARE_FEATURE;
+use tailwater_metadata::error_code::NONE;
 use tailwater_security::Operation;
 use tailwater_wire::{Flexible, Response};
 use uuid::Uuid;
 
-use super::groups::{check_feature, error_fields, unexpected_response};
+use super::groups::{SHARE_GROUP_ID_BYTES_MAX, check_feature, error_fields, unexpected_response};
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
@@ -19,6 +24,7 @@ use crate::shard::Shard;
 struct StateAccess<'a> {
     shard: &'a Shard,
     group: Arc<str>,
+    /// The result of the checks of the whole request. An error is returned for every partition.
     admission: Result<(), GroupError>,
     budget: ResponseBudget,
 }
@@ -26,10 +32,12 @@ struct StateAccess<'a> {
 impl<'a> StateAccess<'a> {
     fn new(shard: &'a Shard, context: &RequestContext, group: Arc<str>) -> Self {
         let authorizer = context.authorizer(shard);
-        let admission = match authorizer.authorize_cluster(Operation::ClusterAction) {
-            true if !(1..=1024).contains(&group.len()) => Err(GroupError::InvalidGroupId),
-            true => check_feature(&authorizer, SHARE_FEATURE),
-            false => Err(GroupError::ClusterDenied),
+        let admission = if !authorizer.authorize_cluster(Operation::ClusterAction) {
+            Err(GroupError::ClusterDenied)
+        } else if !(1..=SHARE_GROUP_ID_BYTES_MAX).contains(&group.len()) {
+            Err(GroupError::InvalidGroupId)
+        } else {
+            check_feature(&authorizer, SHARE_FEATURE)
         };
         Self {
             shard,
@@ -39,29 +47,28 @@ impl<'a> StateAccess<'a> {
         }
     }
 
+    /// Has the coordinator perform `operation` on a partition, which is given by topic ID and
+    /// index.
     async fn call(
         &self,
         partition: (Uuid, i32),
         operation: StateOperation,
     ) -> Result<ShareState, GroupError> {
+        // Yield once per partition, because a request may name many.
         tailwater_shards::yield_now().await;
         self.admission.clone()?;
-        let request = (
-            self.group.clone(),
-            Request::ShareState(StateRequest {
-                group: self.group.clone(),
-                partition,
-                operation,
-            }),
-        );
-        match Box::pin(
-            self.shard
-                .broker
-                .call_group_coordinators([request], &self.budget),
-        )
-        .await
-        .remove(0)?
-        {
+
+        let request = Request::ShareState(StateRequest {
+            group: self.group.clone(),
+            partition,
+            operation,
+        });
+        let call = self
+            .shard
+            .broker
+            .call_group_coordinators([(self.group.clone(), request)], &self.budget);
+        let mut replies = Box::pin(call).await;
+        match replies.remove(0)? {
             Reply::ShareState(result) => result,
             other => unexpected_response(&other),
         }
@@ -85,8 +92,9 @@ impl<'a> StateAccess<'a> {
     }
 }
 
-/// Applies `handle` to each partition of each topic, one at a time, and builds each topic's result with `collect`.
-async fn each<P, R, T>(
+/// Applies `handle` to the partitions of `topics`, one at a time, and builds the result of a topic
+/// with `collect`.
+async fn map_partitions<P, R, T>(
     topics: impl Iterator<Item = (Uuid, Vec<P>)>,
     handle: impl AsyncFn(Uuid, P) -> R,
     collect: fn(Uuid, Vec<R>) -> T,
@@ -102,50 +110,53 @@ async fn each<P, R, T>(
     all
 }
 
-fn changed(
-    topic_id: Uuid,
-    results: Vec<(i32, Result<ShareState, GroupError>)>,
-) -> m::StateTopicResult {
-    let partitions = results.into_iter().map(|(partition_index, result)| {
-        let (error_code, error_message) = error_fields(&result);
-        m::PartitionResult {
-            partition_index,
-            error_code,
-            error_message,
-        }
-    });
-    m::StateTopicResult {
-        topic_id,
-        partitions: partitions.collect(),
+/// Builds the result of a change to a partition's state.
+fn partition_result(
+    partition_index: i32,
+    result: &Result<ShareState, GroupError>,
+) -> m::PartitionResult {
+    let (error_code, error_message) = error_fields(result);
+    m::PartitionResult {
+        partition_index,
+        error_code,
+        error_message,
     }
 }
 
+fn topic_result(topic_id: Uuid, partitions: Vec<m::PartitionResult>) -> m::StateTopicResult {
+    m::StateTopicResult {
+        topic_id,
+        partitions,
+    }
+}
+
+/// Handles InitializeShareGroupState.
 pub(crate) async fn initialize(
     shard: &Shard,
     context: &RequestContext,
     Flexible(request): Flexible<m::InitializeShareGroupStateRequest>,
 ) -> Response {
     let access = StateAccess::new(shard, context, request.group_id);
-    let handle = async |topic, it: m::InitializeStatePartition| {
-        let operation =
-            StateOperation::Initialize(ShareState::new(it.state_epoch, it.start_offset));
-        (
-            it.partition,
-            access.call((topic, it.partition), operation).await,
-        )
+    let handle = async |topic, requested: m::InitializeStatePartition| {
+        let state = ShareState::new(requested.state_epoch, requested.start_offset);
+        let result = access
+            .call(
+                (topic, requested.partition),
+                StateOperation::Initialize(state),
+            )
+            .await;
+        partition_result(requested.partition, &result)
     };
-    let results = each(
-        request
-            .topics
-            .into_iter()
-            .map(|it| (it.topic_id, it.partitions)),
-        handle,
-        changed,
-    )
-    .await;
+
+    let topics = request
+        .topics
+        .into_iter()
+        .map(|topic| (topic.topic_id, topic.partitions));
+    let results = map_partitions(topics, handle, topic_result).await;
     Response::InitializeShareGroupState(Flexible(m::InitializeShareGroupStateResponse { results }))
 }
 
+/// Handles WriteShareGroupState: merges an update into the stored state of a partition.
 pub(crate) async fn write(
     shard: &Shard,
     context: &RequestContext,
@@ -153,66 +164,58 @@ pub(crate) async fn write(
 ) -> Response {
     let access = StateAccess::new(shard, context, request.group_id);
     let merge = async |partition, update: m::WriteStatePartition| {
-        let state = access
-            .read(partition, update.leader_epoch)
-            .await?
-            .merged(update)?;
-        access.call(partition, StateOperation::Write(state)).await
+        let stored = access.read(partition, update.leader_epoch).await?;
+        let merged = stored.merged(update)?;
+        access.call(partition, StateOperation::Write(merged)).await
     };
-    let handle = async |topic, it: m::WriteStatePartition| {
-        (it.partition, merge((topic, it.partition), it).await)
+    let handle = async |topic, update: m::WriteStatePartition| {
+        let index = update.partition;
+        let result = merge((topic, index), update).await;
+        partition_result(index, &result)
     };
-    let results = each(
-        request
-            .topics
-            .into_iter()
-            .map(|it| (it.topic_id, it.partitions)),
-        handle,
-        changed,
-    )
-    .await;
+
+    let topics = request
+        .topics
+        .into_iter()
+        .map(|topic| (topic.topic_id, topic.partitions));
+    let results = map_partitions(topics, handle, topic_result).await;
     Response::WriteShareGroupState(Flexible(m::WriteShareGroupStateResponse { results }))
 }
 
+/// Handles DeleteShareGroupState.
 pub(crate) async fn delete(
     shard: &Shard,
     context: &RequestContext,
     Flexible(request): Flexible<m::DeleteShareGroupStateRequest>,
 ) -> Response {
     let access = StateAccess::new(shard, context, request.group_id);
-    let handle = async |topic, it: m::DeleteStatePartition| {
-        (
-            it.partition,
-            access
-                .call((topic, it.partition), StateOperation::Delete)
-                .await,
-        )
+    let handle = async |topic, requested: m::DeleteStatePartition| {
+        let result = access
+            .call((topic, requested.partition), StateOperation::Delete)
+            .await;
+        partition_result(requested.partition, &result)
     };
-    let results = each(
-        request
-            .topics
-            .into_iter()
-            .map(|it| (it.topic_id, it.partitions)),
-        handle,
-        changed,
-    )
-    .await;
+
+    let topics = request
+        .topics
+        .into_iter()
+        .map(|topic| (topic.topic_id, topic.partitions));
+    let results = map_partitions(topics, handle, topic_result).await;
     Response::DeleteShareGroupState(Flexible(m::DeleteShareGroupStateResponse { results }))
 }
 
-/// Unlike Kafka's, this read does not fence the partition's leader.
+/// Handles ReadShareGroupState. Unlike in Kafka, a read does not fence the partition's leader.
 pub(crate) async fn read(
     shard: &Shard,
     context: &RequestContext,
     Flexible(request): Flexible<m::ReadShareGroupStateRequest>,
 ) -> Response {
     let access = StateAccess::new(shard, context, request.group_id);
-    let handle = async |topic,
-                        m::ReadStatePartition {
-                            partition,
-                            leader_epoch,
-                        }| {
-        let result = access.read((topic, partition), leader_epoch).await;
+    let handle = async |topic, requested: m::ReadStatePartition| {
+        let partition = requested.partition;
+        let result = access
+            .read((topic, partition), requested.leader_epoch)
+            .await;
         let (error_code, error_message) = error_fields(&result);
         let state = result.unwrap_or_default();
         m::PartitionState {
@@ -224,21 +227,20 @@ pub(crate) async fn read(
             state_batches: state.batches,
         }
     };
-    let results = each(
-        request
-            .topics
-            .into_iter()
-            .map(|it| (it.topic_id, it.partitions)),
-        handle,
-        |topic_id, partitions| m::TopicState {
-            topic_id,
-            partitions,
-        },
-    )
-    .await;
+
+    let topics = request
+        .topics
+        .into_iter()
+        .map(|topic| (topic.topic_id, topic.partitions));
+    let topic_state = |topic_id, partitions| m::TopicState {
+        topic_id,
+        partitions,
+    };
+    let results = map_partitions(topics, handle, topic_state).await;
     Response::ReadShareGroupState(Flexible(m::ReadShareGroupStateResponse { results }))
 }
 
+/// Handles ReadShareGroupStateSummary, which returns the state of a partition without its batches.
 pub(crate) async fn summarize(
     shard: &Shard,
     context: &RequestContext,
@@ -251,38 +253,31 @@ pub(crate) async fn summarize(
             .await;
         let (error_code, error_message) = error_fields(&result);
         let state = result.unwrap_or_default();
-        let ShareState {
-            state_epoch,
-            leader_epoch,
-            start_offset,
-            ..
-        } = state;
+        let delivery_complete_count = if error_code == NONE {
+            state.finished().try_into().unwrap_or(i32::MAX)
+        } else {
+            -1
+        };
         m::PartitionStateSummary {
             partition,
             error_code,
             error_message,
-            state_epoch,
-            leader_epoch,
-            start_offset,
-            delivery_complete_count: if error_code == 0 {
-                state.finished().try_into().unwrap_or(i32::MAX)
-            } else {
-                -1
-            },
+            state_epoch: state.state_epoch,
+            leader_epoch: state.leader_epoch,
+            start_offset: state.start_offset,
+            delivery_complete_count,
         }
     };
-    let results = each(
-        request
-            .topics
-            .into_iter()
-            .map(|it| (it.topic_id, it.partitions)),
-        handle,
-        |topic_id, partitions| m::TopicStateSummary {
-            topic_id,
-            partitions,
-        },
-    )
-    .await;
+
+    let topics = request
+        .topics
+        .into_iter()
+        .map(|topic| (topic.topic_id, topic.partitions));
+    let topic_summary = |topic_id, partitions| m::TopicStateSummary {
+        topic_id,
+        partitions,
+    };
+    let results = map_partitions(topics, handle, topic_summary).await;
     Response::ReadShareGroupStateSummary(Flexible(m::ReadShareGroupStateSummaryResponse {
         results,
     }))

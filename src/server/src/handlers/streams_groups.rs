@@ -1,5 +1,9 @@
 //! StreamsGroupHeartbeat and StreamsGroupDescribe (KIP-1071).
+//!
+//! The coordinator's reply to a heartbeat lists the internal topics of the application's topology
+//! that do not exist yet. The handler then creates those topics with the member's permissions.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_broker::code_of;
@@ -18,12 +22,13 @@ use super::groups::{
     admit, authorize_topics, describe_each, error_fields, identity, unexpected_response,
 };
 use crate::request::RequestContext;
-use crate::security::Change;
+use crate::security::{Authorizer, Change};
 use crate::shard::Shard;
 
 /// The longest wait for the creation of internal topics. The next heartbeat tries again.
 const CREATE_WAIT_MAX: Duration = Duration::from_secs(3);
 
+/// Handles StreamsGroupHeartbeat.
 pub(crate) async fn heartbeat(
     shard: &Shard,
     context: &RequestContext,
@@ -36,6 +41,8 @@ pub(crate) async fn heartbeat(
         error_message,
         ..result.unwrap_or_default()
     };
+
+    // The list of statuses is never null.
     response.status.get_or_insert_default();
     Response::StreamsGroupHeartbeat(Flexible(response))
 }
@@ -46,34 +53,36 @@ async fn try_heartbeat(
     request: Box<m::StreamsGroupHeartbeatRequest>,
 ) -> Result<m::StreamsGroupHeartbeatResponse, GroupError> {
     let authorizer = context.authorizer(shard);
-    let topics = || request.topology.iter().flat_map(topology_topics);
     admit(
         &authorizer,
         STREAMS_FEATURE,
         Operation::Read,
         &request.group_id,
     )?;
-    if let Some(name) = topics().find(|it| {
-        matches!(&***it, OFFSETS_TOPIC | TRANSACTIONS_TOPIC) || check_topic_name(it).is_err()
-    }) {
+
+    // The topology may name only valid topics that are not the broker's own, and that the client may describe.
+    let topics = || request.topology.iter().flat_map(topology_topics);
+    let is_forbidden = |name: &&Arc<str>| {
+        matches!(&***name, OFFSETS_TOPIC | TRANSACTIONS_TOPIC) || check_topic_name(name).is_err()
+    };
+    if let Some(name) = topics().find(is_forbidden) {
         return Err(GroupError::InvalidTopology(format!(
             "A topology cannot use the topic `{name}`."
         )));
     }
     authorize_topics(&authorizer, topics())?;
-    let mut reply = match shard
-        .broker
-        .call_group_coordinator(
-            request.group_id.clone(),
-            Request::StreamsHeartbeat(identity(context), request),
-        )
-        .await?
-    {
+
+    let group = request.group_id.clone();
+    let request = Request::StreamsHeartbeat(identity(context), request);
+    let mut reply = match shard.broker.call_group_coordinator(group, request).await? {
         Reply::StreamsHeartbeat(result) => *result?,
         other => unexpected_response(&other),
     };
+
+    // Create the missing internal topics. If that fails, append the reason to the last status,
+    // where the application sees it.
     if !reply.missing_topics.is_empty()
-        && let Err(reason) = create(shard, context, reply.missing_topics).await
+        && let Err(reason) = create_internal_topics(shard, context, reply.missing_topics).await
         && let Some(status) = reply.response.status.iter_mut().flatten().next_back()
     {
         status.status_detail = format!("{} {reason}", status.status_detail).into();
@@ -81,8 +90,9 @@ async fn try_heartbeat(
     Ok(reply.response)
 }
 
-/// Creates internal topics with the member's permissions and quota. Returns the first failure.
-async fn create(
+/// Creates internal topics with the member's permissions and quota. Returns a message for the
+/// member about the first failure.
+async fn create_internal_topics(
     shard: &Shard,
     context: &RequestContext,
     topics: Vec<m::InternalTopic>,
@@ -90,54 +100,66 @@ async fn create(
     let authorizer = context.authorizer(shard);
     if let Some(topic) = topics
         .iter()
-        .find(|it| !authorizer.authorize_topic_or_cluster(Operation::Create, &it.name))
+        .find(|topic| !authorizer.authorize_topic_or_cluster(Operation::Create, &topic.name))
     {
         return Err(format!(
             "The application needs the CREATE permission on {}.",
             topic.name
         ));
     }
-    if !context.try_charge_mutations(shard, topics.iter().map(|it| it.partitions as usize).sum()) {
+    let partition_count = topics.iter().map(|topic| topic.partitions as usize).sum();
+    if !context.try_charge_mutations(shard, partition_count) {
         return Err(QUOTA_EXCEEDED.to_owned());
     }
-    let topics = topics.iter().map(|it| CreateTopic {
-        name: it.name.to_string(),
-        num_partitions: it.partitions,
-        replication_factor: if it.replication_factor == 0 {
-            -1
-        } else {
-            it.replication_factor
-        },
-        assignments: Vec::new(),
-        configs: it
-            .topic_configs
-            .iter()
-            .map(|it| (it.key.to_string(), Some(it.value.to_string())))
-            .collect(),
-    });
-    let mut first = Ok(());
-    for (name, result) in shard
+
+    let topics = topics.iter().map(to_create_topic).collect();
+    let outcomes = shard
         .broker
-        .create_topics(topics.collect(), false, CREATE_WAIT_MAX)
-        .await
-    {
+        .create_topics(topics, false, CREATE_WAIT_MAX)
+        .await;
+
+    // Audit every outcome. A topic that already exists is no failure.
+    let mut first_failure = None;
+    for (name, result) in outcomes {
         authorizer.audit_change(code_of(&result), || Change::AutoCreateTopic((*name).into()));
         if let Err(error) = result
             && error.code() != TOPIC_ALREADY_EXISTS
         {
-            first = first.and(Err(format!("Creating {name} failed: {error}")));
+            first_failure.get_or_insert_with(|| format!("Creating {name} failed: {error}"));
         }
     }
-    first
+    first_failure.map_or(Ok(()), Err)
 }
 
+fn to_create_topic(topic: &m::InternalTopic) -> CreateTopic {
+    // A topology asks for the default replication factor with 0, and CreateTopics with -1.
+    let replication_factor = if topic.replication_factor == 0 {
+        -1
+    } else {
+        topic.replication_factor
+    };
+    let configs = topic
+        .topic_configs
+        .iter()
+        .map(|config| (config.key.to_string(), Some(config.value.to_string())));
+    CreateTopic {
+        name: topic.name.to_string(),
+        num_partitions: topic.partitions,
+        replication_factor,
+        assignments: Vec::new(),
+        configs: configs.collect(),
+    }
+}
+
+/// Handles StreamsGroupDescribe. A group is described only if the client may describe all topics of
+/// its topology.
 pub(crate) async fn describe(
     shard: &Shard,
     context: &RequestContext,
     Flexible(request): Flexible<m::StreamsGroupDescribeRequest>,
 ) -> Response {
     let authorizer = context.authorizer(shard);
-    let replies = describe_each(
+    let outcomes = describe_each(
         shard,
         context,
         STREAMS_FEATURE,
@@ -146,44 +168,50 @@ pub(crate) async fn describe(
         Request::StreamsDescribe,
     )
     .await;
-    let groups = replies
-        .into_iter()
-        .map(|(group_id, authorized_operations, reply)| {
-            let result = reply.and_then(|reply| {
-                let Reply::StreamsDescribed(group) = reply else {
-                    unexpected_response(&reply)
-                };
-                for part in group
-                    .iter()
-                    .flat_map(|it| &it.topology)
-                    .flat_map(|it| &it.subtopologies)
-                    .flatten()
-                {
-                    let internal = part
-                        .state_changelog_topics
-                        .iter()
-                        .chain(&part.repartition_source_topics)
-                        .map(|it| &it.name);
-                    authorize_topics(
-                        &authorizer,
-                        internal
-                            .chain(&part.source_topics)
-                            .chain(&part.repartition_sink_topics),
-                    )?;
-                }
-                group
-            });
-            let (error_code, error_message) = error_fields(&result);
-            m::DescribedStreamsGroup {
-                group_id,
-                authorized_operations,
-                error_code,
-                error_message,
-                ..result.unwrap_or_default()
-            }
+
+    let groups = outcomes.into_iter().map(|outcome| {
+        let result = outcome.reply.and_then(|reply| {
+            let group = match reply {
+                Reply::StreamsDescribed(group) => group?,
+                other => unexpected_response(&other),
+            };
+            authorize_topology(&authorizer, &group)?;
+            Ok(group)
         });
+
+        let (error_code, error_message) = error_fields(&result);
+        m::DescribedStreamsGroup {
+            group_id: outcome.group,
+            authorized_operations: outcome.operations,
+            error_code,
+            error_message,
+            ..result.unwrap_or_default()
+        }
+    });
     Response::StreamsGroupDescribe(Flexible(m::StreamsGroupDescribeResponse {
         throttle_time_ms: 0,
         groups: groups.collect_yielding().await,
     }))
+}
+
+/// Checks that the client may describe every topic in a group's topology.
+fn authorize_topology(
+    authorizer: &Authorizer<'_>,
+    group: &m::DescribedStreamsGroup,
+) -> Result<(), GroupError> {
+    let subtopologies = group
+        .topology
+        .iter()
+        .flat_map(|topology| &topology.subtopologies)
+        .flatten();
+    for subtopology in subtopologies {
+        let internal = subtopology
+            .state_changelog_topics
+            .iter()
+            .chain(&subtopology.repartition_source_topics);
+        authorize_topics(authorizer, internal.map(|topic| &topic.name))?;
+        authorize_topics(authorizer, &subtopology.source_topics)?;
+        authorize_topics(authorizer, &subtopology.repartition_sink_topics)?;
+    }
+    Ok(())
 }

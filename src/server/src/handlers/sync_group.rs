@@ -22,6 +22,7 @@ pub(crate) async fn handle(
     if context.header.version >= PROTOCOL_FROM && !names_protocol {
         return rejected(&GroupError::InconsistentGroupProtocol);
     }
+
     let group = owned(&request.group_id);
     if !context
         .authorizer(shard)
@@ -29,9 +30,11 @@ pub(crate) async fn handle(
     {
         return rejected(&GroupError::Denied);
     }
-    let assignments = request.assignments.iter().map(|one| {
-        let assignment = Bytes::copy_from_slice(&one.assignment);
-        (owned(&one.member_id), assignment)
+
+    // Copy the assignments, so that the group does not keep the frame alive.
+    let assignments = request.assignments.iter().map(|member| {
+        let assignment = Bytes::copy_from_slice(&member.assignment);
+        (owned(&member.member_id), assignment)
     });
     let sync = SyncGroup {
         group: group.clone(),
@@ -42,7 +45,8 @@ pub(crate) async fn handle(
         protocol_name: owned_option(request.protocol_name.as_ref()),
         assignments: assignments.collect(),
     };
-    // Everything has been copied, so the frame can be freed.
+
+    // Free the frame, because the reply may take until the leader has sent its assignment.
     drop(request);
     let response = shard
         .broker
@@ -50,6 +54,7 @@ pub(crate) async fn handle(
             context.admission.borrow_mut().release_request()
         })
         .await;
+
     match response {
         Ok(Reply::Synced(Ok(synced))) => Response::SyncGroup(
             SyncGroupResponse::default()

@@ -1,6 +1,9 @@
 //! GetTelemetrySubscriptions and PushTelemetry (KIP-714).
 //!
-//! A subscription's ID is a hash of its contents, so any broker can check it without remembering the client.
+//! An operator defines subscriptions as config resources, each with conditions that select clients.
+//! A client asks which metrics it should send and how often ([`subscribe`]), gets the union of the
+//! subscriptions that select it, and then sends the metrics periodically ([`push`]). The ID of that
+//! union is a hash of its contents, so any broker can check the ID without remembering the client.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -25,16 +28,22 @@ use crate::observability::client_metrics::{ClientReport, decode};
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
+/// Kafka error codes that only these APIs use.
 const UNKNOWN_SUBSCRIPTION_ID: i16 = 117;
 const TELEMETRY_TOO_LARGE: i16 = 118;
 /// How often a client without a subscription asks again.
 const INTERVAL_MS_DEFAULT: i32 = 300_000;
+/// The bytes of a client ID that a report keeps.
+const CLIENT_ID_BYTES_MAX: usize = 128;
+/// The shortest time for which a report is kept. It is long enough for one scrape of `/metrics`.
+const REPORT_LIFETIME_MIN: Duration = Duration::from_secs(60);
 
 /// A connection's telemetry state.
 #[derive(Default)]
 pub(crate) struct TelemetrySession {
     /// The client's software name and version, from ApiVersions.
     pub(super) software: RefCell<[String; 2]>,
+    /// The time of the last accepted push since the client asked for its subscription.
     last_push: Cell<Option<Instant>>,
 }
 
@@ -42,21 +51,23 @@ pub(crate) struct TelemetrySession {
 struct Subscription {
     id: i32,
     interval_ms: i32,
+    /// The prefixes of the requested metric names. `*` requests all metrics.
     prefixes: BTreeSet<String>,
 }
 
+/// Returns whether the client meets all of a subscription's `conditions`, which have the form
+/// `SELECTOR=REGEX,SELECTOR=REGEX`.
 async fn is_selected(
     shard: &Shard,
     context: &RequestContext,
     instance: Uuid,
     conditions: &str,
 ) -> bool {
-    let (session, [name, version]) = (
-        &context.session,
-        context.session.telemetry.software.borrow().clone(),
-    );
+    // Collect the client's value for each selector, in the order of `CLIENT_SELECTORS`.
+    let session = &context.session;
+    let [name, version] = session.telemetry.software.borrow().clone();
     let client_id = context.client_id.as_deref().unwrap_or_default();
-    let port = session.peer().map_or(0, |it| it.port());
+    let port = session.peer().map_or(0, |peer| peer.port());
     let values = [
         kafka_uuid(instance),
         client_id.to_owned(),
@@ -65,12 +76,15 @@ async fn is_selected(
         session.access.host().to_string(),
         port.to_string(),
     ];
-    for (selector, pattern) in conditions.split(',').filter_map(|it| it.split_once('=')) {
-        let value = CLIENT_SELECTORS
-            .iter()
-            .zip(&values)
-            .find(|it| *it.0 == selector)
-            .map(|it| it.1);
+
+    for condition in conditions.split(',') {
+        let Some((selector, pattern)) = condition.split_once('=') else {
+            continue;
+        };
+        let position = CLIENT_SELECTORS.iter().position(|known| *known == selector);
+        let value = position.and_then(|position| values.get(position));
+
+        // An unknown selector or an invalid pattern selects no client.
         let Ok(mut regex) = shard
             .regex_queue
             .compile(&session.access.principal(), pattern)
@@ -78,26 +92,25 @@ async fn is_selected(
         else {
             return false;
         };
-        if regex
-            .filter(value, |it| it, |_| true)
-            .await
-            .unwrap_or_default()
-            .is_empty()
-        {
+        let matched = regex.filter(value, |value| value, |_| true).await;
+        if matched.unwrap_or_default().is_empty() {
             return false;
         }
     }
     true
 }
 
+/// Returns the configured subscriptions. They come first among the configured resources.
 pub(super) fn subscriptions(
     image: &MetadataImage,
 ) -> impl Iterator<Item = (&ConfigResource, &Overrides)> {
     image
         .configured_resources()
-        .take_while(|it| it.0.kind == ResourceKind::CLIENT_METRICS)
+        .take_while(|(resource, _)| resource.kind == ResourceKind::CLIENT_METRICS)
 }
 
+/// Merges the subscriptions that select the client: all of their metrics, at the shortest of their
+/// intervals.
 async fn subscription(shard: &Shard, context: &RequestContext, instance: Uuid) -> Subscription {
     let image = shard.broker.image();
     let mut prefixes = BTreeSet::new();
@@ -113,18 +126,20 @@ async fn subscription(shard: &Shard, context: &RequestContext, instance: Uuid) -
             ));
         }
     }
+
     if prefixes.contains("*") {
-        prefixes.retain(|it| it == "*");
+        prefixes.retain(|prefix| prefix == "*");
     }
     let interval_ms = intervals.into_iter().min().unwrap_or(INTERVAL_MS_DEFAULT);
+    let contents = format!("{instance}{interval_ms}{prefixes:?}");
     Subscription {
-        id: tailwater_record::crc32c(format!("{instance}{interval_ms}{prefixes:?}").as_bytes())
-            .cast_signed(),
+        id: tailwater_record::crc32c(contents.as_bytes()).cast_signed(),
         interval_ms,
         prefixes,
     }
 }
 
+/// Returns the size limit for the metrics of one push.
 fn bytes_max(shard: &Shard) -> i32 {
     shard
         .broker
@@ -133,17 +148,21 @@ fn bytes_max(shard: &Shard) -> i32 {
         .number("telemetry.max.bytes")
 }
 
-/// Asks for cumulative values without compression.
+/// Handles GetTelemetrySubscriptions. The response asks for cumulative values without compression.
 pub(crate) async fn subscribe(
     shard: &Shard,
     context: &RequestContext,
     request: GetTelemetrySubscriptionsRequest,
 ) -> Response {
-    let instance = Some(request.client_instance_id)
-        .filter(|it| !it.is_nil())
-        .unwrap_or_else(|| Uuid::from_bytes(random_uuid()));
+    // A client without an instance ID is assigned one.
+    let instance = if request.client_instance_id.is_nil() {
+        Uuid::from_bytes(random_uuid())
+    } else {
+        request.client_instance_id
+    };
     let found = subscription(shard, context, instance).await;
-    context.session.telemetry.last_push.take();
+    context.session.telemetry.last_push.set(None);
+
     Response::GetTelemetrySubscriptions(
         GetTelemetrySubscriptionsResponse::default()
             .with_client_instance_id(instance)
@@ -154,6 +173,7 @@ pub(crate) async fn subscribe(
     )
 }
 
+/// Handles PushTelemetry.
 pub(crate) async fn push(
     shard: &Shard,
     context: &RequestContext,
@@ -166,6 +186,7 @@ pub(crate) async fn push(
     Response::PushTelemetry(PushTelemetryResponse::default().with_error_code(error_code))
 }
 
+/// Validates a push and stores its metrics for `/metrics`. The error is a Kafka error code.
 async fn try_push(
     shard: &Shard,
     context: &RequestContext,
@@ -175,45 +196,47 @@ async fn try_push(
     let last_push = &context.session.telemetry.last_push;
     let found = subscription(shard, context, instance).await;
     let interval = milliseconds(found.interval_ms);
-    let checks = [
-        (instance.is_nil(), INVALID_REQUEST),
-        (request.subscription_id != found.id, UNKNOWN_SUBSCRIPTION_ID),
-        (
-            !request.terminating
-                && last_push
-                    .get()
-                    .is_some_and(|it| it.elapsed() < interval / 2),
-            THROTTLING_QUOTA_EXCEEDED,
-        ),
-        (request.compression_type != 0, UNSUPPORTED_COMPRESSION_TYPE),
-        (
-            request.metrics.len() > bytes_max(shard) as usize,
-            TELEMETRY_TOO_LARGE,
-        ),
-    ];
-    checks
-        .iter()
-        .find(|it| it.0)
-        .map_or(Ok(()), |it| Err(it.1))?;
+
+    if instance.is_nil() {
+        return Err(INVALID_REQUEST);
+    }
+    if request.subscription_id != found.id {
+        return Err(UNKNOWN_SUBSCRIPTION_ID);
+    }
+    // A client may push early only for the last time, when it terminates.
+    let is_early = last_push
+        .get()
+        .is_some_and(|at| at.elapsed() < interval / 2);
+    if is_early && !request.terminating {
+        return Err(THROTTLING_QUOTA_EXCEEDED);
+    }
+    if request.compression_type != 0 {
+        return Err(UNSUPPORTED_COMPRESSION_TYPE);
+    }
+    if request.metrics.len() > bytes_max(shard) as usize {
+        return Err(TELEMETRY_TOO_LARGE);
+    }
     last_push.set(Some(now()));
+
+    // Decode on a worker thread, keeping only the subscribed metrics.
     let is_wanted = move |name: &str| {
         found
             .prefixes
             .iter()
-            .any(|it| it == "*" || name.starts_with(it))
+            .any(|prefix| prefix == "*" || name.starts_with(prefix))
     };
     let (series, omitted) = offload(move || decode(&request.metrics, &is_wanted))
         .await
         .ok_or(INVALID_RECORD)?;
+
     let client_id = context.client_id.as_deref().unwrap_or_default();
     shard.client_metrics.insert(ClientReport {
         instance: kafka_uuid(instance),
-        client_id: client_id[..client_id.floor_char_boundary(128)].to_owned(),
+        client_id: client_id[..client_id.floor_char_boundary(CLIENT_ID_BYTES_MAX)].to_owned(),
         principal: context.session.access.principal().full().clone(),
         series,
         omitted,
-        // Long enough for one scrape.
-        expires: now() + (2 * interval).max(Duration::from_secs(60)),
+        expires: now() + (2 * interval).max(REPORT_LIFETIME_MIN),
     });
     Ok(())
 }

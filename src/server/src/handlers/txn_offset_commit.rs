@@ -54,6 +54,7 @@ pub(crate) async fn handle(
             .sum();
         return response(version, request.topics, vec![code; count]);
     }
+
     let mut offsets = OffsetsToCommit::default();
     for topic in &request.topics {
         let name = if authorizer.authorize_topic(Operation::Read, &topic.name) {
@@ -65,6 +66,7 @@ pub(crate) async fn handle(
             offsets.add(&image, &name, |topic| offset(topic, partition));
         }
     }
+
     let commit = |offsets| CommitOffsets {
         group: owned(&request.group_id),
         generation_or_epoch: request.generation_id,
@@ -80,6 +82,9 @@ pub(crate) async fn handle(
         adds: version >= ADDS_FROM,
         can_abort: version >= CAN_ABORT_FROM,
     };
+
+    // The broker first verifies or adds the group's partition in the transaction, and then commits
+    // the offsets.
     let producer = (request.producer_id.0, request.producer_epoch);
     let codes = offsets.commit(async |offsets| {
         let commit = commit(offsets);
@@ -106,12 +111,14 @@ fn offset(topic: TopicRef, partition: &TxnOffsetCommitRequestPartition) -> Offse
     }
 }
 
+/// Builds the response from one error code for each partition, in request order.
 fn response(version: i16, topics: Vec<TxnOffsetCommitRequestTopic>, codes: Vec<i16>) -> Response {
-    let known = |code: i16| match code {
+    let for_version = |code: i16| match code {
         COORDINATOR_LOAD_IN_PROGRESS if version < LOADING_FROM => COORDINATOR_NOT_AVAILABLE,
         code => code,
     };
-    let mut codes = codes.into_iter().map(known);
+    let mut codes = codes.into_iter().map(for_version);
+
     let topics = topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| {
             TxnOffsetCommitResponsePartition::default()

@@ -26,6 +26,7 @@ pub(crate) async fn handle(
             .await??)
     };
     let unregistered = unregistered.await;
+
     authorizer.audit_change(code_of(&unregistered), || {
         Change::UnregisterBroker(broker_id)
     });

@@ -15,6 +15,7 @@ use crate::request::RequestContext;
 use crate::security::Change;
 use crate::shard::Shard;
 
+/// Kafka's upgrade types.
 const UPGRADE: i8 = 1;
 const SAFE_DOWNGRADE: i8 = 2;
 const UNSAFE_DOWNGRADE: i8 = 3;
@@ -31,15 +32,18 @@ pub(crate) async fn handle(
         .with_error_code(code_of(&updated))
         .with_error_message(message(&updated));
     // As in Kafka 4, the features are listed only if all were updated.
-    let features = request
-        .feature_updates
+    let updates = if updated.is_ok() {
+        request.feature_updates
+    } else {
+        Vec::new()
+    };
+    let results = updates
         .into_iter()
-        .filter(|_| updated.is_ok());
-    let results =
-        features.map(|update| UpdatableFeatureResult::default().with_feature(update.feature));
+        .map(|update| UpdatableFeatureResult::default().with_feature(update.feature));
     Response::UpdateFeatures(response.with_results(results.collect()))
 }
 
+/// Has the controller apply all updates or none, and audits each feature.
 async fn update(
     shard: &Shard,
     context: &RequestContext,
@@ -47,12 +51,11 @@ async fn update(
 ) -> Result<(), BrokerError> {
     let authorizer = context.authorizer(shard);
     authorize_cluster(&authorizer, Operation::Alter)?;
-    let invalid = |message: String| Err(MetadataError::InvalidRequest(message).into());
     if request.feature_updates.len() > UPDATES_MAX {
-        return invalid(format!(
-            "A request may update at most {UPDATES_MAX} features."
-        ));
+        let message = format!("A request may update at most {UPDATES_MAX} features.");
+        return Err(MetadataError::InvalidRequest(message).into());
     }
+
     let mut updates = BTreeMap::new();
     for update in &request.feature_updates {
         let may_downgrade = match update.upgrade_type {
@@ -69,16 +72,23 @@ async fn update(
             (update.max_version_level, may_downgrade),
         );
     }
+
     let update = Update {
         updates: updates.clone(),
         validate_only: request.validate_only,
     };
     let wait_max = milliseconds(request.timeout_ms);
-    let updated = async { Ok(shard.broker.call_controller(update, wait_max).await??) }.await;
-    for (name, (level, _)) in updates.into_iter().filter(|_| !request.validate_only) {
-        authorizer.audit_change(code_of(&updated), || {
-            Change::SetFeatureLevel(name.into(), level)
-        });
+    let updated = match shard.broker.call_controller(update, wait_max).await {
+        Ok(outcome) => outcome.map_err(BrokerError::from),
+        Err(error) => Err(error),
+    };
+
+    if !request.validate_only {
+        for (name, (level, _)) in updates {
+            authorizer.audit_change(code_of(&updated), || {
+                Change::SetFeatureLevel(name.into(), level)
+            });
+        }
     }
     updated
 }

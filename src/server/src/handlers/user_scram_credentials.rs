@@ -26,6 +26,8 @@ use super::common::{message, text};
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
+/// Handles DescribeUserScramCredentials: returns the mechanisms and iteration counts of the
+/// requested users, or of all users.
 pub(crate) async fn describe(
     shard: &Shard,
     context: &RequestContext,
@@ -41,12 +43,18 @@ pub(crate) async fn describe(
             .with_error_message(Some(text("Cluster authorization failed.")));
         return Response::DescribeUserScramCredentials(denied);
     }
-    // A comparison allows guessing passwords, so it is only for those who could replace them.
-    let candidate = credential_check::candidate(&request).filter(|_| {
-        context
+
+    // The request may carry a key to compare with the stored keys. That allows guessing passwords, so it is only for clients that could replace the passwords anyway.
+    let mut candidate = credential_check::candidate(&request);
+    if candidate.is_some()
+        && !context
             .authorizer(shard)
             .is_allowed_on_cluster(Operation::Alter)
-    });
+    {
+        candidate = None;
+    }
+
+    // Describe all credentials, by user.
     let image = shard.broker.image();
     let mut known: BTreeMap<&str, Vec<CredentialInfo>> = BTreeMap::new();
     let mut work = YieldBudget::default();
@@ -62,16 +70,19 @@ pub(crate) async fn describe(
         }
         known.entry(user).or_default().push(info);
     }
+
+    // A null or empty list selects all users. Count the names, because a duplicate is an error.
     let requested = request.users.filter(|users| !users.is_empty());
     let names: Vec<Arc<str>> = match &requested {
         None => known.keys().map(|name| Arc::from(*name)).collect(),
         Some(users) => users.iter().map(|user| Arc::from(&*user.name)).collect(),
     };
-    let mut times: BTreeMap<&Arc<str>, usize> = BTreeMap::new();
-    names
-        .iter()
-        .for_each(|name| *times.entry(name).or_default() += 1);
-    let results = times.into_iter().map(|(name, times)| {
+    let mut occurrences: BTreeMap<&Arc<str>, usize> = BTreeMap::new();
+    for name in &names {
+        *occurrences.entry(name).or_default() += 1;
+    }
+
+    let results = occurrences.into_iter().map(|(name, count)| {
         let result = DescribeUserScramCredentialsResult::default().with_user(text(&**name));
         let failed = |code, error_message: String| {
             let result = DescribeUserScramCredentialsResult::default().with_user(text(&**name));
@@ -79,7 +90,7 @@ pub(crate) async fn describe(
                 .with_error_code(code)
                 .with_error_message(Some(text(error_message)))
         };
-        if times > 1 {
+        if count > 1 {
             let error_message =
                 "Cannot describe SCRAM credentials for the same user twice in a single request";
             return failed(DUPLICATE_RESOURCE, format!("{error_message}: {name}"));
@@ -95,6 +106,7 @@ pub(crate) async fn describe(
     Response::DescribeUserScramCredentials(response.with_results(results.collect_yielding().await))
 }
 
+/// Handles AlterUserScramCredentials. The response has one result per user.
 pub(crate) async fn alter(
     shard: &Shard,
     context: &RequestContext,
@@ -111,11 +123,14 @@ pub(crate) async fn alter(
     });
     let deletions: Vec<(Arc<str>, i8)> = deletions.collect_yielding().await;
     let upsertions: Vec<_> = upsertions.collect_yielding().await;
+
+    // Keep the users' names, for which an error of the whole request is repeated.
     let names = deletions.iter().map(|(name, _)| name);
     let names = names
         .chain(upsertions.iter().map(|entry| &entry.user))
         .cloned();
     let names: BTreeSet<Arc<str>> = names.collect_yielding().await;
+
     let altered = if context
         .authorizer(shard)
         .authorize_cluster(Operation::Alter)
@@ -124,6 +139,7 @@ pub(crate) async fn alter(
     } else {
         Err(BrokerError::ClusterDenied)
     };
+
     let result = |user: Arc<str>, outcome: Result<(), BrokerError>| {
         AlterUserScramCredentialsResult::default()
             .with_user(text(&*user))

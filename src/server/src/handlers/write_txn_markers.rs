@@ -25,16 +25,19 @@ pub(crate) async fn handle(
     let authorizer = context.authorizer(shard);
     let is_authorized = authorizer.is_allowed_on_cluster(Operation::Alter)
         || authorizer.authorize_cluster(Operation::ClusterAction);
+
     let peer_deadline = now() + PEER_WAIT_MAX;
     let markers = request
         .markers
         .into_iter()
-        .map(|marker| one(shard, is_authorized, peer_deadline, marker));
+        .map(|marker| write_marker(shard, is_authorized, peer_deadline, marker));
     let response = WriteTxnMarkersResponse::default().with_markers(join_in_chunks(markers).await);
     Response::WriteTxnMarkers(response)
 }
 
-async fn one(
+/// Writes one producer's marker to its partitions. `peer_deadline` limits the wait if another node
+/// sent the request.
+async fn write_marker(
     shard: &Shard,
     is_authorized: bool,
     peer_deadline: Instant,
@@ -50,23 +53,27 @@ async fn one(
         partitions.iter().map(move |index| (name.clone(), *index))
     });
     let partitions: Vec<_> = partitions.collect();
-    let written = match is_authorized {
-        true if shard.serves_peers => {
-            let epochs = leader_epochs.into_iter().chain(std::iter::repeat(-1));
-            let targets = partitions.into_iter().zip(epochs);
-            let targets = targets.map(|((topic, partition), leader_epoch)| MarkerTarget {
-                topic,
-                partition,
-                leader_epoch,
-            });
-            shard
-                .broker
-                .write_peer_txn_marker(marker, targets, peer_deadline)
-                .await
-        }
-        true => shard.broker.write_txn_marker(marker, &partitions).await,
-        false => vec![Err(BrokerError::ClusterDenied); partitions.len()],
+
+    let written = if !is_authorized {
+        vec![Err(BrokerError::ClusterDenied); partitions.len()]
+    } else if shard.serves_peers {
+        // Another node may name each partition's leader epoch. A missing epoch is -1.
+        let epochs = leader_epochs.into_iter().chain(std::iter::repeat(-1));
+        let targets = partitions.into_iter().zip(epochs);
+        let targets = targets.map(|((topic, partition), leader_epoch)| MarkerTarget {
+            topic,
+            partition,
+            leader_epoch,
+        });
+        shard
+            .broker
+            .write_peer_txn_marker(marker, targets, peer_deadline)
+            .await
+    } else {
+        shard.broker.write_txn_marker(marker, &partitions).await
     };
+
+    // The outcomes are in request order, so they can be grouped by topic again.
     let mut written = written.into_iter();
     let topics = topics.into_iter().map(|(name, partitions)| {
         let results = partitions.iter().map(|partition| {

@@ -1,8 +1,9 @@
 //! Binds the server's ports, accepts connections and assigns them to shards.
 //!
-//! Shard 0 owns the bootstrap port and assigns its connections to the shard with the fewest. With shard-direct routing
-//! each shard also listens on its own port, whose connections stay on that shard and are served by it alone. Shard 0
-//! counts the connections of all ports, so that limits apply to their total.
+//! Shard 0 owns each listener's bootstrap port, and assigns a connection to the shard that has the
+//! fewest. With shard-direct routing, each shard also listens on a port of its own, whose
+//! connections stay on that shard and are served by that shard alone. Shard 0 counts the
+//! connections of all ports, so that the limits apply to their total.
 
 use std::cell::RefCell;
 use std::io::ErrorKind;
@@ -57,18 +58,17 @@ pub(crate) async fn listen_at_shards(
     mesh: &Mesh<Message, ShardResponse>,
     addrs: Vec<Vec<SocketAddr>>,
 ) -> Result<Vec<Vec<SocketAddr>>, StartError> {
+    // Send all requests before waiting for any, so that the shards bind concurrently.
     let mut requested = Vec::with_capacity(addrs.len());
     for (index, addrs) in (0..).zip(addrs) {
         let response = mesh.send(ShardId(index), Message::Listen(addrs)).await;
         requested.push(response);
     }
+
     let mut listening = Vec::with_capacity(requested.len());
     for response in requested {
         match response.await {
-            Ok(ShardResponse::Listening(Ok(at))) => listening.push(at),
-            Ok(ShardResponse::Listening(Err((addr, error)))) => {
-                return Err(StartError::Listen { addr, error });
-            }
+            Ok(ShardResponse::Listening(bound)) => listening.push(bound?),
             _ => {
                 return Err(StartError::Engine(
                     "a shard exited during startup".to_owned(),
@@ -84,12 +84,13 @@ impl ShardMain {
     pub(crate) async fn listen(
         &self,
         addrs: Vec<SocketAddr>,
-    ) -> Result<Vec<SocketAddr>, (SocketAddr, std::io::Error)> {
+    ) -> Result<Vec<SocketAddr>, StartError> {
         let mut listeners = Vec::new();
         let mut listening = Vec::new();
         for addr in addrs {
-            let listener = bind(addr).await.map_err(|error| (addr, error))?;
-            listening.push(listener.local_addr().map_err(|error| (addr, error))?);
+            let failed = |error| StartError::Listen { addr, error };
+            let listener = bind(addr).await.map_err(failed)?;
+            listening.push(listener.local_addr().map_err(failed)?);
             listeners.push(listener);
         }
         *self.acceptor.direct_listeners.borrow_mut() = listeners;
@@ -139,11 +140,13 @@ impl ShardMain {
             .admit_to(shard, address)
     }
 
-    /// Applies the connection rate limits, delaying this connection and those queued after it. Runs on shard 0.
+    /// Applies the connection rate limits. A delay also holds back the connections that are queued
+    /// behind this one. Runs on shard 0.
     async fn limit_rate(&self, address: IpAddr) -> Result<(), ConnectionRejected> {
         let Some(image) = self.image() else {
             return Ok(());
         };
+
         let settings = image.settings();
         let quotas = &image.security().quotas;
         let rate_limits = ConnectionRateLimits {
@@ -155,6 +158,7 @@ impl ShardMain {
             },
             window: settings.quota_window,
         };
+
         let wait = self
             .acceptor
             .connection_quotas
@@ -166,6 +170,8 @@ impl ShardMain {
         Ok(())
     }
 
+    /// Admits a connection to a bootstrap port, and hands it to the shard that the quotas choose.
+    /// Runs on shard 0.
     async fn dispatch_connection(
         self: &Rc<Self>,
         mesh: &Mesh<Message, ShardResponse>,
@@ -180,6 +186,7 @@ impl ShardMain {
                 .borrow_mut()
                 .admit(peer.ip())
         });
+
         match admitted {
             Err(rejected) => reject_connection(peer, rejected),
             Ok((ShardId(0), permit)) => self.serve(accepted, permit, listener),

@@ -9,6 +9,7 @@ use tailwater_shards::{Shutdown, timeout};
 /// A single-use barrier that opens once every shard has reached it. Clones share state.
 #[derive(Clone)]
 pub(crate) struct Barrier {
+    /// The number of shards that have not arrived yet.
     missing: Arc<AtomicUsize>,
     open: Shutdown,
 }

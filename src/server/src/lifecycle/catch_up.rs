@@ -4,8 +4,9 @@ use tailwater_metadata::{NO_LEADER, PartitionState};
 
 /// A node's progress from joining its cluster until it is in the ISR of all its partitions.
 ///
-/// Once it has caught up, it stays so until it is fenced. Slow followers come and go, and could otherwise make all nodes
-/// fail their readiness probes at once.
+/// A node that has caught up counts as caught up until it is fenced. Slow followers leave and
+/// rejoin the ISR in normal operation, which could otherwise make all nodes fail their readiness
+/// probes at once.
 #[derive(Debug)]
 pub(super) struct CatchUp {
     node_id: i32,
@@ -20,10 +21,12 @@ impl CatchUp {
         }
     }
 
-    /// Returns the number of replicas that have yet to catch up, given the current state of all partitions.
+    /// Returns the number of replicas that have yet to catch up, given the current state of all
+    /// partitions.
     ///
-    /// Replicas that a reassignment adds do not count, because no acknowledged record depends on them. Neither do those
-    /// of offline partitions, which have no leader to catch up with.
+    /// Replicas that a reassignment adds do not count, because no acknowledged record depends on
+    /// them. The replicas of offline partitions do not count either, because they have no leader to
+    /// catch up with.
     pub(super) fn update<'a>(
         &mut self,
         is_unfenced: bool,
@@ -32,6 +35,7 @@ impl CatchUp {
         if self.is_complete && is_unfenced {
             return 0;
         }
+
         let id = &self.node_id;
         let pending = states
             .filter(|state| state.leader != NO_LEADER && !state.isr.contains(id))

@@ -26,11 +26,11 @@ use tailwater_shards::{Accepted, Listener, Mesh, ShardId, Task, shard, sleep, sp
 use super::acceptor::bind;
 use super::catch_up::CatchUp;
 use super::server::{ClusterInfo, ListenerInfo, StartInfo};
-use super::shard_main::{Message, ShardMain, ShardResponse};
-use super::startup::Booted;
+use super::shard_main::{Message, ShardMain, ShardResponse, StartedShards};
+use super::startup::{Booted, Recovery};
 use crate::config::advertised_brokers::{Identity, kafka_uuid};
 use crate::config::{ListenerConfig, ServerConfig};
-use crate::constants::FENCED_CHECK_INTERVAL;
+use crate::constants::{FENCED_CHECK_INTERVAL, FIRST_USER_RETRY};
 use crate::error::StartError;
 use crate::memory::plan::ClusterMemory;
 use crate::net::preamble::accept_peers;
@@ -60,7 +60,7 @@ impl NodeStatus {
         self.replicas_catching_up.load(Ordering::Relaxed)
     }
 
-    /// Returns the reason why the node could not continue, if it has shut down for that.
+    /// Returns why the node could not continue, if it shut down because of a failure.
     pub fn failure(&self) -> Option<&str> {
         self.failure.get().map(String::as_str)
     }
@@ -102,7 +102,10 @@ impl ClusterShard {
         let broker = &clients.broker;
         let peers = &context.security.connector;
         connect_transaction_channel(broker, peers.clone());
-        PeerClients::attach(broker, peers.clone());
+        connect_share_channel(broker, peers.clone());
+        connect_link_client(broker, peers.clone());
+        connect_schema_log_client(broker, peers.clone());
+
         let server = Rc::new(clients.for_peers(Arc::clone(&context.security.listener), memory));
         let fetchers = run_replica_fetchers(broker.clone(), peers.clone(), memory.fetchers_bytes);
         let gauges =
@@ -124,7 +127,8 @@ impl ClusterShard {
 
     /// Stops the fetchers and closes the connections of other nodes.
     pub(super) async fn stop(self) {
-        drop((self.fetchers, self.gauges));
+        drop(self.fetchers);
+        drop(self.gauges);
         self.server.registry.close_all().await;
     }
 }
@@ -136,11 +140,20 @@ pub(super) struct RunningNode {
 }
 
 impl RunningNode {
-    /// Closes the cluster listener and stops the control plane.
+    /// Closes the cluster listener and stops the control plane. `is_synced` says whether every
+    /// shard has made its records durable.
     pub(super) async fn stop(self, is_synced: bool) {
         drop(self.tasks);
         self.node.stop(is_synced).await;
     }
+}
+
+/// A node that has started but does not accept clients yet.
+struct StartedNode {
+    running: RunningNode,
+    /// The bound client listeners.
+    listeners: Vec<Listener>,
+    info: StartInfo,
 }
 
 impl ShardMain {
@@ -158,14 +171,19 @@ impl ShardMain {
         mesh: &Mesh<Message, ShardResponse>,
         started: SyncSender<Result<StartInfo, StartError>>,
     ) -> Option<RunningNode> {
+        // Start the node, unless a shutdown is requested first.
         let shutdown = &self.context.shutdown;
         let starting = self.start_node(mesh).boxed_local();
         let Either::Left((result, _)) = select(starting, shutdown.triggered().boxed_local()).await
         else {
             return None;
         };
-        let (running, listeners, info) = match result {
-            Ok(parts) => parts,
+        let StartedNode {
+            running,
+            listeners,
+            info,
+        } = match result {
+            Ok(node) => node,
             Err(error) => {
                 // The receiver may be gone; shut down regardless.
                 let _sent = started.send(Err(error));
@@ -173,6 +191,9 @@ impl ShardMain {
             }
         };
         let _sent = started.send(Ok(info));
+
+        // Serve clients and publish the gauges until the control plane fails, serving fails or the
+        // controlled shutdown is complete.
         let node = &running.node;
         let status = &self.cluster().status;
         let failed = async { Err(node.failed().await.to_string()) };
@@ -191,6 +212,7 @@ impl ShardMain {
             serving.boxed_local(),
         ];
         let (ended, ..) = select_all(steps).await;
+
         status.is_ready.store(false, Ordering::Relaxed);
         if let Err(reason) = ended {
             tracing::error!(%reason, "the node cannot continue; shutting down");
@@ -199,55 +221,36 @@ impl ShardMain {
         Some(running)
     }
 
+    /// Binds the cluster listener, starts the shards and the control plane, and begins to accept
+    /// other nodes.
     async fn start_node(
         &self,
         mesh: &Mesh<Message, ShardResponse>,
-    ) -> Result<(RunningNode, Vec<Listener>, StartInfo), StartError> {
+    ) -> Result<StartedNode, StartError> {
         let context = &self.context;
         let cluster = self.cluster();
         let addr = cluster.config.listen;
         let listen = |error| StartError::Listen { addr, error };
         let listener = bind(addr).await.map_err(listen)?;
         let addr = listener.local_addr().map_err(listen)?;
-        let (listeners, mut info, recovery) = self.start_shards(mesh).await?;
-        let Booted { broker, storage } = self.booted().expect("the broker has started");
-        let identities = context.identities.get().into_iter().flatten();
-        let params = NodeParams {
-            config: cluster.config.clone(),
-            broker,
-            storage,
-            peers: cluster.security.connector.clone(),
-            settings: Arc::clone(&context.settings),
-            data_dir: context.config.data_dir.clone(),
-            node_id: context.config.node_id,
-            directory: recovery.directory,
-            generation: recovery.generation,
-            has_logs: recovery.has_logs,
-            storage_settings: StorageSettings::new(
-                context
-                    .config
-                    .remote
-                    .as_ref()
-                    .map(|remote| remote.url.as_str()),
-                context.config.encryption.is_some(),
-            ),
-            listeners: context
-                .config
-                .listeners
-                .iter()
-                .zip(identities)
-                .map(endpoint)
-                .collect(),
-            standalone_metadata: recovery.metadata_to_convert,
-        };
+
+        let StartedShards {
+            listeners,
+            mut info,
+            recovery,
+        } = self.start_shards(mesh).await?;
+
+        let params = self.node_params(recovery);
         let node = Node::start(params).await;
         let node = node.map_err(|error| StartError::Cluster(error.to_string()))?;
         info.cluster_id = node.cluster_id().map(kafka_uuid);
         info.cluster = Some(self.cluster_info(addr));
+
+        // Hand each connection of another node to the shard that its preamble names.
         let mesh = mesh.clone();
         let shards = context.shards;
         let dispatch = async move |accepted, shard: ShardId| {
-            // Connections need no ordering, so the reply is not awaited.
+            // The reply is not awaited, because connections need no ordering.
             drop(
                 mesh.send(ShardId(shard.0 % shards), Message::AcceptedPeer(accepted))
                     .await,
@@ -260,7 +263,41 @@ impl ShardMain {
                 cluster.security.clone().refresh_periodically(),
             ),
         ];
-        Ok((RunningNode { node, tasks }, listeners, info))
+        Ok(StartedNode {
+            running: RunningNode { node, tasks },
+            listeners,
+            info,
+        })
+    }
+
+    /// Collects what the control plane needs to start. The shards must have started.
+    fn node_params(&self, recovery: Recovery) -> NodeParams {
+        let config = &self.context.config;
+        let cluster = self.cluster();
+        let Booted { broker, storage } = self.booted().expect("the broker has started");
+        let remote_url = config.remote.as_ref().map(|remote| remote.url.as_str());
+        let identities = self.context.identities.get().into_iter().flatten();
+        let endpoints = config
+            .listeners
+            .iter()
+            .zip(identities)
+            .map(|(listener, identity)| endpoint(listener, identity));
+
+        NodeParams {
+            config: cluster.config.clone(),
+            broker,
+            storage,
+            peers: cluster.security.connector.clone(),
+            settings: Arc::clone(&self.context.settings),
+            data_dir: config.data_dir.clone(),
+            node_id: config.node_id,
+            directory: recovery.directory,
+            generation: recovery.generation,
+            has_logs: recovery.has_logs,
+            storage_settings: StorageSettings::new(remote_url, config.encryption.is_some()),
+            listeners: endpoints.collect(),
+            standalone_metadata: recovery.metadata_to_convert,
+        }
     }
 
     fn cluster_info(&self, addr: SocketAddr) -> ClusterInfo {
@@ -296,6 +333,8 @@ impl ShardMain {
             .image()
             .check_remote_storage()
             .map_err(|error| error.to_string())?;
+
+        // Create the configured users before any client tries to authenticate.
         if let Some(first) = &self.context.config.security.first_user {
             refresh::create_first_user_in_cluster(&broker, first).await?;
         }
@@ -303,10 +342,11 @@ impl ShardMain {
             refresh::create_first_user_in_cluster(&broker, user).await?;
             while let Err(error) = refresh::create_missing_acls(&broker, acls).await {
                 tracing::warn!(%error, "failed to create the services' ACLs; retrying");
-                sleep(crate::constants::FIRST_USER_RETRY).await;
+                sleep(FIRST_USER_RETRY).await;
             }
         }
         self.start_security_refresh(broker.clone()).await;
+
         tracing::info!(
             cluster_id = kafka_uuid(broker.cluster_id()),
             "accepting clients"
@@ -324,32 +364,35 @@ impl ShardMain {
         let status = &self.cluster().status;
         let id = self.context.config.node_id;
         let mut catch_up = CatchUp::new(id);
-        let mut version = None;
-        let mut update = || {
-            let image = broker.image();
-
-            let registration = image.cluster().and_then(|cluster| cluster.broker(id));
-            let is_unfenced = registration.is_some_and(|own| !own.is_fenced);
-            let current = image.version_without_marks();
-            if version.replace(current) != Some(current) {
-                let states = image.topics().flat_map(|topic| &topic.states);
-                let count = catch_up.update(is_unfenced, states);
-                status.replicas_catching_up.store(count, Ordering::Relaxed);
-            }
-            // A thread that sees the node as ready must also see the count.
-            status
-                .is_ready
-                .store(is_unfenced && node.is_connected(), Ordering::Release);
-        };
+        let mut counted_version = None;
         loop {
-            update();
+            // The block drops the metadata image before the sleep.
+            {
+                let image = broker.image();
+                let registration = image.cluster().and_then(|cluster| cluster.broker(id));
+                let is_unfenced = registration.is_some_and(|own| !own.is_fenced);
+
+                // Counting visits every partition, so count only when the metadata has changed.
+                let version = Some(image.version_without_marks());
+                if version != counted_version {
+                    counted_version = version;
+                    let states = image.topics().flat_map(|topic| &topic.states);
+                    let count = catch_up.update(is_unfenced, states);
+                    status.replicas_catching_up.store(count, Ordering::Relaxed);
+                }
+
+                // Store with `Release`, so that a thread that sees the node as ready also sees the count.
+                status
+                    .is_ready
+                    .store(is_unfenced && node.is_connected(), Ordering::Release);
+            }
             sleep(FENCED_CHECK_INTERVAL).await;
         }
     }
 }
 
 /// Returns the address that the node registers for a client listener.
-fn endpoint((listener, identity): (&ListenerConfig, &Identity)) -> Endpoint {
+fn endpoint(listener: &ListenerConfig, identity: &Identity) -> Endpoint {
     let node = identity.controller();
     Endpoint {
         listener: listener.name.clone(),

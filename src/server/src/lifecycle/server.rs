@@ -48,6 +48,7 @@ impl Server {
         Self::start_with(config, run)
     }
 
+    /// Starts the shards' threads, and blocks until shard 0 reports the outcome of startup.
     fn start_with(
         mut config: ServerConfig,
         mut run: RunConfig,
@@ -57,6 +58,7 @@ impl Server {
         run.engine = config.engine;
         run.napi_busy_poll_us = config.napi_busy_poll_us;
         run.poll = config.poll;
+
         let directories = Directories::make(&config)?;
         run.tmpfs = config.in_memory_bytes.map(|bytes_max| TmpfsQuota {
             dir: config.data_dir.clone(),
@@ -67,6 +69,8 @@ impl Server {
         if run.tmpfs.is_none() {
             run.probe_dirs = directories.all.clone();
         }
+
+        // Take the handles that outlive startup before the context moves into the shards.
         let (context, started) = ServerContext::new(config)?;
         let shutdown = context.shutdown();
         let shard_queries = context.shard_queries.clone();
@@ -74,6 +78,7 @@ impl Server {
             MetricsCollector::new(&context.config, context.metrics_queries.clone());
         let links = context.links.clone();
         let node_status = context.node_status();
+
         let main = move |me| Arc::clone(&context).run(me);
         let running = tailwater_shards::run(run, main).map_err(|error| {
             let mut message = error.to_string();
@@ -82,6 +87,8 @@ impl Server {
             }
             StartError::Engine(message)
         })?;
+
+        // The channel disconnects without a result if shard 0 exits.
         match started.recv() {
             Ok(Ok(info)) => {
                 directories.keep();
@@ -112,23 +119,23 @@ impl Server {
     }
 }
 
-/// The data and WAL directories. If startup fails, those that it created are removed again if they are empty.
+/// The data and WAL directories. If startup fails, the directories that startup created are removed
+/// again, provided that they are empty.
 struct Directories {
     all: Vec<PathBuf>,
+    /// The directories that did not exist before.
     made: Vec<PathBuf>,
 }
 
 #[expect(clippy::disallowed_methods, reason = "runs before the shards start")]
 impl Directories {
+    /// Creates the directories that are missing.
     fn make(config: &ServerConfig) -> Result<Self, StartError> {
         let mut directories = Self {
             all: Vec::new(),
             made: Vec::new(),
         };
-        for dir in [Some(&config.data_dir), config.wal_dir.as_ref()]
-            .into_iter()
-            .flatten()
-        {
+        for dir in std::iter::once(&config.data_dir).chain(&config.wal_dir) {
             if !dir.exists() {
                 std::fs::create_dir_all(dir).map_err(|error| {
                     StartError::Storage(format!(
@@ -143,6 +150,7 @@ impl Directories {
         Ok(directories)
     }
 
+    /// Keeps the directories, because startup has succeeded.
     fn keep(mut self) {
         self.made.clear();
     }
@@ -234,6 +242,8 @@ pub struct StartInfo {
 }
 
 impl StartInfo {
+    /// Describes a server from its bound addresses. `staged` is the number of shards that have a
+    /// staging buffer.
     pub(crate) fn new(
         config: &ServerConfig,
         addrs: &[SocketAddr],
@@ -242,8 +252,11 @@ impl StartInfo {
         staged: u16,
         recovery: String,
     ) -> Self {
-        let of = |(index, (addr, identity)): (usize, (&SocketAddr, &Identity))| {
-            let listener = config.listeners.get(index).expect("each has an address");
+        let listener_info = |(index, (addr, identity)): (usize, (&SocketAddr, &Identity))| {
+            let listener = config
+                .listeners
+                .get(index)
+                .expect("each address belongs to a listener");
             let shard_ports = shard_addrs.iter().filter_map(|shard| shard.get(index));
             let shards = identity.nodes().iter().zip(shard_ports);
             let shard = |(node, addr): (&Node, &SocketAddr)| ShardInfo {
@@ -262,9 +275,15 @@ impl StartInfo {
                 shards: shards.map(shard).collect(),
             }
         };
+
         let identity = identities.first().expect("there is a listener");
         Self {
-            listeners: addrs.iter().zip(identities).enumerate().map(of).collect(),
+            listeners: addrs
+                .iter()
+                .zip(identities)
+                .enumerate()
+                .map(listener_info)
+                .collect(),
             cpus: config.cpus.clone(),
             is_pinned: config.is_pinned,
             poll: config.poll,

@@ -32,18 +32,22 @@ pub struct ServerContext {
     pub(super) shards: u16,
     /// Triggered to request a shutdown.
     pub(super) shutdown: Shutdown,
-    /// Triggered when the shards must stop serving. On a cluster node that is after the controlled shutdown, and
-    /// otherwise it is the same signal as `shutdown`.
+    /// Triggered when the shards must stop serving. On a cluster node, that happens after the
+    /// controlled shutdown. On a standalone broker, this is the same signal as `shutdown`.
     pub(super) stopping: Shutdown,
     /// Triggered when all shards have started, so that their own ports may accept.
     pub(super) opened: Shutdown,
     pub(super) shard_queries: ShardQueries,
     pub(super) metrics_queries: MetricsQueries,
+    /// Opens at shutdown when every shard has drained its client connections.
     pub(super) drained: Barrier,
+    /// Opens at shutdown when every shard has stopped its broker.
     pub(super) quiet: Barrier,
     /// Opens if every shard of a cluster node has made its records durable at shutdown.
     pub(super) synced: Barrier,
+    /// Each shard's end of the mesh for this crate's messages.
     pub(super) mesh: PerShard<UnattachedMesh<Message, ShardResponse>>,
+    /// Each shard's ends of the mesh for the brokers' messages.
     pub(super) broker_mesh: PerShard<BrokerMeshEnds>,
     /// The bound addresses, by shard and then by listener. Set before the shards start their brokers.
     pub(super) shard_addrs: OnceLock<Vec<Vec<SocketAddr>>>,
@@ -61,6 +65,7 @@ pub struct ServerContext {
     pub(super) cluster: Option<ClusterContext>,
     /// Called on each shard when its broker has started.
     pub(super) broker_hook: OnceLock<fn(&Broker)>,
+    /// The sender for the outcome of startup. Only shard 0 has one.
     pub(super) started: PerShard<SyncSender<Result<StartInfo, StartError>>>,
 }
 
@@ -82,12 +87,15 @@ impl ServerContext {
         }
         config.check_addresses()?;
         config.warn_if_request_bytes_clamped();
+
+        // Cap the batch size at what both storage and a shard's request memory can hold.
         let settings = BrokerSettings::from_pairs(&config.broker_pairs())
-            .map(|settings| {
-                let bytes_max = startup::storage_config(&config, &settings).batch_bytes_max();
-                settings.with_batches_up_to(bytes_max.min(config.batch_bytes_max()))
-            })
             .map_err(|error| StartError::Config(error.to_string()))?;
+        let storable_bytes_max = startup::storage_config(&config, &settings).batch_bytes_max();
+        let settings =
+            settings.with_batches_up_to(storable_bytes_max.min(config.batch_bytes_max()));
+
+        // Load the certificates and secrets, so that an invalid file fails startup.
         let listener_securities = config.listeners.iter().map(ListenerSecurity::new);
         let listener_securities: Result<Vec<_>, String> = listener_securities.collect();
         let listener_securities = listener_securities.map_err(StartError::Config)?;
@@ -96,6 +104,7 @@ impl ServerContext {
             ClusterContext::new(&config, cluster)
         });
         let cluster = cluster.transpose().map_err(StartError::Config)?;
+
         let shutdown = Shutdown::new();
         let (sender, receiver) = sync_channel(1);
         let audit = config.security.audit_log.as_deref().map(AuditSink::parse);

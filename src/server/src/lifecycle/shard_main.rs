@@ -1,9 +1,12 @@
 //! The main task of each shard, including the startup and shutdown sequences.
 //!
-//! Startup: shard 0 runs recovery, sends each shard its recovered state, and accepts connections only once every shard
-//! has started its storage and broker. Shutdown: accepting stops, each connection finishes its in-flight requests, and
-//! once all shards have drained, each flushes its storage and exits. Every shutdown wait has a timeout; see `constants`.
-//! A cluster node has further steps, which are in `cluster_node`.
+//! [`ShardMain::run`] is the entry point. Shard 0 leads: it binds the ports, runs recovery and
+//! sends each shard its recovered state. It accepts connections only once every shard has started
+//! its storage and broker. The other shards only react to its [`Message`]s.
+//!
+//! At shutdown, accepting stops and each connection finishes its in-flight requests. Once all
+//! shards have drained, each flushes its storage and exits. Every wait during shutdown has a
+//! timeout; see `constants`. A cluster node has further steps, which are in `cluster_node`.
 
 use std::cell::{OnceCell, RefCell};
 use std::net::{IpAddr, SocketAddr};
@@ -59,8 +62,8 @@ pub(crate) enum ShardResponse {
     Booted(Result<bool, String>),
     /// The connection is being served, or was dropped.
     Taken,
-    /// The bound addresses, or the address that could not be bound.
-    Listening(Result<Vec<SocketAddr>, (SocketAddr, std::io::Error)>),
+    /// The bound addresses, or the error for an address that could not be bound.
+    Listening(Result<Vec<SocketAddr>, StartError>),
     /// A connection permit, or the reason for rejection.
     Admitted(Result<ConnectionPermit, ConnectionRejected>),
 }
@@ -74,6 +77,7 @@ pub(crate) struct ShardMain {
     running: RefCell<Option<RunningShard>>,
 }
 
+/// The parts of a shard that exist between startup and shutdown.
 struct RunningShard {
     booted: Booted,
     /// The shard's servers, one entry per listener. On a standalone broker, empty until the first connection.
@@ -91,6 +95,15 @@ struct Servers {
     direct: Rc<Shard>,
 }
 
+/// The outcome of starting all shards, before any client is accepted.
+pub(super) struct StartedShards {
+    /// The bound bootstrap ports, in the order of the configured listeners.
+    pub(super) listeners: Vec<Listener>,
+    pub(super) info: StartInfo,
+    /// What recovery found, without the parts that the shards and `info` have taken.
+    pub(super) recovery: Recovery,
+}
+
 impl ShardMain {
     /// Runs the main task of shard `me`, from startup until shutdown.
     pub(super) async fn run(context: Arc<ServerContext>, me: ShardId) {
@@ -105,6 +118,8 @@ impl ShardMain {
             )),
             running: RefCell::new(None),
         });
+
+        // Serve the other shards' messages, and start the tasks that every shard has.
         mesh.serve({
             let this = Rc::clone(&this);
             move |from, message| this.handle(from, message)
@@ -115,23 +130,29 @@ impl ShardMain {
         }
         let links_task = spawn("links", Rc::clone(&this).run_links());
         let metrics_task = spawn("metrics", Rc::clone(&this).serve_metrics(me));
+
+        // Shard 0 starts all shards, and accepts connections until shutdown.
         let mut node = None;
-        if me == ShardId(0) && context.cluster.is_some() {
+        if me == ShardId(0) {
             let started = context.started.take(me).expect("shard 0 runs once");
-            node = this.run_node(&mesh, started).boxed_local().await;
-            context.stopping.trigger();
-        } else if me == ShardId(0) {
-            let started = context.started.take(me).expect("shard 0 runs once");
-            // Dropped at shutdown, which closes the listeners.
-            let accepting = this.start_and_accept(&mesh, started).boxed_local();
-            select(accepting, context.shutdown.triggered().boxed_local()).await;
+            if context.cluster.is_some() {
+                node = this.run_node(&mesh, started).boxed_local().await;
+                context.stopping.trigger();
+            } else {
+                // A shutdown drops this future, which closes the listeners.
+                let accepting = this.start_and_accept(&mesh, started).boxed_local();
+                select(accepting, context.shutdown.triggered().boxed_local()).await;
+            }
         }
+
         context.stopping.triggered().await;
-        drop((links_task, metrics_task));
+        drop(links_task);
+        drop(metrics_task);
         this.stop(node).await;
         mesh.close();
     }
 
+    /// Handles a message from the shard `from`.
     fn handle(
         self: &Rc<Self>,
         from: ShardId,
@@ -157,7 +178,10 @@ impl ShardMain {
             }
             Message::AcceptedPeer(accepted) => {
                 let running = this.running.borrow();
-                if let Some(cluster) = running.as_ref().and_then(|of| of.cluster.as_ref()) {
+                if let Some(cluster) = running
+                    .as_ref()
+                    .and_then(|running| running.cluster.as_ref())
+                {
                     cluster.serve(accepted);
                 }
                 std::future::ready(ShardResponse::Taken).boxed_local()
@@ -180,6 +204,8 @@ impl ShardMain {
     async fn serve_metrics(self: Rc<Self>, me: ShardId) {
         let config = &self.context.config;
         let queries = self.context.metrics_queries.clone();
+
+        // Every shard reports its own metrics.
         let report = async || {
             let Some(Booted { broker, storage }) = self.booted() else {
                 return Vec::new();
@@ -196,6 +222,8 @@ impl ShardMain {
         if me != ShardId(0) {
             return reports.await;
         }
+
+        // Shard 0 also collects the consumer lag, for the whole broker.
         let collector = OnceCell::new();
         let lag = async || {
             let Some(broker) = self.broker() else {
@@ -223,14 +251,19 @@ impl ShardMain {
         if let Some(target) = self.context.config.latency_target {
             latency_target::start(target, booted.storage.clone());
         }
+
         let freed_bytes = self.context.config.memory_plan().freed_buffers_bytes;
         set_buffer_cache_limit(BUFFER_CACHE_BYTES_DEFAULT + freed_bytes as usize);
+
         let is_staged = booted.storage.is_staged();
         let mut running = RunningShard {
             booted,
             servers: Vec::new(),
             cluster: None,
         };
+
+        // A cluster node creates its servers now, because the server for the cluster listener is
+        // derived from them.
         if let Some(cluster) = &self.context.cluster {
             running.servers = self.create_servers(running.booted.broker.clone());
             let clients = &running
@@ -263,12 +296,17 @@ impl ShardMain {
         self.accept_clients(listeners, mesh).await;
     }
 
+    /// Starts the shards of a standalone broker, and prepares what clients need: the bucket, the
+    /// configured users and the certificates.
     async fn start_standalone(
         &self,
         mesh: &Mesh<Message, ShardResponse>,
     ) -> Result<(Vec<Listener>, StartInfo), StartError> {
-        let (listeners, info, _) = self.start_shards(mesh).await?;
+        let StartedShards {
+            listeners, info, ..
+        } = self.start_shards(mesh).await?;
         let broker = self.broker().expect("the broker has started");
+
         if self.context.config.is_read_only() {
             startup::load_read_only_bucket(&broker)
                 .boxed_local()
@@ -276,6 +314,7 @@ impl ShardMain {
         } else {
             broker.check_bucket().boxed_local().await;
         }
+
         if let Some(first) = &self.context.config.security.first_user {
             refresh::create_first_user(&broker, first).await?;
         }
@@ -287,6 +326,7 @@ impl ShardMain {
                     StartError::Config(format!("cannot create the services' ACLs: {error}"))
                 })?;
         }
+
         self.start_security_refresh(broker).await;
         Ok((listeners, info))
     }
@@ -308,9 +348,10 @@ impl ShardMain {
     pub(super) async fn start_shards(
         &self,
         mesh: &Mesh<Message, ShardResponse>,
-    ) -> Result<(Vec<Listener>, StartInfo, Recovery), StartError> {
+    ) -> Result<StartedShards, StartError> {
         let context = &self.context;
         let config = &self.context.config;
+
         // Bind before touching the data directory, so that an address in use changes nothing on disk. Clients wait in
         // the backlog until the first accept.
         let shard_addrs = listen_at_shards(mesh, config.shard_addrs()).await?;
@@ -324,15 +365,22 @@ impl ShardMain {
             listeners.push(listener);
         }
         let shard_addrs = context.shard_addrs.get_or_init(|| shard_addrs);
+
+        // The shards' brokers read the identities when they start, so set them first.
         let mut recovery = startup::recover(context).await?;
         let identities = config.identities(&addrs, shard_addrs, recovery.directory);
         let identities = context.identities.get_or_init(|| identities);
         let staged = self
             .boot_all(mesh, std::mem::take(&mut recovery.shard_states))
             .await?;
+
         let summary = std::mem::take(&mut recovery.summary);
         let info = StartInfo::new(config, &addrs, shard_addrs, identities, staged, summary);
-        Ok((listeners, info, recovery))
+        Ok(StartedShards {
+            listeners,
+            info,
+            recovery,
+        })
     }
 
     /// Starts every shard from its recovered state. Returns the number of shards that have a staging buffer.
@@ -345,6 +393,8 @@ impl ShardMain {
         let local = shard_states
             .next()
             .expect("recovery returns state for every shard");
+
+        // Send the other shards their states first, so that all shards start concurrently.
         let mut others = Vec::new();
         for (index, state) in (1..self.context.shards).zip(shard_states) {
             others.push(
@@ -353,6 +403,7 @@ impl ShardMain {
             );
         }
         let mut staged = u16::from(self.boot(local).await?);
+
         for other in others {
             match other.await {
                 Ok(ShardResponse::Booted(Ok(is_staged))) => staged += u16::from(is_staged),
@@ -419,7 +470,8 @@ impl ShardMain {
         }
     }
 
-    /// Returns this shard's servers for `listener`. Creates those of all listeners on first use.
+    /// Returns this shard's servers for `listener`. The first call creates the servers of all
+    /// listeners.
     fn servers(&self, listener: ListenerIndex) -> Option<Servers> {
         let mut running = self.running.borrow_mut();
         let running = running.as_mut()?;
@@ -429,12 +481,14 @@ impl ShardMain {
         running.servers.get(listener).cloned()
     }
 
+    /// Creates this shard's servers, one entry per listener. They are all views of the same state.
     fn create_servers(&self, broker: Broker) -> Vec<Servers> {
         let config = &self.context.config;
         let limits = ConnectionLimits {
             request_bytes_max: config.request_bytes_max(),
             ..config.limits.clone()
         };
+
         let identities = self.context.identities.get();
         let listeners: Vec<ShardListener> = identities
             .expect("the identities are set before the shards start")
@@ -445,6 +499,7 @@ impl ShardMain {
                 listener_security: Arc::clone(listener_security),
             })
             .collect();
+
         let first = listeners.first().expect("there is a listener").clone();
         let security = ShardSecurity::new(
             &config.security,
@@ -454,6 +509,7 @@ impl ShardMain {
         );
         let shard = Shard::new(broker, first, security, config, limits);
         shard.spawn_background_tasks(self.context.shard_queries.clone());
+
         let servers = |endpoint: ShardListener| Servers {
             direct: Rc::new(shard.at(endpoint.clone()).direct()),
             bootstrap: Rc::new(shard.at(endpoint)),
@@ -464,7 +520,11 @@ impl ShardMain {
     /// Stops this shard. `node` is the control plane, on shard 0 of a cluster node.
     async fn stop(&self, node: Option<RunningNode>) {
         let mut running = self.running.borrow_mut().take();
-        let servers = running.as_ref().and_then(|s| s.servers.first().cloned());
+
+        // Let the clients' in-flight requests finish, and write their audit events.
+        let servers = running
+            .as_ref()
+            .and_then(|running| running.servers.first().cloned());
         if let Some(servers) = servers {
             // All of a shard's servers share one registry.
             servers.bootstrap.registry.drain(DRAIN_MAX).await;
@@ -472,14 +532,20 @@ impl ShardMain {
                 audit.close(&servers.bootstrap.broker).await;
             }
         }
-        // Another shard's connections may still wait for this shard's storage.
+
+        // Wait for the other shards, because their connections may still need this shard's storage.
         self.context.drained.pass(DRAIN_BARRIER_MAX).await;
+
+        // Stop replication and the broker.
         if let Some(running) = &mut running {
             // Replication ends only now, because the requests that were drained may have waited for followers.
             if let Some(cluster) = running.cluster.take() {
                 cluster.stop().await;
             }
             running.booted.broker.shutdown().await;
+
+            // Record that this shard's records are durable. The control plane is told whether that
+            // is true of all shards.
             if running.booted.broker.is_cluster_node() {
                 let synced = timeout(DRAIN_MAX, running.booted.storage.sync()).await;
                 if matches!(synced, Ok(Ok(()))) {
@@ -487,10 +553,14 @@ impl ShardMain {
                 }
             }
         }
+
+        // Stop the control plane once all brokers have stopped.
         self.context.quiet.pass(DRAIN_BARRIER_MAX).await;
         if let Some(node) = node {
             node.stop(self.context.synced.is_open()).await;
         }
+
+        // Flush and checkpoint storage.
         let Some(RunningShard { booted, .. }) = running else {
             return;
         };

@@ -13,25 +13,26 @@ pub(crate) fn disable_if_unavailable(config: &mut ServerConfig) {
     let Some(dir) = dir(config) else {
         return;
     };
-    // The data directory may not exist yet.
-    let existing = dir.ancestors().find(|above| above.is_dir());
-    if let Err(error) = tailwater_shards::probe_staging(existing.unwrap_or(Path::new(".")), bytes) {
-        let dir = dir.display();
-        match config
-            .staging_dir
-            .as_ref()
-            .is_some_and(|dir| dir.is_absolute())
-        {
-            true => {
-                tracing::warn!(%error, %dir, "staging buffers unavailable; acks=1 will wait for the WAL write")
-            }
-            // A relative path is the default, not a user's choice, so do not warn.
-            false => {
-                tracing::debug!(%error, %dir, "staging buffers unavailable; acks=1 will wait for the WAL write")
-            }
-        }
-        config.staging_dir = None;
+
+    // The data directory may not exist yet, so probe its closest existing ancestor.
+    let existing = dir.ancestors().find(|ancestor| ancestor.is_dir());
+    let Err(error) = tailwater_shards::probe_staging(existing.unwrap_or(Path::new(".")), bytes)
+    else {
+        return;
+    };
+
+    // Warn only about a directory that the user chose. The default is a relative path.
+    let is_users_choice = config
+        .staging_dir
+        .as_ref()
+        .is_some_and(|dir| dir.is_absolute());
+    let dir = dir.display();
+    if is_users_choice {
+        tracing::warn!(%error, %dir, "staging buffers unavailable; acks=1 will wait for the WAL write");
+    } else {
+        tracing::debug!(%error, %dir, "staging buffers unavailable; acks=1 will wait for the WAL write");
     }
+    config.staging_dir = None;
 }
 
 /// Returns the directory of the staging buffers.
@@ -43,19 +44,22 @@ fn dir(config: &ServerConfig) -> Option<PathBuf> {
 /// Formats the banner line, given the number of shards that have a staging buffer.
 pub(crate) fn summary(config: &ServerConfig, staged: u16) -> String {
     let shards = config.cpus.len();
-    let Some(dir) = dir(config).filter(|_| staged > 0) else {
-        return "none: acks=1 waits for the WAL write".to_owned();
+    let dir = match dir(config) {
+        Some(dir) if staged > 0 => dir,
+        _ => return "none: acks=1 waits for the WAL write".to_owned(),
     };
+
     let dir = dir.display();
-    let kept =
+    let guarantee =
         "acks=1 records are buffered in memory that survives a process crash, but not a reboot";
     if usize::from(staged) == shards {
-        format!("{dir}: {kept}")
+        format!("{dir}: {guarantee}")
     } else {
-        format!("{dir}: {kept} (on {staged} of {shards} shards; no space for more)")
+        format!("{dir}: {guarantee} (on {staged} of {shards} shards; no space for more)")
     }
 }
 
+/// Returns the size of one shard's staging buffer.
 fn ring_bytes() -> u64 {
     StorageConfig::new("").staging_bytes as u64
 }

@@ -1,4 +1,7 @@
 //! Recovers the data directory and starts storage and the broker on each shard.
+//!
+//! Shard 0 calls [`recover`] once, which yields a [`ShardBootState`] for every shard. Each shard
+//! then passes its state to [`start`].
 
 use std::time::Duration;
 
@@ -55,6 +58,9 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
     let node_id = context.config.node_id;
     let shards = context.shards;
     let settings = context.settings.clone();
+
+    // Recovery of a standalone directory calls `known_topics` to replay the metadata log, which
+    // leaves the result in `state`. A cluster node gets its metadata from the control plane later.
     let mut state: Option<MetadataState> = None;
     let known_topics = |replay: &MetadataReplay| {
         let replayed = MetadataState::replay(settings, replay.snapshot.as_deref(), &replay.entries)
@@ -67,22 +73,22 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
         recover_cluster_node(&config, node_id, shards).await
     };
     let recovered = recovered.map_err(failed)?;
-    if let Some(Err(error)) = state
-        .as_ref()
-        .map(|state| state.image().check_remote_storage())
-    {
-        return Err(StartError::Config(error.to_string()));
-    }
+
     let mut summary = describe_recovery(&recovered.report);
-    if let Some(error_message) = state
-        .as_ref()
-        .and_then(|state| state.image().clamped_limits_warning())
-    {
-        tracing::warn!("{error_message}");
-        summary += &format!("; {error_message}");
+    if let Some(state) = &state {
+        state
+            .image()
+            .check_remote_storage()
+            .map_err(|error| StartError::Config(error.to_string()))?;
+        if let Some(warning) = state.image().clamped_limits_warning() {
+            tracing::warn!("{warning}");
+            summary += &format!("; {warning}");
+        }
     }
+
     let (metadata, metadata_to_convert) = match context.config.cluster {
-        // A cluster node takes no role from metadata that is older than its registration.
+        // A cluster node starts with empty metadata, so that it takes no role from metadata that is
+        // older than its registration.
         Some(_) => (MetadataState::new(context.settings.clone()), state),
         None => (state.expect("recovery replays the metadata log"), None),
     };
@@ -111,7 +117,7 @@ async fn recovers_as_standalone(
     server: &ServerConfig,
     config: &StorageConfig,
 ) -> Result<bool, StartError> {
-    // Recovery has the better message for a directory that cannot be read.
+    // Ignore a read error here, because recovery reports it with a better message.
     let is_restored_cluster = matches!(ClusterPlan::load(&config.data_dir).await, Ok(Some(_)));
     match &server.cluster {
         None if is_restored_cluster => Err(StartError::Config(format!(
@@ -124,17 +130,21 @@ async fn recovers_as_standalone(
     }
 }
 
-/// Returns whether the data directory is a standalone one, rather than one that has been converted already.
+/// Returns whether the data directory is still a standalone directory. Returns `false` if it has
+/// been converted already, and fails if it is neither.
 async fn needs_conversion(config: &StorageConfig) -> Result<bool, StartError> {
     let is_standalone = is_standalone_directory(config).await;
     let is_standalone = is_standalone.map_err(|error| StartError::Storage(error.to_string()))?;
+    if is_standalone {
+        return Ok(true);
+    }
+
     let cluster_dir = config.data_dir.join(tailwater_storage::CLUSTER_DIR_NAME);
-    if is_standalone
-        || tailwater_shards::dir::exists(&cluster_dir)
-            .await
-            .unwrap_or(false)
+    if tailwater_shards::dir::exists(&cluster_dir)
+        .await
+        .unwrap_or(false)
     {
-        return Ok(is_standalone);
+        return Ok(false);
     }
     Err(StartError::Config(format!(
         "--convert-to-cluster found no data in {}; correct --data-dir, or to replace a node, omit the flag and \
@@ -172,6 +182,7 @@ fn describe_recovery(report: &RecoveryReport) -> String {
     if report.new_directory {
         return "none (new data directory)".to_owned();
     }
+
     let mut summary = format!(
         "{} partition{}; {} WAL batch{}, {} KiB replayed",
         report.partitions,
@@ -180,6 +191,8 @@ fn describe_recovery(report: &RecoveryReport) -> String {
         if report.wal_batches == 1 { "" } else { "es" },
         report.replayed_bytes.div_ceil(1024),
     );
+
+    // Append everything unusual that recovery met.
     if report.waited_ms >= REPORTED_WAIT_MS_MIN {
         let waited = Duration::from_millis(report.waited_ms);
         summary += &format!("; waited {waited:?} for the previous process's writes to complete");
@@ -223,6 +236,7 @@ pub(crate) async fn start(
     let storage = Storage::start(state.storage, &config)
         .await
         .map_err(|error| StartError::Storage(error.to_string()))?;
+
     let shard_addrs = context.shard_addrs.get().map_or(&[][..], |addrs| addrs);
     let config = BrokerConfig {
         remote: context.config.shard_remote_config(),

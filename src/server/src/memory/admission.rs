@@ -1,5 +1,8 @@
 //! The shard resources that a request holds, from reading its frame until its response is sent.
 //!
+//! Each request has an [`Admission`], in which the router and the handlers store what they acquire
+//! for it. A client *lags* if it is slow to read its responses.
+//!
 //! | resource | source | held until |
 //! |---|---|---|
 //! | frame bytes | [`RequestMemory`] | the response is encoded, or a coordinator has taken the request over |
@@ -8,12 +11,13 @@
 //! | the permit to build a large response | [`LargeResponses`](crate::request::large_responses::LargeResponses) | memory for the response is reserved |
 //! | response bytes | [`ResponseMemory`](tailwater_broker::response_memory::ResponseMemory) | they are written to the socket |
 //!
-//! Invariant: resources are acquired in this order, and a request that holds one never waits for an earlier one. A
-//! request can therefore always finish, or be closed by the slow client evictor. Dropping a request at any point
-//! cancels it.
+//! Invariant: resources are acquired in this order, and a request that holds a resource never waits
+//! for an earlier one. A request can therefore always finish, or be closed by the slow client
+//! evictor. Dropping a request at any point cancels it.
 //!
-//! Cross-shard message credits are not tracked here: a credit belongs to one message and lasts until the other shard
-//! replies, even if the request was dropped. The same applies to the broker's limits on such messages.
+//! Cross-shard message credits are not tracked here: a credit belongs to one message and lasts
+//! until the other shard replies, even if the request was dropped. The same applies to the broker's
+//! limits on such messages.
 
 use tailwater_broker::response_memory::ResponseReservation;
 use tailwater_shards::sync::Permit;
@@ -50,7 +54,8 @@ impl Admission {
         parked
     }
 
-    /// Like [`Self::park`], for a request that waits regardless of the result.
+    /// Like [`Self::park`], for a request that waits regardless of the result. A failure is not
+    /// counted in the metrics.
     pub(crate) fn try_park(&mut self, memory: &RequestMemory) -> bool {
         let mut charges = self.frame.iter_mut().chain(&mut self.working);
         charges.all(|charge| memory.park(charge))

@@ -16,19 +16,24 @@ use tailwater_shards::{Instant, now, scheduling_delay};
 use crate::constants::{QUEUED_PROGRESS_BYTES, SLOW_PROGRESS_BYTES, STALL_OBSERVATION_AGE_MAX};
 use crate::memory::request_memory::{POOLS, Pool};
 
-/// The time of a peer's last progress, and the bytes transferred since.
+/// The state of one wait for the peer.
 #[derive(Debug, Clone, Copy)]
-struct Mark {
+struct Stall {
+    /// The time of the peer's last progress, moved forward by the scheduling delays that do not
+    /// count.
     since: Instant,
     /// When the connection was last seen blocked on the peer.
     seen: Instant,
+    /// The bytes transferred since the last progress.
     bytes: usize,
-    /// The scheduling delay before the current poll, and the bytes transferred in this poll.
+    /// The scheduling delay before the current poll. It becomes zero once it has been credited to
+    /// the peer.
     delay: Duration,
+    /// The bytes transferred in the current poll.
     poll_bytes: usize,
 }
 
-impl Mark {
+impl Stall {
     fn new(at: Instant) -> Self {
         Self {
             since: at,
@@ -40,41 +45,46 @@ impl Mark {
     }
 }
 
-/// Stall tracking for one direction of a connection.
+/// Stall tracking for one direction of a connection. It holds `None` while the connection is not
+/// blocked on the peer.
 #[derive(Debug, Default)]
-pub(crate) struct IoProgress(Cell<Option<Mark>>);
+pub(crate) struct IoProgress(Cell<Option<Stall>>);
 
 impl IoProgress {
     /// Records that the connection is blocked on the peer. An existing stall keeps its start time.
     pub(crate) fn begin(&self) {
         let at = now();
-        let mark = self.0.get().unwrap_or_else(|| Mark::new(at));
-        self.0.set(Some(Mark { seen: at, ..mark }));
+        let stall = self.0.get().unwrap_or_else(|| Stall::new(at));
+        self.0.set(Some(Stall { seen: at, ..stall }));
     }
 
     /// Records the start of a poll that was preceded by the given scheduling delay.
     pub(crate) fn begin_poll(&self, delay: Duration) {
-        if let Some(mark) = self.0.get() {
-            let poll_bytes = 0;
-            self.0.set(Some(Mark {
+        if let Some(stall) = self.0.get() {
+            self.0.set(Some(Stall {
                 delay,
-                poll_bytes,
-                ..mark
+                poll_bytes: 0,
+                ..stall
             }));
         }
     }
 
     /// Records transferred bytes.
     pub(crate) fn passed(&self, bytes: usize) {
-        let Some(mut mark) = self.0.get() else { return };
-        mark.bytes = mark.bytes.saturating_add(bytes);
-        mark.poll_bytes = mark.poll_bytes.saturating_add(bytes);
-        if mark.bytes >= SLOW_PROGRESS_BYTES {
-            mark = Mark::new(now());
-        } else if mark.poll_bytes >= QUEUED_PROGRESS_BYTES {
-            mark.since = mark.since + std::mem::take(&mut mark.delay);
+        let Some(mut stall) = self.0.get() else {
+            return;
+        };
+        stall.bytes = stall.bytes.saturating_add(bytes);
+        stall.poll_bytes = stall.poll_bytes.saturating_add(bytes);
+
+        if stall.bytes >= SLOW_PROGRESS_BYTES {
+            // The peer has made progress, so restart the clock.
+            stall = Stall::new(now());
+        } else if stall.poll_bytes >= QUEUED_PROGRESS_BYTES {
+            // The peer's bytes were waiting for the shard, so do not count the scheduling delay against the peer.
+            stall.since = stall.since + std::mem::take(&mut stall.delay);
         }
-        self.0.set(Some(mark));
+        self.0.set(Some(stall));
     }
 
     /// Records that the connection is no longer blocked on the peer.
@@ -85,26 +95,27 @@ impl IoProgress {
     /// Returns how long the peer had been stalled at the last poll. Returns `None` if the connection is not blocked on
     /// the peer, or if that poll is more than [`STALL_OBSERVATION_AGE_MAX`] before `at` and thus outdated.
     pub(crate) fn stalled_for(&self, at: Instant) -> Option<Duration> {
-        let mark = self
+        let stall = self
             .0
             .get()
-            .filter(|mark| mark.seen + STALL_OBSERVATION_AGE_MAX >= at)?;
-        Some(mark.seen - mark.since)
+            .filter(|stall| stall.seen + STALL_OBSERVATION_AGE_MAX >= at)?;
+        Some(stall.seen - stall.since)
     }
 
     /// Returns whether the peer could have been stalled for the duration `least` by time `at`.
     fn may_be_stalled(&self, at: Instant, least: Duration) -> bool {
-        let mark = self.0.get();
-        mark.is_some_and(|mark| at - mark.since >= least)
+        let stall = self.0.get();
+        stall.is_some_and(|stall| at - stall.since >= least)
     }
 }
 
 /// The memory usage and I/O progress of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionUsage {
+    /// The bytes of request memory held, indexed by [`Pool`].
     held: [Cell<u64>; POOLS],
-    /// Bytes held by unsent responses in each of the two response memory pools: one for clients that read promptly, one
-    /// for slow readers.
+    /// Bytes held by unsent responses in each of the two response memory pools: index 0 for clients
+    /// that read promptly, and index 1 for slow readers.
     pub(crate) replies: Cell<[u64; 2]>,
     /// Set when other connections are waiting for response memory. This connection then copies its unsent bytes, to
     /// free the larger buffers that those bytes reference.
@@ -116,11 +127,13 @@ pub(crate) struct ConnectionUsage {
 }
 
 impl ConnectionUsage {
+    /// Records that the connection holds `bytes` more in `pool`.
     pub(crate) fn add(&self, pool: Pool, bytes: u64) {
         let held = &self.held[pool as usize];
         held.set(held.get() + bytes);
     }
 
+    /// Records that the connection holds `bytes` fewer in `pool`.
     pub(crate) fn release(&self, pool: Pool, bytes: u64) {
         let held = &self.held[pool as usize];
         held.set(held.get() - bytes);
@@ -139,15 +152,14 @@ impl ConnectionUsage {
 
     /// Returns the longer stall of the two directions; see [`IoProgress::stalled_for`].
     pub(crate) fn stalled_for(&self, at: Instant) -> Duration {
-        let stalls = [&self.reading, &self.writing].map(|waits| waits.stalled_for(at));
+        let stalls = [&self.reading, &self.writing].map(|direction| direction.stalled_for(at));
         stalls.into_iter().flatten().max().unwrap_or_default()
     }
 
     /// Returns whether the peer could have been stalled for the duration `least`. If so, the socket must be polled to
     /// confirm the stall.
     pub(crate) fn may_be_stalled(&self, at: Instant, least: Duration) -> bool {
-        let mut waits = [&self.reading, &self.writing].into_iter();
-        waits.any(|waits| waits.may_be_stalled(at, least))
+        self.reading.may_be_stalled(at, least) || self.writing.may_be_stalled(at, least)
     }
 
     /// Records the start of a poll of the socket.

@@ -1,5 +1,18 @@
-//! The single definition of how `--memory` is divided. docs/decisions/flags.md lists what is not counted, and the
-//! behaviour at each limit.
+//! The single definition of how `--memory` is divided.
+//!
+//! Every shard gets an equal part of the total, and divides its part by fixed fractions:
+//!
+//! | budget | standalone | cluster node |
+//! |---|---|---|
+//! | caches and freed buffers | 12/32 | 11/32 |
+//! | request frames | 8/32 | 6/32 |
+//! | working memory | 1/32 | 1/32 |
+//! | responses | 8/32 | 6/32 |
+//! | building responses | 3/32 | 3/32 |
+//! | traffic between nodes | | 5/32 |
+//!
+//! Several budgets have a minimum, so a very small total can be exceeded. docs/decisions/flags.md
+//! lists what is not counted, and the behaviour at each limit.
 
 use std::fmt;
 
@@ -31,7 +44,8 @@ pub struct MemoryPlan {
     /// Memory for fetch sessions, and for large responses until they are sent. It is always large enough for two
     /// ordinary fetch responses.
     pub(crate) replies_bytes: u64,
-    /// The limit on the data that links fetch at a time. Most brokers have none, so it is not taken from the other parts.
+    /// The limit on the data that links fetch at a time. Most brokers have no links, so this is not
+    /// taken from the other budgets.
     pub(crate) links_bytes: u64,
     /// Memory for uploads to remote storage, and for the cache of downloads. Zero without a bucket.
     pub(crate) remote_bytes: u64,
@@ -39,8 +53,8 @@ pub struct MemoryPlan {
     pub(crate) cluster: ClusterMemory,
 }
 
-/// One shard's budgets for traffic between nodes, in bytes. They are separate from the clients' budgets, because produce
-/// requests hold those while they wait for followers.
+/// One shard's budgets for traffic between nodes, in bytes. They are separate from the clients'
+/// budgets, because produce requests hold the clients' memory while they wait for followers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ClusterMemory {
     /// Memory for the large and the waiting requests of other nodes.
@@ -57,20 +71,21 @@ impl MemoryPlan {
     /// Divides `total_bytes` evenly among the shards, and then into each shard's budgets.
     pub(crate) fn new(total_bytes: u64, shards: usize) -> Self {
         let shards = shards.max(1) as u64;
-        let each = total_bytes / shards;
-        let freed_buffers_bytes = (each / 16)
+        let shard_bytes = total_bytes / shards;
+        let freed_buffers_bytes = (shard_bytes / 16)
             .saturating_sub(BUFFER_CACHE_BYTES_DEFAULT as u64)
             .min(FREED_BUFFERS_BYTES_MAX);
+
         Self {
             shards,
-            caches_bytes: each * 3 / 8 - freed_buffers_bytes,
+            caches_bytes: shard_bytes * 3 / 8 - freed_buffers_bytes,
             freed_buffers_bytes,
-            working_bytes: each / 32,
-            response_build_bytes: each / 16,
-            coordinators_bytes: (each / 8).max(MIB),
-            requests_bytes: (each / 4).max(4 * MIB),
-            replies_bytes: (each / 4).max(4 * MIB),
-            links_bytes: each / 16,
+            working_bytes: shard_bytes / 32,
+            response_build_bytes: shard_bytes / 16,
+            coordinators_bytes: (shard_bytes / 8).max(MIB),
+            requests_bytes: (shard_bytes / 4).max(4 * MIB),
+            replies_bytes: (shard_bytes / 4).max(4 * MIB),
+            links_bytes: shard_bytes / 16,
             remote_bytes: 0,
             cluster: ClusterMemory::default(),
         }
@@ -79,16 +94,16 @@ impl MemoryPlan {
     /// Divides `total_bytes` like [`Self::new`], for a cluster node.
     pub(crate) fn for_cluster_node(total_bytes: u64, shards: usize) -> Self {
         let standalone = Self::new(total_bytes, shards);
-        let each = total_bytes / standalone.shards;
+        let shard_bytes = total_bytes / standalone.shards;
         Self {
-            caches_bytes: standalone.caches_bytes - each / 32,
-            requests_bytes: (each * 3 / 16).max(4 * MIB),
-            replies_bytes: (each * 3 / 16).max(4 * MIB),
+            caches_bytes: standalone.caches_bytes - shard_bytes / 32,
+            requests_bytes: (shard_bytes * 3 / 16).max(4 * MIB),
+            replies_bytes: (shard_bytes * 3 / 16).max(4 * MIB),
             cluster: ClusterMemory {
-                requests_bytes: (each / 64).max(4 * MIB),
-                working_bytes: (each / 64).max(2 * MIB),
-                replies_bytes: (each / 16).max(4 * MIB),
-                fetchers_bytes: (each / 16).max(4 * MIB),
+                requests_bytes: (shard_bytes / 64).max(4 * MIB),
+                working_bytes: (shard_bytes / 64).max(2 * MIB),
+                replies_bytes: (shard_bytes / 16).max(4 * MIB),
+                fetchers_bytes: (shard_bytes / 16).max(4 * MIB),
             },
             ..standalone
         }
@@ -119,9 +134,12 @@ impl fmt::Display for MemoryPlan {
                 + cluster.replies_bytes
                 + cluster.fetchers_bytes,
         ];
+
+        // Sum each part over the shards, rounded to the nearest MiB.
         let [caches, requests, replies, remote, replication] =
-            parts.map(|each| (each * self.shards + MIB / 2) / MIB);
+            parts.map(|shard_bytes| (shard_bytes * self.shards + MIB / 2) / MIB);
         let sum = caches + requests + replies + remote + replication;
+
         write!(
             f,
             "{sum} MiB = {caches} caches and groups + {requests} requests + {replies} responses"

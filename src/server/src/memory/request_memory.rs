@@ -1,13 +1,17 @@
 //! A shard's memory budget for requests, from admitting a frame until its response is ready.
 //!
-//! The budget has pools for small frames, large frames, working memory, and long-polling requests, which may wait for a
-//! minute. It is independent of sockets and frames: code that keeps a request's bytes keeps its [`Charge`].
+//! The budget has four [`Pool`]s: for small frames, large frames, working memory, and long-polling
+//! requests, which may wait for a minute. To *charge* memory is to reserve it. Code that keeps a
+//! request's bytes keeps the [`Charge`], which releases the memory on drop.
 //!
-//! A frame is charged in full and atomically. One that does not fit waits unread and holds nothing of its pool, so
-//! frames cannot deadlock. Large frames are served smallest first, without starvation, so that many huge frames delay
-//! only each other. A small frame is charged when complete, a larger one after at most [`SMALL_FRAME_BYTES_MAX`] bytes.
-//! A client that declares a large frame and sends little therefore costs at most that much. One that stalls halfway
-//! through a large frame blocks only other large frames, and is evicted once there are waiters.
+//! A frame is charged in full and atomically. A frame that does not fit waits unread and holds
+//! nothing of its pool, so frames cannot deadlock. Large frames are served smallest first, without
+//! starvation, so that many huge frames delay only each other.
+//!
+//! A small frame is charged when it is complete, and a larger frame after at most
+//! [`SMALL_FRAME_BYTES_MAX`] bytes. A client that declares a large frame and sends little therefore
+//! costs at most that much. A client that stalls halfway through a large frame blocks only other
+//! large frames, and is evicted once there are waiters.
 
 use std::rc::Rc;
 
@@ -69,6 +73,8 @@ impl RequestMemory {
     pub(crate) fn with_working(bytes: u64, working_bytes: u64) -> Self {
         let large = large_frames_bytes(bytes);
         let parked = bytes / PARKED_DIVISOR;
+
+        // The order is that of the variants of `Pool`.
         let pools = [
             Semaphore::new(bytes - large - parked),
             Semaphore::smallest_first(large),
@@ -80,11 +86,12 @@ impl RequestMemory {
         }
     }
 
-    /// Creates the memory of the cluster listener: `bytes` for large frames and waiting requests, and `working_bytes` of
-    /// working memory.
+    /// Creates the memory of the cluster listener: `bytes` for large frames and waiting requests,
+    /// and `working_bytes` of working memory.
     ///
-    /// Small frames, such as Raft heartbeats, never wait. A connection holds at most two, one running and one read
-    /// ahead, and their pool has room for that on every connection. A frame that exceeds its pool takes all of it.
+    /// Small frames, such as Raft heartbeats, never wait. A connection holds at most two of them,
+    /// one running and one read ahead, and their pool has room for two on every connection. A frame
+    /// that exceeds its pool takes the whole pool.
     pub(crate) fn for_peers(bytes: u64, working_bytes: u64) -> Self {
         let pools = [
             Semaphore::new((PEER_CONNECTIONS_MAX * 2 * SMALL_FRAME_BYTES_MAX) as u64),
@@ -99,6 +106,7 @@ impl RequestMemory {
 
     /// Reserves memory for a whole frame, or returns `None` if that would require waiting.
     pub(crate) fn try_charge(&self, bytes: usize, usage: &Rc<ConnectionUsage>) -> Option<Charge> {
+        // A small frame falls back to the pool for large frames.
         [Pool::of(bytes), Pool::Large].into_iter().find_map(|pool| {
             let permit = self.budget.try_take(pool as usize, bytes as u64)?;
             Some(Charge::new(pool, permit, usage))
@@ -111,6 +119,7 @@ impl RequestMemory {
         if let Some(charge) = self.try_charge(bytes, usage) {
             return charge;
         }
+
         count(Counter::BackpressureRequestMemory);
         let pool = Pool::of(bytes);
         let permit = self.budget.take(pool as usize, bytes as u64).await;
@@ -143,8 +152,8 @@ impl RequestMemory {
     /// and nothing is waiting for that pool.
     pub(crate) fn can_read_ahead(&self, bytes: usize) -> bool {
         let large = Pool::Large as usize;
-        let least = (self.budget.total(large) / 2).max(bytes as u64);
-        self.budget.free(large) >= least && self.budget.waiters(large) == 0
+        let free_min = (self.budget.total(large) / 2).max(bytes as u64);
+        self.budget.free(large) >= free_min && self.budget.waiters(large) == 0
     }
 
     /// Reserves memory for read-ahead bytes. Succeeds right after [`Self::can_read_ahead`] returned `true`. Never
@@ -167,6 +176,7 @@ impl RequestMemory {
             Pool::Working => charge.bytes() / 4,
             _ => charge.bytes(),
         };
+
         let Some(permit) = self.budget.try_take(Pool::Parked as usize, bytes) else {
             return false;
         };

@@ -57,7 +57,7 @@ impl Drop for ConnectionPermit {
 
 /// Limits on new connections per second.
 pub(crate) struct ConnectionRateLimits {
-    /// `max.connection.creation.rate`.
+    /// `max.connection.creation.rate`. Kafka's default, `i32::MAX`, means no limit.
     pub(crate) all: u32,
     /// The connection rate quota of the client's address.
     pub(crate) of_address: Option<f64>,
@@ -104,6 +104,8 @@ impl ConnectionQuotas {
         rate_limits: &ConnectionRateLimits,
     ) -> Result<Duration, ConnectionRejected> {
         let at = now().as_nanos();
+
+        // A connection that exceeds its address's rate is rejected.
         if let Some(rate) = rate_limits.of_address {
             self.forget_stale();
             let rate_bucket = &self.addresses.entry(address).or_default().rate_bucket;
@@ -112,6 +114,8 @@ impl ConnectionQuotas {
             }
             rate_bucket.take(1.0, rate, rate_limits.window, at);
         }
+
+        // A connection that exceeds the broker's rate is only delayed.
         if rate_limits.all == i32::MAX.unsigned_abs() {
             return Ok(Duration::ZERO);
         }
@@ -154,11 +158,13 @@ impl ConnectionQuotas {
         if self.open() >= self.connections_max {
             return Err(ConnectionRejected::Full(self.connections_max));
         }
+
         self.forget_stale();
         let of_address = &self.addresses.entry(address).or_default().open;
         if of_address.load(Ordering::Relaxed) >= self.per_address_max {
             return Err(ConnectionRejected::AddressFull(self.per_address_max));
         }
+
         let of_shard = self
             .shards
             .get(usize::from(shard.0))
@@ -178,10 +184,12 @@ impl ConnectionQuotas {
         self.total.load(Ordering::Relaxed)
     }
 
+    /// Removes the addresses without connections, if there are too many; see
+    /// [`STALE_ADDRESSES_MAX`].
     fn forget_stale(&mut self) {
         if self.addresses.len() > self.open() + STALE_ADDRESSES_MAX {
             self.addresses
-                .retain(|_, of| of.open.load(Ordering::Relaxed) > 0);
+                .retain(|_, state| state.open.load(Ordering::Relaxed) > 0);
         }
     }
 }

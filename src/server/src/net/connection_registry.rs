@@ -1,4 +1,7 @@
 //! The open connections of one shard, with idle timeouts and draining at shutdown.
+//!
+//! The registry holds each connection's [`ConnectionControl`]. It never touches a socket: it sends
+//! a command, and the connection's own task acts on that command and finally removes its entry.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -18,8 +21,10 @@ use crate::net::connection::{ConnectionCommand, ConnectionControl};
 #[derive(Default)]
 pub(crate) struct ConnectionRegistry {
     next_id: Cell<u64>,
+    /// The connections by ID, which is their order of arrival.
     open: RefCell<BTreeMap<u64, Rc<ConnectionControl>>>,
     draining: Cell<bool>,
+    /// Notified when the last connection has closed.
     emptied: Notify,
 }
 
@@ -67,7 +72,8 @@ impl ConnectionRegistry {
         self.open.borrow().len()
     }
 
-    /// Calls a function on every open connection. It may send commands, but must not register or remove connections.
+    /// Calls `visit` on every open connection. The function may send commands, but must not
+    /// register or remove connections.
     pub(crate) fn each(&self, visit: impl FnMut(&Rc<ConnectionControl>)) {
         self.open.borrow().values().for_each(visit);
     }
@@ -108,17 +114,21 @@ impl ConnectionRegistry {
         self.until_empty().await;
     }
 
-    /// Returns whether the cluster listener may take another connection, after closing one if a limit requires that.
-    /// Unauthenticated connections thus never keep a node out, and neither do those of nodes that have vanished.
+    /// Returns whether the cluster listener may take another connection. At a limit, it makes room
+    /// by closing the oldest unauthenticated connection, or else the longest idle connection.
+    /// Neither unauthenticated connections nor the connections of vanished nodes can thus keep a
+    /// node out.
     pub(crate) fn make_room_for_peer(&self, unauthenticated_max: usize) -> bool {
         if self.len() < unauthenticated_max {
             return true;
         }
+
+        // Connections that have already been told to close do not count.
         let at = now();
         let open = self.open.borrow();
         let served = || {
             open.values()
-                .filter(|control| control.order() == ConnectionCommand::Serve)
+                .filter(|control| control.command() == ConnectionCommand::Serve)
         };
         let unauthenticated = || served().filter(|control| control.auth_deadline.get().is_some());
         if served().count() < PEER_CONNECTIONS_MAX
@@ -126,14 +136,16 @@ impl ConnectionRegistry {
         {
             return true;
         }
+
         let longest_idle = || {
             let idle = served().filter(|control| control.idle_for(at) >= Some(PEER_IDLE_MIN));
             idle.max_by_key(|control| control.idle_for(at))
         };
-        let evicted = unauthenticated().next().or_else(longest_idle);
-        evicted
-            .inspect(|control| control.send_command(ConnectionCommand::Close))
-            .is_some()
+        let Some(evicted) = unauthenticated().next().or_else(longest_idle) else {
+            return false;
+        };
+        evicted.send_command(ConnectionCommand::Close);
+        true
     }
 
     async fn until_empty(&self) {
@@ -146,9 +158,9 @@ impl ConnectionRegistry {
         }
     }
 
-    fn broadcast(&self, order: ConnectionCommand) {
+    fn broadcast(&self, command: ConnectionCommand) {
         for control in self.open.borrow().values() {
-            control.send_command(order);
+            control.send_command(command);
         }
     }
 }
@@ -175,7 +187,7 @@ mod tests {
             let control = registered.control();
             poll_fn(|cx| {
                 control.register(cx);
-                if control.order() >= ends_at {
+                if control.command() >= ends_at {
                     Poll::Ready(())
                 } else {
                     Poll::Pending
@@ -217,7 +229,7 @@ mod tests {
                     .collect::<Vec<_>>()
             };
             let is_closed =
-                |registered: &Registered| registered.control.order() == ConnectionCommand::Close;
+                |registered: &Registered| registered.control.command() == ConnectionCommand::Close;
             let node = registry.register(None);
             let unauthenticated_max = peer_unauthenticated_per_shard(16);
             let strangers = open(unauthenticated_max);
@@ -256,7 +268,7 @@ mod tests {
             assert!(took >= within && took < within * 2, "{took:?}");
             // A connection that registers during a drain is drained immediately.
             assert_eq!(
-                connection(&registry, ConnectionCommand::Drain).order(),
+                connection(&registry, ConnectionCommand::Drain).command(),
                 ConnectionCommand::Drain
             );
         });

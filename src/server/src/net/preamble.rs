@@ -1,7 +1,9 @@
-//! The accept loop of the cluster listener, which reads the preamble in which a peer names a shard.
+//! The accept loop of the cluster listener.
 //!
-//! A socket cannot move to another shard once it is registered for readiness events, so the preamble is polled for. It
-//! follows the TCP handshake directly, and is usually there at the first or second attempt.
+//! Another node begins each connection with a short preamble that names the shard it wants to
+//! reach. A socket cannot move to another shard once it is registered for readiness events, so the
+//! preamble is read by polling, with pauses. The preamble follows the TCP handshake directly, and
+//! is usually there at the first or second attempt.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -21,6 +23,8 @@ pub(crate) async fn accept_peers(
     listener: Listener,
     take: impl AsyncFn(Accepted, ShardId) + Clone + 'static,
 ) {
+    // Each preamble is read in a task of its own, so that a silent peer does not block the accept
+    // loop.
     let pending = RefCell::new(VecDeque::new());
     let read = async |accepted, peer| {
         let take = take.clone();
@@ -34,6 +38,8 @@ pub(crate) async fn accept_peers(
                 }
             }
         });
+
+        // Bound the number of those tasks by giving up the oldest.
         let mut pending = pending.borrow_mut();
         if pending.len() == PREAMBLES_PENDING_MAX {
             // Dropping the task cancels it, unless it has finished.
@@ -44,6 +50,7 @@ pub(crate) async fn accept_peers(
     accept(listener, read).await;
 }
 
+/// Polls for the preamble until it is complete, and returns the shard that it names.
 async fn read_preamble(accepted: &Accepted) -> io::Result<ShardId> {
     let mut bytes = [0; PREAMBLE_BYTES];
     let mut arrived = 0;
@@ -59,6 +66,7 @@ async fn read_preamble(accepted: &Accepted) -> io::Result<ShardId> {
             Err(error) => return Err(error),
         }
     }
+
     let not_a_node =
         || io::Error::other("the peer is not a Tailwater node; clients must use a client listener");
     parse_preamble(bytes).map(ShardId).ok_or_else(not_a_node)

@@ -1,13 +1,18 @@
 //! Closes stalled connections when other connections are waiting for request or response memory.
 //!
-//! Nothing is done while there are no waiters, because usage is within budget. Once there are, connections copy their
-//! unsent response bytes, which frees the WAL batches and cache chunks that those reference. Then connections that
-//! transferred less than [`SLOW_PROGRESS_BYTES`] within the current stall timeout are closed, longest stall first,
-//! until enough memory is free. An incomplete frame must make progress even without memory pressure
-//! ([`FRAME_STALL_MAX`]).
+//! [`SlowClientEvictor::watch`] does nothing while no connection waits for memory. Once a pool has
+//! waiters, it proceeds in two steps:
 //!
-//! A connection is never closed because the broker itself is slow or busy with others: it polls its socket once more
-//! before it is evaluated.
+//! 1. For response memory, the connections copy their unsent bytes. That frees the WAL batches and
+//!    cache chunks that those bytes reference.
+//! 2. The connections that transferred less than [`SLOW_PROGRESS_BYTES`] within the current stall
+//!    timeout are closed, longest stall first, until enough memory is free.
+//!
+//! Even without memory pressure, [`close_unfinished`] closes a connection whose incomplete frame
+//! makes no progress ([`FRAME_STALL_MAX`]).
+//!
+//! A connection is never closed because the broker itself is slow or busy: it polls its socket once
+//! more before it is judged.
 //!
 //! [`SLOW_PROGRESS_BYTES`]: crate::constants::SLOW_PROGRESS_BYTES
 
@@ -43,6 +48,13 @@ enum Memory {
     Replies {
         lags: bool,
     },
+}
+
+/// A connection that holds memory and whose peer has stalled.
+struct Stalled {
+    control: Rc<ConnectionControl>,
+    held_bytes: u64,
+    duration: Duration,
 }
 
 impl Memory {
@@ -81,6 +93,7 @@ impl SlowClientEvictor {
             let requests = pin!(self.requests.is_waited_for());
             let replies = pin!(self.replies.is_waited_for());
             select(requests, replies).await;
+
             while self.evict_once().await {
                 sleep(STALL_CHECK_INTERVAL).await;
             }
@@ -89,22 +102,24 @@ impl SlowClientEvictor {
 
     /// Reclaims memory from stalled connections. Returns whether there were waiters.
     async fn evict_once(&self) -> bool {
-        let mut any = false;
+        let mut has_waiters = false;
         for memory in Memory::ALL {
             let (waiters, _) = self.waiters(memory);
             if waiters == 0 {
                 continue;
             }
-            any = true;
+            has_waiters = true;
+
             if let Memory::Replies { lags } = memory {
                 self.request_copies(lags);
             }
             repoll_stalled(&self.registry, stall_timeout(waiters)).await;
+
             // Copying may have freed enough, so count the waiters again.
             let (waiters, needed_bytes) = self.waiters(memory);
             self.evict(memory, stall_timeout(waiters), needed_bytes);
         }
-        any
+        has_waiters
     }
 
     /// Returns the number of waiters and the total bytes that they need.
@@ -129,26 +144,32 @@ impl SlowClientEvictor {
     /// Closes stalled connections, longest stall first, until `needed_bytes` bytes are freed.
     fn evict(&self, memory: Memory, stall_timeout: Duration, needed_bytes: u64) {
         let at = now();
-        let mut stalled: Vec<(Duration, u64, Rc<ConnectionControl>)> = Vec::new();
+        let mut stalled = Vec::new();
         self.registry.each(|control| {
-            let (held, stalled_for) = memory.held(&control.usage, at);
-            if held > 0 && stalled_for >= stall_timeout {
-                stalled.push((stalled_for, held, Rc::clone(control)));
+            let (held_bytes, duration) = memory.held(&control.usage, at);
+            if held_bytes > 0 && duration >= stall_timeout {
+                stalled.push(Stalled {
+                    control: Rc::clone(control),
+                    held_bytes,
+                    duration,
+                });
             }
         });
-        stalled.sort_by_key(|(stalled_for, ..)| std::cmp::Reverse(*stalled_for));
-        let mut freed = 0;
-        for (stalled_for, held, control) in stalled {
-            if freed >= needed_bytes {
+        stalled.sort_by_key(|connection| std::cmp::Reverse(connection.duration));
+
+        let mut freed_bytes = 0;
+        for connection in stalled {
+            if freed_bytes >= needed_bytes {
                 break;
             }
-            freed += held;
-            close(&control, memory.counter(), stalled_for);
+            freed_bytes += connection.held_bytes;
+            close(&connection.control, memory.counter(), connection.duration);
         }
     }
 }
 
-/// Returns the stall timeout for the given number of waiters.
+/// Returns the stall timeout for the given number of waiters. The more connections wait, the
+/// shorter it is.
 fn stall_timeout(waiters: usize) -> Duration {
     let scaled = STALL_TIMEOUT_MAX * STALL_TIMEOUT_WAITERS
         / u32::try_from(waiters.max(1)).unwrap_or(u32::MAX);
@@ -162,18 +183,16 @@ pub(crate) async fn close_unfinished(registry: Rc<ConnectionRegistry>) {
         repoll_stalled(&registry, FRAME_STALL_MAX).await;
         // Give the woken connections time to poll their sockets.
         sleep(STALL_CHECK_INTERVAL).await;
+
         let at = now();
         registry.each(|control| {
-            let stalled = control.usage.reading.stalled_for(at);
             if control.auth_deadline.get().is_some_and(|due| due <= at) {
                 close(control, Counter::ClosedAuthenticationTimeout, AUTH_TIMEOUT);
             }
-            if stalled.is_some_and(|stalled| stalled >= FRAME_STALL_MAX) {
-                close(
-                    control,
-                    Counter::ClosedSlowSender,
-                    stalled.unwrap_or_default(),
-                );
+            if let Some(stalled_for) = control.usage.reading.stalled_for(at)
+                && stalled_for >= FRAME_STALL_MAX
+            {
+                close(control, Counter::ClosedSlowSender, stalled_for);
             }
         });
     }
@@ -190,8 +209,9 @@ async fn repoll_stalled(registry: &ConnectionRegistry, least: Duration) {
     yield_now().await;
 }
 
+/// Tells a connection to close, and counts that in `counter`, unless it has been told already.
 fn close(control: &ConnectionControl, counter: Counter, stalled_for: Duration) {
-    if control.order() == ConnectionCommand::Close {
+    if control.command() == ConnectionCommand::Close {
         return;
     }
     count(counter);
@@ -267,7 +287,7 @@ mod tests {
             progressing.usage.reading.begin();
             // Nothing is closed without waiters, and never for a delay that the broker causes.
             sleep(STALL_TIMEOUT_MAX * 3).await;
-            let orders = || [stuck, unread, progressing, served].map(|control| control.order());
+            let orders = || [stuck, unread, progressing, served].map(|control| control.command());
             assert_eq!(orders(), [ConnectionCommand::Serve; 4]);
             progressing.usage.reading.passed(SLOW_PROGRESS_BYTES);
             let waits = spawn("waits", {
@@ -320,7 +340,7 @@ mod tests {
             });
             sleep(STALL_CHECK_INTERVAL * 2).await;
             assert_eq!(copies(), [true, true, false]);
-            let orders = [stuck, reads, sends].map(|control| control.order());
+            let orders = [stuck, reads, sends].map(|control| control.command());
             assert_eq!(
                 orders,
                 [
@@ -346,7 +366,7 @@ mod tests {
             reading.begin();
             // The connection is not polled, so its progress is unknown.
             sleep(FRAME_STALL_MAX * 2).await;
-            assert_eq!(control.order(), ConnectionCommand::Serve);
+            assert_eq!(control.command(), ConnectionCommand::Serve);
             // The elapsed time does not count as a stall: most of it was scheduling delay, and the next poll transfers
             // enough bytes.
             control
@@ -363,7 +383,7 @@ mod tests {
             reading.passed(1);
             spawn_polling(&control);
             sleep(FRAME_STALL_CHECK_INTERVAL * 2).await;
-            assert_eq!(control.order(), ConnectionCommand::Close);
+            assert_eq!(control.command(), ConnectionCommand::Close);
         });
     }
 
@@ -383,11 +403,11 @@ mod tests {
             // A trickle of single bytes is not progress.
             stuck.usage.reading.passed(1);
             progressing.usage.reading.passed(SLOW_PROGRESS_BYTES);
-            assert_eq!(stuck.order(), ConnectionCommand::Serve);
+            assert_eq!(stuck.command(), ConnectionCommand::Serve);
             sleep(FRAME_STALL_CHECK_INTERVAL * 3).await;
-            assert_eq!(stuck.order(), ConnectionCommand::Close);
-            assert_eq!(progressing.order(), ConnectionCommand::Serve);
-            assert_eq!(between.order(), ConnectionCommand::Serve);
+            assert_eq!(stuck.command(), ConnectionCommand::Close);
+            assert_eq!(progressing.command(), ConnectionCommand::Serve);
+            assert_eq!(between.command(), ConnectionCommand::Serve);
         });
     }
 }

@@ -1,10 +1,17 @@
 //! TLS for one connection, between the frame layer and the socket.
 //!
-//! Records are decrypted in place. Responses are encrypted from their own buffers into one that the shard's connections
-//! share. Handshake cryptography runs on worker threads, limited by [`TlsShared`].
+//! [`Tls::accept`] performs the handshake, and [`Tls::poll_read`] and [`Tls::poll_write`] then
+//! carry the data. They use rustls's unbuffered API through `Records`, so that this module owns all
+//! buffers. Records are decrypted in place. Responses are encrypted from their own buffers into one
+//! buffer that the shard's connections share, a *step* of bytes at a time. Handshake cryptography
+//! runs on worker threads, limited by [`TlsShared`].
 //!
-//! Buffered between calls: an incomplete record (16 KiB), unread plaintext (as much), and ciphertext that the socket
-//! did not accept: [`SMALL_STEP_BYTES`], or [`LARGE_STEP_BYTES`] for up to [`LARGE_STEPS_MAX`] connections.
+//! Between calls, a connection buffers at most:
+//!
+//! - an incomplete record (16 KiB),
+//! - as much unread plaintext,
+//! - the ciphertext of one step that the socket did not accept: [`SMALL_STEP_BYTES`], or
+//!   [`LARGE_STEP_BYTES`] for up to [`LARGE_STEPS_MAX`] connections.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -16,7 +23,9 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, Bytes};
 use rustls::pki_types::CertificateDer;
 use rustls::server::UnbufferedServerConnection;
-use rustls::unbuffered::{ConnectionState, EncodeError, InsufficientSizeError, UnbufferedStatus};
+use rustls::unbuffered::{
+    ConnectionState, EncodeError, EncodeTlsData, InsufficientSizeError, UnbufferedStatus,
+};
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Stream, spawn_blocking};
 
@@ -42,6 +51,10 @@ const PIECE_BYTES_MIN: usize = 4 * 1024;
 const HANDSHAKES_MAX: u64 = 16;
 /// The maximum bytes that a client may send during the handshake, including certificates.
 const HANDSHAKE_BYTES_MAX: usize = 64 * 1024;
+/// The maximum bytes per socket read during the handshake.
+const HANDSHAKE_READ_BYTES: usize = 4096;
+/// The first guess for the encoded size of a TLS protocol message.
+const CONTROL_MESSAGE_BYTES: usize = 512;
 
 /// The valid first bytes of a TLS connection: a handshake record or an alert.
 const FIRST_BYTES: [u8; 2] = [0x16, 0x15];
@@ -70,10 +83,14 @@ pub(crate) enum HandshakeError {
 #[derive(Debug)]
 pub(crate) struct TlsShared {
     handshake_permits: Semaphore,
-    /// Buffers for receiving records, for combining short pieces and for ciphertext, borrowed for one poll at a time.
+    /// The buffer for receiving records. Like the next two buffers, it is borrowed for one poll at
+    /// a time.
     scratch: RefCell<Vec<u8>>,
+    /// The buffer in which short response pieces are combined into one record.
     gathered: RefCell<Vec<u8>>,
+    /// The buffer for the ciphertext of one step.
     ciphertext: RefCell<Vec<u8>>,
+    /// The number of connections that have the ciphertext of a large step buffered.
     large_steps: Cell<usize>,
 }
 
@@ -95,6 +112,7 @@ pub(crate) struct Tls {
     inner: RefCell<Inner>,
 }
 
+/// The mutable state of a [`Tls`] session.
 struct Inner {
     records: Records,
     /// Plaintext that has not been read yet.
@@ -110,9 +128,11 @@ struct Inner {
 /// The rustls connection and any incomplete record.
 struct Records {
     connection: UnbufferedServerConnection,
+    /// The received bytes of an incomplete record.
     partial: Vec<u8>,
     /// TLS protocol messages that must be sent next.
     control: Vec<u8>,
+    /// Whether the peer has closed the TLS session.
     has_ended: bool,
 }
 
@@ -120,11 +140,37 @@ struct Records {
 #[derive(Debug, PartialEq, Eq)]
 enum TlsProgress {
     /// More input is needed.
-    Nothing,
+    NeedsInput,
     /// Application data can be sent.
     Open,
 }
 
+/// The sizes of one encrypted step.
+struct Encrypted {
+    /// The bytes of the response that were encrypted.
+    plaintext_bytes: usize,
+    /// The bytes to send, including any TLS protocol messages.
+    ciphertext_bytes: usize,
+}
+
+/// Appends the encoding of a TLS protocol message to `control`.
+fn append_control_message<Data>(message: &mut EncodeTlsData<'_, Data>, control: &mut Vec<u8>) {
+    let start = control.len();
+    let mut capacity = CONTROL_MESSAGE_BYTES;
+    loop {
+        control.resize(start + capacity, 0);
+        let (_, into) = control.split_at_mut(start);
+        match message.encode(into) {
+            Ok(bytes) => return control.truncate(start + bytes),
+            Err(EncodeError::InsufficientSize(InsufficientSizeError { required_size })) => {
+                capacity = required_size
+            }
+            Err(EncodeError::AlreadyEncoded) => unreachable!("a message is encoded once"),
+        }
+    }
+}
+
+/// Converts a TLS error on an established connection to an I/O error.
 fn broken(error: &rustls::Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error.to_string())
 }
@@ -146,13 +192,14 @@ impl Records {
         records: &mut [u8],
         text: &mut Vec<u8>,
     ) -> (usize, Result<TlsProgress, rustls::Error>) {
+        // Drive rustls's state machine until it has nothing more to do. Each state yields either the outcome, or `None` to continue.
         let mut used = 0;
         loop {
             let (_, rest) = records.split_at_mut(used);
             let UnbufferedStatus {
                 mut discard, state, ..
             } = self.connection.process_tls_records(rest);
-            let received = match state {
+            let outcome = match state {
                 Err(error) => Some(Err(error)),
                 Ok(ConnectionState::ReadTraffic(mut traffic)) => {
                     let mut failed = None;
@@ -167,29 +214,13 @@ impl Records {
                     }
                     failed
                 }
-                Ok(ConnectionState::EncodeTlsData(mut data)) => {
-                    let before = self.control.len();
-                    let mut capacity = 512;
-                    loop {
-                        self.control.resize(before + capacity, 0);
-                        let (_, into) = self.control.split_at_mut(before);
-                        match data.encode(into) {
-                            Ok(bytes) => {
-                                self.control.truncate(before + bytes);
-                                break;
-                            }
-                            Err(EncodeError::InsufficientSize(InsufficientSizeError {
-                                required_size,
-                            })) => capacity = required_size,
-                            Err(EncodeError::AlreadyEncoded) => {
-                                unreachable!("it is encoded once")
-                            }
-                        }
-                    }
+                Ok(ConnectionState::EncodeTlsData(mut message)) => {
+                    append_control_message(&mut message, &mut self.control);
                     None
                 }
                 Ok(ConnectionState::TransmitTlsData(data)) => {
-                    // Control messages are sent before any application data.
+                    // Report the messages as sent already. They stay in `control`, which is sent
+                    // before any application data.
                     data.done();
                     None
                 }
@@ -198,15 +229,16 @@ impl Records {
                     None
                 }
                 Ok(ConnectionState::WriteTraffic(_)) => Some(Ok(TlsProgress::Open)),
-                Ok(ConnectionState::BlockedHandshake) => Some(Ok(TlsProgress::Nothing)),
+                Ok(ConnectionState::BlockedHandshake) => Some(Ok(TlsProgress::NeedsInput)),
                 Ok(_) => {
                     self.has_ended = true;
-                    Some(Ok(TlsProgress::Nothing))
+                    Some(Ok(TlsProgress::NeedsInput))
                 }
             };
+
             used += discard;
-            if let Some(received) = received {
-                return (used, received);
+            if let Some(outcome) = outcome {
+                return (used, outcome);
             }
         }
     }
@@ -217,12 +249,14 @@ impl Records {
         received: &mut [u8],
         text: &mut Vec<u8>,
     ) -> Result<TlsProgress, rustls::Error> {
+        // Without an incomplete record, the bytes can be decrypted where they are.
         if self.partial.is_empty() {
             let (used, outcome) = self.take(received, text);
             let (_, rest) = received.split_at(used);
             self.partial.extend_from_slice(rest);
             return outcome;
         }
+
         let mut partial = std::mem::take(&mut self.partial);
         partial.extend_from_slice(received);
         let (used, outcome) = self.take(&mut partial, text);
@@ -233,8 +267,9 @@ impl Records {
         outcome
     }
 
-    /// Encrypts up to `step` bytes of `pieces` to the start of `out`, which grows as needed. Returns the lengths of the
-    /// plaintext and of the bytes to send.
+    /// Encrypts up to `step` bytes of `pieces` to the start of `out`, which grows as needed.
+    /// `gathered` is a scratch buffer. Plaintext that is received along the way is appended to
+    /// `text`.
     fn encrypt(
         &mut self,
         pieces: &[impl Deref<Target = [u8]>],
@@ -242,13 +277,16 @@ impl Records {
         gathered: &mut Vec<u8>,
         text: &mut Vec<u8>,
         out: &mut Vec<u8>,
-    ) -> io::Result<(usize, usize)> {
+    ) -> io::Result<Encrypted> {
         let total: usize = pieces.iter().map(|piece| piece.len()).sum();
         let total = total.min(step);
+
+        // Process the buffered input first, because it may produce TLS protocol messages that must precede the data.
         let mut partial = std::mem::take(&mut self.partial);
-        // Pending TLS protocol messages go first.
         let (used, ready) = self.take(&mut partial, text);
         partial.drain(..used);
+
+        // Size `out` for the worst case, and put those messages at its start.
         let control = std::mem::take(&mut self.control);
         let mut sealed = control.len();
         let records = total.div_ceil(PIECE_BYTES_MIN) + 1;
@@ -256,6 +294,8 @@ impl Records {
         out.resize(out.len().max(capacity), 0);
         out.split_at_mut(sealed).0.copy_from_slice(&control);
         ready.map_err(|error| broken(&error))?;
+
+        // `seal` encrypts one record and appends it to `out`.
         let status = self.connection.process_tls_records(&mut partial);
         let Ok(ConnectionState::WriteTraffic(mut traffic)) = status.state else {
             return Err(io::ErrorKind::ConnectionAborted.into());
@@ -266,6 +306,9 @@ impl Records {
             sealed += written.map_err(|error| io::Error::other(error.to_string()))?;
             io::Result::Ok(())
         };
+
+        // A long piece is encrypted from its own buffer. Short pieces are first gathered into
+        // records of `PIECE_BYTES_MIN`, because every record has an overhead.
         gathered.clear();
         let mut left = total;
         for piece in pieces {
@@ -278,9 +321,9 @@ impl Records {
                     piece = rest;
                     continue;
                 }
-                let (some, rest) =
+                let (head, rest) =
                     piece.split_at(piece.len().min(PIECE_BYTES_MIN - gathered.len()));
-                gathered.extend_from_slice(some);
+                gathered.extend_from_slice(head);
                 piece = rest;
                 if gathered.len() == PIECE_BYTES_MIN {
                     seal(gathered)?;
@@ -294,8 +337,12 @@ impl Records {
         if !gathered.is_empty() {
             seal(gathered)?;
         }
+
         self.partial = partial;
-        Ok((total, sealed))
+        Ok(Encrypted {
+            plaintext_bytes: total,
+            ciphertext_bytes: sealed,
+        })
     }
 }
 
@@ -336,7 +383,7 @@ impl Tls {
         let mut text = Vec::new();
         let mut handshake_bytes = 0;
         loop {
-            let mut received = vec![0; 4096];
+            let mut received = vec![0; HANDSHAKE_READ_BYTES];
             let count = stream
                 .read(&mut received)
                 .await
@@ -345,6 +392,8 @@ impl Tls {
             if count == 0 {
                 return Err(HandshakeError::Disconnected);
             }
+
+            // Recognize a plaintext client by its first byte, and bound the size of the handshake.
             if handshake_bytes == 0
                 && received
                     .first()
@@ -356,6 +405,8 @@ impl Tls {
             if handshake_bytes > HANDSHAKE_BYTES_MAX {
                 return Err(HandshakeError::TooLong);
             }
+
+            // Process the bytes on a worker thread. The state moves there and back.
             let outcome;
             (records, text, outcome) = {
                 let _permit = shared.handshake_permits.acquire(1).await;
@@ -369,6 +420,9 @@ impl Tls {
                 })
                 .await
             };
+
+            // Send the server's part of the handshake, or the alert, before an error ends the
+            // connection.
             if !records.control.is_empty() {
                 let control = Bytes::from(std::mem::take(&mut records.control));
                 let sent = stream.write_vectored_all(&[control]).await;
@@ -380,6 +434,7 @@ impl Tls {
                 break;
             }
         }
+
         Ok(Self {
             inner: RefCell::new(Inner {
                 records,
@@ -395,8 +450,8 @@ impl Tls {
     /// Returns the client's certificate, if it presented one.
     pub(crate) fn peer_certificate(&self) -> Option<CertificateDer<'static>> {
         let inner = self.inner.borrow();
-        let shown = inner.records.connection.peer_certificates()?;
-        shown.first().cloned()
+        let chain = inner.records.connection.peer_certificates()?;
+        chain.first().cloned()
     }
 
     /// Passes up to `bytes_max` decrypted bytes to `deliver`, and returns their number; zero means end of stream.
@@ -410,11 +465,15 @@ impl Tls {
         let mut inner = self.inner.borrow_mut();
         let inner = &mut *inner;
         let mut scratch = self.shared.scratch.borrow_mut();
+
+        // Flush leftover TLS protocol messages. Application data is left to `poll_write`, which
+        // accounts for it.
         if inner.promised == 0
             && let Poll::Ready(Err(error)) = self.poll_flush(inner, stream, cx)
         {
             return Poll::Ready(Err(error));
         }
+
         loop {
             if !inner.plain.is_empty() {
                 let count = inner.plain.len().min(bytes_max);
@@ -422,15 +481,19 @@ impl Tls {
                 inner.plain.advance(count);
                 return Poll::Ready(Ok(count));
             }
+
             if inner.records.has_ended {
                 return Poll::Ready(Ok(0));
             }
+
+            // Receive and decrypt more records.
             scratch.resize(RECORD_BYTES + RECORD_OVERHEAD, 0);
             let count = match stream.poll_read(cx, &mut scratch) {
                 Poll::Ready(Ok(0)) => return Poll::Ready(Ok(0)),
                 Poll::Ready(Ok(count)) => count,
                 other => return other,
             };
+
             let (received, _) = scratch.split_at_mut(count);
             let mut text = Vec::new();
             let outcome = inner.records.receive(received, &mut text);
@@ -438,6 +501,7 @@ impl Tls {
             if let Err(error) = outcome {
                 return Poll::Ready(Err(broken(&error)));
             }
+
             // Respond to a key update even if there is no application data to send.
             if !inner.records.control.is_empty() && inner.unsent.is_empty() {
                 inner.unsent = Bytes::from(std::mem::take(&mut inner.records.control));
@@ -456,10 +520,13 @@ impl Tls {
     ) -> Poll<io::Result<usize>> {
         let mut inner = self.inner.borrow_mut();
         let inner = &mut *inner;
+
+        // Encrypt a new step only when all of the previous step has been reported as written.
         if inner.promised == 0 {
             ready!(self.poll_flush(inner, stream, cx))?;
             self.write_step(inner, stream, cx, pieces)?;
         }
+
         let flushed = self.poll_flush(inner, stream, cx)?;
         // Ciphertext is longer than its plaintext, so this never reports more than the socket has accepted.
         let written = inner.promised.saturating_sub(inner.unsent.len());
@@ -471,7 +538,8 @@ impl Tls {
         }
     }
 
-    /// Encrypts the start of `pieces` and writes it. Only what the socket does not accept is copied, to `unsent`.
+    /// Encrypts the start of `pieces` and writes it. Only the bytes that the socket does not accept
+    /// are copied, to `unsent`.
     fn write_step(
         &self,
         inner: &mut Inner,
@@ -485,28 +553,33 @@ impl Tls {
         } else {
             SMALL_STEP_BYTES
         };
+
         let mut gathered = self.shared.gathered.borrow_mut();
         let mut ciphertext = self.shared.ciphertext.borrow_mut();
         let mut text = Vec::new();
-        let (taken, sealed) =
+        let encrypted =
             inner
                 .records
                 .encrypt(pieces, step, &mut gathered, &mut text, &mut ciphertext)?;
+
+        // Keep any plaintext that was received meanwhile for the next read.
         if !text.is_empty() {
             let before = std::mem::take(&mut inner.plain);
             inner.plain = Bytes::from([&before[..], &text].concat());
         }
-        let (sealed, _) = ciphertext.split_at(sealed);
+
+        let (sealed, _) = ciphertext.split_at(encrypted.ciphertext_bytes);
         let sent = match stream.poll_write_vectored(cx, &[sealed]) {
             Poll::Ready(Ok(count)) => count,
-            // The flush of `unsent` hits an error again and reports it.
+            // An error is not lost: the flush of `unsent` hits it again and reports it.
             Poll::Ready(Err(_)) | Poll::Pending => 0,
         };
         inner.unsent = Bytes::copy_from_slice(sealed.split_at(sent).1);
-        inner.promised = taken;
+        inner.promised = encrypted.plaintext_bytes;
         Ok(())
     }
 
+    /// Writes `unsent` to the socket, and keeps the shard's count of buffered large steps current.
     fn poll_flush(
         &self,
         inner: &mut Inner,
@@ -525,6 +598,7 @@ impl Tls {
                 Poll::Pending => break Poll::Pending,
             }
         };
+
         // A large buffer stays allocated until its last byte is sent.
         let is_large = !inner.unsent.is_empty() && was_large;
         if is_large != inner.has_large_step {
@@ -536,6 +610,7 @@ impl Tls {
                 steps.get() - 1
             });
         }
+
         if inner.unsent.is_empty() {
             // Free the buffer.
             inner.unsent = Bytes::new();

@@ -1,4 +1,8 @@
 //! The latest metrics that clients have pushed (KIP-714), within fixed limits.
+//!
+//! A push is an OpenTelemetry (OTLP) Protobuf message. [`decode`] extracts the gauges and sums from
+//! it by walking paths of field numbers, and [`ClientMetrics`] keeps each client's latest result
+//! for the next scrape.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -8,11 +12,37 @@ use tailwater_shards::{Instant, now};
 
 /// The most clients of a shard, and of a scrape.
 pub(super) const CLIENTS_MAX: usize = 64;
-/// The most series of one client, and the longest name with its attributes.
+/// The most series of one client.
 const SERIES_MAX: usize = 128;
+/// The longest name of a series, together with its attributes.
 const NAME_BYTES_MAX: usize = 256;
 
-/// Values by attributes, such as `node_id=1`, and metric name. Those without attributes come first, and are kept at the limit.
+// Paths of field numbers in opentelemetry/proto/metrics/v1/metrics.proto.
+/// From `MetricsData`: `resource_metrics.scope_metrics.metrics`.
+const METRICS: &[u64] = &[1, 2, 2];
+/// From `Metric`: `name`, `gauge.data_points` and `sum.data_points`.
+const METRIC_NAME: &[u64] = &[1];
+const GAUGE_POINTS: &[u64] = &[5, 1];
+const SUM_POINTS: &[u64] = &[7, 1];
+/// From `NumberDataPoint`: `as_double`, `as_int` and `attributes`.
+const POINT_DOUBLE: &[u64] = &[4];
+const POINT_INT: &[u64] = &[6];
+const POINT_ATTRIBUTES: &[u64] = &[7];
+/// From `KeyValue`: `key`, `value.string_value` and `value.int_value`.
+const ATTRIBUTE_KEY: &[u64] = &[1];
+const ATTRIBUTE_STRING: &[u64] = &[2, 1];
+const ATTRIBUTE_INT: &[u64] = &[2, 3];
+
+/// Protobuf's wire types, which are the low three bits of a field's tag.
+const WIRE_VARINT: u64 = 0;
+const WIRE_FIXED64: u64 = 1;
+const WIRE_LENGTH_DELIMITED: u64 = 2;
+const WIRE_FIXED32: u64 = 5;
+/// The longest encoding of a varint.
+const VARINT_BYTES_MAX: usize = 10;
+
+/// Values by their attributes, such as `node_id=1`, and their metric's name. Series without
+/// attributes sort first, so they are the last to be dropped at the limit.
 pub type ClientSeries = BTreeMap<(String, String), f64>;
 
 /// One client's latest push.
@@ -22,7 +52,7 @@ pub struct ClientReport {
     pub instance: String,
     /// The client ID.
     pub client_id: String,
-    /// Its gauges and sums.
+    /// The client's gauges and sums.
     pub series: ClientSeries,
     /// The number of further series.
     pub omitted: usize,
@@ -38,15 +68,21 @@ impl ClientMetrics {
     /// Stores a report. At the limit, the newest client of the principal that has the most is dropped.
     pub(crate) fn insert(&self, report: ClientReport) {
         let mut all = self.0.borrow_mut();
-        all.retain(|it| it.expires > now() && !it.series.is_empty());
-        match all.iter_mut().find(|it| it.instance == report.instance) {
+        all.retain(|stored| stored.expires > now() && !stored.series.is_empty());
+
+        match all
+            .iter_mut()
+            .find(|stored| stored.instance == report.instance)
+        {
             Some(old) if old.principal == report.principal => *old = Arc::new(report),
+            // Another principal may not overwrite a client's report.
             Some(_) => {}
             None => all.push(Arc::new(report)),
         }
+
         let clients_of = |index: &usize| {
             all.iter()
-                .filter(|it| it.principal == all[*index].principal)
+                .filter(|stored| stored.principal == all[*index].principal)
                 .count()
         };
         if all.len() > CLIENTS_MAX
@@ -56,83 +92,93 @@ impl ClientMetrics {
         }
     }
 
+    /// Returns the reports that have not expired.
     pub(super) fn current(&self) -> Vec<Arc<ClientReport>> {
         self.0
             .borrow()
             .iter()
-            .filter(|it| it.expires > now())
+            .filter(|report| report.expires > now())
             .cloned()
             .collect()
     }
 }
 
-/// Reads the wanted gauges and sums of an OTLP `MetricsData` message, and counts those that exceed the limits. Returns `None` if
-/// it is malformed. Unlike a generated decoder, this allocates nothing for what it skips.
+/// Reads the wanted gauges and sums of an OTLP `MetricsData` message, and counts the series that
+/// exceed the limits. Returns `None` if the message is malformed. Unlike a generated decoder, this
+/// function allocates nothing for the parts that it skips.
 pub(crate) fn decode(
     message: &[u8],
     is_wanted: &dyn Fn(&str) -> bool,
 ) -> Option<(ClientSeries, usize)> {
-    // The field numbers of opentelemetry/proto/metrics/v1/metrics.proto.
-    const METRICS: &[u64] = &[1, 2, 2];
-    const POINTS: [&[u64]; 2] = [&[5, 1], &[7, 1]];
     let mut series = ClientSeries::new();
     let mut omitted = 0;
+    let mut add_point = |name: &str, point: &[u8]| {
+        let (attributes, value) = decode_point(point)?;
+        if name.len() + attributes.len() > NAME_BYTES_MAX {
+            omitted += 1;
+        } else if value.is_finite() {
+            series.insert((attributes, name.to_owned()), value);
+            if series.len() > SERIES_MAX {
+                series.pop_last();
+                omitted += 1;
+            }
+        }
+        Some(())
+    };
+
     visit(message, METRICS, &mut |metric| {
-        let name = text_at(metric, &[1])?;
-        POINTS
-            .iter()
-            .filter(|_| is_wanted(name))
-            .try_for_each(|path| {
-                visit(metric, path, &mut |point| {
-                    let (attributes, value) = decode_point(point)?;
-                    let fits = name.len() + attributes.len() <= NAME_BYTES_MAX;
-                    if fits && value.is_finite() {
-                        series.insert((attributes, name.to_owned()), value);
-                    }
-                    omitted += usize::from(
-                        !fits || series.len() > SERIES_MAX && series.pop_last().is_some(),
-                    );
-                    Some(())
-                })
-            })
+        let name = text_at(metric, METRIC_NAME)?;
+        if is_wanted(name) {
+            visit(metric, GAUGE_POINTS, &mut |point| add_point(name, point))?;
+            visit(metric, SUM_POINTS, &mut |point| add_point(name, point))?;
+        }
+        Some(())
     })?;
     Some((series, omitted))
 }
 
+/// Returns a data point's attributes, as `KEY=VALUE,KEY=VALUE`, and its value. The value is NaN if the point has none.
 fn decode_point(point: &[u8]) -> Option<(String, f64)> {
-    let mut attributes = String::new();
     let mut value = f64::NAN;
-    visit(point, &[4], &mut |it| {
-        it.try_into().ok().map(|it| value = f64::from_le_bytes(it))
+    visit(point, POINT_DOUBLE, &mut |bytes| {
+        value = f64::from_le_bytes(bytes.try_into().ok()?);
+        Some(())
     })?;
-    visit(point, &[6], &mut |it| {
-        it.try_into()
-            .ok()
-            .map(|it| value = i64::from_le_bytes(it) as f64)
+    visit(point, POINT_INT, &mut |bytes| {
+        value = i64::from_le_bytes(bytes.try_into().ok()?) as f64;
+        Some(())
     })?;
-    visit(point, &[7], &mut |pair| {
-        attributes.extend([
-            if attributes.is_empty() { "" } else { "," },
-            text_at(pair, &[1])?,
-            "=",
-            text_at(pair, &[2, 1])?,
-        ]);
-        visit(pair, &[2, 3], &mut |mut it| {
-            varint(&mut it).map(|number| attributes += &number.cast_signed().to_string())
+
+    let mut attributes = String::new();
+    visit(point, POINT_ATTRIBUTES, &mut |attribute| {
+        if !attributes.is_empty() {
+            attributes.push(',');
+        }
+        attributes += text_at(attribute, ATTRIBUTE_KEY)?;
+        attributes.push('=');
+
+        // The value is a string or an integer. A value of any other type is left empty.
+        attributes += text_at(attribute, ATTRIBUTE_STRING)?;
+        visit(attribute, ATTRIBUTE_INT, &mut |mut bytes| {
+            attributes += &varint(&mut bytes)?.cast_signed().to_string();
+            Some(())
         })
     })?;
     Some((attributes, value))
 }
 
+/// Returns the last string at `path`, or an empty string if there is none.
 fn text_at<'a>(message: &'a [u8], path: &[u64]) -> Option<&'a str> {
     let mut text = "";
-    visit(message, path, &mut |it| {
-        str::from_utf8(it).ok().map(|it| text = it)
+    visit(message, path, &mut |bytes| {
+        text = str::from_utf8(bytes).ok()?;
+        Some(())
     })?;
     Some(text)
 }
 
-/// Calls `found` with the bytes of each value at a path of Protobuf field numbers.
+/// Calls `found` with the bytes of each value at a path of Protobuf field numbers. Returns `None`
+/// if the message is malformed or `found` returns `None`.
 fn visit<'a>(
     mut message: &'a [u8],
     path: &[u64],
@@ -141,13 +187,15 @@ fn visit<'a>(
     let Some((wanted, rest)) = path.split_first() else {
         return found(message);
     };
+
     while !message.is_empty() {
+        // A tag is the field number, followed by three bits of wire type.
         let tag = varint(&mut message)?;
         let length = match tag & 7 {
-            0 => message.iter().position(|byte| *byte < 0x80)? + 1,
-            1 => 8,
-            2 => usize::try_from(varint(&mut message)?).ok()?,
-            5 => 4,
+            WIRE_VARINT => message.iter().position(|byte| *byte < 0x80)? + 1,
+            WIRE_FIXED64 => 8,
+            WIRE_LENGTH_DELIMITED => usize::try_from(varint(&mut message)?).ok()?,
+            WIRE_FIXED32 => 4,
             _ => return None,
         };
         let value = message.split_off(..length)?;
@@ -158,14 +206,19 @@ fn visit<'a>(
     Some(())
 }
 
+/// Takes a varint from the start of `bytes`: seven bits per byte, least significant first, with the high bit set in all bytes but the last.
 fn varint(bytes: &mut &[u8]) -> Option<u64> {
-    let digits = bytes.split_off(..=bytes.iter().take(10).position(|byte| *byte < 0x80)?)?;
-    Some(
-        digits
-            .iter()
-            .rev()
-            .fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f)),
-    )
+    let last = bytes
+        .iter()
+        .take(VARINT_BYTES_MAX)
+        .position(|byte| *byte < 0x80)?;
+    let digits = bytes.split_off(..=last)?;
+
+    let mut number = 0;
+    for byte in digits.iter().rev() {
+        number = number << 7 | u64::from(byte & 0x7f);
+    }
+    Some(number)
 }
 
 #[cfg(test)]

@@ -31,6 +31,7 @@ pub struct ReplicaGauges {
 }
 
 impl ReplicaGauges {
+    /// Returns the contribution of one replica.
     fn of(stats: ReplicationStats) -> Self {
         let count = |is_counted| u64::from(stats.is_leader && is_counted);
         Self {
@@ -75,8 +76,14 @@ pub struct ControllerGauges {
 }
 
 impl ControllerGauges {
+    /// Computes the gauges that depend only on the metadata.
     fn of(image: &MetadataImage) -> Self {
-        let brokers = || image.cluster().into_iter().flat_map(|it| it.brokers());
+        let brokers = || {
+            image
+                .cluster()
+                .into_iter()
+                .flat_map(|cluster| cluster.brokers())
+        };
         let states = image.topics().flat_map(|topic| &topic.states);
         Self {
             metadata_version: image.version(),
@@ -115,8 +122,8 @@ impl ClusterGauges {
 /// Publishes the state of one shard's replicas. Never returns, and skips a round instead of waiting for the lock.
 pub(crate) async fn publish_replicas(status: Arc<NodeStatus>, broker: Broker, shard: ShardId) {
     loop {
-        let each = broker.replication_stats().map(ReplicaGauges::of);
-        let total = each.fold(ReplicaGauges::default(), ReplicaGauges::merge);
+        let replicas = broker.replication_stats().map(ReplicaGauges::of);
+        let total = replicas.fold(ReplicaGauges::default(), ReplicaGauges::merge);
         if let Ok(mut shards) = status.gauges.replicas.try_lock() {
             shards.insert(shard, total);
         }
@@ -128,14 +135,18 @@ pub(crate) async fn publish_replicas(status: Arc<NodeStatus>, broker: Broker, sh
 pub(crate) async fn publish_controller(status: &NodeStatus, broker: &Broker, node: &Node) -> ! {
     let mut gauges = ControllerGauges::default();
     loop {
+        // Counting visits every partition, so count only when the metadata has changed.
         if broker.image().version() != gauges.metadata_version {
             gauges = ControllerGauges::of(&broker.image());
         }
+
         gauges.is_active_controller = node.is_active_controller();
         gauges.raft_term = node.raft_term();
         let balancer = node.balancer_status();
-        gauges.balancer_moves = balancer.as_ref().map_or(0, |it| it.moves.len());
-        gauges.is_balancer_blocked = balancer.is_some_and(|it| it.state == BalancerState::Blocked);
+        gauges.balancer_moves = balancer.as_ref().map_or(0, |status| status.moves.len());
+        gauges.is_balancer_blocked =
+            balancer.is_some_and(|status| status.state == BalancerState::Blocked);
+
         if let Ok(mut published) = status.gauges.controller.try_lock() {
             *published = gauges;
         }

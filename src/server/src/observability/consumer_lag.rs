@@ -1,13 +1,15 @@
 //! Computes the lag of the groups that this broker coordinates. Runs on shard 0, on demand.
 //!
-//! A group has one coordinator, so one node of a cluster reports it. That node asks each partition's leader.
+//! A group has one coordinator, so only one node of a cluster reports the group. In each *round*
+//! ([`LagCollector::collect`]), that node reads the committed offsets, asks each partition's leader
+//! how many records follow them and how old the first is, and sums the results by group and topic.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use tailwater_broker::Broker;
 use tailwater_broker::metrics::{LAG_QUERIES_MAX, LagQuery, PartitionLag, ScrapePacer};
 use tailwater_cluster::PeerClients;
@@ -18,7 +20,8 @@ use tailwater_storage::TopicPartition;
 
 /// The most committed offsets in one round. The lag of further groups and topics is unknown.
 const OFFSETS_MAX: usize = 100_000;
-/// The time in which leaders may read batches for their timestamps. The next round continues with the remaining ones.
+/// The time in which leaders may read batches for their timestamps. The next round continues with
+/// the remaining batches.
 const READ_TIME_MAX: Duration = Duration::from_millis(500);
 /// The time in which leaders must respond. The lag in their remaining partitions is unknown.
 pub(super) const LOOKUP_TIME_MAX: Duration = Duration::from_secs(2);
@@ -32,7 +35,7 @@ pub struct GroupLag {
     pub topic: Arc<str>,
     /// The sum of the partitions' lags in offsets; `None` if any is unknown.
     pub records: Option<u64>,
-    /// The age of the oldest unread batch; `None` if that of any partition is unknown.
+    /// The age of the oldest unread batch; `None` if the age is unknown for any partition.
     pub age: Option<Duration>,
 }
 
@@ -49,15 +52,26 @@ impl GroupLag {
 
     /// Adds one partition's lag, which is `None` if it is unknown.
     fn add(&mut self, lag: Option<PartitionLag>, now_ms: i64) {
-        let age = lag.and_then(|lag| match lag.oldest {
+        // One unknown partition makes the total unknown.
+        let Some(lag) = lag else {
+            self.records = None;
+            self.age = None;
+            return;
+        };
+        self.records = self.records.map(|sum| sum.saturating_add(lag.records));
+
+        let age = match lag.oldest {
             Some(batch) if batch.timestamp_ms >= 0 => {
                 let age_ms = u64::try_from(now_ms - batch.timestamp_ms).unwrap_or(0);
-                Some(Duration::from_millis(age_ms))
+                Duration::from_millis(age_ms)
             }
-            _ => lag.is_caught_up.then_some(Duration::ZERO),
-        });
-        self.age = self.age.zip(age).map(|(a, b)| a.max(b));
-        self.records = (self.records.zip(lag)).map(|(sum, lag)| sum.saturating_add(lag.records));
+            _ if lag.is_caught_up => Duration::ZERO,
+            _ => {
+                self.age = None;
+                return;
+            }
+        };
+        self.age = self.age.map(|oldest| oldest.max(age));
     }
 }
 
@@ -73,8 +87,14 @@ pub(crate) struct LagReport {
 /// The oldest unread batch, by partition and committed offset.
 type OldestBatches = BTreeMap<(TopicPartition, i64), BatchTime>;
 
-/// The queries for one leader, each with the index of its [`GroupLag`].
-type Queries = Vec<(usize, LagQuery)>;
+/// A query to a leader, and the [`GroupLag`] to which its result is added.
+struct PlannedQuery {
+    group_index: usize,
+    query: LagQuery,
+}
+
+/// The queries for one leader.
+type Queries = Vec<PlannedQuery>;
 
 /// The state that is kept between rounds.
 pub(crate) struct LagCollector {
@@ -100,20 +120,25 @@ impl LagCollector {
     pub(crate) async fn collect(&self) -> LagReport {
         let committed = self.broker.committed_offsets(OFFSETS_MAX).await;
         let (mut groups, by_leader) = self.plan(committed.topics).await;
+
+        // Ask all leaders concurrently, and collect the share groups' progress meanwhile.
         let lookups = by_leader
             .iter()
             .map(|(leader, queries)| self.ask_leader(*leader, queries));
-        let (results, (shares, unknown)) = futures_util::future::join(
+        let (results, (shares, unknown)) = join(
             join_all(lookups),
             super::share_progress::collect(&self.broker),
         )
         .await;
-        let (now_ms, mut work) = (wall_clock_ms(), ScrapePacer::default());
+
+        // Add up the results. A query that the leader did not get to counts as unknown.
+        let now_ms = wall_clock_ms();
+        let mut work = ScrapePacer::default();
         for (queries, lags) in by_leader.values().zip(results) {
             let mut lags = lags.into_iter();
-            for (index, query) in queries {
+            for PlannedQuery { group_index, query } in queries {
                 let lag = lags.next().flatten();
-                groups[*index].add(lag, now_ms);
+                groups[*group_index].add(lag, now_ms);
                 if let Some(batch) = lag.and_then(|lag| lag.oldest) {
                     let key = (query.tp, query.offset);
                     self.oldest.borrow_mut().insert(key, batch);
@@ -121,6 +146,7 @@ impl LagCollector {
                 work.spend(1).await;
             }
         }
+
         LagReport {
             groups,
             shares,
@@ -135,6 +161,7 @@ impl LagCollector {
         let mut groups = Vec::new();
         let mut by_leader = BTreeMap::<i32, Queries>::new();
         let mut work = ScrapePacer::default();
+
         for entry in committed {
             let Some(topic) = image.topic(&entry.topic) else {
                 continue;
@@ -142,32 +169,40 @@ impl LagCollector {
             for (partition, offset) in entry.offsets {
                 let tp = TopicPartition::new(topic.id, partition);
                 let oldest = oldest.get(&(tp, offset)).copied();
-                let leader = topic.state(partition).map_or(self.node_id, |it| it.leader);
-                let query = (groups.len(), LagQuery { tp, offset, oldest });
+                let leader = topic
+                    .state(partition)
+                    .map_or(self.node_id, |state| state.leader);
+                let query = PlannedQuery {
+                    group_index: groups.len(),
+                    query: LagQuery { tp, offset, oldest },
+                };
                 by_leader.entry(leader).or_default().push(query);
                 work.spend(1).await;
             }
             groups.push(GroupLag::zero(entry.group, entry.topic));
         }
-        // Dropping a large map at once would stall the shard.
+
+        // Free the map entry by entry, because dropping a large map at once would stall the shard.
         while oldest.pop_first().is_some() {
             work.spend(1).await;
         }
         (groups, by_leader)
     }
 
-    /// Returns the results of the first queries: all, unless the leader fails or is too slow.
-    async fn ask_leader(
-        &self,
-        leader: i32,
-        queries: &[(usize, LagQuery)],
-    ) -> Vec<Option<PartitionLag>> {
+    /// Sends `queries` to a leader in chunks, and returns the results in order. If the leader fails
+    /// or is too slow, only the first queries have results.
+    async fn ask_leader(&self, leader: i32, queries: &[PlannedQuery]) -> Vec<Option<PartitionLag>> {
         let mut lags = Vec::new();
         let mut read_time = READ_TIME_MAX;
-        let client = self.client.as_ref().filter(|_| leader != self.node_id);
+        let client = if leader == self.node_id {
+            None
+        } else {
+            self.client.as_ref()
+        };
+
         let ask = async {
             for chunk in queries.chunks(LAG_QUERIES_MAX) {
-                let chunk: Vec<_> = chunk.iter().map(|(_, query)| *query).collect();
+                let chunk: Vec<_> = chunk.iter().map(|planned| planned.query).collect();
                 let broker = &self.broker;
                 let started = now();
                 let found = match client {
@@ -180,7 +215,9 @@ impl LagCollector {
                     Ok(found) => found,
                     Err(error) => return tracing::debug!(leader, %error, "lag query failed"),
                 };
-                // Chunks without reads take none of the time, or the last chunks might never get any.
+
+                // Only chunks that needed reads use up the time for reading. Otherwise the last
+                // chunks might never get any of it.
                 let mut results = chunk.iter().zip(&found);
                 if results.any(|(query, lag)| needed_read(query, *lag)) {
                     read_time = read_time.saturating_sub(now() - started);
@@ -188,6 +225,7 @@ impl LagCollector {
                 lags.extend(found);
             }
         };
+
         if timeout(LOOKUP_TIME_MAX, ask).await.is_err() {
             tracing::debug!(leader, "lag query timed out");
         }

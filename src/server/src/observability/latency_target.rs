@@ -48,14 +48,20 @@ impl BackgroundIoThrottle {
     fn decide(&mut self, of_second: AckCounts) -> u32 {
         // The unused allowance for late acknowledgements carries over, so cap it at the larger of one late
         // acknowledgement and one second's allowance. Otherwise a quiet hour could hide a bad minute.
-        let most = of_second.all.max(ONE_IN);
-        let allowance = self.allowance.saturating_add(of_second.all).min(most);
+        let allowance_max = of_second.all.max(ONE_IN);
+        let allowance = self
+            .allowance
+            .saturating_add(of_second.all)
+            .min(allowance_max);
+
         let used = of_second.late.saturating_mul(ONE_IN);
         match allowance.checked_sub(used) {
+            // The target was met: additive increase.
             Some(left) => {
                 self.allowance = left;
                 self.share = (self.share + STEP).min(FULL_SHARE);
             }
+            // Too many acknowledgements were late: multiplicative decrease.
             None => {
                 self.allowance = 0;
                 self.share = (self.share / 2).max(SHARE_MIN);
@@ -71,11 +77,13 @@ pub(crate) fn start(target: Duration, storage: Storage) {
     spawn("latency target", run(move || storage.pressure())).detach();
 }
 
+/// Applies the share at every check, and adjusts it once a second. Returns when storage stops.
 async fn run(pressure: impl Fn() -> WalPressure) {
     let acknowledgements = metrics().acknowledgements;
     let mut controller = BackgroundIoThrottle::new();
     let mut before = acknowledgements.total();
     let mut checks = 0;
+
     loop {
         let is_freeing = match pressure() {
             WalPressure::Low => false,
@@ -84,6 +92,7 @@ async fn run(pressure: impl Fn() -> WalPressure) {
         };
         set_background_share(controller.share, is_freeing);
         sleep(CHECK_INTERVAL).await;
+
         checks += 1;
         if checks == CHECKS_PER_DECISION {
             checks = 0;
@@ -96,6 +105,7 @@ async fn run(pressure: impl Fn() -> WalPressure) {
             before = now;
         }
     }
+
     // Shutdown waits for the remaining writes, so lift the throttle.
     set_background_share(FULL_SHARE, true);
 }

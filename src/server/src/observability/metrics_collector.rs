@@ -48,7 +48,8 @@ pub struct MetricsReport {
     pub disk_reserve_bytes: u64,
     /// The space for the data directory; `None` if it could not be measured in time.
     pub disk: Option<DiskSpace>,
-    /// The sums over all shards; `None` if one did not respond in time, because counters would then decrease.
+    /// The sums over all shards. `None` if a shard did not respond in time, because counters would
+    /// then decrease.
     pub totals: Option<BrokerTotals>,
     /// The consumer lag; `None` if it was not computed in time.
     pub lag: Option<ConsumerLag>,
@@ -89,6 +90,64 @@ pub struct BrokerTotals {
     pub share_gaps: u64,
 }
 
+impl BrokerTotals {
+    /// Adds the measurements of one shard that do not belong to a topic.
+    fn add_shard(&mut self, report: &ShardReport) {
+        self.connections += report.connections;
+        self.journal_pending_bytes += report.topics.journal_pending_bytes;
+        self.recovering_partitions += report.topics.recovering_partitions;
+        self.share_gaps += report.topics.share_gaps;
+        self.snapshot_lag = self.snapshot_lag.max(report.topics.snapshot_lag);
+
+        for (pool, bytes) in report.memory {
+            *self.memory.entry(pool).or_default() += bytes;
+        }
+        for (key, count) in &report.errors {
+            *self.errors.entry(*key).or_default() += count;
+        }
+
+        // A client may have pushed to several shards. Keep its latest report, which another principal cannot replace.
+        for client in &report.clients {
+            let is_kept = match self.clients.get(&client.instance) {
+                Some(known) => {
+                    known.principal == client.principal && known.expires < client.expires
+                }
+                None => self.clients.len() < super::client_metrics::CLIENTS_MAX,
+            };
+            if is_kept {
+                self.clients
+                    .insert(client.instance.clone(), Arc::clone(client));
+            }
+        }
+    }
+
+    /// Adds one shard's traffic and logs to `topics`, and lists its replicas. Topics that are not in `topics` have been deleted, and are ignored.
+    fn add_topics(&mut self, report: &ShardReport, topics: &mut BTreeMap<Uuid, TopicSeries>) {
+        for (id, traffic) in &report.topics.traffic {
+            if let Some(topic) = topics.get_mut(id) {
+                topic.traffic += *traffic;
+            }
+        }
+
+        for log in &report.topics.logs {
+            let Some(topic) = topics.get_mut(&log.tp.topic) else {
+                continue;
+            };
+            topic.size_bytes += log.size_bytes;
+            if let Some(remote) = log.remote {
+                if remote.is_conflicted {
+                    self.remote_conflicts += 1;
+                }
+                // All replicas share one copy in the bucket, so only the leader counts it.
+                if log.is_leader {
+                    topic.remote.get_or_insert_default().merge(remote.into());
+                }
+            }
+            self.partitions.push((Arc::clone(&topic.name), *log));
+        }
+    }
+}
+
 /// The lag of the groups that this broker coordinates.
 #[derive(Debug)]
 pub struct ConsumerLag {
@@ -102,7 +161,8 @@ pub struct ConsumerLag {
     pub unknown: usize,
 }
 
-/// The source of the metrics that must be requested from the shards. It remembers which topics have their own series.
+/// The source of the metrics that must be requested from the shards. It remembers which topics have
+/// their own series.
 #[derive(Clone, Debug)]
 pub struct MetricsCollector {
     queries: MetricsQueries,
@@ -139,68 +199,46 @@ impl MetricsCollector {
     pub fn collect(&mut self) -> MetricsReport {
         let reports = self.queries.shards.take();
         let is_complete = reports.len() == self.shards;
-        MetricsReport {
+        let mut report = MetricsReport {
             memory_limit_bytes: self.memory_limit_bytes,
             disk_reserve_bytes: self.disk_reserve_bytes,
             disk: reports.iter().find_map(|report| report.disk),
-            totals: is_complete.then(|| self.totals(&reports)),
-            lag: is_complete.then(|| self.consumer_lag()).flatten(),
+            totals: None,
+            lag: None,
+        };
+        if is_complete {
+            report.totals = Some(self.totals(&reports));
+            report.lag = self.consumer_lag();
         }
+        report
     }
 
+    /// Adds up the reports of all shards, and applies the limits on topics and partitions.
     fn totals(&mut self, reports: &[Arc<ShardReport>]) -> BrokerTotals {
         let mut totals = BrokerTotals::default();
-        // A shard with newer metadata may have dropped the counters of a deleted topic.
+
+        // Use the newest metadata of any shard, because that shard may have dropped the counters of
+        // a deleted topic.
         let images = reports.iter().map(|report| &report.image);
         let Some(image) = images.max_by_key(|image| image.version()) else {
             return totals;
         };
         totals.topic_count = image.topic_count();
         totals.partition_count = image.partition_count();
+
         let mut topics = BTreeMap::<Uuid, TopicSeries>::new();
         for topic in image.topics() {
             topics.entry(topic.id).or_default().name = Arc::clone(&topic.name);
         }
         for report in reports {
-            totals.connections += report.connections;
-            for client in &report.clients {
-                let has_room = totals.clients.len() < super::client_metrics::CLIENTS_MAX;
-                if totals.clients.get(&client.instance).map_or(has_room, |it| {
-                    it.principal == client.principal && it.expires < client.expires
-                }) {
-                    totals
-                        .clients
-                        .insert(client.instance.clone(), Arc::clone(client));
-                }
-            }
-            totals.journal_pending_bytes += report.topics.journal_pending_bytes;
-            totals.recovering_partitions += report.topics.recovering_partitions;
-            totals.share_gaps += report.topics.share_gaps;
-            totals.snapshot_lag = totals.snapshot_lag.max(report.topics.snapshot_lag);
-            for (pool, bytes) in report.memory {
-                *totals.memory.entry(pool).or_default() += bytes;
-            }
-            for (key, count) in &report.errors {
-                *totals.errors.entry(*key).or_default() += count;
-            }
-            for (id, traffic) in &report.topics.traffic {
-                topics.entry(*id).and_modify(|it| it.traffic += *traffic);
-            }
-            for log in &report.topics.logs {
-                if let Some(topic) = topics.get_mut(&log.tp.topic) {
-                    topic.size_bytes += log.size_bytes;
-                    totals.remote_conflicts +=
-                        usize::from(log.remote.is_some_and(|it| it.is_conflicted));
-                    // All replicas share one copy in the bucket.
-                    if let Some(remote) = log.remote.filter(|_| log.is_leader) {
-                        topic.remote.get_or_insert_default().merge(remote.into());
-                    }
-                    totals.partitions.push((Arc::clone(&topic.name), *log));
-                }
-            }
+            totals.add_shard(report);
+            totals.add_topics(report, &mut topics);
         }
+
         totals.topics = self.topic_selection.update(&topics, self.limits.topics_max);
         totals.topics_omitted = self.topic_selection.omitted_count();
+
+        // Keep only the largest replicas.
         let partitions = &mut totals.partitions;
         let partitions_max = self.limits.partitions_max;
         totals.partitions_omitted = partitions.len().saturating_sub(partitions_max);
@@ -209,8 +247,10 @@ impl MetricsCollector {
         totals
     }
 
+    /// Returns the consumer lag within the limit on groups, or `None` if it could not be computed in time.
     #[expect(clippy::disallowed_methods, reason = "runs outside the shards")]
     fn consumer_lag(&mut self) -> Option<ConsumerLag> {
+        // Reuse the last report until it expires, and then have shard 0 compute a new report.
         let started = Instant::now();
         self.lag.take_if(|(_, until)| *until <= started);
         if self.lag.is_none() {
@@ -219,6 +259,7 @@ impl MetricsCollector {
             let reuse = ((finished - started) * LAG_REUSE_FACTOR).min(LAG_REUSE_MAX);
             self.lag = Some((report, finished + reuse));
         }
+
         let (report, _) = self.lag.as_ref()?;
         let (groups, omitted) = self
             .group_selection

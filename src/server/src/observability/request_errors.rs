@@ -28,7 +28,8 @@ impl RequestErrors {
         *self.0.borrow_mut().entry((api, code)).or_default() += 1;
     }
 
-    /// Counts every error code in `response`. Like Kafka, counts one for each failed partition, topic or group.
+    /// Counts every error code in `response`. As in Kafka, each failed partition, topic or group
+    /// counts once.
     pub(crate) fn count_response(&self, response: &Response) {
         let api = response.api();
         visit_error_codes(response, &|code| self.count(api, code));
@@ -45,6 +46,7 @@ pub fn error_name(code: i16) -> String {
         None | Some(ResponseError::Unknown(_)) => return code.to_string(),
         Some(error) => error.to_string(),
     };
+
     let mut name = String::new();
     for letter in camel_case.chars() {
         if letter.is_ascii_uppercase() && !name.is_empty() {
@@ -78,6 +80,8 @@ macro_rules! visit_response {
     };
 }
 
+/// Calls `visit` with every error code in a response. A row lists the paths to an API's error
+/// codes.
 fn visit_error_codes(response: &Response, visit: &dyn Fn(i16)) {
     visit_response! {
         visit, response,

@@ -1,8 +1,9 @@
 //! Per-request timestamps, and the time spent in each processing stage.
 //!
-//! Every request carries these from its first byte. Timestamps are nanoseconds of the monotonic clock; zero means that
-//! the stage was skipped. Once the response is sent, the durations are added to the shard's histograms, at the cost of
-//! a few non-atomic additions; see `tailwater_shards::Latencies`.
+//! Every request carries its [`Stages`] from its first byte on. Timestamps are nanoseconds of the
+//! monotonic clock, and zero means that the stage was skipped. Once the response is sent,
+//! [`Stages::times`] turns the timestamps into durations, which are added to the shard's histograms
+//! at the cost of a few non-atomic additions; see `tailwater_shards::Latencies`.
 
 use std::time::Duration;
 
@@ -10,8 +11,9 @@ use tailwater_broker::produce::ProduceTimes;
 use tailwater_shards::{Instant, Stage, StageTimes, now, record_acknowledgement, record_latency};
 use tailwater_wire::ApiKey;
 
-/// The timestamps of one request, non-decreasing in field order. Those in `produce` lie between `begun_ns` and
-/// `done_ns`. `socket_wait_ns` and `cross_shard_ns` are durations, not timestamps.
+/// The timestamps of one request, non-decreasing in field order. The timestamps in `produce` lie
+/// between `begun_ns` and `done_ns`. `socket_wait_ns` and `cross_shard_ns` are durations, not
+/// timestamps.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stages {
     /// The request's API; `None` only in the default value.
@@ -74,7 +76,8 @@ impl Stages {
         self.cross_shard_ns = u64::try_from(away.as_nanos()).unwrap_or(u64::MAX);
     }
 
-    /// Records a completed produce. A local one reuses the broker's completion time instead of reading the clock.
+    /// Records a completed produce. A produce that stayed on this shard reuses the broker's
+    /// completion time instead of reading the clock.
     pub(crate) fn stamp_produced(&mut self, times: ProduceTimes) {
         self.produce = times;
         if times.sent_ns == 0 && times.done_ns > 0 {
@@ -109,6 +112,8 @@ impl Stages {
             at: self.began_ns,
             times: StageTimes::default(),
         };
+
+        // The stages before the request starts.
         if self.socket_wait_ns > 0 {
             walker.times.add(Stage::SocketQueue, self.socket_wait_ns);
         }
@@ -118,6 +123,9 @@ impl Stages {
         }
         walker.until(Stage::Validate, self.decoded_ns);
         walker.until(Stage::RequestQueue, self.begun_ns);
+
+        // A produce has timestamps of its own. If it was sent to another shard, the way back is
+        // cross-shard time too.
         if self.produce.taken_ns > 0 {
             walker.produce(&self.produce);
             if self.produce.sent_ns > 0 {
@@ -126,6 +134,7 @@ impl Stages {
         } else {
             walker.handled(self.cross_shard_ns, self.done_ns);
         }
+
         walker.until(Stage::ResponseSend, self.replied_ns);
         walker.times
     }
@@ -133,6 +142,7 @@ impl Stages {
 
 /// Converts successive timestamps into stage durations.
 struct StageWalker {
+    /// The timestamp up to which the time has been attributed to stages.
     at: u64,
     times: StageTimes,
 }
@@ -157,6 +167,7 @@ impl StageWalker {
         self.until(Stage::Handle, done_ns);
     }
 
+    /// Attributes the time of a produce, from its validation until the broker completed it.
     fn produce(&mut self, produce: &ProduceTimes) {
         self.until(Stage::Validate, produce.sent_ns);
         let taken = if produce.sent_ns > 0 {
@@ -165,10 +176,12 @@ impl StageWalker {
             Stage::Validate
         };
         self.until(taken, produce.taken_ns);
+
         self.until(Stage::Append, produce.appended_ns);
         self.until(Stage::WalQueue, produce.wal_batch.built_ns);
         self.until(Stage::WalWrite, produce.wal_batch.written_ns);
         self.until(Stage::WalFsync, produce.wal_batch.durable_ns);
+
         if produce.replicated_ns > 0 {
             self.until(Stage::Replication, produce.replicated_ns);
             self.times.set_slowest_node(produce.slowest_follower);

@@ -84,10 +84,12 @@ impl RemoteTotals {
     }
 }
 
-/// Chooses the topics that have their own series, such that no counter decreases and the counters add up.
+/// Chooses the topics that have their own series, such that no counter decreases and the counters
+/// add up.
 ///
-/// A topic keeps its series until it is deleted. Free places go to the topics with the most traffic, whose series then
-/// start at zero, because their earlier traffic remains in [`OTHER`].
+/// A topic keeps its series until it is deleted. Free places go to the topics with the most
+/// traffic. For example, if a topic has had 100 bytes counted under [`OTHER`] when it gets a place,
+/// those bytes stay there, and its own series reports its total minus 100.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TopicSelection {
     /// The topics with their own series, each with its traffic that was counted under [`OTHER`].
@@ -107,11 +109,14 @@ impl TopicSelection {
     ) -> Vec<TopicSeries> {
         self.selected.retain(|id, _| topics.contains_key(id));
         let omitted_before = std::mem::take(&mut self.omitted);
+
+        // Visit the topics with the most traffic first, so that they get the free places.
         let mut topics: Vec<_> = topics.iter().collect();
         topics.sort_by_key(|&(_, topic)| {
             let bytes = topic.traffic.bytes_in + topic.traffic.bytes_out;
             (Reverse(bytes), &topic.name)
         });
+
         let mut series = Vec::new();
         let mut other_bytes = 0;
         let mut other_remote: Option<RemoteTotals> = None;
@@ -120,6 +125,7 @@ impl TopicSelection {
             if self.selected.len() < topics_max {
                 self.selected.entry(*id).or_insert(in_other);
             }
+
             if let Some(in_other) = self.selected.get(id) {
                 series.push(TopicSeries {
                     traffic: topic.traffic.since(*in_other),
@@ -127,6 +133,8 @@ impl TopicSelection {
                 });
                 continue;
             }
+
+            // Add the topic's traffic since the last update to the counters of `OTHER`.
             *self.other.get_or_insert_default() += topic.traffic.since(in_other);
             other_bytes += topic.size_bytes;
             if let Some(remote) = topic.remote {
@@ -134,6 +142,7 @@ impl TopicSelection {
             }
             self.omitted.insert(*id, topic.traffic);
         }
+
         series.sort_by(|a, b| a.name.cmp(&b.name));
         series.extend(self.other.map(|traffic| TopicSeries {
             name: OTHER.into(),
@@ -168,14 +177,18 @@ impl GroupSelection {
     ) -> (Vec<GroupLag>, usize) {
         let pair = |lag: &GroupLag| (Arc::clone(&lag.group), Arc::clone(&lag.topic));
         let existing = lags.iter().map(pair);
-        self.selected = existing.filter(|it| self.selected.contains(it)).collect();
+        self.selected = existing.filter(|key| self.selected.contains(key)).collect();
+
+        // Visit the pairs with the most lag first, so that they get the free places.
         let mut known: Vec<_> = lags.iter().filter(|lag| lag.records.is_some()).collect();
         known.sort_by_key(|&lag| (Reverse(lag.records), &lag.group, &lag.topic));
+
         let mut series = Vec::new();
         let mut omitted = 0;
         let mut other = GroupLag::zero(OTHER.into(), OTHER.into());
         for lag in known {
-            // The text format has no escape for most control characters.
+            // A group ID with control characters cannot be a label, because the text format has no
+            // escape for most of them.
             let is_label =
                 lag.group.len() <= GROUP_LABEL_BYTES_MAX && !lag.group.contains(char::is_control);
             if is_label && self.selected.len() < groups_max {
@@ -185,11 +198,19 @@ impl GroupSelection {
                 series.push(lag.clone());
                 continue;
             }
+
+            // A value of `OTHER` is unknown as soon as the value of one of its pairs is unknown.
             omitted += 1;
-            other.records = (other.records.zip(lag.records)).map(|(a, b)| a.saturating_add(b));
-            other.age = other.age.zip(lag.age).map(|(a, b)| a.max(b));
+            other.records = other
+                .records
+                .zip(lag.records)
+                .map(|(sum, records)| sum.saturating_add(records));
+            other.age = other.age.zip(lag.age).map(|(oldest, age)| oldest.max(age));
         }
-        series.extend((omitted > 0).then_some(other));
+
+        if omitted > 0 {
+            series.push(other);
+        }
         (series, omitted)
     }
 }
@@ -211,7 +232,7 @@ mod tests {
             (Uuid::from_u128(id), series)
         };
         let series = selection.update(&topics.iter().map(topic).collect(), 1);
-        let show = |it: &TopicSeries| format!("{}={}", it.name, it.traffic.bytes_in);
+        let show = |topic: &TopicSeries| format!("{}={}", topic.name, topic.traffic.bytes_in);
         series.iter().map(show).collect::<Vec<_>>().join(" ")
     }
 

@@ -1,7 +1,10 @@
-//! On-demand listing of the connections, partitions or metrics of all shards, for callers outside the shards.
+//! On-demand listing of the connections, partitions or metrics of all shards, for callers outside
+//! the shards.
 //!
-//! A query costs a shard nothing until it is made: it then wakes a task that lists the shard's items. The caller blocks
-//! its own thread for at most one second; shards that have not responded by then are omitted.
+//! Each shard runs a responder task ([`ShardQuery::serve`]), which costs nothing while it sleeps. A
+//! caller ([`ShardQuery::take`]) increments a sequence number and wakes the responders, each of
+//! which stores its shard's items under that number. The caller blocks its own thread for at most
+//! one second, and omits the shards that have not responded by then.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -58,13 +61,22 @@ impl ShardQueries {
     }
 }
 
+/// The handle to one shard's responder task. The waker is `None` until that task has started.
 #[derive(Debug, Default)]
-struct Row {
+struct Responder {
     waker: Mutex<Option<Waker>>,
 }
 
-/// For each shard, the sequence number of the last query it served, and the result.
-type Results<T> = Vec<(u64, Vec<T>)>;
+/// One shard's response to the last query that it served.
+#[derive(Debug, Clone)]
+struct ShardResult<T> {
+    /// The sequence number of that query.
+    query: u64,
+    items: Vec<T>,
+}
+
+/// The results, indexed by shard.
+type Results<T> = Vec<ShardResult<T>>;
 
 /// A handle that lists items from all shards. Clones share state.
 #[derive(Debug, Clone)]
@@ -76,18 +88,24 @@ pub struct ShardQuery<T> {
 struct Inner<T> {
     /// The sequence number of the latest query.
     queried: AtomicU64,
-    rows: Box<[Row]>,
+    responders: Box<[Responder]>,
     results: Mutex<Results<T>>,
     responded: Condvar,
 }
 
 impl<T: Clone> ShardQuery<T> {
     pub(crate) fn new(shards: usize) -> Self {
-        let results = vec![(0, Vec::new()); shards];
+        let results = vec![
+            ShardResult {
+                query: 0,
+                items: Vec::new()
+            };
+            shards
+        ];
         Self {
             inner: Arc::new(Inner {
                 queried: AtomicU64::new(0),
-                rows: (0..shards).map(|_| Row::default()).collect(),
+                responders: (0..shards).map(|_| Responder::default()).collect(),
                 results: Mutex::new(results),
                 responded: Condvar::new(),
             }),
@@ -103,23 +121,32 @@ impl<T: Clone> ShardQuery<T> {
     pub(crate) fn take_within(&self, timeout: Duration) -> Vec<T> {
         let inner = &*self.inner;
         let number = inner.queried.fetch_add(1, Ordering::SeqCst) + 1;
-        let wake = |row: &Row| {
-            let waker = row.waker.lock().unwrap_or_else(PoisonError::into_inner);
-            waker.as_ref().map(Waker::wake_by_ref).is_some()
-        };
-        // A shard that has never had a connection has no responder task yet.
-        let queried: Vec<bool> = inner.rows.iter().map(wake).collect();
+
+        // Wake the responders. A shard that has never had a connection has no responder task yet, and is not waited for.
+        let mut is_woken = Vec::with_capacity(inner.responders.len());
+        for responder in &inner.responders {
+            let waker = responder
+                .waker
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            if let Some(waker) = &*waker {
+                waker.wake_by_ref();
+            }
+            is_woken.push(waker.is_some());
+        }
+
         let results = inner.results.lock().unwrap_or_else(PoisonError::into_inner);
         let is_missing = |results: &mut Results<T>| {
-            let mut all = queried.iter().zip(&**results);
-            all.any(|(queried, (responded, _))| *queried && *responded < number)
+            let mut shards = is_woken.iter().zip(&**results);
+            shards.any(|(is_woken, result)| *is_woken && result.query < number)
         };
         let waited = inner
             .responded
             .wait_timeout_while(results, timeout, is_missing);
         let (results, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        let responded = results.iter().filter(|(of, _)| *of >= number);
-        responded.flat_map(|(_, all)| all).cloned().collect()
+
+        let current = results.iter().filter(|result| result.query >= number);
+        current.flat_map(|result| &result.items).cloned().collect()
     }
 
     /// Serves queries for `shard` forever, responding with the current result of `list`.
@@ -127,21 +154,28 @@ impl<T: Clone> ShardQuery<T> {
         let inner = &*self.inner;
         let mut responded = 0;
         loop {
+            // Wait for a query that is newer than the last response.
             responded = poll_fn(|cx| {
-                let mut waker = inner.rows[usize::from(shard)]
+                let mut waker = inner.responders[usize::from(shard)]
                     .waker
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner);
                 *waker = Some(cx.waker().clone());
-                match inner.queried.load(Ordering::SeqCst) {
-                    queried if queried > responded => Poll::Ready(queried),
-                    _ => Poll::Pending,
+                let queried = inner.queried.load(Ordering::SeqCst);
+                if queried > responded {
+                    Poll::Ready(queried)
+                } else {
+                    Poll::Pending
                 }
             })
             .await;
-            let all = list().await;
+
+            let items = list().await;
             let mut results = inner.results.lock().unwrap_or_else(PoisonError::into_inner);
-            results[usize::from(shard)] = (responded, all);
+            results[usize::from(shard)] = ShardResult {
+                query: responded,
+                items,
+            };
             drop(results);
             inner.responded.notify_all();
         }

@@ -57,25 +57,33 @@ impl ShardReport {
                 free_bytes,
             });
         }
+
         let plan = config.memory_plan();
         let requests = server.map_or(0, |server| {
             let total = plan.requests_bytes + plan.working_bytes;
             total.saturating_sub(server.request_memory.available())
         });
+
         Self {
             topics: broker.topic_metrics().await,
-            // Read last, so that it lacks every topic whose counters were dropped meanwhile.
+            // Read the image last, so that it lacks every topic whose counters were dropped
+            // meanwhile.
             image: broker.image(),
             clients: server
-                .map(|it| it.client_metrics.current())
+                .map(|server| server.client_metrics.current())
                 .unwrap_or_default(),
-            errors: server.map(|it| it.errors.counts()).unwrap_or_default(),
+            errors: server
+                .map(|server| server.errors.counts())
+                .unwrap_or_default(),
             connections: server.map_or(0, |server| server.registry.len()),
             memory: [
                 ("caches", storage.cached_bytes() as u64),
                 ("coordinators", broker.coordinator_bytes()),
                 ("requests", requests),
-                ("responses", server.map_or(0, |it| it.replies.held())),
+                (
+                    "responses",
+                    server.map_or(0, |server| server.replies.held()),
+                ),
             ],
             disk,
         }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use tailwater_broker::Broker;
-use tailwater_group::{Reply, Request};
-use tailwater_shards::{now, timeout};
+use tailwater_group::{Reply, Request, ShareOffset};
+use tailwater_shards::{Instant, now, timeout};
 
 use super::consumer_lag::LOOKUP_TIME_MAX;
 
@@ -25,13 +25,16 @@ pub struct ShareProgress {
     pub pending_dead_letters: u64,
 }
 
-/// Returns the progress, and the number of groups or topics whose coordinator or leaders did not respond in time.
+/// Returns the progress by group and topic, with the largest lag first. Also returns the number of
+/// groups or topics whose coordinator or leaders did not respond in time.
 pub(super) async fn collect(broker: &Broker) -> (Vec<ShareProgress>, usize) {
     let deadline = now() + LOOKUP_TIME_MAX;
     let image = broker.image();
     let mut all = Vec::new();
     let mut unknown = 0;
+
     for group in broker.share_groups().await {
+        // Get the group's stored offsets from its coordinator, unless the time is up.
         let call =
             broker.call_group_coordinator(group.clone(), Request::ShareOffsets(group.clone()));
         let reply = if now() < deadline {
@@ -43,35 +46,48 @@ pub(super) async fn collect(broker: &Broker) -> (Vec<ShareProgress>, usize) {
             unknown += 1;
             continue;
         };
+
+        // The offsets are keyed by topic ID and partition. Sum them up by topic.
         for offsets in offsets.chunk_by(|a, b| a.partition.0 == b.partition.0) {
             let Some(topic) = image.topic_by_id(offsets[0].partition.0) else {
                 continue;
             };
-            let zero = ShareProgress {
-                group: group.clone(),
-                topic: topic.name.clone(),
-                ..ShareProgress::default()
-            };
-            let sum = broker
-                .share_progress(&group, offsets, deadline - now())
-                .await
-                .into_iter()
-                .try_fold(zero, |sum, it| {
-                    let status = it.status?;
-                    Some(ShareProgress {
-                        lag: sum.lag.saturating_add_signed(it.lag.max(0)),
-                        in_flight: sum.in_flight.saturating_add_signed(status.in_flight),
-                        redeliveries: sum.redeliveries.saturating_add_signed(status.redeliveries),
-                        pending_dead_letters: sum
-                            .pending_dead_letters
-                            .saturating_add_signed(status.pending_dead_letters),
-                        ..sum
-                    })
-                });
-            unknown += usize::from(sum.is_none());
-            all.extend(sum);
+            match topic_progress(broker, &group, &topic.name, offsets, deadline).await {
+                Some(progress) => all.push(progress),
+                None => unknown += 1,
+            }
         }
     }
-    all.sort_by_key(|it| std::cmp::Reverse(it.lag));
+
+    all.sort_by_key(|progress| std::cmp::Reverse(progress.lag));
     (all, unknown)
+}
+
+/// Asks the leaders of one topic's partitions for a group's progress. Returns the sum, or `None` if the status of any partition is unknown.
+async fn topic_progress(
+    broker: &Broker,
+    group: &Arc<str>,
+    topic: &Arc<str>,
+    offsets: &[ShareOffset],
+    deadline: Instant,
+) -> Option<ShareProgress> {
+    let partitions = broker
+        .share_progress(group, offsets, deadline - now())
+        .await;
+
+    let mut sum = ShareProgress {
+        group: Arc::clone(group),
+        topic: Arc::clone(topic),
+        ..ShareProgress::default()
+    };
+    for partition in partitions {
+        let status = partition.status?;
+        sum.lag = sum.lag.saturating_add_signed(partition.lag.max(0));
+        sum.in_flight = sum.in_flight.saturating_add_signed(status.in_flight);
+        sum.redeliveries = sum.redeliveries.saturating_add_signed(status.redeliveries);
+        sum.pending_dead_letters = sum
+            .pending_dead_letters
+            .saturating_add_signed(status.pending_dead_letters);
+    }
+    Some(sum)
 }

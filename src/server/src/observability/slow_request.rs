@@ -17,6 +17,7 @@ pub(crate) const EXPLAINED_CLIENT: &str = "tailwater-explain";
 pub(crate) struct SlowRequestInfo {
     client: Arc<str>,
     subject: String,
+    /// Whether the client asked for every request to be recorded; see [`EXPLAINED_CLIENT`].
     explains: bool,
 }
 
@@ -29,8 +30,8 @@ impl SlowRequestInfo {
         stages: &Stages,
         subject: impl FnOnce() -> String,
     ) -> Option<Box<Self>> {
-        let took = stages.socket_wait_ns + stages.done_ns.saturating_sub(stages.began_ns);
-        if !explains && !is_slow(took, Instant::from_nanos(stages.done_ns)) {
+        let took_ns = stages.socket_wait_ns + stages.done_ns.saturating_sub(stages.began_ns);
+        if !explains && !is_slow(took_ns, Instant::from_nanos(stages.done_ns)) {
             return None;
         }
         Some(Box::new(Self {

@@ -1,7 +1,19 @@
-//! The server's API table: the ordering, response size class, required permissions and handler of each Kafka API. API
-//! keys, versions and schemas are in `tailwater_wire::api`.
+//! The server's API table: the ordering, response size class, required permissions and handler of
+//! each Kafka API. API keys, versions and schemas are in `tailwater_wire::api`.
 //!
-//! An API without a row, or a row without its permissions, does not compile.
+//! A row reads like this:
+//!
+//! ```text
+//!   DeleteRecords: Exclusive, Small, [Delete Topic] => delete_records::handle.await;
+//!   |              |          |      |                 '- the function in `handlers`
+//!   |              |          |      '- the permissions that the handler may check
+//!   |              |          '- the `ResponseClass`
+//!   |              '- the `RequestOrdering`
+//!   '- the `ApiKey`
+//! ```
+//!
+//! The rows generate [`Api::of`] and [`dispatch`]. An API without a row, or a row without its
+//! permissions, does not compile.
 
 use tailwater_security::{Operation, ResourceType};
 use tailwater_wire::{ApiKey, Request, Response};

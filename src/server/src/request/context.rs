@@ -18,7 +18,9 @@ pub(crate) struct RequestContext {
     pub(crate) header: RequestHeader,
     pub(crate) client_id: Option<Arc<str>>,
     pub(crate) session: Rc<Session>,
+    /// The size of the request's frame, without its length prefix.
     pub(crate) frame_bytes: usize,
+    /// The memory and the permits that the request holds.
     pub(crate) admission: RefCell<Admission>,
     /// Whether the client was lagging (slow to read its responses) when the request queued for the permit to build a
     /// large response.
@@ -28,15 +30,15 @@ pub(crate) struct RequestContext {
 }
 
 impl RequestContext {
-    /// Builds the reply and moves the request's resources into it. `held` is the response's memory reservation. Without
-    /// a response, the connection is closed.
+    /// Builds the reply and moves the request's resources into it. `reservation` covers the
+    /// response's memory. Without a response, the connection is closed.
     pub(crate) fn reply(
         &self,
         response: Option<Encoded>,
-        held: Option<ResponseReservation>,
+        reservation: Option<ResponseReservation>,
     ) -> Reply {
         let mut admission = self.admission.take();
-        admission.responded(held);
+        admission.responded(reservation);
         Reply {
             then_close: response.is_none() || self.closes_connection.get(),
             response: response.unwrap_or_default(),

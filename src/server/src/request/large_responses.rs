@@ -1,37 +1,45 @@
 //! The memory limits for responses other than Produce and Fetch.
 //!
-//! The size of a response is known only after its handler has built it. A shard therefore builds one potentially large
-//! response at a time per queue: the request waits for the queue's permit, and keeps it until response
-//! memory has been reserved for the encoded bytes. Responses from the shard's own metadata image have their own queue,
-//! so that they never wait for a disk or another shard. Slow readers (clients that *lag*) have their own queues too, so
-//! that a client that reads never waits behind one that does not.
+//! The size of a response is known only after its handler has built it. A shard therefore builds
+//! only one potentially large response at a time per queue: the request waits for the queue's
+//! permit, and keeps the permit until response memory has been reserved for the encoded bytes.
+//!
+//! There are four queues. Responses from the shard's own metadata image are separate from the
+//! others, so that they never wait for a disk or another shard. Each kind has one queue for slow
+//! readers (clients that *lag*) and one for all other clients, so that a client that reads never
+//! waits behind a client that does not.
 //!
 //! Three limits apply, and a handler cannot bypass them:
-//! - The part of a response that mirrors its request is covered by the request's working memory (`router`).
+//! - The part of a response that mirrors its request is covered by the request's working memory
+//!   (`router`).
 //! - State that a request can ask for repeatedly is available only through a [`ResponseBudget`].
 //! - [`LargeResponses::encode`] measures every response, and reserves memory before it encodes.
 //!
-//! A request that waits for the permit while another waits for memory also counts as waiting for memory.
+//! A request that waits for the permit while another request waits for memory also counts as
+//! waiting for memory.
 
 use std::cell::Cell;
 
 use tailwater_broker::ResponseBudget;
-use tailwater_broker::response_memory::{ResponseMemory, ResponseReservation};
+use tailwater_broker::response_memory::ResponseMemory;
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Counter, Instant, count, now, spawn_blocking};
-use tailwater_wire::{Encoded, MeasuredResponse, Response};
+use tailwater_wire::{MeasuredResponse, Response};
 
 use crate::constants::{
     INLINE_ENCODE_BYTES_MAX, LIMIT_WARNING_INTERVAL, REPLY_UNCHARGED_BYTES,
     RESPONSE_BUILD_BYTES_MIN, RESPONSE_BYTES_LIMIT_MIN,
 };
+use crate::net::connection::Reply;
 use crate::request::RequestContext;
 use crate::request::api_table::{Api, ResponseClass};
 use crate::request::router::encoded;
 
 /// A shard's queues for large responses, and the memory that they share.
 pub(crate) struct LargeResponses {
+    /// The queues for [`ResponseClass::FromImage`].
     from_image: Queue,
+    /// The queues for the responses that may wait for other shards or the disk.
     others: Queue,
     /// Admits one large request at a time from lagging clients (slow readers), so that they cannot fill the queue for
     /// working memory.
@@ -41,9 +49,12 @@ pub(crate) struct LargeResponses {
     build_bytes_max: usize,
     /// The size of the last large response: the estimate for the next one.
     bytes_last: Cell<u64>,
+    /// When the last warning was logged.
     warned_at: Cell<Option<Instant>>,
 }
 
+/// The build permits for one kind of response: one for clients that read promptly, and one for slow
+/// readers.
 struct Queue {
     prompt: Semaphore,
     lagging: Semaphore,
@@ -79,6 +90,7 @@ impl LargeResponses {
         {
             return;
         }
+
         let _queued = self.memory.queue(self.bytes_last.get(), true);
         let permit = self.lagging_requests.acquire(1).await;
         context.admission.borrow_mut().take_lagging_permit(permit);
@@ -100,6 +112,7 @@ impl LargeResponses {
             ResponseClass::FromOthers | ResponseClass::Budgeted => &self.others,
             ResponseClass::Small | ResponseClass::FromMembers | ResponseClass::Charged => return,
         };
+
         let queue = if lags { &queue.lagging } else { &queue.prompt };
         let _queued = self.memory.queue(self.bytes_last.get(), lags);
         let permit = queue.acquire(1).await;
@@ -116,20 +129,26 @@ impl LargeResponses {
         assert_eq!(
             Api::of(api).response_class,
             ResponseClass::Budgeted,
-            "the row of {api:?}"
+            "{api:?} must be `Budgeted` in the API table"
         );
-        let bytes = self.build_bytes_max / if context.lags.get() { 2 } else { 1 };
+
+        let bytes = if context.lags.get() {
+            self.build_bytes_max / 2
+        } else {
+            self.build_bytes_max
+        };
         ResponseBudget::new(bytes.max(RESPONSE_BUILD_BYTES_MIN))
     }
 
-    /// Reserves reply memory for `response` if it is large, then encodes it. Returns `None` if it is too large or
-    /// cannot be encoded, which closes the connection.
+    /// Reserves response memory for `response` if it is large, encodes it, and returns the reply.
+    /// If the response is too large or cannot be encoded, the reply is empty and closes the
+    /// connection.
     pub(crate) async fn encode(
         &self,
         context: &RequestContext,
         response: Response,
         lags: impl Fn() -> bool,
-    ) -> Option<(Encoded, Option<ResponseReservation>)> {
+    ) -> Reply {
         let header = &context.header;
         if Api::of(header.api).response_class == ResponseClass::FromMembers {
             // The request may have waited minutes for other group members, so it acquires the permit only now.
@@ -137,7 +156,11 @@ impl LargeResponses {
             self.acquire_permit(context, ResponseClass::FromImage, lags())
                 .await;
         }
-        let response = encoded(header, MeasuredResponse::new(header, response))?;
+
+        // Measure the response, and give up if it could never get its memory.
+        let Some(response) = encoded(header, MeasuredResponse::new(header, response)) else {
+            return context.reply(None, None);
+        };
         let bytes = response.total_bytes();
         let limit = self
             .memory
@@ -150,21 +173,28 @@ impl LargeResponses {
                 header.api
             );
             self.warn(context, &reason);
+            // Even dropping such a response takes too long for the shard.
             spawn_blocking(move || drop(response)).await;
-            return None;
+            return context.reply(None, None);
         }
-        let mut held = None;
+
+        let mut reservation = None;
         if bytes > REPLY_UNCHARGED_BYTES {
             self.bytes_last.set(bytes as u64);
-            held = Some(self.memory.reserve(bytes as u64, lags()).await);
+            reservation = Some(self.memory.reserve(bytes as u64, lags()).await);
         }
+
         let result = if bytes > INLINE_ENCODE_BYTES_MAX {
             spawn_blocking(move || response.encode()).await
         } else {
             response.encode()
         };
         context.admission.borrow_mut().release_working();
-        Some((encoded(header, result)?, held))
+
+        match encoded(header, result) {
+            Some(response) => context.reply(Some(response), reservation),
+            None => context.reply(None, None),
+        }
     }
 
     /// Logs that a connection is closed because of a memory limit, at most once per [`LIMIT_WARNING_INTERVAL`].

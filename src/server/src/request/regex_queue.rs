@@ -1,9 +1,10 @@
 //! Runs clients' regular expressions without blocking the shard.
 //!
-//! Expressions are compiled on the helper threads and matched on the shard in slices. A shard has at
-//! most [`ACTIVE_MAX`] of them at once, which bounds their memory and their share of the helper
-//! threads. Further requests wait, at most one per connection. Each principal has at most one
-//! expression active or in the shared queue, so its many connections cannot starve other principals.
+//! [`RegexQueue::compile`] compiles an expression on a helper thread, and [`ActiveRegex::filter`]
+//! then matches it on the shard, in slices. A shard has at most [`ACTIVE_MAX`] expressions at once,
+//! which bounds their memory and their share of the helper threads. Further requests wait, at most
+//! one per connection. Each principal has at most one expression active or in the shared queue, so
+//! its many connections cannot starve other principals.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -25,6 +26,7 @@ const ACL_CHECK_WORK: usize = 128;
 
 /// One shard's queue of regular expressions.
 pub(crate) struct RegexQueue {
+    /// The shared queue, with [`ACTIVE_MAX`] permits.
     active: Semaphore,
     /// A one-permit semaphore for each principal that has an active or queued regular expression.
     principals: RefCell<BTreeMap<Arc<str>, Rc<Semaphore>>>,
@@ -39,6 +41,7 @@ struct PrincipalEntry<'a> {
 
 impl Drop for PrincipalEntry<'_> {
     fn drop(&mut self) {
+        // The two references are this entry's and the map's.
         if Rc::strong_count(&self.semaphore) == 2 {
             self.queue.principals.borrow_mut().remove(&self.name);
         }
@@ -69,11 +72,13 @@ impl RegexQueue {
         principal: &Principal,
         expression: &str,
     ) -> Result<ActiveRegex<'_>, GroupError> {
+        // Wait behind the principal's other requests first, and only then in the shared queue.
         let entry = self.entry(principal.full());
         let permits = [
             entry.semaphore.acquire(1).await,
             self.active.acquire(1).await,
         ];
+
         let expression = expression.to_owned();
         let matcher = spawn_blocking(move || Matcher::compile(&expression).map(Box::new)).await?;
         Ok(ActiveRegex {
@@ -83,6 +88,7 @@ impl RegexQueue {
         })
     }
 
+    /// Returns a reference to the principal's semaphore, creating the semaphore if necessary.
     fn entry(&self, name: &Arc<str>) -> PrincipalEntry<'_> {
         let mut principals = self.principals.borrow_mut();
         let semaphore = principals.entry(Arc::clone(name));

@@ -1,5 +1,18 @@
-//! Decodes frames, dispatches requests to handlers and encodes their responses, according to the table in
-//! [`api_table`](crate::request::api_table).
+//! Decodes frames, dispatches requests to handlers and encodes their responses, according to the
+//! table in [`api_table`](crate::request::api_table).
+//!
+//! Each connection has a [`Router`], which it calls as its [`Service`]. A request takes one of
+//! three paths:
+//!
+//! - **Produce** starts in `begin`, usually without a future, and gets its response in
+//!   `poll_reply`.
+//! - **Fetch, ShareFetch, SASL and ClusterRpc** run in `finish_ordering`, with handlers that build
+//!   the [`Reply`] themselves.
+//! - **All other APIs** run there too, through `Router::handle`, which adds auditing, quotas and
+//!   the memory limits for responses.
+//!
+//! A *large* request, whose decoded form needs much memory, first waits for working memory and is
+//! decoded only then (`finish_large`).
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -34,7 +47,7 @@ pub(crate) struct Incoming {
     pub(crate) body: Option<Request>,
     /// The state of a produce that has started.
     pub(crate) produce: Option<Produce>,
-    /// The `throttle_time_ms` of that produce's response.
+    /// The `throttle_time_ms` of a produce's response.
     pub(crate) throttle_ms: i32,
     /// The body of a large request, until there is working memory to decode it.
     undecoded: Option<Box<UndecodedBody>>,
@@ -71,20 +84,24 @@ impl Service for Router {
         let session = &self.session;
         let mut bytes = frame.bytes;
         let frame_bytes = bytes.len();
-        // After SaslHandshake v0, SASL messages have no request header. Treat them as SaslAuthenticate requests.
+
+        // Decode the header, and check that the listener and the authentication state allow the
+        // API. After SaslHandshake v0, SASL messages have no header, and are treated as
+        // SaslAuthenticate requests.
         let is_bare = session.sasl.expects_bare_message();
         let (header, client_id) = if is_bare {
             (sasl_authenticate::BARE, None)
         } else {
-            let read = RequestFrame::decode(&bytes)?;
-            self.admit(read.header.api)?;
-            session.sasl.admit(read.header.api)?;
-            let header = read.header;
-            let client_id = session.client_id(read.client_id);
+            let decoded = RequestFrame::decode(&bytes)?;
+            self.admit(decoded.header.api)?;
+            session.sasl.admit(decoded.header.api)?;
+            let header = decoded.header;
+            let client_id = session.client_id(decoded.client_id);
             // Skip the header, leaving the body.
-            bytes.advance(read.body_offset);
+            bytes.advance(decoded.body_offset);
             (header, client_id)
         };
+
         // Allocate first and decode the body last, so that the fields are written in place.
         let slot = Box::new_uninit();
         let context = RequestContext {
@@ -103,10 +120,14 @@ impl Service for Router {
             throttle_ms: 0,
             undecoded: None,
         };
+
         let stages = Stages::new(header.api, frame.began, frame.read);
         let in_flight =
             InFlightRequest::new(request, Api::of(header.api).ordering, frame_bytes, stages);
         let mut in_flight = Box::write(slot, in_flight);
+
+        // Decode the body. The body of a large request stays encoded until it has its working
+        // memory.
         let request = &mut in_flight.request;
         if is_bare {
             let message = SaslAuthenticateRequest::default().with_auth_bytes(bytes);
@@ -124,13 +145,16 @@ impl Service for Router {
         handlers::produce::begin(&self.shard, &mut in_flight.request)
     }
 
-    /// Boxes each kind of request's future separately, to keep it small: a fetch holds its future while it waits.
+    /// Boxes each kind of request's future separately, to keep the future small: a fetch holds its
+    /// future for as long as it waits.
     fn finish_ordering(
         &self,
         mut in_flight: Box<InFlightRequest<Incoming>>,
     ) -> OrderedStage<'_, Incoming> {
         match in_flight.request.body {
+            // Only a large request has no body yet.
             None => Box::pin(self.finish_large(in_flight)),
+            // `begin` could not submit the batches without waiting.
             Some(Request::Produce(_)) => Box::pin(async move {
                 let produce = in_flight.request.produce.as_mut();
                 produce.expect("`begin` has seen a Produce").submit().await;
@@ -150,14 +174,8 @@ impl Service for Router {
                     let Request::ShareFetch(body) = body else {
                         unreachable!("the outer match saw a ShareFetch");
                     };
-                    handlers::share_fetch::fetch(
-                        &self.shard,
-                        context,
-                        body.0,
-                        &|| self.transport.lags(),
-                        stages,
-                    )
-                    .await
+                    let lags = || self.transport.lags();
+                    handlers::share_fetch::fetch(&self.shard, context, body.0, &lags, stages).await
                 })
             }
             Some(Request::SaslHandshake(_) | Request::SaslAuthenticate(_)) => {
@@ -206,7 +224,7 @@ fn stage_of_handler<'a>(
 }
 
 impl Router {
-    /// Rejects an API that this listener does not serve, like an unknown one.
+    /// Rejects an API that this listener does not serve, with the same error as for an unknown API.
     fn admit(&self, api: ApiKey) -> Result<(), WireError> {
         let is_served = if self.shard.serves_peers {
             PEER_APIS.contains(&api)
@@ -235,6 +253,7 @@ impl Router {
         if let Err(error @ WireError::RequestTooLarge { .. }) = &estimate {
             shard.large_responses.warn(context, error);
         }
+
         Ok(Box::new(UndecodedBody {
             bytes,
             working_bytes: estimate?,
@@ -258,6 +277,7 @@ impl Router {
                 return in_flight;
             }
         }
+
         if self.begin(&mut in_flight) {
             return in_flight;
         }
@@ -276,12 +296,14 @@ impl Router {
         if self.transport.lags() {
             shard.large_responses.admit_lagging(context).await;
         }
+
         let usage = &self.session.control.usage;
         let working = shard
             .request_memory
             .charge_working(body.working_bytes, usage)
             .await;
         context.admission.borrow_mut().take_working(working);
+
         if body.working_bytes > INLINE_DECODE_BYTES_MAX {
             spawn_blocking(move || Request::decode(&header, body.bytes)).await
         } else {
@@ -307,38 +329,47 @@ impl Router {
     /// Handles a request whose handler is in the API table.
     async fn handle(&self, context: &RequestContext, body: Request, stages: &mut Stages) -> Reply {
         let header = &context.header;
-        let large = &self.shard.large_responses;
+        let large_responses = &self.shard.large_responses;
         if matches!(body, Request::UnsupportedApiVersions) {
             self.shard.errors.count(header.api, UNSUPPORTED_VERSION);
             return context.reply(handlers::api_versions::unsupported(header), None);
         }
+
         if self.shard.serves_peers {
-            // Transaction requests wait for followers, whose fetches may need the memory that these requests hold.
+            // Move the request out of the pools that others wait for. Transaction requests wait for
+            // followers, whose fetches may need that memory.
             context
                 .admission
                 .borrow_mut()
                 .try_park(&self.shard.request_memory);
         }
-        let lags = || self.transport.lags();
+
+        // During a failover, hold back the requests that look for a leader or coordinator.
         if matches!(body, Request::Metadata(_) | Request::FindCoordinator(_)) {
             self.shard.broker.wait_for_failover().await;
         }
+
+        // Run the handler. An administrative request is audited, and a potentially large response needs a permit.
+        let lags = || self.transport.lags();
         let recorder = Recorder::begin(&self.shard, context, &body).await;
-        large
+        large_responses
             .acquire_permit(context, self.response_class(context, &body), lags())
             .await;
         let mut response = dispatch(&self.shard, context, body).await;
+
         self.shard.errors.count_response(&response);
         if let Some(recorder) = recorder {
             recorder.finish(&response).await;
         }
         stages.stamp_done();
-        match context.throttle(&self.shard, None) {
-            0 => {}
-            wait_ms => response.throttle(wait_ms),
+
+        let throttle_ms = context.throttle(&self.shard, None);
+        if throttle_ms != 0 {
+            response.throttle(throttle_ms);
         }
-        let (encoded, held) = large.encode(context, response, lags).await.unzip();
-        let mut reply = context.reply(encoded, held.flatten());
+        let mut reply = large_responses.encode(context, response, lags).await;
+
+        // A long poll is slow by design, so it is never recorded as a slow request.
         if Api::of(header.api).ordering != RequestOrdering::ExclusiveLongPoll {
             reply.slow_request = context.slow_request(stages, String::new);
         }

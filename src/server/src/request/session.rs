@@ -57,6 +57,7 @@ impl Session {
             sasl,
             quotas: QuotaTracker::default(),
         };
+
         if session.sasl.is_authenticated() {
             session.on_authenticated();
         } else {

@@ -1,7 +1,12 @@
 //! Authorization of a connection's requests.
 //!
-//! Handlers check each resource in a request with an [`Authorizer`] before they act on it or reveal anything. The
-//! permissions that an API may check are listed in its row in `api_table`; checking any other is a bug and panics.
+//! A connection keeps its principal and its cached decisions in an [`Access`]. For each request, a
+//! handler creates an [`Authorizer`], and checks each resource with it before acting on the
+//! resource or revealing anything about it. The `authorize` methods count and audit their decision,
+//! and the `is_allowed` methods do not.
+//!
+//! The permissions that an API may check are listed in its row in `api_table`. Checking any other
+//! permission is a bug and panics.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -45,7 +50,7 @@ impl Access {
     }
 
     /// Returns the name to which limits per user apply: the principal, or the address of an anonymous client.
-    pub(crate) fn limit_key(&self) -> std::sync::Arc<str> {
+    pub(crate) fn limit_key(&self) -> Arc<str> {
         if self.is_known() {
             self.principal().full().clone()
         } else {
@@ -92,13 +97,14 @@ pub(crate) struct Authorizer<'a> {
 impl RequestContext {
     /// Creates an authorizer for this request from the current metadata image.
     pub(crate) fn authorizer<'a>(&'a self, shard: &'a Shard) -> Authorizer<'a> {
+        let audit = if shard.serves_peers {
+            None
+        } else {
+            shard.security.audit.as_deref()
+        };
         Authorizer {
             context: self,
-            audit: shard
-                .security
-                .audit
-                .as_deref()
-                .filter(|_| !shard.serves_peers),
+            audit,
             is_peer: shard.serves_peers,
             image: shard.broker.image(),
         }
@@ -106,12 +112,12 @@ impl RequestContext {
 }
 
 impl Authorizer<'_> {
+    /// Returns the access rules, or `None` if ACLs do not apply to the requester.
     fn rules(&self) -> Option<&Rules> {
-        self.image
-            .settings()
-            .access
-            .as_deref()
-            .filter(|_| !self.is_peer)
+        if self.is_peer {
+            return None;
+        }
+        self.image.settings().access.as_deref()
     }
 
     /// Returns whether ACLs are enforced.
@@ -142,6 +148,7 @@ impl Authorizer<'_> {
         is_allowed
     }
 
+    /// Counts a denial, and audits either outcome.
     fn record_decision(
         &self,
         operation: Operation,
@@ -188,12 +195,14 @@ impl Authorizer<'_> {
         let Some(rules) = self.rules() else {
             return true;
         };
+
         let needs = Api::of(self.context.header.api).needs;
         assert!(
             needs.contains(&(operation, resource)),
             "{operation:?} on {resource:?} is missing from the API table row of {:?}",
             self.context.header.api
         );
+
         let acls = &self.image.security().acls;
         let version = self.image.access_version();
         let mut decisions = self.context.session.access.decisions.borrow_mut();
@@ -263,19 +272,19 @@ impl Authorizer<'_> {
 
     /// Authorizes `operation` on a topic and resolves it. A denied client does not learn whether a topic name exists.
     pub(crate) fn topic(&self, operation: Operation, topic: &TopicRef) -> TopicTarget {
-        let name = match topic {
-            TopicRef::Name(name) => name,
-            TopicRef::Id(id) if !self.is_on() => return self.image.resolve_id(*id),
-            TopicRef::Id(id) => {
-                return match self.image.topic_by_id(*id) {
-                    Some(topic) if !self.authorize_topic(operation, &topic.name) => {
-                        TopicTarget::Denied
-                    }
-                    _ => self.image.resolve_id(*id),
-                };
-            }
+        let id = match topic {
+            TopicRef::Name(name) => return self.topic_named(operation, name),
+            TopicRef::Id(id) => *id,
         };
-        self.topic_named(operation, name)
+
+        // ACLs name topics, so look up the name if there is anything to check or to audit.
+        if self.is_on()
+            && let Some(topic) = self.image.topic_by_id(id)
+            && !self.authorize_topic(operation, &topic.name)
+        {
+            return TopicTarget::Denied;
+        }
+        self.image.resolve_id(id)
     }
 
     /// Authorizes and resolves a topic by name, like [`Authorizer::topic`].
@@ -294,22 +303,25 @@ impl Authorizer<'_> {
         let Some(rules) = self.rules() else {
             return all.map(bit).sum();
         };
+
         let acls = &self.image.security().acls;
         let version = self.image.access_version();
         let mut decisions = self.context.session.access.decisions.borrow_mut();
-        let is_allowed = all.filter(|operation| {
+        let allowed = all.filter(|operation| {
             decisions.is_allowed(version, (rules, acls), *operation, resource, name)
         });
-        is_allowed.map(bit).sum()
+        allowed.map(bit).sum()
     }
 
     /// Returns [`Authorizer::operations`] for the cluster if the client requested them. The set is empty if the client
     /// lacks DESCRIBE on the cluster.
     pub(crate) fn cluster_operations(&self, is_requested: bool) -> i32 {
-        match is_requested {
-            false => AUTHORIZED_OPERATIONS_OMITTED,
-            true if !self.authorize_cluster(Operation::Describe) => 0,
-            true => self.operations(ResourceType::Cluster, CLUSTER_NAME),
+        if !is_requested {
+            return AUTHORIZED_OPERATIONS_OMITTED;
         }
+        if !self.authorize_cluster(Operation::Describe) {
+            return 0;
+        }
+        self.operations(ResourceType::Cluster, CLUSTER_NAME)
     }
 }

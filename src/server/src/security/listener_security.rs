@@ -26,8 +26,9 @@ pub(crate) struct ListenerSecurity {
     pub(crate) peer_accounts: Vec<Account>,
     /// The token validator, if OAUTHBEARER is enabled.
     pub(crate) tokens: Option<Arc<Validator>>,
-    /// The time of the last attempt to load the JWKS, and whether it succeeded.
-    keys_read: Mutex<Option<(Instant, bool)>>,
+    /// The last attempt to load the JWKS.
+    last_key_load: Mutex<Option<KeyLoad>>,
+    /// `ssl.principal.mapping.rules`.
     mapping: Mapping,
 }
 
@@ -40,26 +41,42 @@ struct Certificates {
     stamp: Mutex<Stamp>,
 }
 
-/// Each file's path, inode, length and modification time.
-type Stamp = Vec<(PathBuf, Option<(u64, u64, i64, i64)>)>;
+/// An attempt to load the identity provider's keys (JWKS).
+#[derive(Debug, Clone, Copy)]
+struct KeyLoad {
+    at: Instant,
+    succeeded: bool,
+}
+
+/// The path and version of each file of a TLS configuration. An unreadable file has no version.
+type Stamp = Vec<(PathBuf, Option<FileVersion>)>;
+
+/// The metadata that changes when a file is modified or replaced.
+#[derive(Debug, PartialEq, Eq)]
+struct FileVersion {
+    inode: u64,
+    bytes: u64,
+    modified_s: i64,
+    modified_ns: i64,
+}
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "before any shard runs, or on a thread of its own"
+    reason = "runs before the shards start, or on a worker thread"
 )]
 fn stamp(source: &ServerTls) -> Stamp {
-    let of = |path: &Path| {
+    let version_of = |path: &Path| {
         let metadata = std::fs::metadata(path).ok()?;
-        Some((
-            metadata.ino(),
-            metadata.len(),
-            metadata.mtime(),
-            metadata.mtime_nsec(),
-        ))
+        Some(FileVersion {
+            inode: metadata.ino(),
+            bytes: metadata.len(),
+            modified_s: metadata.mtime(),
+            modified_ns: metadata.mtime_nsec(),
+        })
     };
     source
         .files()
-        .map(|path| (path.to_owned(), of(path)))
+        .map(|path| (path.to_owned(), version_of(path)))
         .collect()
 }
 
@@ -74,24 +91,30 @@ impl ListenerSecurity {
     /// A message that names the listener and the invalid setting or file.
     pub(crate) fn new(config: &ListenerConfig) -> Result<Self, String> {
         let in_listener = |reason: String| format!("listener {}: {reason}", config.name);
-        let tls = config.tls.as_ref().map(|source| {
-            Ok::<_, String>(Certificates {
+        let tls = match &config.tls {
+            Some(source) => Some(Certificates {
                 stamp: Mutex::new(stamp(source)),
                 current: RwLock::new(source.load().map_err(in_listener)?),
                 source: source.clone(),
-            })
-        });
-        let has_tokens = |sasl: &&Sasl| sasl.mechanisms.contains(&Mechanism::OAuthBearer);
-        let tokens = config.sasl.as_ref().filter(has_tokens);
+            }),
+            None => None,
+        };
+        let tokens = match &config.sasl {
+            Some(sasl) if sasl.mechanisms.contains(&Mechanism::OAuthBearer) => {
+                Some(Arc::new(Validator::new(sasl.oauth.expected.clone())))
+            }
+            _ => None,
+        };
+
         Ok(Self {
             name: config.name.clone(),
             protocol: config.protocol(),
             has_own_keystore: config.has_own_keystore,
-            tls: tls.transpose()?,
+            tls,
             sasl: config.sasl.clone(),
             peer_accounts: Vec::new(),
-            tokens: tokens.map(|sasl| Arc::new(Validator::new(sasl.oauth.expected.clone()))),
-            keys_read: Mutex::default(),
+            tokens,
+            last_key_load: Mutex::default(),
             mapping: Mapping::parse(&config.principal_mapping).map_err(in_listener)?,
         })
     }
@@ -125,8 +148,9 @@ impl ListenerSecurity {
         certificates.source.with_keystore(file).load().map(|_| ())
     }
 
-    /// Reloads the certificates if their files or paths have changed; this affects only new connections. `file` is the
-    /// keystore configured dynamically since startup, if any. Returns whether they were reloaded.
+    /// Reloads the certificates if their files or paths have changed. That affects only new
+    /// connections. `file` is the keystore that was configured dynamically since startup, if any.
+    /// Returns whether the certificates were reloaded.
     ///
     /// # Errors
     /// Loading failed. The previous certificates stay in use.
@@ -138,10 +162,14 @@ impl ListenerSecurity {
             Some(file) => certificates.source.with_keystore(file),
             None => certificates.source.clone(),
         };
+
         let fresh = stamp(&source);
         if *lock(&certificates.stamp) == fresh {
             return Ok(false);
         }
+
+        // Store the stamp before loading, so that a broken file is reported once and not at every
+        // check.
         *lock(&certificates.stamp) = fresh;
         let loaded = source.load()?;
         *certificates
@@ -157,21 +185,25 @@ impl ListenerSecurity {
         let tokens = self.tokens.as_ref()?;
         let sasl = self.sasl.as_ref()?;
         let url = sasl.oauth.keys_url.as_ref()?;
-        let is_due = match *lock(&self.keys_read) {
-            None => true,
-            Some((read, were_read)) => {
-                // As in Kafka, a key that is removed from a file stops working without waiting for the refresh.
-                let is_file = were_read && url.starts_with("file:");
-                let is_stale = is_file || at - read >= sasl.oauth.keys_refresh;
-                let can_retry = at - read >= PROVIDER_RETRY;
-                is_stale || can_retry && (!were_read || tokens.take_lacks_key())
-            }
+        let Some(last) = *lock(&self.last_key_load) else {
+            return Some(url.clone());
         };
-        is_due.then(|| url.clone())
+        let age = at - last.at;
+
+        // A file is read at every check. As in Kafka, a key that is removed from the file stops working without waiting for the refresh.
+        let is_file = last.succeeded && url.starts_with("file:");
+        if is_file || age >= sasl.oauth.keys_refresh {
+            return Some(url.clone());
+        }
+
+        if age >= PROVIDER_RETRY && (!last.succeeded || tokens.take_lacks_key()) {
+            return Some(url.clone());
+        }
+        None
     }
 
     /// Records the time and outcome of an attempt to load the JWKS.
-    pub(crate) fn record_key_load(&self, at: Instant, were_read: bool) {
-        *lock(&self.keys_read) = Some((at, were_read));
+    pub(crate) fn record_key_load(&self, at: Instant, succeeded: bool) {
+        *lock(&self.last_key_load) = Some(KeyLoad { at, succeeded });
     }
 }

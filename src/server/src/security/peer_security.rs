@@ -1,18 +1,20 @@
 //! Authentication and encryption between the nodes of a cluster.
 //!
-//! Users are stored in the metadata, which needs a quorum, so nodes cannot use them. They instead share a secret, and
-//! authenticate each other with SCRAM-SHA-512 against a credential derived from it. If any client listener has TLS, the
-//! cluster listener uses the certificate of the first such listener.
+//! Nodes cannot authenticate as ordinary users, because users are stored in the metadata, which
+//! needs a quorum. The nodes instead share a secret, and authenticate each other with SCRAM-SHA-512
+//! against a credential derived from that secret. If any client listener has TLS, the cluster
+//! listener uses the certificate of the first such listener.
 //!
-//! Invariants: only the cluster secret authenticates a peer, and it authenticates no client. Nothing here depends on
-//! dynamic configuration, so no change to the metadata can disconnect the nodes.
+//! Invariants: only the cluster secret authenticates a peer, and that secret authenticates no
+//! client. Nothing here depends on dynamic configuration, so no change to the metadata can
+//! disconnect the nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tailwater_client::SaslCredentials;
 use tailwater_cluster::{ClusterConfig, PeerConnector};
-use tailwater_security::tls::{ClientAuth, ClientTls, ServerTls, check_handshake};
+use tailwater_security::tls::{ClientAuth, ClientTls, Secret, ServerTls, check_handshake};
 use tailwater_security::{
     Account, Credential, ITERATIONS_DEFAULT, Principal, SaltedPassword, Scram,
 };
@@ -45,11 +47,23 @@ impl PeerSecurity {
     /// # Errors
     /// A message that names the invalid setting or file.
     pub(crate) fn new(config: &ServerConfig, cluster: &ClusterConfig) -> Result<Self, String> {
+        // Derive the keys from the secrets. The secondary secret is only accepted, and never used to connect.
         let secret = config.security.cluster_secret.as_ref();
-        let iterations = ITERATIONS_DEFAULT.unsigned_abs();
-        let [salted, secondary] = [secret, config.security.cluster_secondary_secret.as_ref()]
-            .map(|secret| secret.map(|it| MECHANISM.salted(it.0.as_bytes(), SALT, iterations)));
-        let tls = config.listeners.iter().find_map(|of| of.tls.clone());
+        let derive = |secret: &Secret| {
+            MECHANISM.salted(secret.0.as_bytes(), SALT, ITERATIONS_DEFAULT.unsigned_abs())
+        };
+        let salted = secret.map(derive);
+        let secondary = config
+            .security
+            .cluster_secondary_secret
+            .as_ref()
+            .map(derive);
+
+        // Both directions take their TLS settings from the first client listener that has any.
+        let tls = config
+            .listeners
+            .iter()
+            .find_map(|listener| listener.tls.clone());
         let tls = tls.map(|tls| ServerTls {
             client_auth: ClientAuth::None,
             trust: config.security.cluster_trust.clone().or(tls.trust),
@@ -61,6 +75,8 @@ impl PeerSecurity {
             ciphers: tls.ciphers.clone(),
             ..ClientTls::default()
         });
+
+        // Set up the incoming side: the cluster listener.
         let mut listener = ListenerSecurity::new(&ListenerConfig {
             name: CLUSTER_LISTENER.to_owned(),
             tls,
@@ -77,13 +93,19 @@ impl PeerSecurity {
             Account::Known(principal, credential)
         });
         listener.peer_accounts = accounts.collect();
+
+        // Set up the outgoing side: the connector to other nodes.
         let sasl = salted.map(|salted| SaslCredentials::SaltedScram {
             mechanism: MECHANISM,
             user: PEER_USER.to_owned(),
             password: SaltedPassword(salted.into()),
         });
         let connector = PeerConnector::new(config.node_id, sasl);
-        if let Some((client, server)) = client_tls.as_ref().zip(listener.tls()) {
+
+        // Try a handshake with this node's own certificate, so that a mistake fails at startup.
+        if let Some(client) = &client_tls
+            && let Some(server) = listener.tls()
+        {
             let client = client.load()?;
             let host = &cluster.advertise.host;
             check_handshake(Arc::clone(&client), server, host).map_err(|reason| {
@@ -93,6 +115,7 @@ impl PeerSecurity {
             })?;
             connector.set_tls(client);
         }
+
         Ok(Self {
             listener: Arc::new(listener),
             connector,
@@ -102,7 +125,11 @@ impl PeerSecurity {
 
     /// Reloads the certificate and the truststore whenever their files change. Returns at once without TLS.
     pub(crate) async fn refresh_periodically(self) {
-        while self.client_tls.is_some() {
+        if self.client_tls.is_none() {
+            return;
+        }
+
+        loop {
             sleep(SECURITY_REFRESH_INTERVAL).await;
             let this = self.clone();
             match spawn_blocking_io(move || this.renew()).await {
@@ -115,9 +142,11 @@ impl PeerSecurity {
         }
     }
 
+    /// Reloads both directions' TLS configuration if the listener's files have changed. Returns
+    /// whether they had changed.
     fn renew(&self) -> Result<bool, String> {
         let is_renewed = self.listener.renew(None)?;
-        if let Some(tls) = self.client_tls.as_ref().filter(|_| is_renewed) {
+        if is_renewed && let Some(tls) = &self.client_tls {
             self.connector.set_tls(tls.load()?);
         }
         Ok(is_renewed)

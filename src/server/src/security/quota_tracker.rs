@@ -1,7 +1,10 @@
 //! Client quota accounting and throttling for one connection (KIP-13, KIP-124, KIP-599).
 //!
-//! As in Kafka, the response is sent immediately with the throttle time. The connection is then muted for that long,
-//! whether or not the client backs off.
+//! Each quota is a token bucket that all connections with the same user or client ID share. A
+//! request takes its bytes, CPU time or partitions from the bucket, which yields a throttle time if
+//! the bucket is overdrawn ([`RequestContext::throttle`]). As in Kafka, the response is sent
+//! immediately with that throttle time. The connection is then muted for that long, whether or not
+//! the client backs off.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -17,14 +20,25 @@ use crate::constants::REQUEST_QUOTA_WAIT_MAX;
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
-/// A quota's token bucket and its rate per second.
-type Quota = (Arc<Bucket>, f64);
+/// A quota that applies to a connection.
+#[derive(Clone)]
+struct Quota {
+    bucket: Arc<Bucket>,
+    /// The allowed amount per second.
+    rate: f64,
+}
+
+/// The inputs with which a connection's quotas were looked up. The quotas are valid until these change.
+struct LookupKey {
+    access_version: u64,
+    client_id: Option<Arc<str>>,
+}
 
 /// The quota state of one connection.
 #[derive(Default)]
 pub(crate) struct QuotaTracker {
-    /// The version of the access control metadata, and the client ID, for which the cached `quotas` were looked up.
-    looked_up: RefCell<Option<(u64, Option<Arc<str>>)>>,
+    looked_up: RefCell<Option<LookupKey>>,
+    /// The cached quotas, indexed by [`QuotaKey`].
     quotas: RefCell<[Option<Quota>; QuotaKey::ALL.len()]>,
     /// The throttle time for the next response.
     wait: Cell<Duration>,
@@ -36,6 +50,8 @@ impl QuotaTracker {
         self.looked_up.replace(None);
     }
 
+    /// Returns the connection's quota of the kind `key`, if it has one. Refreshes the cache if it
+    /// is out of date.
     fn quota(
         &self,
         image: &MetadataImage,
@@ -45,7 +61,9 @@ impl QuotaTracker {
     ) -> Option<Quota> {
         let version = image.access_version();
         let mut looked_up = self.looked_up.borrow_mut();
-        let is_fresh = |(at, client): &(u64, _)| *at == version && *client == context.client_id;
+        let is_fresh = |cached: &LookupKey| {
+            cached.access_version == version && cached.client_id == context.client_id
+        };
         if !looked_up.as_ref().is_some_and(is_fresh) {
             let principal = context.session.access.principal();
             let client = context.client_id.as_deref().unwrap_or_default();
@@ -53,19 +71,26 @@ impl QuotaTracker {
             let quotas = QuotaKey::ALL.map(|key| {
                 let (sharing, rate) = table.of_client(key, principal.name(), client)?;
                 let at = now().as_nanos();
-                Some((shard.security.buckets.of(key, &sharing, rate, at), rate))
+                let bucket = shard.security.buckets.of(key, &sharing, rate, at);
+                Some(Quota { bucket, rate })
             });
+
+            // Measure the connection's CPU time only if it has a request quota.
             let is_timed = quotas
                 .get(QuotaKey::Request as usize)
                 .is_some_and(Option::is_some);
             context.session.control.is_timed.set(is_timed);
             self.quotas.replace(quotas);
-            *looked_up = Some((version, context.client_id.clone()));
+            *looked_up = Some(LookupKey {
+                access_version: version,
+                client_id: context.client_id.clone(),
+            });
         }
         self.quotas.borrow().get(key as usize)?.clone()
     }
 
-    fn waits(&self, wait: Duration) {
+    /// Raises the next response's throttle time to `wait`, unless it is longer already.
+    fn throttle_at_least(&self, wait: Duration) {
         self.wait.set(self.wait.get().max(wait));
     }
 }
@@ -79,22 +104,27 @@ impl RequestContext {
             return true;
         }
         let quotas = &self.session.quotas;
-        let Some((bucket, rate)) = quotas.quota(&image, self, shard, QuotaKey::Mutation) else {
+        let Some(Quota { bucket, rate }) = quotas.quota(&image, self, shard, QuotaKey::Mutation)
+        else {
             return true;
         };
+
+        // The first version of each API that knows THROTTLING_QUOTA_EXCEEDED. The third API is
+        // CreatePartitions.
         let rejects_from = match self.header.api {
             ApiKey::CreateTopics => 6,
             ApiKey::DeleteTopics => 5,
             _ => 3,
         };
+
         let window = image.settings().mutation_window;
         let at = now().as_nanos();
         let wait = bucket.wait(window, at);
         if wait > Duration::ZERO && self.header.version >= rejects_from {
-            quotas.waits(wait);
+            quotas.throttle_at_least(wait);
             return false;
         }
-        quotas.waits(bucket.take(partitions as f64, rate, window, at));
+        quotas.throttle_at_least(bucket.take(partitions as f64, rate, window, at));
         true
     }
 
@@ -104,19 +134,25 @@ impl RequestContext {
         if site_of_user(self.session.access.principal().name()).is_none() {
             return;
         }
+
         let image = shard.broker.image();
         let session = &self.session;
-        let waits = [QuotaKey::Produce, QuotaKey::Fetch, QuotaKey::Request]
-            .into_iter()
-            .filter_map(|key| session.quotas.quota(&image, self, shard, key))
-            .map(|(bucket, _)| bucket.wait(image.settings().quota_window, now().as_nanos()));
-        if let Some(wait) = waits.max().filter(|it| !it.is_zero()) {
+        let window = image.settings().quota_window;
+        let mut wait = Duration::ZERO;
+        for key in [QuotaKey::Produce, QuotaKey::Fetch, QuotaKey::Request] {
+            if let Some(quota) = session.quotas.quota(&image, self, shard, key) {
+                wait = wait.max(quota.bucket.wait(window, now().as_nanos()));
+            }
+        }
+
+        if !wait.is_zero() {
             session.control.muted_until.set(Some(now() + wait));
         }
     }
 
-    /// Limits an edge site's fetch to one second of its quota. The throttle time after a larger download would also apply
-    /// to its heartbeats and its forwarding, and exceed their timeouts.
+    /// Limits an edge site's fetch to one second of its quota. The throttle time after a larger
+    /// download would also apply to the site's heartbeats and forwarding, and would exceed their
+    /// timeouts.
     pub(crate) fn limit_site_fetch(&self, shard: &Shard, max_bytes: i32) -> i32 {
         let session = &self.session;
         if !shard.broker.has_quotas() || site_of_user(session.access.principal().name()).is_none() {
@@ -124,36 +160,41 @@ impl RequestContext {
         }
         let image = shard.broker.image();
         let quota = session.quotas.quota(&image, self, shard, QuotaKey::Fetch);
-        quota.map_or(max_bytes, |(_, rate)| max_bytes.min(rate as i32))
+        quota.map_or(max_bytes, |quota| max_bytes.min(quota.rate as i32))
     }
 
-    /// Charges the request's CPU time and its produced or fetched bytes to the quotas, and mutes the connection if one
-    /// is exceeded. Returns `throttle_time_ms`.
+    /// Charges the request's CPU time and its produced or fetched bytes to the quotas, and mutes
+    /// the connection if a quota is exceeded. Returns `throttle_time_ms`.
     pub(crate) fn throttle(&self, shard: &Shard, bytes: Option<(QuotaKey, usize)>) -> i32 {
         if !shard.broker.has_quotas() || shard.serves_peers {
             return 0;
         }
+
         let image = shard.broker.image();
         let quotas = &self.session.quotas;
         if let Some((key, bytes)) = bytes
-            && let Some((bucket, rate)) = quotas.quota(&image, self, shard, key)
+            && let Some(Quota { bucket, rate }) = quotas.quota(&image, self, shard, key)
         {
             let window = image.settings().quota_window;
-            quotas.waits(bucket.take(bytes as f64, rate, window, now().as_nanos()));
+            quotas.throttle_at_least(bucket.take(bytes as f64, rate, window, now().as_nanos()));
         }
+
         let control = &self.session.control;
         // Look up the request-time quota on every request, because the lookup is what enables CPU timing for clients
         // that have this quota.
-        if let Some((bucket, rate)) = quotas.quota(&image, self, shard, QuotaKey::Request) {
+        if let Some(Quota { bucket, rate }) = quotas.quota(&image, self, shard, QuotaKey::Request) {
+            // The quota is a percentage of one thread's time.
             let spent = control.spent.take().as_secs_f64() * 100.0;
             let window = image.settings().quota_window;
             let wait = bucket.take(spent, rate, window, now().as_nanos());
-            quotas.waits(wait.min(REQUEST_QUOTA_WAIT_MAX));
+            quotas.throttle_at_least(wait.min(REQUEST_QUOTA_WAIT_MAX));
         }
+
         let wait = quotas.wait.take();
         if wait.is_zero() {
             return 0;
         }
+
         count(Counter::ThrottledResponses);
         control.muted_until.set(Some(now() + wait));
         i32::try_from(wait.as_millis()).unwrap_or(i32::MAX).max(1)

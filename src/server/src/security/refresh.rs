@@ -1,5 +1,8 @@
-//! Background security tasks: reloading certificates and JWKS keys, and deleting expired delegation tokens. Runs on
-//! shard 0, with file and network I/O on worker threads.
+//! Security tasks that no request drives: creating the configured users at startup, reloading
+//! certificates and JWKS keys, and deleting expired delegation tokens.
+//!
+//! The tasks run on shard 0, with file and network I/O on worker threads. [`refresh_periodically`]
+//! is the loop for the recurring tasks.
 
 use std::sync::Arc;
 
@@ -17,22 +20,27 @@ use crate::shard::Shard;
 /// The Kafka config key for a listener's keystore file.
 const KEYSTORE: &str = "ssl.keystore.location";
 
+/// The size of the first user's random salts.
+const SALT_BYTES: usize = 24;
+
 /// Creates the first user's SCRAM credentials, unless the user already exists.
 ///
 /// # Errors
 /// The name or password is invalid, or the metadata log cannot be written.
 pub(crate) async fn create_first_user(broker: &Broker, user: &FirstUser) -> Result<(), StartError> {
-    if broker
+    let exists = broker
         .image()
         .security()
         .mechanisms_of(&user.name)
         .next()
-        .is_some()
-    {
+        .is_some();
+    if exists {
         return Ok(());
     }
+
     for scram in Scram::ALL {
-        let stored = store_credential(broker, user, scram, random_bytes::<24>().to_vec()).await;
+        let salt = random_bytes::<SALT_BYTES>().to_vec();
+        let stored = store_credential(broker, user, scram, salt).await;
         stored
             .flatten()
             .map_err(|error| StartError::Config(first_user_error(user, &error)))?;
@@ -53,15 +61,21 @@ pub(crate) async fn create_first_user_in_cluster(
 ) -> Result<(), String> {
     let cluster_id = broker.cluster_id();
     let salt = |scram| Decoy::new(scram, &user.name, cluster_id.as_bytes(), &Shape::default()).salt;
+
+    // A credential is missing if the user lacks it and all of the user's other credentials have the
+    // derived salts. Any other salt means that someone has changed the user.
     let is_missing = |scram| {
         let image = broker.image();
-        Scram::ALL
-            .into_iter()
-            .all(|of| match image.security().account(&user.name, of) {
-                Account::Known(_, credential) => of != scram && credential.salt == salt(of),
+        Scram::ALL.into_iter().all(|mechanism| {
+            match image.security().account(&user.name, mechanism) {
+                Account::Known(_, credential) => {
+                    mechanism != scram && credential.salt == salt(mechanism)
+                }
                 Account::Unknown(_) => true,
-            })
+            }
+        })
     };
+
     for scram in Scram::ALL {
         while is_missing(scram) {
             match store_credential(broker, user, scram, salt(scram).to_vec()).await {
@@ -77,7 +91,7 @@ pub(crate) async fn create_first_user_in_cluster(
     Ok(())
 }
 
-/// Creates those of `acls` that do not exist.
+/// Creates the ACLs in `acls` that do not exist yet.
 pub(crate) async fn create_missing_acls(broker: &Broker, acls: &[Acl]) -> Result<(), BrokerError> {
     let mut missing = acls.to_vec();
     missing.retain(|acl| !broker.image().security().acls.contains(acl));
@@ -88,8 +102,10 @@ pub(crate) async fn create_missing_acls(broker: &Broker, acls: &[Acl]) -> Result
     }
 }
 
-/// Stores one credential; as in Kafka, a request may alter a user only once. The inner error is the controller's
-/// rejection.
+/// Stores one credential. As in Kafka, a request may alter a user only once, so each mechanism
+/// needs a call of its own.
+///
+/// The outer error means that the call failed, and the inner error is the controller's rejection.
 async fn store_credential(
     broker: &Broker,
     user: &FirstUser,
@@ -114,6 +130,7 @@ async fn store_credential(
         salted: salted.await,
         salt,
     };
+
     let altered = broker
         .alter_credentials(Vec::new(), vec![upsertion])
         .await?;
@@ -136,23 +153,20 @@ pub(crate) async fn renew_certificates(
     broker: &Broker,
     listener_securities: &[Arc<ListenerSecurity>],
 ) {
-    for listener_security in listener_securities
-        .iter()
-        .filter(|listener_security| listener_security.uses_tls())
-    {
+    for listener_security in listener_securities {
+        if !listener_security.uses_tls() {
+            continue;
+        }
+
+        // A dynamic config for this listener takes precedence over the general config, which does not apply to a listener with a keystore of its own.
         let image = broker.image();
         let listener_key = format!("{}{KEYSTORE}", prefix(listener_security));
-        let general = || {
-            image
-                .settings()
-                .value(KEYSTORE)
-                .filter(|_| !listener_security.has_own_keystore)
-        };
-        let file = image
-            .settings()
-            .value(&listener_key)
-            .or_else(general)
-            .map(str::to_owned);
+        let mut file = image.settings().value(&listener_key);
+        if file.is_none() && !listener_security.has_own_keystore {
+            file = image.settings().value(KEYSTORE);
+        }
+        let file = file.map(str::to_owned);
+
         let renewing = Arc::clone(listener_security);
         let name = &*listener_security.name;
         match spawn_blocking_io(move || renewing.renew(file.as_deref())).await {
@@ -165,15 +179,16 @@ pub(crate) async fn renew_certificates(
     }
 }
 
-/// Reloads the JWKS of each listener for which it is due. May wait for a slow identity provider.
+/// Reloads the JWKS of each listener whose keys are due. May wait for a slow identity provider.
 pub(crate) async fn renew_keys(listener_securities: &[Arc<ListenerSecurity>]) {
     for listener_security in listener_securities {
-        let (Some(url), Some(tokens)) = (
-            listener_security.keys_due(now()),
-            listener_security.tokens.clone(),
-        ) else {
+        let Some(url) = listener_security.keys_due(now()) else {
             continue;
         };
+        let Some(tokens) = listener_security.tokens.clone() else {
+            continue;
+        };
+
         let trust = listener_security
             .sasl
             .as_ref()
@@ -184,9 +199,10 @@ pub(crate) async fn renew_keys(listener_securities: &[Arc<ListenerSecurity>]) {
                 format!("{}: {reason}", tailwater_security::http::redact_url(&url))
             })
         };
-        let taken = spawn_blocking_io(read).await;
-        listener_security.record_key_load(now(), taken.is_ok());
-        if let Err(error) = taken {
+
+        let loaded = spawn_blocking_io(read).await;
+        listener_security.record_key_load(now(), loaded.is_ok());
+        if let Err(error) = loaded {
             tracing::error!(listener = &*listener_security.name, %error, "failed to load the JWKS");
         }
     }
@@ -201,11 +217,16 @@ pub(crate) async fn check(
     settings: Vec<(&String, &Option<String>)>,
 ) -> Result<(), BrokerError> {
     for (name, file) in settings {
-        let (Some(file), Some(of)) = (file, name.strip_suffix(KEYSTORE)) else {
+        let Some(file) = file else {
             continue;
         };
+        let Some(key_prefix) = name.strip_suffix(KEYSTORE) else {
+            continue;
+        };
+
+        // A key without a prefix applies to all listeners.
         for listener_security in &shard.security.listener_securities {
-            if !of.is_empty() && of != prefix(listener_security) {
+            if !key_prefix.is_empty() && key_prefix != prefix(listener_security) {
                 continue;
             }
             let listener = Arc::clone(listener_security);
@@ -229,17 +250,19 @@ pub(crate) async fn refresh_periodically(
         sleep(SECURITY_REFRESH_INTERVAL).await;
         renew_certificates(&broker, &listener_securities).await;
         renew_keys(&listener_securities).await;
-        sweep(&broker, &mut swept).await;
+        delete_expired_tokens(&broker, &mut swept).await;
     }
 }
 
-async fn sweep(broker: &Broker, swept: &mut Instant) {
+/// Deletes the expired delegation tokens, if the check interval has passed since `swept`.
+async fn delete_expired_tokens(broker: &Broker, swept: &mut Instant) {
     let image = broker.image();
     let [_, _, interval_ms] = image.settings().token_times_ms;
     let is_due = i64::try_from((now() - *swept).as_millis()).is_ok_and(|past| past >= interval_ms);
     if !is_due {
         return;
     }
+
     *swept = now();
     let at = wall_clock_ms();
     let mut tokens = image.security().tokens.values();

@@ -1,10 +1,22 @@
 //! SASL authentication of one connection (KIP-12, KIP-43, KIP-152, KIP-368).
 //!
-//! Before authentication, only ApiVersions, SaslHandshake and SaslAuthenticate are admitted. Afterwards any request
-//! is, until the session expires and the client has to re-authenticate.
+//! A [`SaslAuthenticator`] is a state machine. SaslHandshake calls `choose`, and each
+//! SaslAuthenticate calls `step`:
 //!
-//! Invariants: no response reveals whether a user exists; no error contains a password, proof or token; hashing and
-//! signature checks run off the shard.
+//! ```text
+//!                      choose                         PLAIN, OAUTHBEARER
+//!   AwaitingHandshake -------> AwaitingFirstMessage ----------------------> Complete
+//!                                       |                                      ^
+//!                                       '-- SCRAM --> AwaitingProof -----------'
+//! ```
+//!
+//! A failed step leads to `Rejected`, and a client re-authenticates by calling `choose` again.
+//! Before authentication, only ApiVersions, SaslHandshake and SaslAuthenticate are admitted.
+//! Afterwards any request is admitted, until the session expires and the client has to
+//! re-authenticate.
+//!
+//! Invariants: no response reveals whether a user exists; no error contains a password, proof or
+//! token; hashing and signature checks run off the shard.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -25,6 +37,7 @@ use crate::shard::Shard;
 /// The longest name of a SASL mechanism (RFC 4422, section 3.1).
 const MECHANISM_CHARS_MAX: usize = 20;
 
+/// Reasons for a failure, which appear only in the broker's log and the audit log.
 const MALFORMED: &str = "the SASL message is malformed";
 const INVALID_CREDENTIALS: &str = "unknown user or wrong password";
 const WRONG_CLUSTER_SECRET: &str = "the peer has a different cluster secret";
@@ -62,12 +75,15 @@ pub(crate) struct Attempt {
     pub(crate) name: Box<str>,
 }
 
+/// The state of the SASL exchange.
 enum Phase {
     /// Authentication is complete, or the listener needs none.
     Complete,
     AwaitingHandshake,
     AwaitingFirstMessage(Mechanism),
+    /// SCRAM has sent its challenge.
     AwaitingProof(Box<ServerExchange>, CredentialSource),
+    /// A step has failed, or is still being verified.
     Rejected(Mechanism),
 }
 
@@ -94,6 +110,7 @@ pub(crate) struct SaslAuthenticator {
     attempt: RefCell<Attempt>,
     /// Whether SASL messages arrive without a request header, as from clients before Kafka 1.0.
     is_bare: Cell<bool>,
+    /// When the client must have re-authenticated, if the session has a limit.
     session_ends: Cell<Option<Instant>>,
 }
 
@@ -149,25 +166,32 @@ impl SaslAuthenticator {
     /// Checks that a request is allowed now.
     ///
     /// # Errors
-    /// It is not, and the connection must be closed.
+    /// The request is not allowed, and the connection must be closed.
     pub(crate) fn admit(&self, api: ApiKey) -> Result<(), AuthStateError> {
         let reject = |reason: &str| Err(AuthStateError(format!("{} request {reason}", api.name())));
-        match (&*self.phase.borrow(), api) {
-            (
-                Phase::Complete,
-                ApiKey::SaslHandshake | ApiKey::SaslAuthenticate | ApiKey::ApiVersions,
-            )
-            | (Phase::AwaitingHandshake, ApiKey::SaslHandshake | ApiKey::ApiVersions)
-            | (
-                Phase::AwaitingFirstMessage(_) | Phase::AwaitingProof(..) | Phase::Rejected(_),
-                ApiKey::SaslAuthenticate,
-            ) => Ok(()),
-            (Phase::Complete, _) => match self.session_ends.get() {
-                Some(ends) if ends <= now() => reject("after the session expired"),
-                _ => Ok(()),
-            },
-            _ => reject("before authentication: check the client's security.protocol"),
+        let is_allowed = match &*self.phase.borrow() {
+            Phase::AwaitingHandshake => matches!(api, ApiKey::SaslHandshake | ApiKey::ApiVersions),
+            Phase::AwaitingFirstMessage(_) | Phase::AwaitingProof(..) | Phase::Rejected(_) => {
+                api == ApiKey::SaslAuthenticate
+            }
+            Phase::Complete => {
+                // After the session has expired, the client may only re-authenticate.
+                let can_reauthenticate = matches!(
+                    api,
+                    ApiKey::SaslHandshake | ApiKey::SaslAuthenticate | ApiKey::ApiVersions
+                );
+                if !can_reauthenticate && self.session_ends.get().is_some_and(|ends| ends <= now())
+                {
+                    return reject("after the session expired");
+                }
+                true
+            }
+        };
+
+        if !is_allowed {
+            return reject("before authentication: check the client's security.protocol");
         }
+        Ok(())
     }
 
     /// Starts an exchange with the named mechanism. `is_bare` says that its messages have no request header.
@@ -180,10 +204,12 @@ impl SaslAuthenticator {
             |mechanism: &_| sasl.is_some_and(|sasl| sasl.mechanisms.contains(mechanism));
         let mechanism = Mechanism::from_name(name);
         self.attempt.replace(Attempt::new(mechanism));
+
         let mechanism = mechanism.filter(is_offered).ok_or_else(|| AuthFailure {
             message: format!("Unsupported SASL mechanism {name:.MECHANISM_CHARS_MAX$}"),
             reason: "the mechanism is not in sasl.enabled.mechanisms",
         })?;
+
         self.is_bare.set(is_bare);
         self.phase.replace(Phase::AwaitingFirstMessage(mechanism));
         Ok(())
@@ -198,9 +224,12 @@ impl SaslAuthenticator {
                 unreachable!("no SASL exchange is in progress")
             }
         };
+
         // Set the phase to `Rejected` first, so that any path that does not advance the exchange fails authentication.
-        let step = match (self.phase.replace(Phase::Rejected(mechanism)), mechanism) {
+        let previous = self.phase.replace(Phase::Rejected(mechanism));
+        let step = match (previous, mechanism) {
             (Phase::Rejected(_), _) => Ok(Step::RejectionAcknowledged(self.invalid(mechanism))),
+            // The size limit below is only for SCRAM and PLAIN, because a bearer token can be longer.
             (_, Mechanism::OAuthBearer) => self.verify_bearer(shard, access, message).await,
             _ if message.len() > SASL_MESSAGE_BYTES_MAX => Err("the SASL message is too large"),
             (Phase::AwaitingProof(exchange, source), _) => {
@@ -227,6 +256,8 @@ impl SaslAuthenticator {
         AuthFailure { message, reason }
     }
 
+    /// Handles SCRAM's first message, and returns the challenge. An unknown user gets a challenge
+    /// too, and fails only with the proof.
     async fn begin_scram(
         &self,
         shard: &Shard,
@@ -237,17 +268,18 @@ impl SaslAuthenticator {
             .map_err(|_| "the SASL message is malformed, or its authzid is another user")?;
         let name = &*first.name;
         self.attempt.borrow_mut().name = Box::from(name);
-        let (account, source) = match (self.listener.peer_accounts.first(), first.by_token) {
-            (Some(account), _) => (account.clone(), CredentialSource::ClusterSecret),
-            (None, true) => {
-                let account = token_account(shard, name, scram).await;
-                (account, CredentialSource::DelegationToken(Box::from(name)))
-            }
-            (None, false) => {
-                let account = shard.broker.image().security().account(name, scram);
-                (account.clone(), CredentialSource::User(account))
-            }
+
+        let (account, source) = if let Some(account) = self.listener.peer_accounts.first() {
+            // The cluster listener accepts nothing but the cluster secrets.
+            (account.clone(), CredentialSource::ClusterSecret)
+        } else if first.by_token {
+            let account = token_account(shard, name, scram).await;
+            (account, CredentialSource::DelegationToken(Box::from(name)))
+        } else {
+            let account = shard.broker.image().security().account(name, scram);
+            (account.clone(), CredentialSource::User(account))
         };
+
         let exchange = Box::new(ServerExchange::new(scram, first, account));
         let challenge = exchange.challenge().into_bytes();
         self.phase.replace(Phase::AwaitingProof(exchange, source));
@@ -271,25 +303,31 @@ impl SaslAuthenticator {
         if !authzid.is_empty() && authzid != user {
             return Err("the authzid is another user");
         }
+
         // Record the name only after validating the message: in a malformed one, the second field may be the password.
         self.attempt.borrow_mut().name = Box::from(user);
+
+        // Hash the password with any mechanism that the user has a credential for.
         let image = shard.broker.image();
         let scram = image.security().mechanisms_of(user).next();
         let scram = scram.unwrap_or(Scram::Sha256);
         let account = image.security().account(user, scram);
         let password = password.to_owned();
         let verify = move || account.verify_password(scram, &password);
+        let principal = shard
+            .security
+            .verify(verify)
+            .await
+            .ok_or(INVALID_CREDENTIALS)?;
+
         let identity = Identity {
-            principal: shard
-                .security
-                .verify(verify)
-                .await
-                .ok_or(INVALID_CREDENTIALS)?,
+            principal,
             expires_ms: None,
         };
         Ok(self.complete(access, Mechanism::Plain, identity, Vec::new()))
     }
 
+    /// Checks an OAUTHBEARER message (RFC 7628) against the identity provider's keys.
     async fn verify_bearer(
         &self,
         shard: &Shard,
@@ -298,6 +336,7 @@ impl SaslAuthenticator {
     ) -> Result<Step, &'static str> {
         let mechanism = Mechanism::OAuthBearer;
         let bearer = parse_bearer(message).ok_or(MALFORMED)?;
+
         let validator = self.listener.tokens.clone();
         let validator = validator.expect("a listener that offers OAUTHBEARER has a validator");
         let now_ms = wall_clock_ms();
@@ -306,11 +345,13 @@ impl SaslAuthenticator {
             Ok(verified) => verified,
             Err(invalid) => return Ok(Step::TokenRejected(self.failure(mechanism, invalid.0))),
         };
+
         let name = verified.principal.name();
         self.attempt.borrow_mut().name = Box::from(name);
         if bearer.authzid.is_some_and(|authzid| authzid != name) {
             return Err("the authzid is another user");
         }
+
         let identity = Identity {
             principal: verified.principal,
             expires_ms: Some(verified.expires_ms),
@@ -336,13 +377,17 @@ impl SaslAuthenticator {
             let reason = "re-authentication changed the mechanism or the principal";
             return Step::Failed(AuthFailure { message, reason });
         }
+
+        // The session lasts until the listener's limit or until the credential expires, whichever
+        // comes first.
         let sasl = self.listener.sasl.as_ref();
         let session_max = sasl.and_then(|sasl| sasl.session_max.get(&mechanism).copied());
         let remaining = identity.expires_ms.map(|expires_ms| {
             let left_ms = expires_ms.saturating_sub(wall_clock_ms());
             Duration::from_millis(u64::try_from(left_ms).unwrap_or(0))
         });
-        let lifetime = [session_max, remaining].into_iter().flatten().min();
+        let lifetime = session_max.into_iter().chain(remaining).min();
+
         self.session_ends
             .set(lifetime.map(|lifetime| now() + lifetime));
         self.mechanism.set(Some(mechanism));
@@ -351,30 +396,40 @@ impl SaslAuthenticator {
         Step::Authenticated(last_message, lifetime.unwrap_or_default())
     }
 
+    /// Checks that a re-authentication keeps the mechanism and the principal. The error is the
+    /// message for the client.
     fn check_unchanged(
         &self,
         access: &Access,
         mechanism: Mechanism,
         principal: &Principal,
     ) -> Result<(), String> {
-        match (self.mechanism.get(), access.principal()) {
-            (Some(previous), _) if previous != mechanism => Err(format!(
+        let Some(previous_mechanism) = self.mechanism.get() else {
+            return Ok(());
+        };
+        if previous_mechanism != mechanism {
+            return Err(format!(
                 "SASL mechanism '{}' requested by client is not supported for re-authentication of mechanism '{}'",
                 mechanism.name(),
-                previous.name()
-            )),
-            (Some(_), previous) if previous.full() != principal.full() => Err(format!(
+                previous_mechanism.name()
+            ));
+        }
+
+        let previous = access.principal();
+        if previous.full() != principal.full() {
+            return Err(format!(
                 "Cannot change principals during re-authentication from {}: {}",
                 previous.full(),
                 principal.full()
-            )),
-            _ => Ok(()),
+            ));
         }
+        Ok(())
     }
 }
 
-/// Verifies a SCRAM proof, and checks that the credential is still valid, because the client can delay the exchange
-/// until after the credential has changed.
+/// Verifies a SCRAM proof, and returns the client's identity and the server's last message. Also
+/// checks that the credential is still valid, because the client can delay the exchange until after
+/// the credential has changed.
 fn finish_scram(
     shard: &Shard,
     listener: &ListenerSecurity,
@@ -383,6 +438,7 @@ fn finish_scram(
     message: &[u8],
 ) -> Result<(Identity, Vec<u8>), &'static str> {
     let verified = if matches!(source, CredentialSource::ClusterSecret) {
+        // During a rotation, either of two secrets is accepted.
         let mut accounts = listener.peer_accounts.iter();
         let found = accounts.find_map(|account| exchange.finish_as(account, message).ok());
         found.ok_or(WRONG_CLUSTER_SECRET)
@@ -394,6 +450,7 @@ fn finish_scram(
         principal,
         expires_ms: None,
     };
+
     match source {
         CredentialSource::ClusterSecret => {}
         CredentialSource::DelegationToken(id) => {
@@ -410,12 +467,14 @@ fn finish_scram(
     Ok((identity, last.into_bytes()))
 }
 
+/// Returns the delegation token with this ID, unless it is unknown or has expired.
 fn valid_token(shard: &Shard, id: &str) -> Option<Arc<Token>> {
     let token = shard.broker.image().security().tokens.get(id).cloned();
     token.filter(|token| !token.has_expired(wall_clock_ms()))
 }
 
-/// Looks up the account of a delegation token. It never consults the users' credentials.
+/// Looks up the account of a delegation token. The users' credentials are never consulted. An
+/// invalid token gets a decoy account, so that the challenge does not reveal it as invalid.
 async fn token_account(shard: &Shard, id: &str, scram: Scram) -> Account {
     let Some(secret) = shard.security.token_secret.clone() else {
         return Account::Unknown(Token::decoy(id, ""));
@@ -424,6 +483,7 @@ async fn token_account(shard: &Shard, id: &str, scram: Scram) -> Account {
     let Some(mut owner) = owner else {
         return Account::Unknown(Token::decoy(id, &secret.0));
     };
+
     owner.by_token = true;
     let id = id.to_owned();
     let hash = move || Token::credential(&id, &secret.0, scram);

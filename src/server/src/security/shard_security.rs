@@ -28,6 +28,7 @@ pub(crate) struct ShardSecurity {
     pub(crate) listener_securities: Vec<Arc<ListenerSecurity>>,
     /// The handshake permits and buffers of the shard's TLS connections.
     pub(crate) handshakes: Rc<TlsShared>,
+    /// Limits the concurrent password and token verifications.
     verification_permits: Semaphore,
     /// When a failed authentication or TLS handshake was last logged as a warning.
     warned_at: Cell<Option<Instant>>,
@@ -53,8 +54,8 @@ impl ShardSecurity {
         }
     }
 
-    /// Returns the state for the cluster listener, which shares only the audit log with this one. Clients then cannot
-    /// delay the handshakes of other nodes.
+    /// Returns the state for the cluster listener, which shares only the audit log with the
+    /// clients' state. Clients then cannot delay the handshakes of other nodes.
     pub(crate) fn for_peers(&self) -> Self {
         Self {
             audit: self.audit.clone(),

@@ -46,7 +46,7 @@ fn api_versions_lists_what_is_served() {
             assert_eq!((join.min_version, join.max_version), (0, 9));
             let features = response.finalized_features.iter();
             let features: Vec<_> = features
-                .map(|one| (&*one.name, one.max_version_level))
+                .map(|feature| (&*feature.name, feature.max_version_level))
                 .collect();
             match version {
                 0..3 => assert!(features.is_empty()),

@@ -186,50 +186,50 @@ fn unsafe_or_unsupported_configurations_are_rejected() {
     };
     for (message, expected) in [
         (
-            rejection(secure(), &|it| {
-                it.security.cluster_secondary_secret = Some(Secret("short".into()));
+            rejection(secure(), &|config| {
+                config.security.cluster_secondary_secret = Some(Secret("short".into()));
             }),
             "--cluster-secondary-secret-file",
         ),
         (
-            rejection(secure(), &|it| it.security.cluster_secret = None),
+            rejection(secure(), &|config| config.security.cluster_secret = None),
             "--cluster-secret-file",
         ),
         (
-            rejection(plain(), &|it| it.broker = secure().broker),
+            rejection(plain(), &|config| config.broker = secure().broker),
             "ACLs are enforced",
         ),
         (
-            rejection(plain(), &|it| {
-                it.security.cluster_secret = Some(Secret("short".into()))
+            rejection(plain(), &|config| {
+                config.security.cluster_secret = Some(Secret("short".into()))
             }),
             "at least 32",
         ),
         (
-            rejection(secure(), &|it| {
-                it.listeners[0].tls = Some(certificate("other"))
+            rejection(secure(), &|config| {
+                config.listeners[0].tls = Some(certificate("other"))
             }),
             "must be valid for 127.0.0.1",
         ),
         (
-            rejection(secure(), &|it| {
-                it.security.cluster_trust = certificate("other").trust
+            rejection(secure(), &|config| {
+                config.security.cluster_trust = certificate("other").trust
             }),
             "--cluster-ca",
         ),
         (
-            rejection(plain(), &|it| {
-                it.listeners[0].shard_direct = Some(direct.clone())
+            rejection(plain(), &|config| {
+                config.listeners[0].shard_direct = Some(direct.clone())
             }),
             "--shard-direct",
         ),
         (
-            rejection(plain(), &|it| it.listeners[0].listen.set_port(9093)),
+            rejection(plain(), &|config| config.listeners[0].listen.set_port(9093)),
             "both use port 9093",
         ),
         (
-            rejection(plain(), &|it| {
-                it.security.audit_log = Some("topic:t".into())
+            rejection(plain(), &|config| {
+                config.security.audit_log = Some("topic:t".into())
             }),
             "--audit-log",
         ),

@@ -27,18 +27,23 @@ pub(crate) enum ConnectionCommand {
 /// State shared between a connection's task and its shard's registry.
 #[derive(Debug)]
 pub(crate) struct ConnectionControl {
-    order: Cell<ConnectionCommand>,
+    command: Cell<ConnectionCommand>,
     waker: RefCell<Option<Waker>>,
+    /// When bytes were last received or a response was last sent.
     last_active: Cell<Instant>,
+    /// Whether any request is in flight.
     busy: Cell<bool>,
+    /// Whether the running request is a long poll.
     parked: Cell<bool>,
-    /// Whether a request has been read ahead, and whether the running request waits for that.
+    /// Whether a request has been read ahead.
     has_next_request: Cell<bool>,
+    /// Whether the running request waits for the next request; see [`Self::next_request`].
     awaits_next_request: Cell<bool>,
     opened: Instant,
     peer: Option<SocketAddr>,
     /// The client ID.
     client: RefCell<Arc<str>>,
+    /// The totals of responses sent, bytes received and bytes sent, for the admin API.
     requests: Cell<u64>,
     received: Cell<u64>,
     sent: Cell<u64>,
@@ -48,8 +53,9 @@ pub(crate) struct ConnectionControl {
     pub(crate) auth_deadline: Cell<Option<Instant>>,
     /// No new request starts before this time, because the client exceeded a quota.
     pub(crate) muted_until: Cell<Option<Instant>>,
-    /// Whether CPU time is measured for a request quota, and the time not yet charged to it.
+    /// Whether CPU time is measured, because the client has a request quota.
     pub(crate) is_timed: Cell<bool>,
+    /// The CPU time that has not been charged to the request quota yet.
     pub(crate) spent: Cell<Duration>,
     /// The authenticated principal, for the admin API.
     user: RefCell<Arc<str>>,
@@ -60,7 +66,7 @@ pub(crate) struct ConnectionControl {
 impl ConnectionControl {
     pub(crate) fn new(peer: Option<SocketAddr>) -> Self {
         Self {
-            order: Cell::new(ConnectionCommand::Serve),
+            command: Cell::new(ConnectionCommand::Serve),
             waker: RefCell::new(None),
             last_active: Cell::new(now()),
             busy: Cell::new(false),
@@ -84,16 +90,16 @@ impl ConnectionControl {
     }
 
     /// Returns the current command.
-    pub(crate) fn order(&self) -> ConnectionCommand {
-        self.order.get()
+    pub(crate) fn command(&self) -> ConnectionCommand {
+        self.command.get()
     }
 
     /// Sends a command to the connection. A command never overrides a more severe one.
-    pub(crate) fn send_command(&self, order: ConnectionCommand) {
-        if order <= self.order.get() {
+    pub(crate) fn send_command(&self, command: ConnectionCommand) {
+        if command <= self.command.get() {
             return;
         }
-        self.order.set(order);
+        self.command.set(command);
         self.wake();
     }
 
@@ -114,7 +120,7 @@ impl ConnectionControl {
         }
     }
 
-    /// Records whether a request has been read and waits for the running one.
+    /// Records whether a request has been read ahead, and wakes a long poll that waits for that.
     #[inline]
     pub(crate) fn set_has_next_request(&self, has_next_request: bool) {
         self.has_next_request.set(has_next_request);
@@ -140,7 +146,7 @@ impl ConnectionControl {
     pub(crate) async fn stopped(&self) {
         poll_fn(|cx| {
             self.register(cx);
-            match self.order() {
+            match self.command() {
                 ConnectionCommand::Serve => Poll::Pending,
                 ConnectionCommand::Drain | ConnectionCommand::Close => Poll::Ready(()),
             }

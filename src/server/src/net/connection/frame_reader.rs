@@ -1,15 +1,26 @@
-//! Splits a byte stream into length-prefixed frames and charges them to the shard's request memory. Does not interpret
-//! their contents.
+//! Splits a byte stream into length-prefixed frames and charges them to the shard's request memory.
+//! Does not interpret their contents.
 //!
-//! A frame is charged in full: a small one once it is complete, a larger one once [`LARGE_FRAME_HEAD_BYTES`] have
-//! arrived. Read-ahead bytes are charged too, except up to [`READ_STEP_UNCHARGED_BYTES`] or while the connection waits
-//! for memory. A connection holds no other uncharged input.
+//! [`FrameReader::poll_next`] is the entry point. Between frames, it reads into the shard's scratch
+//! buffer, because it does not know yet how much will arrive. One read can hold several frames:
 //!
-//! A charged frame gets a buffer of its full length, and the rest of it is received there without zeroing or copying.
+//! ```text
+//!   | length | frame 1 | length | frame 2 | length | start of frame 3 |
+//!   '---- returned ----'--------------- kept in `Ahead` --------------'
+//! ```
 //!
-//! Invariants: no frame is returned, and no buffer grows past those sizes, before it is charged. An uncharged frame's
-//! buffer is never larger than the first step or [`FRAME_GROWTH_FACTOR`] times the bytes received, so a declared length
-//! alone allocates nothing.
+//! Later calls take their frames from the `Ahead` buffer. A frame that is incomplete, like frame 3,
+//! or for which there is no memory yet, becomes `Arriving`. Once it is charged, it gets a buffer of
+//! its full length, and the rest of it is received there without zeroing or copying.
+//!
+//! A frame is charged in full: a small frame once it is complete, and a larger frame once
+//! [`LARGE_FRAME_HEAD_BYTES`] have arrived. Read-ahead bytes are charged too, except up to
+//! [`READ_STEP_UNCHARGED_BYTES`] or while the connection waits for memory. A connection holds no
+//! other uncharged input.
+//!
+//! Invariants: no frame is returned, and no buffer grows past those sizes, before it is charged. An
+//! uncharged frame's buffer is never larger than the first step or [`FRAME_GROWTH_FACTOR`] times
+//! the bytes received, so a declared length alone allocates nothing.
 
 use std::cell::RefCell;
 use std::io;
@@ -88,8 +99,9 @@ pub(crate) fn scratch() -> Scratch {
 pub(crate) struct Frame {
     pub(crate) bytes: Bytes,
     pub(crate) charge: Charge,
-    /// When the length prefix arrived, and when the frame was complete.
+    /// When the length prefix arrived.
     pub(crate) began: Instant,
+    /// When the frame was complete.
     pub(crate) read: Instant,
 }
 
@@ -122,6 +134,7 @@ pub(crate) struct FrameReader<R> {
 #[derive(Default)]
 struct Ahead {
     bytes: Vec<u8>,
+    /// The number of `bytes` that earlier frames have consumed.
     used: usize,
     /// The buffer's reservation of request memory. Present only if the buffer exceeds [`READ_STEP_UNCHARGED_BYTES`].
     charge: Option<Charge>,
@@ -129,6 +142,7 @@ struct Ahead {
 
 /// A frame that is incomplete, or whose request memory is not yet reserved.
 struct Arriving {
+    /// The declared length, without the length prefix.
     length: usize,
     /// The bytes received so far.
     body: Vec<u8>,
@@ -155,27 +169,35 @@ impl<R: ByteSource> FrameReader<R> {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Frame>, FrameError>> {
+        // Find the start of the next frame. A frame that is complete and charged at once is returned from this loop.
         while self.arriving.is_none() {
             let arrived = self.bytes_ahead();
             let frame = if arrived >= LENGTH_BYTES {
+                // An earlier read has already brought the length prefix.
                 self.begin_from_ahead()?
             } else if arrived == 0
                 && let Some(received) = ready!(self.source.poll_received(cx))?
             {
+                // The I/O engine has received bytes into a buffer that can be taken over.
                 self.adopt_as_frame(received)?
             } else {
                 let scratch = Rc::clone(&self.resources.scratch);
                 let mut scratch = scratch.borrow_mut();
-                match (ready!(self.poll_step(cx, &mut scratch))?, arrived) {
-                    (0, 0) => return Poll::Ready(Ok(None)),
-                    (0, _) => return Poll::Ready(Err(FrameError::EndedInside { arrived })),
-                    (count, _) => self.take_in(&scratch[..count])?,
+                let count = ready!(self.poll_step(cx, &mut scratch))?;
+                if count == 0 {
+                    // The stream has ended, which is an error inside a length prefix.
+                    if arrived > 0 {
+                        return Poll::Ready(Err(FrameError::EndedInside { arrived }));
+                    }
+                    return Poll::Ready(Ok(None));
                 }
+                self.take_in(&scratch[..count])?
             };
             if frame.is_some() {
                 return Poll::Ready(Ok(frame));
             }
         }
+
         self.poll_arriving(cx).map_ok(Some)
     }
 
@@ -198,7 +220,8 @@ impl<R: ByteSource> FrameReader<R> {
         next.inspect_err(|_| self.forget())
     }
 
-    /// Performs one socket read while no frame is partially received.
+    /// Performs one socket read between frames. The read is small if memory for read-ahead bytes is
+    /// short.
     fn poll_step(&self, cx: &mut Context<'_>, scratch: &mut [u8]) -> Poll<io::Result<usize>> {
         let step = if self
             .resources
@@ -209,6 +232,7 @@ impl<R: ByteSource> FrameReader<R> {
         } else {
             READ_STEP_UNCHARGED_BYTES
         };
+
         let polled = self.source.poll_read(cx, &mut scratch[..step]);
         if polled.is_pending() && !self.ahead.bytes.is_empty() {
             // Part of a length prefix has arrived.
@@ -217,8 +241,8 @@ impl<R: ByteSource> FrameReader<R> {
         polled
     }
 
-    /// Turns a buffer that holds exactly one frame into that frame without copying. Reserves request memory for the
-    /// buffer's full capacity.
+    /// Turns a buffer that holds exactly one frame into that frame without copying, and charges the
+    /// buffer's full capacity. Any other buffer is treated like the bytes of an ordinary read.
     fn adopt_as_frame(&mut self, received: Vec<u8>) -> Result<Option<Frame>, FrameError> {
         let memory = &self.resources.request_memory;
         let usage = &self.control.usage;
@@ -237,16 +261,20 @@ impl<R: ByteSource> FrameReader<R> {
                 read: began,
             }));
         }
+
         self.take_in(&received)
     }
 
+    /// Returns the current size limit for a frame.
     fn bytes_max(&self) -> usize {
         self.resources
             .request_bytes_max
             .min(self.control.frame_bytes_max.get())
     }
 
-    /// Buffers the bytes of one read. A frame at the start is copied only once.
+    /// Takes in the bytes of one read. Returns the frame at their start if it is complete and
+    /// charged, and keeps the remaining bytes in `ahead`. That first frame is thus copied only
+    /// once.
     fn take_in(&mut self, mut received: &[u8]) -> Result<Option<Frame>, FrameError> {
         self.control.record_received(received.len());
         let frame = if self.ahead.bytes.is_empty() {
@@ -254,6 +282,7 @@ impl<R: ByteSource> FrameReader<R> {
         } else {
             None
         };
+
         if !received.is_empty() {
             self.ahead.bytes.reserve_exact(received.len());
             self.ahead.bytes.extend_from_slice(received);
@@ -265,10 +294,13 @@ impl<R: ByteSource> FrameReader<R> {
         Ok(frame)
     }
 
+    /// Begins a frame from the bytes that were read ahead.
     fn begin_from_ahead(&mut self) -> Result<Option<Frame>, FrameError> {
         let mut ahead = std::mem::take(&mut self.ahead);
         let mut rest = &ahead.bytes[ahead.used..];
         let frame = self.begin(&mut rest, now())?;
+
+        // If at most a partial length prefix remains, release the buffer and its charge.
         if rest.len() < LENGTH_BYTES {
             self.ahead.bytes = rest.to_vec();
         } else {
@@ -284,6 +316,7 @@ impl<R: ByteSource> FrameReader<R> {
         let Some((&prefix, rest)) = bytes.split_first_chunk() else {
             return Ok(None);
         };
+
         let resources = &self.resources;
         let control = &self.control;
         let length = parse_length(prefix, self.bytes_max()).map_err(|error| {
@@ -294,6 +327,8 @@ impl<R: ByteSource> FrameReader<R> {
                 _ => error.into(),
             }
         })?;
+
+        // The usual case: the whole frame has arrived and there is memory for it.
         let (received, rest) = rest.split_at(length.min(rest.len()));
         *bytes = rest;
         if received.len() == length
@@ -307,6 +342,7 @@ impl<R: ByteSource> FrameReader<R> {
                 read: began,
             }));
         }
+
         let mut frame = Arriving {
             length,
             body: Vec::new(),
@@ -323,16 +359,24 @@ impl<R: ByteSource> FrameReader<R> {
     /// Reads the rest of a frame, and charges it on the way.
     fn poll_arriving(&mut self, cx: &mut Context<'_>) -> Poll<Result<Frame, FrameError>> {
         let frame = self.arriving.as_mut().expect("a frame is in progress");
+
+        // Read as much as is allowed without a charge, and then wait for memory.
         if frame.charge.is_none() {
             ready!(frame.poll_fill(cx, &self.source, &self.control))?;
-            // While this frame waits for memory, release the reservation for read-ahead bytes, because other
-            // connections may be waiting for that memory.
-            let charge = frame.poll_charge(cx, &self.resources.request_memory, &self.control);
-            self.ahead.charge.take_if(|_| charge.is_pending());
-            frame.charge = Some(ready!(charge));
+
+            let Poll::Ready(charge) =
+                frame.poll_charge(cx, &self.resources.request_memory, &self.control)
+            else {
+                // Release the reservation for read-ahead bytes while this frame waits, because other connections may be waiting for that memory.
+                self.ahead.charge = None;
+                return Poll::Pending;
+            };
+            frame.charge = Some(charge);
         }
+
         ready!(frame.poll_fill(cx, &self.source, &self.control))?;
         self.control.usage.reading.end();
+
         let frame = self.arriving.take().expect("a frame is in progress");
         Poll::Ready(Ok(Frame {
             bytes: Bytes::from(frame.body),
@@ -374,14 +418,17 @@ impl Arriving {
         let poll_end = self.body.len() + FRAME_POLL_BYTES_MAX;
         while self.body.len() < end {
             let arrived = self.body.len();
+            // Yield, so that one very large frame does not stall the shard.
             if arrived == poll_end {
                 wake_after_io(cx);
                 return Poll::Pending;
             }
+
             if self.charge.is_some() || arrived == self.body.capacity() {
                 self.body
                     .reserve_exact(self.capacity_for(arrived) - arrived);
             }
+
             let bytes_max = end.min(poll_end).min(self.body.capacity()) - arrived;
             let Poll::Ready(count) = source.poll_append(cx, &mut self.body, bytes_max)? else {
                 control.usage.reading.begin();
@@ -390,6 +437,7 @@ impl Arriving {
             if count == 0 {
                 return Poll::Ready(Err(FrameError::EndedInside { arrived }));
             }
+
             control.record_received(count);
             control.usage.reading.passed(count);
         }
@@ -406,10 +454,12 @@ impl Arriving {
     ) -> Poll<Charge> {
         // From here on the broker, not the peer, causes any delay.
         control.usage.reading.end();
+
         let length = self.length;
         if length > SMALL_FRAME_BYTES_MAX && control.is_parked() && self.charging.is_none() {
             return Poll::Pending;
         }
+
         let charging = self.charging.get_or_insert_with(|| {
             let memory = memory.clone();
             let usage = Rc::clone(&control.usage);

@@ -15,16 +15,18 @@ use crate::constants::{IN_FLIGHT_BYTES_MAX, IN_FLIGHT_COUNT_MAX};
 
 /// Requests in flight on one connection.
 pub(super) struct InFlight<R> {
-    exchanges: VecDeque<Box<InFlightRequest<R>>>,
+    /// The requests, oldest first.
+    requests: VecDeque<Box<InFlightRequest<R>>>,
     /// The number of requests at the front whose responses are being written.
     ready: usize,
+    /// The total size of the requests' frames.
     bytes: usize,
 }
 
 impl<R> Default for InFlight<R> {
     fn default() -> Self {
         Self {
-            exchanges: VecDeque::new(),
+            requests: VecDeque::new(),
             ready: 0,
             bytes: 0,
         }
@@ -32,34 +34,38 @@ impl<R> Default for InFlight<R> {
 }
 
 impl<R> InFlight<R> {
-    /// Returns whether a request may start: a pipelined one within the in-flight limits, any other only when the queue
-    /// is empty.
+    /// Returns whether a request may start. Any request may start when the queue is empty.
+    /// Otherwise only a pipelined request may start, and only within the in-flight limits.
     pub(super) fn admits(&self, pending: &InFlightRequest<R>) -> bool {
-        self.is_empty()
-            || pending.overlaps()
-                && self.exchanges.len() < IN_FLIGHT_COUNT_MAX
-                && self.bytes + pending.frame_bytes <= IN_FLIGHT_BYTES_MAX
+        if self.is_empty() {
+            return true;
+        }
+        pending.overlaps()
+            && self.requests.len() < IN_FLIGHT_COUNT_MAX
+            && self.bytes + pending.frame_bytes <= IN_FLIGHT_BYTES_MAX
     }
 
     /// Returns whether all responses have been sent.
     pub(super) fn is_empty(&self) -> bool {
-        self.exchanges.is_empty()
+        self.requests.is_empty()
     }
 
     /// Appends a request that has finished its ordered stage (the part that must run in request order).
     pub(super) fn push(&mut self, pending: Box<InFlightRequest<R>>) {
         assert!(self.admits(&pending), "the request was admitted");
         self.bytes += pending.frame_bytes;
-        self.exchanges.push_back(pending);
+        self.requests.push_back(pending);
     }
 
-    /// Collects the ready responses at the front and returns the first. Pending if the oldest is not ready.
+    /// Polls the requests with `poll`, oldest first, and marks them as ready until one is pending.
+    /// Returns the oldest request's reply, or `Pending` if that request is not ready.
     pub(super) fn poll_ready(
         &mut self,
         mut poll: impl FnMut(&mut InFlightRequest<R>) -> Poll<()>,
     ) -> Poll<&mut Reply> {
         assert_eq!(self.ready, 0, "the previous responses were sent");
-        while let Some(oldest) = self.exchanges.get_mut(self.ready)
+
+        while let Some(oldest) = self.requests.get_mut(self.ready)
             && poll(oldest).is_ready()
         {
             let has_own_response = oldest.reply.response.total_bytes > 0;
@@ -69,16 +75,17 @@ impl<R> InFlight<R> {
             );
             self.ready += 1;
         }
+
         match self.ready {
             0 => Poll::Pending,
-            _ => Poll::Ready(&mut self.exchanges[0].reply),
+            _ => Poll::Ready(&mut self.requests[0].reply),
         }
     }
 
     /// Removes the oldest ready request. Call only after all ready responses are sent.
     pub(super) fn pop_sent(&mut self) -> Option<Box<InFlightRequest<R>>> {
         self.ready = self.ready.checked_sub(1)?;
-        let pending = self.exchanges.pop_front()?;
+        let pending = self.requests.pop_front()?;
         self.bytes -= pending.frame_bytes;
         Some(pending)
     }

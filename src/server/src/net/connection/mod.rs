@@ -1,14 +1,26 @@
 //! One client connection: reads requests and sends responses in order.
 //!
-//! Owns the socket and request ordering. API logic is behind [`Service`], which decodes frames, starts requests and
-//! produces responses.
+//! This module owns the socket and the ordering of requests. The API logic is behind [`Service`],
+//! which decodes frames, starts requests and produces responses. [`serve`] is the entry point.
 //!
-//! A connection is a state machine with three steps: *reading* reads one frame ahead, the *ordered stage* runs the part
-//! of each request that must execute in request order, and *writing* sends responses. A request passes through them as
-//! one boxed [`InFlightRequest`], which never moves.
+//! A connection is one task that polls a state machine with three steps. A request passes through
+//! them as one boxed [`InFlightRequest`], which never moves.
 //!
-//! Invariants: request n finishes its ordered stage before request n+1 starts its own; a request that is not pipelined
-//! starts only after all earlier responses are sent; responses are sent in request order.
+//! ```text
+//!             reading          ordered stage          writing
+//!   socket --> `next` --------> `ordered` ----------> `in_flight` --> socket
+//!             one frame        one request            a queue
+//! ```
+//!
+//! - *Reading* reads one frame ahead.
+//! - The *ordered stage* runs the part of a request that must execute in request order. For a
+//!   produce, that is handing its batches to the broker. For any other request, it is the whole
+//!   handler.
+//! - *Writing* waits for the responses, oldest first, and sends all that are ready together.
+//!
+//! Invariants: request n finishes its ordered stage before request n+1 starts its own; a request
+//! that is not pipelined starts only after all earlier responses are sent; responses are sent in
+//! request order.
 
 mod control;
 mod frame_reader;
@@ -149,6 +161,7 @@ pub(crate) async fn serve<S: Service>(
     poll_fn(|cx| control.timed(|| connection.poll(cx))).await
 }
 
+/// The state machine of one connection.
 struct Connection<'a, S: Service> {
     service: &'a S,
     transport: &'a Transport,
@@ -156,19 +169,23 @@ struct Connection<'a, S: Service> {
     frames: FrameReader<Rc<Transport>>,
     /// The frame read ahead.
     next: Option<Frame>,
-    /// How long that frame waited in the socket.
+    /// How long `next` waited in the socket before it was read.
     next_socket_wait: Duration,
-    /// The stage in which it waits now, if it cannot be decoded at once.
+    /// The stage to which the wait of `next` is attributed in the metrics, if the frame cannot be
+    /// decoded at once.
     next_held_in: Option<Stage>,
     socket_waits: SocketWaits,
+    /// When the last response was sent.
     last_response: Instant,
     ordered: Ordered<'a, S::Request>,
+    /// The requests that have finished their ordered stage and whose responses have not been sent.
     in_flight: InFlight<S::Request>,
     /// The buffer for pipelined responses that are sent together. Empty between polls.
     pipelined_responses: BytesMut,
     /// Response bytes that the socket has not accepted yet.
     unsent: Option<Box<Unsent>>,
-    /// The reason that reading has stopped.
+    /// The reason that reading has stopped. The connection closes with this reason once the earlier
+    /// requests have their responses.
     close_reason: Option<CloseReason>,
     /// Whether reading (or, for `may_write`, writing) is still worth trying in this poll. Both start as `true`, because
     /// a wakeup does not say which direction is ready, and each is cleared once its direction returns pending.
@@ -183,17 +200,18 @@ enum Ordered<'a, R> {
     /// Throttled, because the client exceeded a quota.
     Muted(Sleep),
     /// A decoded request is waiting for earlier in-flight requests before it can start.
-    Waits(Box<InFlightRequest<R>>),
+    Waiting(Box<InFlightRequest<R>>),
     /// A request is executing. The timer schedules the next disconnect check for a long poll.
-    Runs(OrderedStage<'a, R>, Option<Sleep>),
+    Running(OrderedStage<'a, R>, Option<Sleep>),
     /// No more requests will start.
     Ended,
 }
 
 impl<S: Service> Connection<'_, S> {
+    /// Advances all three steps as far as possible. Ready when the connection has closed.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
         self.control.register(cx);
-        match self.control.order() {
+        match self.control.command() {
             ConnectionCommand::Serve => {}
             ConnectionCommand::Drain => {
                 self.next = None;
@@ -201,33 +219,43 @@ impl<S: Service> Connection<'_, S> {
             }
             ConnectionCommand::Close => return Poll::Ready(CloseReason::Closed),
         }
+
         self.control.usage.begin_poll();
         self.may_read = true;
         self.may_write = true;
         self.read(cx);
-        // The start time for limiting this poll's duration. Taken only after the first iteration, which is usually the
-        // only one.
+
+        // Each round starts at most one request. The clock that limits the poll's duration is read
+        // only after the first round, which is usually the only round.
         let mut began = None;
         for _ in 0..ROUNDS_PER_POLL_MAX {
-            if self.may_begin() || matches!(self.ordered, Ordered::Muted(_) | Ordered::Runs(..)) {
+            if self.may_begin() || matches!(self.ordered, Ordered::Muted(_) | Ordered::Running(..))
+            {
                 _ = self.poll_begin(cx);
             }
+
             if self.may_write {
                 match self.poll_write(cx) {
                     Poll::Ready(Err(close_reason)) => return Poll::Ready(close_reason),
                     written => self.may_write = written.is_ready(),
                 }
             }
+
             self.read(cx);
+
+            // Cancel a long poll that nobody waits for.
             if self.control.is_parked() && self.is_abandoned(cx) {
                 self.ordered = Ordered::Ended;
             }
+
+            // Close once no more requests will start and all responses have been written.
             if matches!(self.ordered, Ordered::Ended) && self.in_flight.is_empty() {
                 // Mark the connection idle, so that the idle timeout bounds the wait for the final flush.
                 self.control.set_busy(false);
                 ready!(self.transport.poll_flush(cx));
                 return Poll::Ready(self.close_reason.take().unwrap_or(CloseReason::ByPeer));
             }
+
             if !self.may_begin() {
                 return Poll::Pending;
             }
@@ -236,6 +264,9 @@ impl<S: Service> Connection<'_, S> {
                 break;
             }
         }
+
+        // There is more work, but the rounds or the time are used up. Yield to I/O and to other
+        // tasks.
         wake_after_io(cx);
         Poll::Pending
     }
@@ -249,8 +280,8 @@ impl<S: Service> Connection<'_, S> {
             Poll::Pending => self.may_read = false,
             Poll::Ready(Ok(Some(frame))) => {
                 self.next_socket_wait = self.socket_wait(&frame);
-                self.next_held_in =
-                    (!matches!(self.ordered, Ordered::Idle)).then_some(Stage::RequestQueue);
+                let is_busy = !matches!(self.ordered, Ordered::Idle);
+                self.next_held_in = is_busy.then_some(Stage::RequestQueue);
                 self.next = Some(frame);
                 self.control.set_has_next_request(true);
             }
@@ -259,23 +290,31 @@ impl<S: Service> Connection<'_, S> {
         }
     }
 
-    /// Returns how long a frame that was just read had waited for the shard. That takes a system call, which is made only
-    /// after a pause and for a connection that has been idle for a while.
+    /// Estimates, for the metrics, how long a frame that was just read had waited in the socket.
+    /// The estimate needs a system call, which is made only after a pause of the shard or for a
+    /// connection that has been idle for a while.
     #[inline]
     fn socket_wait(&mut self, frame: &Frame) -> Duration {
+        // If the read did not fill its buffer, it emptied the socket. Estimate the requests that followed this one from the size of this one.
         let bytes_ahead = self.frames.bytes_ahead();
-        let requests_ahead = (size_of::<i32>() + frame.bytes.len() + bytes_ahead < READ_STEP_BYTES)
-            .then(|| bytes_ahead / frame.bytes.len().max(1));
+        let has_emptied_socket =
+            size_of::<i32>() + frame.bytes.len() + bytes_ahead < READ_STEP_BYTES;
+        let requests_ahead = has_emptied_socket.then(|| bytes_ahead / frame.bytes.len().max(1));
         let last_arrival = || {
             let age = self.transport.since_last_receive().as_nanos() as u64;
             Instant::from_nanos(now().as_nanos().saturating_sub(age))
         };
+
+        // A frame that arrived while the shard was paused has waited since its arrival.
         let waits = &mut self.socket_waits;
         if let Some(at) =
             waits.arrival_in_pause(frame.began, bytes_ahead, requests_ahead, last_arrival)
         {
             return frame.began - at;
         }
+
+        // Otherwise ask the kernel, but only if the connection was idle for long enough to measure
+        // a wait.
         let idle = frame.began - self.last_response;
         if idle < SOCKET_WAIT_MIN
             || !self.in_flight.is_empty()
@@ -283,6 +322,7 @@ impl<S: Service> Connection<'_, S> {
         {
             return Duration::ZERO;
         }
+
         let wait = self
             .transport
             .since_last_receive()
@@ -294,6 +334,7 @@ impl<S: Service> Connection<'_, S> {
         }
     }
 
+    /// Stops reading. The first reason is the one that is kept.
     fn end_input(&mut self, reason: CloseReason) {
         self.close_reason.get_or_insert(reason);
         self.frames.forget();
@@ -304,13 +345,14 @@ impl<S: Service> Connection<'_, S> {
         match &self.ordered {
             Ordered::Idle => self.next.is_some() || self.close_reason.is_some(),
             Ordered::Muted(_) => self.close_reason.is_some(),
-            Ordered::Waits(pending) => self.in_flight.admits(pending),
-            Ordered::Runs(..) | Ordered::Ended => false,
+            Ordered::Waiting(pending) => self.in_flight.admits(pending),
+            Ordered::Running(..) | Ordered::Ended => false,
         }
     }
 
     /// Advances one request through the ordered stage as far as possible.
     fn poll_begin(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        // Start no request while the client is throttled. The end of the input cuts the wait short.
         if matches!(self.ordered, Ordered::Idle)
             && let Some(until) = self.control.muted_until.take()
         {
@@ -323,15 +365,20 @@ impl<S: Service> Connection<'_, S> {
             }
             self.ordered = Ordered::Idle;
         }
+
+        // Take the next frame, or start the request that was waiting for earlier requests.
         if matches!(self.ordered, Ordered::Idle) {
             self.take_frame();
         } else if self.may_begin()
-            && let Ordered::Waits(mut pending) = std::mem::replace(&mut self.ordered, Ordered::Idle)
+            && let Ordered::Waiting(mut pending) =
+                std::mem::replace(&mut self.ordered, Ordered::Idle)
         {
             pending.stages.stamp_begun();
             self.begin(pending);
         }
-        if let Ordered::Runs(running, _) = &mut self.ordered {
+
+        // When the running request finishes its ordered stage, queue it for writing.
+        if let Ordered::Running(running, _) = &mut self.ordered {
             self.in_flight.push(ready!(running.poll_unpin(cx)));
             self.ordered = Ordered::Idle;
             // A large frame may have been waiting for the long poll to finish.
@@ -341,12 +388,15 @@ impl<S: Service> Connection<'_, S> {
         Poll::Ready(())
     }
 
+    /// Decodes the frame that was read ahead, and starts its request or makes it wait. Ends the
+    /// ordered stage if there is no frame.
     fn take_frame(&mut self) {
         let Some(frame) = self.next.take() else {
             assert!(self.close_reason.is_some(), "the input has ended");
             self.ordered = Ordered::Ended;
             return;
         };
+
         self.control.set_has_next_request(false);
         let read_at = frame.began;
         let held = self.next_held_in.map(|stage| (stage, now().as_nanos()));
@@ -358,42 +408,50 @@ impl<S: Service> Connection<'_, S> {
                 return self.end_input(error);
             }
         };
+
         pending.stages.record_socket_wait(self.next_socket_wait);
         pending.stages.held = held;
+
+        // Only produce requests overlap with others.
         let overlaps = pending.overlaps();
-        let at_once = self.in_flight.admits(&pending);
+        let starts_now = self.in_flight.admits(&pending);
         if overlaps {
             self.socket_waits.record_produce(read_at);
         }
         // Skip the decode timestamp for a produce that starts immediately: its decoding and validation are timed as one
         // stage.
-        if !(overlaps && at_once) {
+        if !(overlaps && starts_now) {
             pending.stages.stamp_decoded();
         }
-        if at_once {
+
+        if starts_now {
             return self.begin(pending);
         }
         if overlaps {
             count(Counter::BackpressureInFlight);
         }
-        self.ordered = Ordered::Waits(pending);
+        self.ordered = Ordered::Waiting(pending);
     }
 
+    /// Starts a request's ordered stage, which either completes at once or continues as a future.
     fn begin(&mut self, mut pending: Box<InFlightRequest<S::Request>>) {
         self.control.set_busy(true);
         let service = self.service;
         if service.begin(&mut pending) {
             return self.in_flight.push(pending);
         }
+
         self.control
             .set_parked(pending.ordering == RequestOrdering::ExclusiveLongPoll);
-        self.ordered = Ordered::Runs(service.finish_ordering(pending), None);
+        self.ordered = Ordered::Running(service.finish_ordering(pending), None);
     }
 
-    /// Returns whether the long poll should be cancelled, because the client disconnected or the server is shutting
-    /// down. A read-ahead frame hides the end of the stream, so in that case the socket is checked every [`DISCONNECT_CHECK_INTERVAL`].
+    /// Returns whether the long poll should be cancelled, because the client disconnected or the
+    /// server is shutting down. A frame that was read ahead hides the end of the stream, so in that
+    /// case the socket is checked every [`DISCONNECT_CHECK_INTERVAL`].
     fn is_abandoned(&mut self, cx: &mut Context<'_>) -> bool {
-        while let (Ordered::Runs(_, disconnect_check), Some(_)) = (&mut self.ordered, &self.next) {
+        while let (Ordered::Running(_, disconnect_check), Some(_)) = (&mut self.ordered, &self.next)
+        {
             let timer = disconnect_check
                 .get_or_insert_with(|| sleep_until(now() + DISCONNECT_CHECK_INTERVAL));
             if timer.poll_unpin(cx).is_pending() {
@@ -410,6 +468,7 @@ impl<S: Service> Connection<'_, S> {
     /// Sends responses in order, batching all that are ready. Ready when nothing is in flight.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseReason>> {
         while !self.in_flight.is_empty() {
+            // Wait for the oldest response, and try to send it with all later responses that are ready.
             if self.unsent.is_none() {
                 let pipelined_responses = &mut self.pipelined_responses;
                 let usage = &self.control.usage;
@@ -418,10 +477,14 @@ impl<S: Service> Connection<'_, S> {
                 let first = ready!(self.in_flight.poll_ready(poll));
                 self.unsent = send::send(cx, self.transport, usage, first, pipelined_responses);
             }
+
+            // Finish sending whatever the socket did not accept.
             if let Some(unsent) = &mut self.unsent {
                 ready!(unsent.poll(cx, self.transport))?;
                 self.unsent = None;
             }
+
+            // Retire the requests whose responses have been sent.
             let at = now();
             let mut closes = false;
             self.last_response = at;
@@ -430,6 +493,7 @@ impl<S: Service> Connection<'_, S> {
                 pending.replied(at);
                 closes |= pending.reply.then_close;
             }
+
             if closes {
                 // Drop all later requests. This close reason overrides any other.
                 self.next = None;
@@ -438,8 +502,10 @@ impl<S: Service> Connection<'_, S> {
                 self.in_flight = InFlight::default();
                 self.end_input(CloseReason::RequestFailed);
             }
-            let runs = matches!(self.ordered, Ordered::Runs(..));
-            self.control.set_busy(runs || !self.in_flight.is_empty());
+
+            let is_running = matches!(self.ordered, Ordered::Running(..));
+            self.control
+                .set_busy(is_running || !self.in_flight.is_empty());
         }
         Poll::Ready(Ok(()))
     }

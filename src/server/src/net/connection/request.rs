@@ -60,6 +60,7 @@ impl<R> InFlightRequest<R> {
         }
     }
 
+    /// Returns whether the request may be in flight together with others.
     pub(super) fn overlaps(&self) -> bool {
         self.ordering == RequestOrdering::Pipelined
     }

@@ -1,4 +1,9 @@
-//! Writes responses to the socket with vectored I/O and a timeout. Bytes are copied only under memory pressure.
+//! Writes responses to the socket with vectored I/O and a timeout.
+//!
+//! [`send`] tries one write, which usually takes everything and allocates nothing. Whatever the
+//! socket does not accept becomes an [`Unsent`], which the connection polls until it is written.
+//! The pieces of a response reference shared buffers, such as WAL batches, and are copied only
+//! under memory pressure.
 
 use std::io;
 use std::rc::Rc;
@@ -31,8 +36,9 @@ pub(crate) enum SendError {
     Io(#[from] io::Error),
 }
 
-/// Starts sending the ready responses: that of `first`, then `pipelined_responses`, which is left empty. Returns the unsent
-/// remainder, if any. Usually only one of the two is present and the socket accepts all of it.
+/// Starts sending the ready responses: the response of `first`, and then `pipelined_responses`,
+/// which is left empty. Returns the unsent remainder, if any. Usually only one of the two is
+/// present, and the socket accepts all of it.
 pub(super) fn send(
     cx: &mut Context<'_>,
     transport: &Transport,
@@ -44,6 +50,7 @@ pub(super) fn send(
         ([], []) => return None,
         ([], bytes) => transport.poll_write(cx, &[bytes]),
         (pieces, []) if pieces.len() <= SLICES_MAX => transport.poll_write(cx, pieces),
+        // Both kinds of response, or too many pieces: leave the writing to `Unsent`.
         _ => Poll::Pending,
     };
     // An error is ignored here: `Unsent::poll` hits it again and reports it.
@@ -51,6 +58,7 @@ pub(super) fn send(
         Poll::Ready(Ok(count)) => count,
         Poll::Ready(Err(_)) | Poll::Pending => 0,
     };
+
     if sent == first.response.total_bytes + pipelined_responses.len() {
         pipelined_responses.clear();
         if pipelined_responses.capacity() > RESPONSE_BUFFER_BYTES_KEPT {
@@ -58,12 +66,14 @@ pub(super) fn send(
         }
         return None;
     }
+
+    // Keep the remainder, together with its memory reservation.
     let admission = std::mem::take(&mut first.admission);
     let pieces = first.response.pieces.drain(..);
     let pieces = pieces.chain([std::mem::take(pipelined_responses).freeze()]);
     let mut unsent = Box::new(Unsent {
         pieces: pieces.filter(|piece| !piece.is_empty()).collect(),
-        sent: 0,
+        pieces_sent: 0,
         admission,
         usage: Rc::clone(usage),
         step_bytes: sent,
@@ -79,13 +89,16 @@ pub(super) fn send(
 /// Response bytes not yet written to the socket. Stalls are recorded in the connection's [`ConnectionUsage`].
 pub(super) struct Unsent {
     pieces: Vec<Bytes>,
-    /// The number of response buffers that have been fully written.
-    sent: usize,
-    /// The first response's resources. The others are produce responses, which hold none.
+    /// The number of `pieces` that have been fully written.
+    pieces_sent: usize,
+    /// The first response's resources. The later responses are produce responses, which hold no
+    /// resources.
     admission: Admission,
     usage: Rc<ConnectionUsage>,
-    /// The bytes written since the send timeout last restarted, and the deadline for reaching [`SEND_STEP_BYTES`].
+    /// The bytes written since the send timeout last restarted.
     step_bytes: usize,
+    /// The deadline for `step_bytes` to reach [`SEND_STEP_BYTES`]. It is set when the socket is
+    /// first full.
     step_due: Option<Sleep>,
     /// Whether the remaining bytes were copied into exact-size buffers.
     copied: bool,
@@ -110,23 +123,30 @@ impl Unsent {
         cx: &mut Context<'_>,
         transport: &Transport,
     ) -> Poll<Result<(), SendError>> {
-        while let Some(next) = self.pieces[self.sent..].chunks(SLICES_MAX).next() {
+        while let Some(next) = self.pieces[self.pieces_sent..].chunks(SLICES_MAX).next() {
+            // Restart the send timeout after each step of progress.
             if self.step_bytes >= SEND_STEP_BYTES {
                 self.step_bytes = 0;
                 self.step_due = None;
             }
-            if std::mem::replace(&mut self.has_written, true) && is_yield_due() {
+
+            // Yield when the task has run for long enough, but only after at least one write.
+            if self.has_written && is_yield_due() {
                 self.has_written = false;
                 wake_after_io(cx);
                 return Poll::Pending;
             }
+            self.has_written = true;
+
             let Poll::Ready(sent) = transport.poll_write(cx, next)? else {
+                // The socket is full. Wait for it, but fail if the send timeout expires first.
                 self.stall(transport);
                 let timer = || sleep_until(now() + SEND_STEP_MAX);
                 ready!(self.step_due.get_or_insert_with(timer).poll_unpin(cx));
                 count(Counter::ClosedSlowReader);
                 return Poll::Ready(Err(SendError::TooSlow));
             };
+
             self.step_bytes += sent;
             self.advance(sent);
             if self.taken.is_some() {
@@ -136,9 +156,10 @@ impl Unsent {
         Poll::Ready(Ok(()))
     }
 
+    /// Drops the first `count` unsent bytes, which the socket has accepted.
     fn advance(&mut self, mut count: usize) {
         while count > 0 {
-            let piece = self.pieces.get_mut(self.sent);
+            let piece = self.pieces.get_mut(self.pieces_sent);
             let piece = piece.expect("the sent count does not exceed the buffered bytes");
             let taken = count.min(piece.len());
             piece.advance(taken);
@@ -146,7 +167,7 @@ impl Unsent {
             if piece.is_empty() {
                 // Release the piece's reference to its buffer.
                 *piece = Bytes::new();
-                self.sent += 1;
+                self.pieces_sent += 1;
             }
         }
     }
@@ -168,18 +189,24 @@ impl Unsent {
     fn stall(&mut self, transport: &Transport) {
         self.usage.writing.begin();
         self.record_progress(transport);
+
         let Some(held) = self.admission.response() else {
             return;
         };
+
+        // Copying frees the larger buffers that the pieces reference, so the reservation can shrink
+        // to the copies' size.
         let unsent_bytes = |pieces: &[Bytes]| pieces.iter().map(|piece| piece.len() as u64).sum();
         if self.usage.copies.get() && !self.copied && COPIED_BYTES_MAX >= unsent_bytes(&self.pieces)
         {
             self.copied = true;
-            for piece in &mut self.pieces[self.sent..] {
+            for piece in &mut self.pieces[self.pieces_sent..] {
                 *piece = Bytes::copy_from_slice(piece);
             }
             held.shrink_to(unsent_bytes(&self.pieces));
         }
+
+        // Report the reservation under the pool that it belongs to.
         let mut bytes = [0; 2];
         bytes[usize::from(held.lags())] = held.bytes();
         self.usage.replies.set(bytes);

@@ -1,7 +1,17 @@
-//! Measures how long requests waited in their sockets because the shard did not run.
+//! Measures how long requests waited in their sockets because the shard did not run. The result
+//! goes only into the metrics.
 //!
-//! The kernel keeps only the time of a connection's latest arrival, which is exact for a single request. If the client
-//! kept sending, its first request arrived when the shard stopped, and the others are taken to be evenly spaced.
+//! A *pause* is a period in which the shard did not run, which [`PauseDetector`] notices from a
+//! late timer. The kernel keeps only the time of a connection's latest arrival, which is exact for
+//! a single request. If the client kept sending during the pause, its first request is taken to
+//! have arrived when the pause began, and the other requests to be evenly spaced up to the latest
+//! arrival:
+//!
+//! ```text
+//!   pause begins                  latest arrival     pause ends
+//!        |--------|--------|--------|-------------------|
+//!        r1       r2       r3       r4                  all four are read
+//! ```
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -19,7 +29,9 @@ const SENDING_FOR: Duration = Duration::from_millis(200);
 /// Detects the periods in which a shard did not run, from a timer that fires late. An idle shard has no timer.
 #[derive(Default)]
 pub(crate) struct PauseDetector {
+    /// When any connection of the shard last read a produce request.
     last_produce: Cell<Option<Instant>>,
+    /// Wakes the timer's task when a connection starts sending.
     produced: Notify,
     /// When the timer should fire.
     due: Cell<Option<Instant>>,
@@ -47,27 +59,33 @@ impl PauseDetector {
     /// Returns the start of the pause that has ended just before `at`. The timer may not have fired yet.
     #[inline]
     fn pause_before(&self, at: Instant) -> Option<Instant> {
-        let overdue = self.due.get().filter(|due| at >= *due + SOCKET_WAIT_MIN);
-        overdue.or_else(|| {
-            let (start, end) = self.last_pause.get()?;
-            // The reading of a large request can have begun before the pause.
-            (start..end + SOCKET_WAIT_MIN)
-                .contains(&at)
-                .then_some(start)
-        })
+        if let Some(due) = self.due.get()
+            && at >= due + SOCKET_WAIT_MIN
+        {
+            return Some(due);
+        }
+
+        // Check the pause's start too, because the reading of a large request can have begun before the pause.
+        let (start, end) = self.last_pause.get()?;
+        (start..end + SOCKET_WAIT_MIN)
+            .contains(&at)
+            .then_some(start)
     }
 }
 
+/// Returns whether a connection whose last produce request came at `last_produce` still counts as
+/// sending at `at`.
 fn is_sending(last_produce: Option<Instant>, at: Instant) -> bool {
     last_produce.is_some_and(|last| at < last + SENDING_FOR)
 }
 
 /// The requests that one read found after a pause.
 struct Backlog {
+    /// The times at which the first and the last request are taken to have arrived.
     arrivals: Range<Instant>,
     /// The bytes that followed the first request.
     bytes: usize,
-    /// Those that have not been taken yet.
+    /// The part of `bytes` that has not been taken as requests yet.
     bytes_left: usize,
 }
 
@@ -97,8 +115,12 @@ impl SocketWaits {
         }
     }
 
-    /// Returns when a request that was read at `at` arrived, if its client kept sending during a pause. `bytes_ahead` were
-    /// read beyond it. `requests_ahead` estimates their number, or is `None` if the socket may hold more.
+    /// Returns when a request that was read at `at` arrived, if its client kept sending during a
+    /// pause.
+    ///
+    /// `bytes_ahead` is the number of bytes that were read beyond the request. `requests_ahead`
+    /// estimates how many requests those bytes hold, or is `None` if the socket may hold more.
+    /// `last_arrival` asks the kernel for the time of the latest arrival.
     #[inline]
     pub(super) fn arrival_in_pause(
         &mut self,
@@ -107,6 +129,7 @@ impl SocketWaits {
         requests_ahead: Option<usize>,
         last_arrival: impl FnOnce() -> Instant,
     ) -> Option<Instant> {
+        // A later request of a known backlog: interpolate by its position in the bytes.
         if let Some(mut backlog) = self.backlog.take()
             && bytes_ahead < backlog.bytes_left
         {
@@ -116,15 +139,20 @@ impl SocketWaits {
             self.backlog = (bytes_ahead > 0).then_some(backlog);
             return Some(start + (end - start).mul_f64(fraction));
         }
+
+        // Otherwise this may be the first request after a pause. The connection must have been
+        // sending when the pause began.
         let start = self.pauses.pause_before(at)?;
         if self.last_produce > Some(start) || !is_sending(self.last_produce, start) {
             return None;
         }
+
         let end = last_arrival().clamp(start, at);
         // With so few requests the client has not kept sending, and only the wait since the last arrival is certain.
         let is_sparse =
             requests_ahead.is_some_and(|count| SENDING_FOR * (count as u32) < end - start);
         let start = if is_sparse { end } else { start };
+
         self.backlog = Some(Box::new(Backlog {
             arrivals: start..end,
             bytes: bytes_ahead,

@@ -14,7 +14,7 @@ use tailwater_shards::Stream;
 use crate::constants::LAG_BYTES;
 use crate::net::tls::Tls;
 
-/// The most plaintext bytes in one system call, which takes about 100 µs for them.
+/// The most plaintext bytes in one system call. Writing that many takes about 100 µs.
 const WRITE_BYTES_MAX: usize = 256 << 10;
 
 /// Returns the first `bytes` of `pieces`.
@@ -103,11 +103,8 @@ impl Transport {
         pieces: &[impl Deref<Target = [u8]>],
     ) -> Poll<io::Result<usize>> {
         let polled = match &self.tls {
-            None if pieces.iter().map(|piece| piece.len()).sum::<usize>() > WRITE_BYTES_MAX => self
-                .stream
-                .poll_write_vectored(cx, &prefix(pieces, WRITE_BYTES_MAX)),
-            None => self.stream.poll_write_vectored(cx, pieces),
             Some(tls) => tls.poll_write(&self.stream, cx, pieces),
+            None => self.poll_write_plaintext(cx, pieces),
         };
         if let Poll::Ready(Ok(count)) = &polled {
             self.unsent_max.set(self.unsent_max.get() + count);
@@ -116,8 +113,24 @@ impl Transport {
         polled
     }
 
+    /// Writes at most [`WRITE_BYTES_MAX`] of `pieces`, so that one system call does not stall the shard.
+    fn poll_write_plaintext(
+        &self,
+        cx: &mut Context<'_>,
+        pieces: &[impl Deref<Target = [u8]>],
+    ) -> Poll<io::Result<usize>> {
+        let total_bytes: usize = pieces.iter().map(|piece| piece.len()).sum();
+        if total_bytes > WRITE_BYTES_MAX {
+            self.stream
+                .poll_write_vectored(cx, &prefix(pieces, WRITE_BYTES_MAX))
+        } else {
+            self.stream.poll_write_vectored(cx, pieces)
+        }
+    }
+
     /// Returns whether more than [`LAG_BYTES`] sent bytes have not been received by the peer.
     pub(crate) fn lags(&self) -> bool {
+        // The upper bound usually answers the question without a system call.
         if self.unsent_max.get() <= LAG_BYTES {
             return false;
         }
@@ -139,6 +152,8 @@ impl Transport {
         self.given.get().wrapping_sub(self.unsent())
     }
 
+    /// Returns the written bytes that the peer has not received, and tightens `unsent_max` to that
+    /// value. Makes a system call.
     fn unsent(&self) -> usize {
         let sealed = self.tls.as_ref().map_or(0, Tls::unsent_bytes);
         let unsent = self.stream.unsent_bytes().unwrap_or(0) + sealed;

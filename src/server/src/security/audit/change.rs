@@ -27,10 +27,13 @@ const PATTERN_MATCH: i8 = 2;
 pub(crate) struct Text(Arc<str>);
 
 impl Text {
+    /// Copies `text`. A text that is too long is cut, and ends with `...`.
     pub(super) fn new(text: &str) -> Self {
-        match truncate(text, TEXT_BYTES_MAX) {
-            kept if kept.len() < text.len() => Self(Arc::from(format!("{kept}..."))),
-            whole => Self(Arc::from(whole)),
+        let kept = truncate(text, TEXT_BYTES_MAX);
+        if kept.len() < text.len() {
+            Self(Arc::from(format!("{kept}...")))
+        } else {
+            Self(Arc::from(text))
         }
     }
 
@@ -254,6 +257,7 @@ impl Change {
                 value,
                 ..
             } => {
+                // The names are indexed by the operation's code in IncrementalAlterConfigs.
                 let names = ["SET", "DELETE", "APPEND", "SUBTRACT"];
                 let operation = usize::try_from(*operation)
                     .ok()

@@ -1,5 +1,5 @@
-//! Buffers authentications and authorization decisions between two audit log writes. Identical events are merged, and
-//! the number of distinct ones is limited.
+//! Buffers authentications and authorization decisions between two audit log writes. Identical
+//! events are merged, and the number of distinct events is limited.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -72,19 +72,16 @@ impl Category {
 impl Event<'_> {
     pub(super) fn category(&self) -> Category {
         use Operation::{Describe, DescribeConfigs, IdempotentWrite, Read, Write};
-        match (self.action, self.succeeded) {
-            (Action::Authenticate(..), true) => Category::Authentication,
-            (Action::Authenticate(..), false) => Category::FailedAuthentication,
-            (Action::Authorize(..), false) => Category::Denial,
-            (
-                Action::Authorize(
-                    _,
-                    Read | Write | Describe | DescribeConfigs | IdempotentWrite,
-                    _,
-                ),
-                true,
+        match self.action {
+            Action::Authenticate(..) if self.succeeded => Category::Authentication,
+            Action::Authenticate(..) => Category::FailedAuthentication,
+            Action::Authorize(..) if !self.succeeded => Category::Denial,
+            Action::Authorize(
+                _,
+                Read | Write | Describe | DescribeConfigs | IdempotentWrite,
+                _,
             ) => Category::Access,
-            (Action::Authorize(..), true) => Category::Authorization,
+            Action::Authorize(..) => Category::Authorization,
         }
     }
 }
@@ -136,12 +133,14 @@ impl EventTable {
         }
     }
 
+    /// Merges an event with an equal entry, or adds an entry if the limits allow.
     pub(super) fn insert(&mut self, event: &Event<'_>) {
         let event = Event {
             user: truncate(event.user, NAME_BYTES_MAX),
             name: truncate(event.name, NAME_BYTES_MAX),
             ..event.clone()
         };
+
         let hash = self.hash(&event);
         let at = wall_clock_ms();
         if let Some(entry) = self.entries.find_mut(hash, |entry| entry.event() == event) {
@@ -149,6 +148,7 @@ impl EventTable {
             entry.last_ms = at;
             return;
         }
+
         if !self.reserve(&event) {
             self.dropped += 1;
             return count(Counter::AuditEventsDropped);
@@ -183,6 +183,7 @@ impl EventTable {
             Category::FailedAuthentication => self.hash(&event.host),
             _ => return self.entries.len() < AUDIT_SUCCESSES_MAX,
         };
+
         if self.entries.len() >= AUDIT_FAILURES_MAX {
             return false;
         }

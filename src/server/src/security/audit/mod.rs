@@ -1,12 +1,15 @@
-//! The audit log: who did what to which resource from where, as JSON lines in the Open Cybersecurity Schema
-//! Framework (OCSF 1.3). Each shard writes its own part.
+//! The audit log: who did what to which resource from where, as JSON lines in the Open
+//! Cybersecurity Schema Framework (OCSF 1.3). Each shard buffers its own part in an [`Audit`],
+//! whose task ([`Audit::run`]) writes it to the sink.
 //!
-//! *Events* are authentications and authorization decisions. Equal ones are merged, each [`Category`] has a limit of
-//! its own, and the excess is counted. No request waits for them.
+//! *Events* are authentications and authorization decisions. Equal events are merged, each
+//! [`Category`] has a limit of its own, and the excess is counted. No request waits for events to
+//! be written.
 //!
-//! *Changes* are the effects of administrative requests, and are never dropped. While [`AUDIT_CHANGES_MAX`] of them
-//! are unwritten, further administrative requests wait. If the sink fails they are retried; once the queue is full,
-//! and at shutdown, they go to the broker's log instead, so that a broken sink can still be repaired.
+//! *Changes* are the effects of administrative requests, and are never dropped. While
+//! [`AUDIT_CHANGES_MAX`] changes are unwritten, further administrative requests wait. If the sink
+//! fails, the changes are retried. Once the queue is full, and at shutdown, they go to the broker's
+//! log instead, so that a broken sink can still be repaired.
 
 mod change;
 mod events;
@@ -50,7 +53,9 @@ pub(crate) struct Audit {
     changes: RefCell<VecDeque<ChangeRecord>>,
     /// The number of changes that have left the queue.
     changes_done: Cell<u64>,
+    /// Wakes the writing task when a change is recorded.
     has_changes: Notify,
+    /// Wakes the requests that wait for room in the queue, or for their changes to be written.
     changes_left_queue: Notify,
     /// Held during a flush.
     flushing: Semaphore,
@@ -60,7 +65,8 @@ impl Audit {
     pub(crate) fn new(sink: Arc<AuditSink>) -> Self {
         Self {
             sink,
-            events: Category::ALL.map(|of| RefCell::new(EventTable::new(of, random_u64()))),
+            events: Category::ALL
+                .map(|category| RefCell::new(EventTable::new(category, random_u64()))),
             changes: RefCell::default(),
             changes_done: Cell::new(0),
             has_changes: Notify::new(),
@@ -69,7 +75,7 @@ impl Audit {
         }
     }
 
-    /// Records an event. Allocates only for its first occurrence; repeats are merged with that one.
+    /// Records an event. Allocates only for its first occurrence, with which repeats are merged.
     pub(crate) fn record(&self, event: &Event<'_>) {
         let table = self.events.get(event.category() as usize);
         let table = table.expect("each category has a table");
@@ -86,6 +92,7 @@ impl Audit {
         if !may_have_changed(error_code) {
             return;
         }
+
         let access = &context.session.access;
         self.push_change(ChangeRecord {
             time_ms: wall_clock_ms(),
@@ -123,14 +130,18 @@ impl Audit {
         let write = async |lines| sink::write(&self.sink, &broker, lines).await;
         let mut events_due = now();
         let mut access_due = now() + AUDIT_ACCESS_INTERVAL;
+
         loop {
             let _woken = timeout(AUDIT_INTERVAL, self.has_changes.notified()).await;
+
+            // Changes are written in every round, and events only when their interval has passed.
             let at = now();
             let is_due = |category| match category {
                 Category::Access => at >= access_due,
                 _ => at >= events_due,
             };
             self.flush(&write, is_due).await;
+
             if at >= events_due {
                 events_due = at + AUDIT_INTERVAL;
             }
@@ -168,6 +179,8 @@ impl Audit {
         }
     }
 
+    /// Writes the queued changes in chunks. A change leaves the queue only once it has been
+    /// written, or moved to the broker's log.
     async fn flush_changes(&self, write: &impl AsyncFn(Vec<String>) -> Result<(), String>) {
         // Later changes wait for the next flush, so that they cannot starve the events.
         let end = self.changes_recorded();
@@ -181,17 +194,19 @@ impl Audit {
                     .collect()
             };
             let count = lines.len();
-            let Err(error) = write(lines).await else {
-                self.pop_changes(count);
-                yield_now().await;
-                continue;
-            };
-            tracing::error!(%error, "failed to write changes to the audit log");
-            while self.is_full() {
-                self.spill_changes(LINES_PER_WRITE);
-                yield_now().await;
+            if let Err(error) = write(lines).await {
+                tracing::error!(%error, "failed to write changes to the audit log");
+
+                // Keep the changes for the next flush, but make room for further administrative requests.
+                while self.is_full() {
+                    self.spill_changes(LINES_PER_WRITE);
+                    yield_now().await;
+                }
+                return;
             }
-            return;
+
+            self.pop_changes(count);
+            yield_now().await;
         }
     }
 
@@ -203,6 +218,8 @@ impl Audit {
         self.pop_changes(count);
     }
 
+    /// Removes up to `count` of the oldest changes from the queue, and wakes the requests that wait
+    /// for that.
     fn pop_changes(&self, count: usize) {
         let count = count.min(self.changes.borrow().len());
         self.changes.borrow_mut().drain(..count);
@@ -240,6 +257,7 @@ async fn flush_events(
         rest = later;
         yield_now().await;
     }
+
     if dropped > 0
         && let Err(error) = write(vec![ocsf::dropped(category, dropped)]).await
     {

@@ -12,17 +12,36 @@ use super::change::{ChangeRecord, Text};
 use super::events::{Action, Category, Entry};
 
 /// An OCSF `status_id` and its name.
-type Status = (u8, &'static str);
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Status {
+    id: u8,
+    name: &'static str,
+}
 
-const UNKNOWN: Status = (0, "Unknown");
-const SUCCESS: Status = (1, "Success");
-const FAILURE: Status = (2, "Failure");
+const UNKNOWN: Status = Status {
+    id: 0,
+    name: "Unknown",
+};
+const SUCCESS: Status = Status {
+    id: 1,
+    name: "Success",
+};
+const FAILURE: Status = Status {
+    id: 2,
+    name: "Failure",
+};
 
+/// OCSF's `severity_id` values.
+const INFORMATIONAL: u8 = 1;
+const LOW: u8 = 2;
+
+/// Returns the audit log line for an authentication or an authorization decision.
 pub(super) fn event(entry: &Entry) -> String {
     let event = entry.event();
     let status = if event.succeeded { SUCCESS } else { FAILURE };
     let common = common(event.category().name(), status, entry.first_ms, entry.count);
     let times = json!({"start_time": entry.first_ms, "end_time": entry.last_ms});
+
     let fields = match event.action {
         Action::Authenticate(mechanism, reason) => {
             let mut user = json!({"name": event.user});
@@ -50,6 +69,7 @@ pub(super) fn event(entry: &Entry) -> String {
     line(&merge([common, times, source(event.host), fields]))
 }
 
+/// Returns the audit log line for an administrative change.
 pub(super) fn change(record: &ChangeRecord) -> String {
     let status = if record.is_certain { SUCCESS } else { UNKNOWN };
     let change = &record.change;
@@ -88,6 +108,7 @@ fn line(entry: &Value) -> String {
     one_line(&entry.to_string())
 }
 
+/// Returns the fields that every line has.
 fn common(message: &str, status: Status, time_ms: i64, count: u64) -> Value {
     json!({
         "metadata": {
@@ -97,9 +118,9 @@ fn common(message: &str, status: Status, time_ms: i64, count: u64) -> Value {
         "message": message,
         "time": time_ms,
         "count": count,
-        "severity_id": if status == SUCCESS { 1 } else { 2 },
-        "status_id": status.0,
-        "status": status.1,
+        "severity_id": if status == SUCCESS { INFORMATIONAL } else { LOW },
+        "status_id": status.id,
+        "status": status.name,
     })
 }
 
@@ -107,6 +128,7 @@ fn source(host: IpAddr) -> Value {
     json!({"src_endpoint": {"ip": host.to_canonical().to_string()}})
 }
 
+/// Returns the fields of the class API Activity.
 fn api_activity(api: ApiKey, operation: Operation, user: &str) -> Value {
     let (activity_id, activity) = match operation {
         Operation::Create | Operation::CreateTokens => (1, "Create"),

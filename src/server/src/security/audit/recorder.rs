@@ -1,4 +1,8 @@
 //! Derives the changes of an administrative request from the request and its response.
+//!
+//! The router calls [`Recorder::begin`] before a handler and [`Recorder::finish`] after it. The
+//! recorder keeps a copy of the request, which says what was to change, and takes each item's error
+//! code from the response. Most handlers therefore need no audit code of their own.
 
 use std::collections::BTreeMap;
 
@@ -42,6 +46,7 @@ impl<'a> Recorder<'a> {
         if shard.serves_peers || !can_change(shard, request) {
             return None;
         }
+
         audit.wait_until(|audit| !audit.is_full()).await;
         Some(Self {
             audit,
@@ -57,6 +62,7 @@ impl<'a> Recorder<'a> {
         if let Some(request) = self.request.take() {
             self.record_all(&request, response);
         }
+
         let recorded = self.audit.changes_recorded();
         if recorded > self.recorded_before {
             let written = self
@@ -70,6 +76,7 @@ impl<'a> Recorder<'a> {
         self.audit.record_change(self.context, error_code, change);
     }
 
+    /// Records the changes of a request, according to its API.
     fn record_all(&self, request: &Request, response: &Response) {
         use {Request as Q, Response as R};
         match (request, response) {
@@ -91,19 +98,20 @@ impl<'a> Recorder<'a> {
             (_, R::DeleteGroups(r)) => self.delete_groups(r),
             (Q::OffsetDelete(q), R::OffsetDelete(r)) => self.delete_offsets(q, r),
             (Q::WriteTxnMarkers(q), R::WriteTxnMarkers(r)) => self.write_markers(q, r),
-            (Q::AlterShareGroupOffsets(q), R::AlterShareGroupOffsets(r)) => self.share_offsets(
-                &q.group_id,
-                r.responses.iter().flat_map(|topic| {
-                    topic
-                        .partitions
-                        .iter()
-                        .map(|it| (topic.topic_id, it.error_code))
-                }),
-            ),
-            (Q::DeleteShareGroupOffsets(q), R::DeleteShareGroupOffsets(r)) => self.share_offsets(
-                &q.group_id,
-                r.responses.iter().map(|it| (it.topic_id, it.error_code)),
-            ),
+            (Q::AlterShareGroupOffsets(q), R::AlterShareGroupOffsets(r)) => {
+                let results = r.responses.iter().flat_map(|topic| {
+                    let partitions = topic.partitions.iter();
+                    partitions.map(|partition| (topic.topic_id, partition.error_code))
+                });
+                self.share_offsets(&q.group_id, results)
+            }
+            (Q::DeleteShareGroupOffsets(q), R::DeleteShareGroupOffsets(r)) => {
+                let results = r
+                    .responses
+                    .iter()
+                    .map(|topic| (topic.topic_id, topic.error_code));
+                self.share_offsets(&q.group_id, results)
+            }
             (Q::InitializeShareGroupState(q), R::InitializeShareGroupState(r)) => {
                 self.share_state(&q.group_id, &r.results)
             }
@@ -119,17 +127,14 @@ impl<'a> Recorder<'a> {
     }
 
     fn share_state(&self, group: &str, topics: &[m::own::StateTopicResult]) {
-        self.share_offsets(
-            group,
-            topics.iter().flat_map(|topic| {
-                topic
-                    .partitions
-                    .iter()
-                    .map(|it| (topic.topic_id, it.error_code))
-            }),
-        );
+        let results = topics.iter().flat_map(|topic| {
+            let partitions = topic.partitions.iter();
+            partitions.map(|partition| (topic.topic_id, partition.error_code))
+        });
+        self.share_offsets(group, results);
     }
 
+    /// Records one change per topic, given the topic ID and error code of each result.
     fn share_offsets(&self, group: &str, results: impl Iterator<Item = (uuid::Uuid, i16)>) {
         for (topic, code) in Outcomes::new(results).0 {
             self.record(code, || Change::AlterShareOffsets {
@@ -200,16 +205,23 @@ impl<'a> Recorder<'a> {
         response: &m::AlterConfigsResponse,
     ) {
         let results = response.responses.iter();
-        let outcomes =
-            Outcomes::new(results.map(|of| ((of.resource_type, &of.resource_name), of.error_code)));
-        for (of, code) in outcomes.of(&request.resources, |of| {
-            (of.resource_type, &of.resource_name)
-        }) {
-            let resource = config_resource(of.resource_type, &of.resource_name);
+        let outcomes = Outcomes::new(results.map(|result| {
+            (
+                (result.resource_type, &result.resource_name),
+                result.error_code,
+            )
+        }));
+        let changed = outcomes.of(&request.resources, |requested| {
+            (requested.resource_type, &requested.resource_name)
+        });
+
+        for (requested, code) in changed {
+            let resource = config_resource(requested.resource_type, &requested.resource_name);
             self.record(code, || {
-                Change::ResetConfigs(resource.0, resource.1.clone())
+                let (kind, name) = resource.clone();
+                Change::ResetConfigs(kind, name)
             });
-            for config in &of.configs {
+            for config in &requested.configs {
                 let value = config.value.as_deref();
                 self.record(code, || {
                     config_change(resource.clone(), SET, &config.name, value)
@@ -224,13 +236,19 @@ impl<'a> Recorder<'a> {
         response: &m::IncrementalAlterConfigsResponse,
     ) {
         let results = response.responses.iter();
-        let outcomes =
-            Outcomes::new(results.map(|of| ((of.resource_type, &of.resource_name), of.error_code)));
-        for (of, code) in outcomes.of(&request.resources, |of| {
-            (of.resource_type, &of.resource_name)
-        }) {
-            let resource = config_resource(of.resource_type, &of.resource_name);
-            for config in &of.configs {
+        let outcomes = Outcomes::new(results.map(|result| {
+            (
+                (result.resource_type, &result.resource_name),
+                result.error_code,
+            )
+        }));
+        let changed = outcomes.of(&request.resources, |requested| {
+            (requested.resource_type, &requested.resource_name)
+        });
+
+        for (requested, code) in changed {
+            let resource = config_resource(requested.resource_type, &requested.resource_name);
+            for config in &requested.configs {
                 let operation = config.config_operation;
                 let value = config.value.as_deref();
                 self.record(code, || {
@@ -267,19 +285,23 @@ impl<'a> Recorder<'a> {
         request: &m::AlterUserScramCredentialsRequest,
         response: &m::AlterUserScramCredentialsResponse,
     ) {
+        // A deletion is recorded like an upsertion without iterations.
         let deletions = request
             .deletions
             .iter()
-            .map(|of| (&of.name, of.mechanism, None));
-        let upsertions = request
-            .upsertions
-            .iter()
-            .map(|of| (&of.name, of.mechanism, Some(of.iterations)));
+            .map(|deletion| (&deletion.name, deletion.mechanism, None));
+        let upsertions = request.upsertions.iter().map(|upsertion| {
+            (
+                &upsertion.name,
+                upsertion.mechanism,
+                Some(upsertion.iterations),
+            )
+        });
+
         let results = response.results.iter();
         let outcomes = Outcomes::new(results.map(|result| (&result.user, result.error_code)));
-        for ((user, mechanism, iterations), code) in
-            outcomes.of(deletions.chain(upsertions), |of| of.0)
-        {
+        let changed = outcomes.of(deletions.chain(upsertions), |(user, ..)| *user);
+        for ((user, mechanism, iterations), code) in changed {
             self.record(code, || Change::AlterCredential {
                 user: Text::new(user),
                 mechanism,
@@ -380,6 +402,7 @@ impl Drop for Recorder<'_> {
     }
 }
 
+/// Returns whether a request can make an administrative change.
 fn can_change(shard: &Shard, request: &Request) -> bool {
     match request {
         Request::Metadata(request) => {
@@ -534,6 +557,7 @@ pub(super) fn acl_deletions(
     })
 }
 
+/// Returns the ACL resource type and the name under which a config resource is recorded.
 fn config_resource(kind: i8, name: &str) -> (ResourceType, Text) {
     match ResourceKind::from(kind) {
         ResourceKind::Topic => (ResourceType::Topic, Text::new(name)),

@@ -24,6 +24,7 @@ const OLD_FILES_MAX: u32 = 9;
 const OLD_ARCHIVES_MAX: u32 = 1;
 /// The maximum bytes of lines per record batch when writing to a topic.
 const BATCH_BYTES_MAX: usize = 128 * 1024;
+/// The timeout for creating the topic, and for writing a batch to it.
 const PRODUCE_MAX: Duration = Duration::from_secs(10);
 
 /// The destination given by `--audit-log`.
@@ -73,42 +74,25 @@ pub(super) async fn write(
     }
 }
 
-/// Appends lines, after rotating the file if it is full.
-///
-/// With `keeps_changes`, before rotation deletes the oldest file, that file's administrative changes are moved to a
-/// per-API archive, `PATH.changes.API`. A client that floods the log with events, or with changes that need few or no
-/// ACLs, then cannot push other APIs' changes off the disk.
-#[expect(clippy::disallowed_methods, reason = "on a thread of its own")]
+/// Appends lines, after rotating the file if it is full. `file` keeps the file open between calls.
+/// `keeps_changes` is as for [`rotate`].
+#[expect(clippy::disallowed_methods, reason = "runs on a worker thread")]
 fn append(
     path: &Path,
     file: &mut Option<File>,
     lines: &[String],
     keeps_changes: bool,
 ) -> std::io::Result<()> {
+    // Reopen the file if another program has moved it.
     let current = std::fs::metadata(path).ok();
-    // Another program may have moved the file.
-    let inode = current.as_ref().map(|of| of.ino());
-    file.take_if(|open| open.metadata().ok().map(|of| of.ino()) != inode);
-    if current.is_some_and(|of| of.len() >= FILE_BYTES_MAX) {
+    let inode = current.as_ref().map(|metadata| metadata.ino());
+    file.take_if(|open| open.metadata().ok().map(|metadata| metadata.ino()) != inode);
+
+    if current.is_some_and(|metadata| metadata.len() >= FILE_BYTES_MAX) {
         *file = None;
-        let numbered = |number: u32| PathBuf::from(format!("{}.{number}", path.display()));
-        let old_files_max = if keeps_changes {
-            OLD_FILES_MAX
-        } else {
-            OLD_ARCHIVES_MAX
-        };
-        if keeps_changes && let Ok(oldest) = File::open(numbered(old_files_max)) {
-            for (api, changes) in changes_by_api(oldest)? {
-                let archive = PathBuf::from(format!("{}.changes.{api}", path.display()));
-                append(&archive, &mut None, &changes, false)?;
-            }
-        }
-        for number in (1..old_files_max).rev() {
-            // Ignore rotated files that do not exist yet.
-            let _missing = std::fs::rename(numbered(number), numbered(number + 1));
-        }
-        std::fs::rename(path, numbered(1))?;
+        rotate(path, keeps_changes)?;
     }
+
     let mut open = match file.take() {
         Some(open) => open,
         None => OpenOptions::new()
@@ -124,6 +108,33 @@ fn append(
     Ok(())
 }
 
+/// Renames `PATH` to `PATH.1`, `PATH.1` to `PATH.2` and so on, overwriting the oldest file.
+///
+/// With `keeps_changes`, the oldest file's administrative changes are first moved to a per-API archive, `PATH.changes.API`. A client that floods the log with events, or with changes that need few or no ACLs, then cannot push other APIs' changes off the disk. The archives themselves are rotated without `keeps_changes`.
+#[expect(clippy::disallowed_methods, reason = "runs on a worker thread")]
+fn rotate(path: &Path, keeps_changes: bool) -> std::io::Result<()> {
+    let numbered = |number: u32| PathBuf::from(format!("{}.{number}", path.display()));
+    let old_files_max = if keeps_changes {
+        OLD_FILES_MAX
+    } else {
+        OLD_ARCHIVES_MAX
+    };
+
+    if keeps_changes && let Ok(oldest) = File::open(numbered(old_files_max)) {
+        for (api, changes) in changes_by_api(oldest)? {
+            let archive = PathBuf::from(format!("{}.changes.{api}", path.display()));
+            append(&archive, &mut None, &changes, false)?;
+        }
+    }
+
+    for number in (1..old_files_max).rev() {
+        // Ignore rotated files that do not exist yet.
+        let _missing = std::fs::rename(numbered(number), numbered(number + 1));
+    }
+    std::fs::rename(path, numbered(1))
+}
+
+/// Returns the lines of a file that record administrative changes, grouped by API.
 fn changes_by_api(file: File) -> std::io::Result<BTreeMap<String, Vec<String>>> {
     let mut changes: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for line in BufReader::new(file).split(b'\n') {
@@ -136,47 +147,61 @@ fn changes_by_api(file: File) -> std::io::Result<BTreeMap<String, Vec<String>>> 
     Ok(changes)
 }
 
-async fn produce(broker: &Broker, topic: &str, lines: &[String]) -> Result<(), String> {
-    if broker.image().topic(topic).is_none() {
-        let request = CreateTopic {
-            name: topic.to_owned(),
-            num_partitions: -1,
-            replication_factor: -1,
-            assignments: Vec::new(),
-            configs: Vec::new(),
-        };
-        let made = broker
-            .create_topics(vec![request], false, PRODUCE_MAX)
-            .await;
-        for (_, made) in made {
-            match made {
-                // Another shard may have created the topic first.
-                Ok(_) | Err(BrokerError::Metadata(MetadataError::TopicAlreadyExists(_))) => {}
-                Err(error) => return Err(format!("cannot create topic {topic}: {error}")),
-            }
+/// Creates the audit topic with the broker's defaults, unless it exists.
+async fn ensure_topic(broker: &Broker, topic: &str) -> Result<(), String> {
+    if broker.image().topic(topic).is_some() {
+        return Ok(());
+    }
+
+    let request = CreateTopic {
+        name: topic.to_owned(),
+        num_partitions: -1,
+        replication_factor: -1,
+        assignments: Vec::new(),
+        configs: Vec::new(),
+    };
+    let outcomes = broker
+        .create_topics(vec![request], false, PRODUCE_MAX)
+        .await;
+    for (_, outcome) in outcomes {
+        match outcome {
+            // Another shard may have created the topic first.
+            Ok(_) | Err(BrokerError::Metadata(MetadataError::TopicAlreadyExists(_))) => {}
+            Err(error) => return Err(format!("cannot create topic {topic}: {error}")),
         }
     }
+    Ok(())
+}
+
+/// Writes lines to the audit topic, in batches of at most [`BATCH_BYTES_MAX`]. Returns the first error.
+async fn produce(broker: &Broker, topic: &str, lines: &[String]) -> Result<(), String> {
+    ensure_topic(broker, topic).await?;
+
     let mut rest = lines;
     let mut outcome = Ok(());
     while !rest.is_empty() {
+        // Take as many lines as fit, and at least one.
         let mut bytes = 0;
         let fits = rest.iter().take_while(|line| {
             bytes += line.len();
             bytes <= BATCH_BYTES_MAX
         });
         let (batch, later) = rest.split_at(fits.count().max(1));
-        // A rejected batch does not stop the later ones.
+
+        // A rejected batch does not stop the later batches.
         outcome = outcome.and(produce_batch(broker, topic, batch).await);
         rest = later;
     }
     outcome
 }
 
+/// Writes lines as one batch, with acks=all.
 async fn produce_batch(broker: &Broker, topic: &str, lines: &[String]) -> Result<(), String> {
     let image = broker.image();
     let found = image
         .topic(topic)
         .ok_or_else(|| format!("topic {topic} does not exist"))?;
+
     let mut batch = BatchBuilder::new();
     for line in lines {
         batch.push(NewRecord {
@@ -186,6 +211,8 @@ async fn produce_batch(broker: &Broker, topic: &str, lines: &[String]) -> Result
             headers: &[],
         });
     }
+
+    // Each shard writes to a fixed partition, which keeps its lines in order.
     let partition = i32::from(shard().0) % found.partitions.max(1);
     let batch = (TopicTarget::Known(found.id), partition, batch.build());
     let submitted = broker.submit_produce(ProduceParams::new(-1, PRODUCE_MAX), [batch]);

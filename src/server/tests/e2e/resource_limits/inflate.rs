@@ -253,7 +253,7 @@ impl Inflated<'_> {
                     out.put_i8(1);
                 }
                 // Unlike a group, a share session needs a member ID.
-                let is_session = fields.iter().any(|it| it.0 == "share_session_epoch");
+                let is_session = fields.iter().any(|field| field.0 == "share_session_epoch");
                 for (name, field) in fields {
                     let name = if is_session && *name == "member_id" {
                         "session_id"
