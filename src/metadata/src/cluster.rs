@@ -41,7 +41,8 @@ pub const STREAMS_FEATURE: &str = "streams.version";
 /// The distance by which a recovery raises leader epochs above any that another copy of the cluster may have used.
 pub const LEADER_EPOCH_GAP: i32 = 10_000;
 
-/// The same for producer IDs.
+/// The distance by which a recovery raises producer IDs above any that another copy of the cluster
+/// may have used.
 pub const PRODUCER_ID_GAP: i64 = 10 * crate::PRODUCER_IDS_PER_GENERATION;
 
 /// Returns the lowest and highest level of each feature that a node with these settings supports,
@@ -168,9 +169,8 @@ impl ClusterImage {
 
     /// Returns the IDs of the quorums that recoveries have replaced.
     pub fn former_quorum_ids(&self) -> Vec<Uuid> {
-        let all = [self.id]
-            .into_iter()
-            .chain(self.recovered_quorums.iter().copied());
+        // The cluster ID was the first quorum ID, and the last ID in the list is the current one.
+        let all = std::iter::once(self.id).chain(self.recovered_quorums.iter().copied());
         all.take(self.recovered_quorums.len()).collect()
     }
 
@@ -189,15 +189,20 @@ impl ClusterImage {
         self.broker_configs.get(&id)
     }
 
+    /// Returns whether an operator has put the broker into maintenance, in which it gives up its
+    /// leaderships.
     pub(crate) fn is_in_maintenance(&self, id: i32) -> bool {
         let value = self
             .broker_configs(id)
-            .and_then(|it| it.get(MAINTENANCE_CONFIG));
+            .and_then(|configs| configs.get(MAINTENANCE_CONFIG));
         value.is_some_and(|value| value == "true")
     }
 
+    /// Returns whether an operator has cordoned the broker, so that it gets no new replicas.
     pub(crate) fn is_cordoned(&self, id: i32) -> bool {
-        let dirs = self.broker_configs(id).and_then(|it| it.get(CORDON_CONFIG));
+        let dirs = self
+            .broker_configs(id)
+            .and_then(|configs| configs.get(CORDON_CONFIG));
         dirs.is_some_and(|dirs| !dirs.is_empty())
     }
 
@@ -210,18 +215,24 @@ impl ClusterImage {
 impl ClusterImage {
     pub(crate) fn encode(&self, out: &mut Writer) {
         out.uuid(self.id);
+
         out.count(self.brokers.size());
-        self.brokers().for_each(|broker| broker.encode(out));
+        for broker in self.brokers() {
+            broker.encode(out);
+        }
+
         out.count(self.broker_configs.size());
         for (id, values) in &self.broker_configs {
             out.i32(*id);
             out.string_map(values);
         }
+
         out.count(self.features.len());
         for (name, level) in &self.features {
             out.str(name);
             out.i16(*level);
         }
+
         out.count(self.recovered_quorums.len());
         for id in &self.recovered_quorums {
             out.uuid(*id);
@@ -230,18 +241,23 @@ impl ClusterImage {
 
     pub(crate) fn decode(from: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let mut cluster = Self::new(from.uuid()?);
+
+        // The argument of each `count` is the smallest encoded size of an element, in bytes.
         for _ in 0..from.count(1)? {
             let broker = BrokerRegistration::decode(from)?;
             cluster.brokers.insert_mut(broker.identity.id, broker);
         }
+
         for _ in 0..from.count(8)? {
             let id = from.i32()?;
             let values = from.string_map()?;
             cluster.broker_configs.insert_mut(id, values);
         }
+
         for _ in 0..from.count(6)? {
             cluster.features.insert(from.str()?.to_owned(), from.i16()?);
         }
+
         for _ in 0..from.count(16)? {
             cluster.recovered_quorums.push(from.uuid()?);
         }
@@ -274,16 +290,22 @@ impl BrokerRegistration {
         out.u64(identity.generation);
         out.uuid(identity.metadata_directory);
         identity.cluster_endpoint.encode(out);
+
         out.count(identity.listeners.len());
-        identity.listeners.iter().for_each(|of| of.encode(out));
+        for listener in &identity.listeners {
+            listener.encode(out);
+        }
+
         out.str(identity.rack.as_deref().unwrap_or_default());
         out.u16(identity.shards);
+
         out.count(identity.features.len());
         for (name, (min, max)) in &identity.features {
             out.str(name);
             out.i16(*min);
             out.i16(*max);
         }
+
         out.i64(self.epoch);
         out.u8(self.is_fenced.into());
         out.u8(self.is_shutting_down.into());

@@ -15,7 +15,8 @@ pub struct RegisterBrokerRequest {
     /// Whether the data directory may lack records that an earlier incarnation acknowledged. The broker then loses its
     /// place among the eligible leader replicas (KIP-966).
     pub may_have_lost_records: bool,
-    /// The topics to which the same applies because an earlier incarnation served them with `write.caching`.
+    /// The topics that may lack acknowledged records because an earlier incarnation served them
+    /// with `write.caching`.
     pub cached_topics: BTreeSet<Uuid>,
 }
 
@@ -105,9 +106,9 @@ pub struct ReportLostReplicasRequest {
     pub partitions: Vec<(Uuid, i32)>,
 }
 
-/// A leader's report that a partition's manifest is not from this cluster's history. The response says whether the
-/// controller has recorded the conflict. It does not if the leader has been replaced, because the manifest may then be
-/// its successor's.
+/// A leader's report that a partition's manifest is not from this cluster's history. The response
+/// says whether the controller has recorded the conflict. The controller ignores the report of a
+/// leader that has been replaced, because the manifest may then be its successor's.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReportBucketConflictRequest {
     /// The topic's ID.

@@ -47,6 +47,7 @@ fn security_records() -> Vec<SecurityRecord> {
         client: Some(EntityName::One("c".into())),
         ip: None,
     };
+
     vec![
         SecurityRecord::AddAcls(vec![acl("a"), acl("b")]),
         SecurityRecord::RemoveAcls(vec![acl("a")]),
@@ -77,6 +78,7 @@ fn records() -> Vec<MetadataRecord> {
         offset: 7,
         aborted: 8,
     }];
+
     let mut records = vec![
         MetadataRecord::CreateTopic {
             id,

@@ -1,4 +1,8 @@
 //! An immutable version of the cluster metadata, shared by all shards.
+//!
+//! A [`MetadataImage`] is built from persistent maps, so cloning it is cheap and a change copies
+//! only the path to the changed entry. [`MetadataState`](crate::MetadataState) applies records to
+//! its own copy through the crate-private setters. Everyone else only reads.
 
 use super::limits::{Usage, config_usage};
 use super::security::{Security, SecurityRecord};
@@ -45,8 +49,9 @@ impl Topic {
             && &*self.name != crate::TRANSACTIONS_TOPIC
     }
 
-    /// Returns whether the bucket's records may replace the logs. Its committed offsets may not, because they could skip
-    /// new records of topics that are not in the bucket.
+    /// Returns whether the topic's logs may be replaced with the records in the bucket. Internal
+    /// topics are excluded, because the committed offsets in the bucket could skip new records of
+    /// topics that are not uploaded.
     pub(crate) fn can_adopt_bucket(&self) -> bool {
         self.is_uploaded() && !self.is_internal()
     }
@@ -79,7 +84,8 @@ impl Topic {
             .is_some_and(|origin| origin.topic_id == self.id)
     }
 
-    /// Returns the link for which the topic is frozen, or else the one through which it is or was mirrored.
+    /// Returns the link for which the topic is frozen, or else the link through which it is or was
+    /// mirrored.
     pub fn link(&self) -> Option<&str> {
         if self.config.is_frozen {
             self.overrides.get(FROZEN_CONFIG).map(String::as_str)
@@ -183,6 +189,8 @@ impl MetadataImage {
         self.cluster.as_deref()
     }
 
+    /// Returns the cluster's part of the image for modification, or fails if the metadata is a
+    /// standalone broker's.
     pub(crate) fn cluster_mut(&mut self) -> Result<&mut ClusterImage, MetadataError> {
         self.cluster.as_mut().map(Arc::make_mut).ok_or_else(|| {
             MetadataError::StoredMetadata("a cluster record in standalone metadata".to_owned())
@@ -208,6 +216,7 @@ impl MetadataImage {
         self.access_version
     }
 
+    /// Applies a change to the ACLs, credentials, quotas or delegation tokens.
     pub(crate) fn secure(&mut self, change: &SecurityRecord) {
         Arc::make_mut(&mut self.security).apply(change);
         self.raise_access_version();
@@ -234,7 +243,7 @@ impl MetadataImage {
     /// Returns whether a feature has reached `level`. A standalone broker has all features.
     pub fn has_feature(&self, name: &str, level: i16) -> bool {
         self.cluster()
-            .is_none_or(|it| it.features().get(name) >= Some(&level))
+            .is_none_or(|cluster| cluster.features().get(name) >= Some(&level))
     }
 
     /// Checks that the cluster has finalized `level` of [`METADATA_FORMAT_FEATURE`]. A standalone broker always has.
@@ -283,24 +292,34 @@ impl MetadataImage {
         self.resources.get(resource)
     }
 
+    /// Returns what `resource_usage` would be if `resource` had these values. A resource without
+    /// values does not count.
     pub(crate) fn resource_usage_with(
         &self,
         resource: &ConfigResource,
         values: &Overrides,
     ) -> Usage {
-        let bytes = |values: &Overrides| {
-            (!values.is_empty()).then(|| resource.name.len() + config_usage(values).bytes)
+        let stored_bytes = |values: &Overrides| {
+            if values.is_empty() {
+                return None;
+            }
+            Some(resource.name.len() + config_usage(values).bytes)
         };
+        let old_bytes = self.resources.get(resource).and_then(stored_bytes);
         self.resource_usage
-            .replacing(self.resources.get(resource).and_then(bytes), bytes(values))
+            .replacing(old_bytes, stored_bytes(values))
     }
 
+    /// Replaces the configuration of a group, subscription or link. Empty `values` remove the
+    /// resource.
     pub(crate) fn set_resource(
         &mut self,
         resource: ConfigResource,
         values: Overrides,
     ) -> Result<(), MetadataError> {
         crate::config::check_stored_resource(resource.kind, &values)?;
+
+        // Keep the parsed form of a link in step with its configuration.
         if resource.kind == ResourceKind::LINK && values.is_empty() {
             self.links.remove_mut(&resource.name);
         } else if resource.kind == ResourceKind::LINK {
@@ -309,6 +328,7 @@ impl MetadataImage {
             self.links
                 .insert_mut(resource.name.clone(), Arc::new(config));
         }
+
         self.resource_usage = self.resource_usage_with(&resource, &values);
         if values.is_empty() {
             _ = self.resources.remove_mut(&resource);
@@ -413,6 +433,7 @@ impl MetadataImage {
             self.partitions -= usize::try_from(old.partitions).expect("never negative");
             self.topic_config_bytes -= config_usage(&old.overrides).bytes;
         }
+
         self.topic_config_bytes += config_usage(&topic.overrides).bytes;
         self.partitions += usize::try_from(topic.partitions).expect("never negative");
         self.by_name.insert_mut(topic.name.clone(), topic.clone());
@@ -449,11 +470,13 @@ impl MetadataImage {
         self.access_version = version;
     }
 
-    /// In a cluster the result is the next metadata version, so that it also increases across a snapshot.
+    /// Increases the access version. In a cluster the result is the next metadata version, so that
+    /// the access version also increases when a snapshot is loaded.
     fn raise_access_version(&mut self) {
         self.access_version = self.access_version.max(self.version) + 1;
     }
 
+    /// Advances the versions for one applied record.
     pub(crate) fn raise_version(&mut self, change: &MetadataRecord) {
         self.version += 1;
         if !matches!(change, MetadataRecord::SetJournalMarks { .. }) {
@@ -468,6 +491,7 @@ impl MetadataImage {
             self.by_id.size(),
             "each topic is in both indexes"
         );
+
         let mut partitions = 0;
         for topic in self.topics() {
             assert!(topic.partitions > 0, "a topic has partitions");
@@ -478,10 +502,12 @@ impl MetadataImage {
                 .expect("each topic is in both indexes");
             assert!(Arc::ptr_eq(same, topic), "both indexes hold the same topic");
         }
+
         assert_eq!(
             partitions, self.partitions,
             "cached partition total is correct"
         );
+
         let config_bytes = self
             .topics()
             .map(|topic| config_usage(&topic.overrides).bytes);
@@ -496,6 +522,8 @@ impl MetadataImage {
                 .and_then(|value| value.parse::<i32>().ok())
                 .is_some_and(|bytes| bytes > settings.batch_bytes_max)
         };
+
+        // Name the first few topics, and count the rest.
         let has_clamped_override = |topic: &&Arc<Topic>| {
             is_over(topic.overrides.get("max.message.bytes").map(String::as_str))
         };
@@ -503,25 +531,28 @@ impl MetadataImage {
             .topics()
             .filter(has_clamped_override)
             .map(|topic| &*topic.name);
-        let mut set: Vec<String> = topics
+        let mut clamped: Vec<String> = topics
             .by_ref()
             .take(LISTED_TOPICS_MAX)
             .map(|name| format!("max.message.bytes of topic {name}"))
             .collect();
         let more = topics.count();
         if more > 0 {
-            set.push(format!("of {more} more topics"));
+            clamped.push(format!("of {more} more topics"));
         }
+
         if is_over(settings.value("message.max.bytes")) {
-            set.push("message.max.bytes".to_owned());
+            clamped.push("message.max.bytes".to_owned());
         }
-        (!set.is_empty()).then(|| {
-            format!(
-                "{} clamped to {} bytes, the largest batch that fits a shard's request \
-                 memory; raise --memory or lower --shards for batches of up to 1 GiB",
-                set.join(", "),
-                settings.batch_bytes_max
-            )
-        })
+
+        if clamped.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "{} clamped to {} bytes, the largest batch that fits a shard's request \
+                         memory; raise --memory or lower --shards for batches of up to 1 GiB",
+            clamped.join(", "),
+            settings.batch_bytes_max
+        ))
     }
 }

@@ -1,4 +1,8 @@
-//! The record, outside the bucket, of what a diskless partition has committed. See docs/decisions/diskless.md.
+//! Journal marks, which record in the metadata how much of a diskless partition has been committed
+//! to the bucket.
+//!
+//! A new leader compares the bucket with the mark, and so notices if the bucket has lost objects.
+//! See docs/decisions/diskless.md.
 
 use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};
@@ -14,7 +18,8 @@ const ENTRY_BYTES: usize = 20;
 /// The marks by topic ID and partition index. Only existing topics with at least one mark have an entry.
 pub(crate) type JournalMarks = RedBlackTreeMapSync<Uuid, RedBlackTreeMapSync<i32, JournalMark>>;
 
-/// The least that the bucket must hold of a diskless partition. The default requires nothing.
+/// The minimum that the bucket must hold of a diskless partition. The default mark requires
+/// nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalMark {
     /// The number of the manifest with which the leader's takeover ended.
@@ -24,7 +29,7 @@ pub struct JournalMark {
 }
 
 impl JournalMark {
-    /// Returns whether this mark requires all that `other` does.
+    /// Returns whether this mark is at least as high as `other` in both fields.
     pub fn covers(self, other: Self) -> bool {
         self.manifest >= other.manifest && self.end_offset >= other.end_offset
     }
@@ -44,7 +49,8 @@ pub struct JournalMarkUpdate {
     pub partition: i32,
     /// The leader's epoch, which must be the current one.
     pub leader_epoch: i32,
-    /// The new mark. It must [cover](JournalMark::covers) the current one, unless that is `lost`.
+    /// The new mark. It must [cover](JournalMark::covers) the current mark, unless the current mark
+    /// equals `lost`.
     pub mark: JournalMark,
     /// The mark whose records an unclean takeover has given up.
     pub lost: Option<JournalMark>,
@@ -63,15 +69,16 @@ impl MetadataImage {
         self.journal_marks.contains_key(&topic)
     }
 
-    /// Ignores unknown partitions, because a replay can repeat the records of a topic that its snapshot has deleted.
+    /// Stores the marks of some partitions of a topic. Unknown partitions are ignored, because a
+    /// replay can repeat the records of a topic that is already deleted in the snapshot.
     pub(crate) fn set_journal_marks(&mut self, topic: Uuid, marks: &[(i32, JournalMark)]) {
-        let known = 0..self.topic_by_id(topic).map_or(0, |it| it.partitions);
-        let mut all = self.journal_marks.get(&topic).cloned().unwrap_or_default();
+        let known = 0..self.topic_by_id(topic).map_or(0, |topic| topic.partitions);
+        let mut topic_marks = self.journal_marks.get(&topic).cloned().unwrap_or_default();
         for (partition, mark) in marks.iter().filter(|(index, _)| known.contains(index)) {
-            all.insert_mut(*partition, *mark);
+            topic_marks.insert_mut(*partition, *mark);
         }
-        if !all.is_empty() {
-            self.journal_marks.insert_mut(topic, all);
+        if !topic_marks.is_empty() {
+            self.journal_marks.insert_mut(topic, topic_marks);
         }
     }
 

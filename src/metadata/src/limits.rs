@@ -31,7 +31,8 @@ pub(crate) const TOKENS_PER_REQUESTER: Limit =
 /// The limit on dynamic broker configs. It applies separately to the cluster-wide defaults and to this broker's values.
 pub(crate) const BROKER_CONFIGS: Limit = Limit::new("dynamic broker configs", 1_000, 256 << 10);
 pub(crate) const RESOURCE_CONFIGS: Limit = Limit::new("configured groups", 100_000, 16 << 20);
-/// The most client metrics subscriptions. Each new client is matched against all.
+/// The most client metrics subscriptions. The limit is low because each new client is matched
+/// against every subscription.
 pub(crate) const SUBSCRIPTIONS_MAX: usize = 32;
 /// The most bytes of config names and values over all topics.
 pub(crate) const TOPIC_CONFIG_BYTES_MAX: usize = 64 << 20;
@@ -46,17 +47,25 @@ pub(crate) struct Usage {
 impl Usage {
     /// Sums entries of the given sizes in bytes.
     pub(crate) fn of(sizes: impl IntoIterator<Item = usize>) -> Self {
-        let add = |usage: Self, bytes| usage.replacing(None, Some(bytes));
-        sizes.into_iter().fold(Self::default(), add)
+        let mut usage = Self::default();
+        for bytes in sizes {
+            usage = usage.replacing(None, Some(bytes));
+        }
+        usage
     }
 
     /// Returns the usage after an entry of `old` bytes is replaced by one of `new` bytes. `None` means that the entry
     /// does not exist.
-    pub(crate) fn replacing(self, old: Option<usize>, new: Option<usize>) -> Self {
-        Self {
-            count: self.count + usize::from(new.is_some()) - usize::from(old.is_some()),
-            bytes: self.bytes + new.unwrap_or(0) - old.unwrap_or(0),
+    pub(crate) fn replacing(mut self, old: Option<usize>, new: Option<usize>) -> Self {
+        if let Some(bytes) = new {
+            self.count += 1;
+            self.bytes += bytes;
         }
+        if let Some(bytes) = old {
+            self.count -= 1;
+            self.bytes -= bytes;
+        }
+        self
     }
 }
 

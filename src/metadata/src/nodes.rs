@@ -63,8 +63,10 @@ impl Nodes {
     /// Returns whether `id` is one of the advertised broker IDs.
     pub fn has(&self, id: i32) -> bool {
         let first = self.id(ShardId(0));
-        let last = self.last_id().filter(|_| self.are_shards());
-        (first..=last.unwrap_or(first)).contains(&id)
+        if !self.are_shards() {
+            return id == first;
+        }
+        (first..=self.last_id().unwrap_or(first)).contains(&id)
     }
 
     /// Returns the number of advertised brokers.
@@ -75,9 +77,9 @@ impl Nodes {
     /// Formats the range of broker IDs for error messages.
     pub(crate) fn named(&self) -> String {
         let first = self.id(ShardId(0));
-        match self.last_id().filter(|_| self.count() > 1) {
-            Some(last) => format!("{first} to {last}"),
-            None => first.to_string(),
+        match self.last_id() {
+            Some(last) if self.count() > 1 => format!("{first} to {last}"),
+            _ => first.to_string(),
         }
     }
 

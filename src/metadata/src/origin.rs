@@ -15,7 +15,8 @@ use crate::link::MirrorMarks;
 pub struct Origin {
     /// The link's name. Empty for a view of a bucket, and once the link is deleted.
     pub link: Arc<str>,
-    /// Why mirroring has stopped until an operator decides, if it has.
+    /// The reason why mirroring has stopped until an operator decides. `None` unless the topic is
+    /// on hold.
     pub held: Option<Arc<str>>,
     /// The lowest leader epoch of a standalone broker's mirror, which may have had its own epochs before a switchover.
     pub epoch_floor: i32,
@@ -25,8 +26,9 @@ pub struct Origin {
     pub cluster_id: Arc<str>,
     /// The topic's ID in the source cluster; nil for sources before Kafka 2.8.
     pub topic_id: Uuid,
-    /// For each partition, the latest source leader epoch that mirroring has reached. A promotion raises it to the last
-    /// local leader epoch before it. No mirrored batch has a higher one.
+    /// For each partition, the latest source leader epoch that mirroring has reached. A promotion
+    /// raises the entry to the last local leader epoch before the promotion. No mirrored batch has
+    /// a higher epoch.
     pub epochs: Vec<i32>,
     /// The mirror's lifecycle phase.
     pub phase: Phase,
@@ -35,7 +37,8 @@ pub struct Origin {
     pub marks: BTreeMap<i32, MirrorMarks>,
 }
 
-/// The lifecycle of a mirror topic. Only a switchover returns it to the start.
+/// The lifecycle of a mirror topic. The phases follow each other in this order, and only a
+/// switchover returns a topic to `Following`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
     /// Records come only from the source.
@@ -99,6 +102,7 @@ impl Origin {
             .saturating_add(i32::try_from(local_epochs).unwrap_or(i32::MAX))
     }
 
+    /// Clears the warnings in each partition's marks, and drops the marks that are then empty.
     pub(crate) fn clear_warnings(&mut self) {
         self.marks.retain(|_, marks| {
             *marks = marks.without_warnings();
@@ -111,7 +115,10 @@ impl Origin {
         out.str(&self.cluster_id);
         out.uuid(self.topic_id);
         out.count(self.epochs.len());
-        self.epochs.iter().for_each(|epoch| out.i32(*epoch));
+        for epoch in &self.epochs {
+            out.i32(*epoch);
+        }
+
         match &self.phase {
             Phase::Following => out.u8(0),
             Phase::Promoting { generation } => {
@@ -131,6 +138,7 @@ impl Origin {
                 }
             }
         }
+
         out.str(&self.link);
         out.str(self.held.as_deref().unwrap_or_default());
         out.i32(self.epoch_floor);
@@ -148,6 +156,7 @@ impl Origin {
         let epochs = (0..from.count(4)?)
             .map(|_| from.i32())
             .collect::<Result<_, _>>()?;
+
         let phase = match from.u8()? {
             0 => Phase::Following,
             1 => Phase::Promoting {
@@ -173,6 +182,7 @@ impl Origin {
                 )));
             }
         };
+
         let link = from.str()?;
         let held = from.str()?;
         let epoch_floor = from.i32()?;
@@ -180,6 +190,7 @@ impl Origin {
         for _ in 0..from.count(10)? {
             marks.insert(from.i32()?, MirrorMarks::decode(from)?);
         }
+
         Ok(Arc::new(Self {
             link: link.into(),
             held: (!held.is_empty()).then(|| held.into()),

@@ -18,7 +18,7 @@ pub(crate) const STATE_BYTES_MIN: usize = 10 * 4 + 1;
 const HAS_RESET: u8 = 1;
 const IS_BALANCING: u8 = 2;
 
-/// The leader of a partition that has none.
+/// The value of [`PartitionState::leader`] while a partition has no leader.
 pub const NO_LEADER: i32 = -1;
 
 /// A partition's leader, epochs and replica sets, like Kafka's `PartitionRegistration`.
@@ -28,8 +28,8 @@ pub const NO_LEADER: i32 = -1;
 pub struct PartitionState {
     /// The broker ID of the leader, or [`NO_LEADER`].
     pub leader: i32,
-    /// The leader epoch, which increases whenever `leader` changes, or a replica is removed or reported as lost. A
-    /// mirror's is never below that of its source's batches.
+    /// The leader epoch, which increases whenever `leader` changes, or a replica is removed or
+    /// reported as lost. The epoch of a mirror is never below the epochs of its source's batches.
     pub leader_epoch: i32,
     /// The partition epoch, which increases with every change to this state.
     pub partition_epoch: i32,
@@ -55,8 +55,9 @@ pub struct PartitionState {
     pub is_balancing: bool,
 }
 
-/// A break in a partition's history: an unclean election, a recovered quorum or a resolved bucket conflict. It is the
-/// only evidence on which a leader discards records that the log and the bucket disagree about.
+/// A break in a partition's history: an unclean election, a recovered quorum or a resolved bucket
+/// conflict. When the log and the bucket disagree, a leader discards records only if such a break
+/// explains the difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogReset {
     /// The first leader epoch after the break.
@@ -93,15 +94,16 @@ impl PartitionState {
         }
     }
 
-    /// Returns the ISR size below which the high watermark does not advance, given `min.insync.replicas`. As in
-    /// Kafka 4, it is capped at the number of replicas, without those that a reassignment is adding.
+    /// Returns the ISR size below which the high watermark does not advance, given
+    /// `min.insync.replicas`. As in Kafka 4, the result is capped at the number of replicas, not
+    /// counting the replicas that a reassignment is adding.
     pub fn effective_min_isr(&self, configured: i32) -> usize {
         let configured = usize::try_from(configured).unwrap_or(1);
-        configured.min(
-            self.replicas
-                .len()
-                .saturating_sub(self.adding_replicas.len()),
-        )
+        let existing_replicas = self
+            .replicas
+            .len()
+            .saturating_sub(self.adding_replicas.len());
+        configured.min(existing_replicas)
     }
 
     /// Returns whether a reassignment is in progress.
@@ -109,14 +111,21 @@ impl PartitionState {
         !self.adding_replicas.is_empty() || !self.removing_replicas.is_empty()
     }
 
-    /// Returns whether the balancer is copying the partition to this broker, which is always throttled.
+    /// Returns whether the balancer is copying the partition to this broker. Such a copy is always
+    /// throttled.
     pub fn is_balancing_to(&self, broker_id: i32) -> bool {
         self.is_balancing && self.adding_replicas.contains(&broker_id)
     }
 
     fn flags(&self) -> u8 {
-        let flag = |is_set, flag| if is_set { flag } else { 0 };
-        flag(self.reset.is_some(), HAS_RESET) | flag(self.is_balancing, IS_BALANCING)
+        let mut flags = 0;
+        if self.reset.is_some() {
+            flags |= HAS_RESET;
+        }
+        if self.is_balancing {
+            flags |= IS_BALANCING;
+        }
+        flags
     }
 
     pub(crate) fn encode(&self, out: &mut Writer) {
@@ -130,6 +139,7 @@ impl PartitionState {
         encode_ids(&self.lost_replicas, out);
         encode_ids(&self.adding_replicas, out);
         encode_ids(&self.removing_replicas, out);
+
         out.u8(self.flags());
         if let Some(reset) = self.reset {
             out.i32(reset.leader_epoch);
@@ -152,6 +162,7 @@ impl PartitionState {
             reset: None,
             is_balancing: false,
         };
+
         let flags = from.u8()?;
         state.is_balancing = flags & IS_BALANCING != 0;
         if flags & HAS_RESET != 0 {
@@ -166,7 +177,9 @@ impl PartitionState {
 
 fn encode_ids(ids: &BrokerIds, out: &mut Writer) {
     out.count(ids.len());
-    ids.iter().for_each(|id| out.i32(*id));
+    for id in ids {
+        out.i32(*id);
+    }
 }
 
 fn decode_ids(from: &mut Reader<'_>) -> Result<BrokerIds, DecodeError> {

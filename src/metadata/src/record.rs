@@ -1,4 +1,8 @@
 //! The records of the metadata log and their encoding.
+//!
+//! An encoded record is one byte of format version, one byte from [`tag`] that selects the variant,
+//! and then the variant's fields. Most records carry the whole new value and not a difference, so
+//! that applying a record twice is harmless.
 
 use super::Origin;
 use super::security::SecurityRecord;
@@ -14,6 +18,28 @@ use uuid::Uuid;
 
 /// The record format version. A format change takes the next number; older versions must stay readable.
 const VERSION: u8 = 1;
+
+/// The byte that identifies each kind of record. These numbers are stored, so they never change.
+mod tag {
+    pub(super) const CREATE_TOPIC: u8 = 1;
+    pub(super) const DELETE_TOPIC: u8 = 2;
+    pub(super) const SET_PARTITIONS: u8 = 3;
+    pub(super) const SET_TOPIC_OVERRIDES: u8 = 4;
+    pub(super) const SET_BROKER_VALUES: u8 = 5;
+    pub(super) const GRANT_PRODUCER_IDS: u8 = 6;
+    pub(super) const SECURE: u8 = 7;
+    pub(super) const CREATE_MIRROR: u8 = 8;
+    pub(super) const SET_ORIGIN: u8 = 9;
+    pub(super) const SET_BROKER: u8 = 10;
+    pub(super) const REMOVE_BROKER: u8 = 11;
+    pub(super) const SET_BROKER_CONFIGS: u8 = 12;
+    pub(super) const SET_PARTITION_STATES: u8 = 13;
+    pub(super) const SET_FEATURE_LEVEL: u8 = 14;
+    pub(super) const BEGIN_REMOTE_DELETION: u8 = 15;
+    pub(super) const FINISH_REMOTE_DELETION: u8 = 16;
+    pub(super) const SET_RESOURCE_CONFIGS: u8 = 17;
+    pub(super) const SET_JOURNAL_MARKS: u8 = 18;
+}
 
 /// One entry of the metadata log.
 #[derive(Clone, Debug, PartialEq)]
@@ -131,16 +157,18 @@ pub enum MetadataRecord {
     SetResourceConfigs {
         /// The group or subscription.
         resource: ConfigResource,
-        /// All its values. Without any, it is removed.
+        /// All of the resource's values. An empty map removes the resource.
         values: BTreeMap<String, String>,
     },
 }
 
 impl MetadataRecord {
     /// Encodes the record for the metadata log.
+    #[expect(clippy::too_many_lines, reason = "one exhaustive match")]
     pub fn encode(&self) -> Bytes {
         let mut out = Writer::default();
         out.u8(VERSION);
+
         match self {
             Self::CreateTopic {
                 id,
@@ -149,7 +177,7 @@ impl MetadataRecord {
                 created_generation,
                 overrides,
             } => {
-                out.u8(1);
+                out.u8(tag::CREATE_TOPIC);
                 out.uuid(*id);
                 out.str(name);
                 out.i32(*partitions);
@@ -157,30 +185,30 @@ impl MetadataRecord {
                 out.string_map(overrides);
             }
             Self::DeleteTopic { id } => {
-                out.u8(2);
+                out.u8(tag::DELETE_TOPIC);
                 out.uuid(*id);
             }
             Self::SetPartitions { id, partitions } => {
-                out.u8(3);
+                out.u8(tag::SET_PARTITIONS);
                 out.uuid(*id);
                 out.i32(*partitions);
             }
             Self::SetTopicOverrides { id, overrides } => {
-                out.u8(4);
+                out.u8(tag::SET_TOPIC_OVERRIDES);
                 out.uuid(*id);
                 out.string_map(overrides);
             }
             Self::SetBrokerValues { scope, values } => {
-                out.u8(5);
+                out.u8(tag::SET_BROKER_VALUES);
                 out.u8(scope_number(*scope));
                 out.string_map(values);
             }
             Self::GrantProducerIds { end } => {
-                out.u8(6);
+                out.u8(tag::GRANT_PRODUCER_IDS);
                 out.i64(*end);
             }
             Self::Secure(change) => {
-                out.u8(7);
+                out.u8(tag::SECURE);
                 change.encode(&mut out);
             }
             Self::CreateMirror {
@@ -189,32 +217,32 @@ impl MetadataRecord {
                 overrides,
                 origin,
             } => {
-                out.u8(8);
+                out.u8(tag::CREATE_MIRROR);
                 out.uuid(*id);
                 out.str(name);
                 out.string_map(overrides);
                 origin.encode(&mut out);
             }
             Self::SetOrigin { id, origin } => {
-                out.u8(9);
+                out.u8(tag::SET_ORIGIN);
                 out.uuid(*id);
                 origin.encode(&mut out);
             }
             Self::SetBroker(registration) => {
-                out.u8(10);
+                out.u8(tag::SET_BROKER);
                 registration.encode(&mut out);
             }
             Self::RemoveBroker { id } => {
-                out.u8(11);
+                out.u8(tag::REMOVE_BROKER);
                 out.i32(*id);
             }
             Self::SetBrokerConfigs { id, values } => {
-                out.u8(12);
+                out.u8(tag::SET_BROKER_CONFIGS);
                 out.i32(*id);
                 out.string_map(values);
             }
             Self::SetPartitionStates { id, states } => {
-                out.u8(13);
+                out.u8(tag::SET_PARTITION_STATES);
                 out.uuid(*id);
                 out.count(states.len());
                 for (index, state) in states {
@@ -223,20 +251,24 @@ impl MetadataRecord {
                 }
             }
             Self::SetResourceConfigs { resource, values } => {
-                out.u8(17);
+                out.u8(tag::SET_RESOURCE_CONFIGS);
                 encode_resource(resource, values, &mut out);
             }
             Self::SetJournalMarks { id, marks } => {
-                out.u8(18);
+                out.u8(tag::SET_JOURNAL_MARKS);
                 encode_marks(*id, marks, &mut out);
             }
             Self::SetFeatureLevel { name, level } => {
-                out.u8(14);
+                out.u8(tag::SET_FEATURE_LEVEL);
                 out.str(name);
                 out.i16(*level);
             }
             Self::SetRemoteDeletion { id, is_pending } => {
-                out.u8(if *is_pending { 15 } else { 16 });
+                out.u8(if *is_pending {
+                    tag::BEGIN_REMOTE_DELETION
+                } else {
+                    tag::FINISH_REMOTE_DELETION
+                });
                 out.uuid(*id);
             }
         }
@@ -255,68 +287,77 @@ impl MetadataRecord {
                 "unknown metadata record version {version}"
             )));
         }
+
         let change = match from.u8()? {
-            1 => Self::CreateTopic {
+            tag::CREATE_TOPIC => Self::CreateTopic {
                 id: from.uuid()?,
                 name: from.str()?.into(),
                 partitions: from.i32()?,
                 created_generation: from.u64()?,
                 overrides: from.string_map()?,
             },
-            2 => Self::DeleteTopic { id: from.uuid()? },
-            3 => Self::SetPartitions {
+            tag::DELETE_TOPIC => Self::DeleteTopic { id: from.uuid()? },
+            tag::SET_PARTITIONS => Self::SetPartitions {
                 id: from.uuid()?,
                 partitions: from.i32()?,
             },
-            4 => Self::SetTopicOverrides {
+            tag::SET_TOPIC_OVERRIDES => Self::SetTopicOverrides {
                 id: from.uuid()?,
                 overrides: from.string_map()?,
             },
-            5 => Self::SetBrokerValues {
+            tag::SET_BROKER_VALUES => Self::SetBrokerValues {
                 scope: scope_of(from.u8()?)?,
                 values: from.string_map()?,
             },
-            6 => Self::GrantProducerIds { end: from.i64()? },
-            7 => Self::Secure(SecurityRecord::decode(&mut from)?),
-            8 => Self::CreateMirror {
+            tag::GRANT_PRODUCER_IDS => Self::GrantProducerIds { end: from.i64()? },
+            tag::SECURE => Self::Secure(SecurityRecord::decode(&mut from)?),
+            tag::CREATE_MIRROR => Self::CreateMirror {
                 id: from.uuid()?,
                 name: from.str()?.into(),
                 overrides: from.string_map()?,
                 origin: Origin::decode(&mut from)?,
             },
-            9 => Self::SetOrigin {
+            tag::SET_ORIGIN => Self::SetOrigin {
                 id: from.uuid()?,
                 origin: Origin::decode(&mut from)?,
             },
-            10 => Self::SetBroker(BrokerRegistration::decode(&mut from)?),
-            11 => Self::RemoveBroker { id: from.i32()? },
-            12 => Self::SetBrokerConfigs {
+            tag::SET_BROKER => Self::SetBroker(BrokerRegistration::decode(&mut from)?),
+            tag::REMOVE_BROKER => Self::RemoveBroker { id: from.i32()? },
+            tag::SET_BROKER_CONFIGS => Self::SetBrokerConfigs {
                 id: from.i32()?,
                 values: from.string_map()?,
             },
-            13 => Self::SetPartitionStates {
+            tag::SET_PARTITION_STATES => Self::SetPartitionStates {
                 id: from.uuid()?,
                 states: (0..from.count(4 + STATE_BYTES_MIN)?)
                     .map(|_| Ok((from.i32()?, PartitionState::decode(&mut from)?)))
                     .collect::<Result<_, MetadataError>>()?,
             },
-            14 => Self::SetFeatureLevel {
+            tag::SET_FEATURE_LEVEL => Self::SetFeatureLevel {
                 name: from.str()?.to_owned(),
                 level: from.i16()?,
             },
-            17 => decode_resource(&mut from)
-                .map(|(resource, values)| Self::SetResourceConfigs { resource, values })?,
-            18 => decode_marks(&mut from).map(|(id, marks)| Self::SetJournalMarks { id, marks })?,
-            kind @ (15 | 16) => Self::SetRemoteDeletion {
-                id: from.uuid()?,
-                is_pending: kind == 15,
-            },
+            tag::SET_RESOURCE_CONFIGS => {
+                let (resource, values) = decode_resource(&mut from)?;
+                Self::SetResourceConfigs { resource, values }
+            }
+            tag::SET_JOURNAL_MARKS => {
+                let (id, marks) = decode_marks(&mut from)?;
+                Self::SetJournalMarks { id, marks }
+            }
+            kind @ (tag::BEGIN_REMOTE_DELETION | tag::FINISH_REMOTE_DELETION) => {
+                Self::SetRemoteDeletion {
+                    id: from.uuid()?,
+                    is_pending: kind == tag::BEGIN_REMOTE_DELETION,
+                }
+            }
             other => {
                 return Err(MetadataError::StoredMetadata(format!(
                     "unknown metadata record type {other}"
                 )));
             }
         };
+
         from.finish()?;
         Ok(change)
     }

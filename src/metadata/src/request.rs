@@ -25,6 +25,9 @@ use crate::{
     SourceTopic, TopicKey, Upsertion,
 };
 
+/// The number of journal marks that count as one item in [`ControllerRequest::has_more_items_than`].
+const MARKS_PER_ITEM: usize = 16;
+
 /// One kind of [`ControllerRequest`], with the type of its response.
 pub trait ControllerCall: Into<ControllerRequest> {
     /// The contents of the matching [`ControllerResponse`] variant.
@@ -188,7 +191,9 @@ impl ControllerRequest {
             }
             Self::AlterPartition(request) => request.changes.len() > limit,
             // A mark costs a fraction of any other item, and producers wait for it.
-            Self::SetJournalMarks(request) => request.updates.len().div_ceil(16) > limit,
+            Self::SetJournalMarks(request) => {
+                request.updates.len().div_ceil(MARKS_PER_ITEM) > limit
+            }
             Self::ReportLostReplicas(request) => request.partitions.len() > limit,
             Self::AlterReassignments(request) => request.reassignments.len() > limit,
             Self::ElectLeaders(request) => {
@@ -217,6 +222,7 @@ impl ControllerRequest {
     }
 }
 
+/// Returns whether the sum of `counts` exceeds `limit`. Stops reading as soon as it does.
 fn sum_exceeds(mut counts: impl Iterator<Item = usize>, limit: usize) -> bool {
     counts.try_fold(limit, usize::checked_sub).is_none()
 }
@@ -251,7 +257,7 @@ pub struct FinishRemoteDeletionsRequest {
 /// whether it was accepted. Requires [support](MetadataImage::supports_journal_marks) by all nodes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SetJournalMarksRequest {
-    /// The new marks. Of several for one partition, the last accepted one counts.
+    /// The new marks. If a partition has several updates, the last accepted update counts.
     pub updates: Vec<JournalMarkUpdate>,
 }
 
@@ -346,13 +352,15 @@ pub enum MirrorRequest {
         /// A new random ID, used if the topic is created.
         new_topic_id: Uuid,
     },
-    /// Deletes a mirror whose source was deleted, if its link follows losses.
+    /// Deletes a mirror whose source was deleted, if its link is configured to repeat the source's
+    /// deletions.
     Delete(Uuid),
     /// Stops mirroring a topic, for the given reason.
     Hold(Uuid, String),
     /// Raises leader epochs. An epoch is never lowered.
     RaiseEpochs(Vec<SourceEpoch>),
-    /// Records an operator's action. The sender has checked what only the partitions know.
+    /// Records an operator's action. The sender has already checked the preconditions that depend
+    /// on the partitions' logs.
     Act {
         /// The link's name.
         link: String,

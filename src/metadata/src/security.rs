@@ -94,23 +94,25 @@ impl Security {
         if let (Some(principal), Some(credential)) = (Principal::user(user), credential) {
             return Account::Known(principal, credential.clone());
         }
-        // Pick the salt length and iteration count of an existing credential, always the same for a given user name.
+
+        // Imitate the salt length and iteration count of an existing credential. The choice depends on a keyed hash of
+        // the user name, so that repeated attempts get the same answer, as they would for a real user.
         let shapes: Vec<&Shape> = self
             .shapes
             .iter()
-            .filter(|(of, _)| *of == mechanism)
+            .filter(|(scram, _)| *scram == mechanism)
             .map(|(_, shape)| shape)
             .collect();
-        let pick = Decoy::new(mechanism, user, &self.secret, &Shape::default());
-        let pick = pick
+        let seed = Decoy::new(mechanism, user, &self.secret, &Shape::default());
+        let hash = seed
             .salt
             .iter()
             .fold(0_usize, |sum, byte| sum * 31 % 65_521 + usize::from(*byte));
-        let shape = shapes
-            .get(pick % shapes.len().max(1))
-            .copied()
-            .copied()
-            .unwrap_or_default();
+        let shape = if shapes.is_empty() {
+            Shape::default()
+        } else {
+            *shapes[hash % shapes.len()]
+        };
         Account::Unknown(Decoy::new(mechanism, user, &self.secret, &shape))
     }
 
@@ -138,6 +140,7 @@ impl Security {
                     *mechanism,
                     credential.as_ref(),
                 );
+
                 let key = (Arc::clone(user), *mechanism);
                 match credential {
                     Some(credential) => {
@@ -167,15 +170,19 @@ impl Security {
         }
     }
 
+    /// Inserts or removes each ACL with `update`, and adjusts the usage for the ACLs that it really added or removed.
     fn update_acls(&mut self, acls: &[Acl], update: fn(&mut Acls, &Acl)) {
         for acl in acls {
             let before = self.acls.len();
             update(&mut self.acls, acl);
             let after = self.acls.len();
+
             let bytes = Some(acl_bytes(acl));
-            let old = bytes.filter(|_| after < before);
-            let new = bytes.filter(|_| after > before);
-            self.acl_usage = self.acl_usage.replacing(old, new);
+            if after > before {
+                self.acl_usage = self.acl_usage.replacing(None, bytes);
+            } else if after < before {
+                self.acl_usage = self.acl_usage.replacing(bytes, None);
+            }
         }
     }
 
@@ -201,11 +208,13 @@ impl Security {
 
     /// Returns the changes that turn this state into `target`.
     pub(crate) fn changes_to(&self, target: &Self) -> Vec<SecurityRecord> {
-        let only_in = |one: &Acls, other: &Acls| {
-            one.iter()
+        let only_in = |acls: &Acls, other: &Acls| {
+            acls.iter()
                 .filter(|acl| !other.contains(acl))
                 .collect::<Vec<_>>()
         };
+
+        // Set the secret, credentials, tokens and quotas that are new or differ.
         let mut changes = target.changes();
         changes.retain(|change| match change {
             SecurityRecord::SetSecret(secret) => *secret != self.secret,
@@ -218,62 +227,55 @@ impl Security {
             SecurityRecord::SetQuotas(entity, new) => self.quotas.of(entity) != Some(new),
             _ => false,
         });
-        let added = only_in(&target.acls, &self.acls);
-        changes.extend(
-            added
-                .chunks(RECORD_ACLS_MAX)
-                .map(|acls| SecurityRecord::AddAcls(acls.to_vec())),
-        );
-        let removed = only_in(&self.acls, &target.acls);
-        changes.extend(
-            removed
-                .chunks(RECORD_ACLS_MAX)
-                .map(|acls| SecurityRecord::RemoveAcls(acls.to_vec())),
-        );
-        let users = self
-            .credentials
-            .keys()
-            .filter(|key| !target.credentials.contains_key(*key));
-        changes
-            .extend(users.map(|(user, scram)| {
-                SecurityRecord::SetCredential(Arc::clone(user), *scram, None)
-            }));
-        let tokens = self
-            .tokens
-            .keys()
-            .filter(|id| !target.tokens.contains_key(*id));
-        changes.extend(tokens.cloned().map(SecurityRecord::RemoveToken));
-        let entities = self
-            .quotas
-            .iter()
-            .filter(|(entity, _)| target.quotas.of(entity).is_none());
-        changes.extend(
-            entities.map(|(entity, _)| SecurityRecord::SetQuotas(entity.clone(), Quotas::new())),
-        );
+
+        // Add and remove ACLs, in records of bounded size.
+        for acls in only_in(&target.acls, &self.acls).chunks(RECORD_ACLS_MAX) {
+            changes.push(SecurityRecord::AddAcls(acls.to_vec()));
+        }
+        for acls in only_in(&self.acls, &target.acls).chunks(RECORD_ACLS_MAX) {
+            changes.push(SecurityRecord::RemoveAcls(acls.to_vec()));
+        }
+
+        // Remove the credentials, tokens and quotas that the target does not have.
+        for key @ (user, scram) in self.credentials.keys() {
+            if !target.credentials.contains_key(key) {
+                changes.push(SecurityRecord::SetCredential(
+                    Arc::clone(user),
+                    *scram,
+                    None,
+                ));
+            }
+        }
+        for id in self.tokens.keys() {
+            if !target.tokens.contains_key(id) {
+                changes.push(SecurityRecord::RemoveToken(Arc::clone(id)));
+            }
+        }
+        for (entity, _) in self.quotas.iter() {
+            if target.quotas.of(entity).is_none() {
+                changes.push(SecurityRecord::SetQuotas(entity.clone(), Quotas::new()));
+            }
+        }
         changes
     }
 
     /// Returns the changes that rebuild this state from scratch, for a snapshot.
     pub(crate) fn changes(&self) -> Vec<SecurityRecord> {
         let mut changes = vec![SecurityRecord::SetSecret(self.secret)];
-        let credentials = self
-            .credentials
-            .iter()
-            .map(|((user, mechanism), credential)| {
-                SecurityRecord::SetCredential(
-                    Arc::clone(user),
-                    *mechanism,
-                    Some(credential.clone()),
-                )
-            });
-        changes.extend(credentials);
-        let tokens = self.tokens.values();
-        changes.extend(tokens.map(|token| SecurityRecord::SetToken(Token::clone(token))));
-        let quotas = self.quotas.iter();
-        changes.extend(
-            quotas
-                .map(|(entity, quotas)| SecurityRecord::SetQuotas(entity.clone(), quotas.clone())),
-        );
+        for ((user, mechanism), credential) in &self.credentials {
+            let credential = Some(credential.clone());
+            changes.push(SecurityRecord::SetCredential(
+                Arc::clone(user),
+                *mechanism,
+                credential,
+            ));
+        }
+        for token in self.tokens.values() {
+            changes.push(SecurityRecord::SetToken(Token::clone(token)));
+        }
+        for (entity, quotas) in self.quotas.iter() {
+            changes.push(SecurityRecord::SetQuotas(entity.clone(), quotas.clone()));
+        }
         changes.push(SecurityRecord::AddAcls(self.acls.iter().collect()));
         changes
     }
@@ -283,6 +285,7 @@ impl Security {
 const ACL_BYTES_MIN: usize = 4 + 3 * 4;
 
 impl SecurityRecord {
+    /// Writes one byte that identifies the variant, and then the variant's fields.
     pub(crate) fn encode(&self, out: &mut Writer) {
         match self {
             Self::AddAcls(acls) => {
@@ -311,14 +314,16 @@ impl SecurityRecord {
             }
             Self::SetToken(token) => {
                 out.u8(5);
-                [&token.id, &token.owner, &token.requester]
-                    .into_iter()
-                    .for_each(|text| out.str(text));
+                out.str(&token.id);
+                out.str(&token.owner);
+                out.str(&token.requester);
                 out.count(token.renewers.len());
-                token.renewers.iter().for_each(|text| out.str(text));
-                [token.issued_ms, token.expires_ms, token.max_ms]
-                    .into_iter()
-                    .for_each(|time| out.i64(time));
+                for renewer in &token.renewers {
+                    out.str(renewer);
+                }
+                out.i64(token.issued_ms);
+                out.i64(token.expires_ms);
+                out.i64(token.max_ms);
             }
             Self::RemoveToken(id) => {
                 out.u8(6);
@@ -336,6 +341,7 @@ impl SecurityRecord {
                         }
                     }
                 }
+
                 out.count(quotas.len());
                 for (key, value) in quotas {
                     out.str(key.name());
@@ -391,6 +397,7 @@ impl SecurityRecord {
                     client: name()?,
                     ip: name()?,
                 };
+
                 let mut quotas = Quotas::new();
                 for _ in 0..from.count(12)? {
                     let key = QuotaKey::from_name(from.str()?).ok_or_else(unknown)?;
@@ -410,18 +417,13 @@ fn unknown() -> MetadataError {
 fn encode_acls(acls: &[Acl], out: &mut Writer) {
     out.count(acls.len());
     for acl in acls {
-        let codes = [
-            acl.resource.code(),
-            acl.pattern.code(),
-            acl.operation.code(),
-            acl.permission.code(),
-        ];
-        codes
-            .into_iter()
-            .for_each(|code| out.u8(code.unsigned_abs()));
-        [&acl.name, &acl.principal, &acl.host]
-            .into_iter()
-            .for_each(|text| out.str(text));
+        out.u8(acl.resource.code().unsigned_abs());
+        out.u8(acl.pattern.code().unsigned_abs());
+        out.u8(acl.operation.code().unsigned_abs());
+        out.u8(acl.permission.code().unsigned_abs());
+        out.str(&acl.name);
+        out.str(&acl.principal);
+        out.str(&acl.host);
     }
 }
 
@@ -518,7 +520,9 @@ mod tests {
     #[test]
     fn decoy_for_unknown_user_resembles_real_credential() {
         let mut security = Security::default();
-        all_kinds().iter().for_each(|change| security.apply(change));
+        for change in &all_kinds() {
+            security.apply(change);
+        }
         let accounts = ["alice", "eve"].map(|user| security.account(user, Scram::Sha256));
         let [Account::Known(_, own), Account::Unknown(decoy)] = &accounts else {
             panic!("{accounts:?}");

@@ -1,4 +1,8 @@
 //! What the balancer remembers between rounds. Times are those of the controller's clock.
+//!
+//! [`History::update`] runs at the start of each round. It notes how long each broker has been
+//! down, smooths each partition's traffic, and tracks when each partition last moved and whether
+//! its current move is catching up.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,56 +20,86 @@ pub(super) struct History {
     last_round: Option<Duration>,
     /// The brokers that have replicas and are not active, with the time at which that was first seen.
     pub(super) down_since: BTreeMap<i32, Duration>,
-    /// The first round since which nothing has prevented optional moves.
+    /// The time since which nothing has prevented optional moves.
     pub(super) steady_since: Option<Duration>,
     pub(super) partitions: BTreeMap<PartitionId, PartitionHistory>,
 }
 
+/// What the balancer remembers about one partition.
 #[derive(Debug, Default)]
 pub(super) struct PartitionHistory {
     /// The last known size, and the exponential moving average of the traffic.
     pub(super) load: PartitionLoad,
+    /// The replicas in the last round. Empty if the partition is new to the balancer.
     replicas: BrokerIds,
     /// Whether the last round decided a change, which an operator may have reverted since.
     pub(super) has_change: bool,
     /// When the replicas last changed, whoever did that, and how often the cooldown has doubled.
     last_move: Option<(Duration, u32)>,
-    /// The least lag in offsets of the replicas that the balancer adds, and when they reached it.
-    pub(super) progress: Option<(i64, Duration)>,
+    /// The progress of the balancer's ongoing move, if there is one.
+    pub(super) progress: Option<Progress>,
+}
+
+/// The closest that the new replicas of a move have come to their leader.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Progress {
+    /// The lowest total lag so far, in offsets.
+    lowest_lag: i64,
+    pub(super) reached_at: Duration,
+}
+
+/// The rates at which clients write and read one partition.
+#[derive(Clone, Copy, Default)]
+struct Traffic {
+    in_bytes_per_s: f64,
+    out_bytes_per_s: f64,
 }
 
 impl History {
-    pub(super) fn update(&mut self, seen: &Observation) {
-        let now = seen.now;
-        let cooldown = seen.image.settings().balancer.cooldown;
-        // The first round has nothing to average with.
+    /// Adds a round's observation, and forgets the brokers and partitions that no longer appear in
+    /// it.
+    pub(super) fn update(&mut self, observation: &Observation) {
+        let now = observation.now;
+        let cooldown = observation.image.settings().balancer.cooldown;
+
+        // The smoothing factor is the weight of the new measurement in the moving average. The first round has nothing
+        // to average with.
         let smoothing = match self.last_round.replace(now).map(|last| now - last) {
             Some(elapsed) if elapsed < cooldown => elapsed.div_duration_f64(cooldown),
             _ => 1.0,
         };
-        let traffic = total_traffic(seen);
+        let traffic = total_traffic(observation);
+
+        // Rebuild both maps, carrying over only the entries that are still needed.
         let mut partitions = std::mem::take(&mut self.partitions);
         let down_since = std::mem::take(&mut self.down_since);
-        for topic in seen.image.topics() {
+        for topic in observation.image.topics() {
             for (index, state) in (0..).zip(&topic.states) {
-                for broker in state.replicas.iter().filter(|it| !seen.is_active(**it)) {
+                for broker in state
+                    .replicas
+                    .iter()
+                    .filter(|id| !observation.is_active(**id))
+                {
                     self.down_since
                         .insert(*broker, *down_since.get(broker).unwrap_or(&now));
                 }
+
                 let id = (topic.id, index);
                 let mut partition = partitions.remove(&id).unwrap_or_default();
                 let load = &mut partition.load;
-                let (written, read) = traffic.get(&id).copied().unwrap_or_default();
-                load.in_bytes_per_s += (written - load.in_bytes_per_s) * smoothing;
-                load.out_bytes_per_s += (read - load.out_bytes_per_s) * smoothing;
+                let current = traffic.get(&id).copied().unwrap_or_default();
+                load.in_bytes_per_s += (current.in_bytes_per_s - load.in_bytes_per_s) * smoothing;
+                load.out_bytes_per_s +=
+                    (current.out_bytes_per_s - load.out_bytes_per_s) * smoothing;
                 // A diskless partition's local log is a cache, which a move does not copy.
                 if !topic.config.is_diskless
-                    && let Some((size_bytes, _)) = seen.replica(state.leader, id)
+                    && let Some((size_bytes, _)) = observation.replica(state.leader, id)
                 {
                     load.size_bytes = size_bytes as f64;
                 }
+
                 partition.track_moves(state, now, cooldown);
-                partition.track_progress(seen, id, state);
+                partition.track_progress(observation, id, state);
                 self.partitions.insert(id, partition);
             }
         }
@@ -73,12 +107,17 @@ impl History {
 }
 
 /// Sums each partition's traffic over the brokers, so that a change of leader does not lower it.
-fn total_traffic(seen: &Observation) -> BTreeMap<PartitionId, (f64, f64)> {
-    let mut totals = BTreeMap::<_, (f64, f64)>::new();
-    for (topic, partitions) in seen.reports.values().flat_map(|report| &report.traffic) {
+fn total_traffic(observation: &Observation) -> BTreeMap<PartitionId, Traffic> {
+    let mut totals = BTreeMap::<_, Traffic>::new();
+    for (topic, partitions) in observation
+        .reports
+        .values()
+        .flat_map(|report| &report.traffic)
+    {
         for (index, (written, read)) in partitions {
             let total = totals.entry((*topic, *index)).or_default();
-            *total = (total.0 + *written as f64, total.1 + *read as f64);
+            total.in_bytes_per_s += *written as f64;
+            total.out_bytes_per_s += *read as f64;
         }
     }
     totals
@@ -91,12 +130,16 @@ impl PartitionHistory {
             .is_some_and(|(at, doublings)| now - at < cooldown * (1 << doublings))
     }
 
+    /// Starts a cooldown when a move has ended. The cooldown doubles if the partition has also
+    /// moved not long before.
     fn track_moves(&mut self, state: &PartitionState, now: Duration, cooldown: Duration) {
         let before = std::mem::replace(&mut self.replicas, state.replicas.clone());
-        if !std::mem::take(&mut self.has_change) && (before.is_empty() || before == state.replicas)
-        {
+        let had_change = std::mem::take(&mut self.has_change);
+        let has_moved = !before.is_empty() && before != state.replicas;
+        if !had_change && !has_moved {
             return;
         }
+
         self.progress = None;
         if !state.is_reassigning() {
             let recent = self
@@ -107,20 +150,36 @@ impl PartitionHistory {
         }
     }
 
-    fn track_progress(&mut self, seen: &Observation, id: PartitionId, state: &PartitionState) {
+    /// Records the time whenever the replicas that the balancer adds come closer to the leader than
+    /// ever before.
+    fn track_progress(
+        &mut self,
+        observation: &Observation,
+        id: PartitionId,
+        state: &PartitionState,
+    ) {
         if !state.is_balancing {
             self.progress = None;
             return;
         }
-        let end = |broker| seen.replica(broker, id).map(|(_, offset)| offset);
+
+        // A replica whose lag is unknown counts as infinitely far behind.
+        let end = |broker| observation.replica(broker, id).map(|(_, offset)| offset);
         let lag_of = |broker| Some(end(state.leader)?.saturating_sub(end(broker)?));
         let lags = state
             .adding_replicas
             .iter()
-            .map(|it| lag_of(*it).unwrap_or(i64::MAX));
+            .map(|broker| lag_of(*broker).unwrap_or(i64::MAX));
         let lag = lags.fold(0, i64::saturating_add);
-        if self.progress.is_none_or(|(least, _)| lag < least) {
-            self.progress = Some((lag, seen.now));
+
+        if self
+            .progress
+            .is_none_or(|progress| lag < progress.lowest_lag)
+        {
+            self.progress = Some(Progress {
+                lowest_lag: lag,
+                reached_at: observation.now,
+            });
         }
     }
 }

@@ -18,17 +18,18 @@ use self::round::Round;
 pub use self::status::{BalancerState, BalancerStatus, BrokerLoad, MoveStatus, Obstacle};
 use crate::config::BalancerMode;
 use crate::planner::PartitionName;
-use crate::{BrokerIds, MetadataImage};
+use crate::{BrokerIds, BrokerRegistration, MetadataImage};
 
 /// A topic ID and a partition index.
 type PartitionId = (Uuid, i32);
 
-/// A broker's measurements. Any values are safe to use.
+/// A broker's measurements of its disk and its replicas. The balancer tolerates any values, since
+/// they come from a peer.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct LoadReport {
     /// The size of the data directory's volume.
     pub total_bytes: u64,
-    /// The free space on it.
+    /// The free space on that volume.
     pub free_bytes: u64,
     /// The size in bytes and the high watermark of each replica, by topic ID and partition index.
     pub replicas: BTreeMap<Uuid, BTreeMap<i32, (u64, i64)>>,
@@ -57,8 +58,11 @@ pub struct Observation {
 
 impl Observation {
     fn is_active(&self, broker: i32) -> bool {
-        let registration = self.image.cluster().and_then(|it| it.broker(broker));
-        registration.is_some_and(|it| it.is_active())
+        let registration = self
+            .image
+            .cluster()
+            .and_then(|cluster| cluster.broker(broker));
+        registration.is_some_and(BrokerRegistration::is_active)
     }
 
     /// Returns the size and high watermark that `broker` has reported for a partition.
@@ -68,7 +72,8 @@ impl Observation {
     }
 }
 
-/// A decision about one partition. It applies only to the state that it was made for.
+/// A decision about one partition. The controller ignores it if the partition epoch has changed
+/// since it was made.
 #[derive(Clone, Debug)]
 pub struct Change {
     pub(crate) topic_id: Uuid,
@@ -101,7 +106,8 @@ pub fn has_moves(image: &MetadataImage) -> bool {
     states.any(|state| state.is_balancing)
 }
 
-/// The balancer of one active controller. Its successor starts with a new one, which only delays further moves.
+/// The balancer of one active controller. The next controller starts with an empty history, which
+/// only delays further moves.
 #[derive(Debug, Default)]
 pub struct Balancer {
     history: History,

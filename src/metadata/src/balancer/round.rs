@@ -1,4 +1,15 @@
-//! One round of the balancer: reviews its moves, repairs, and only then makes optional moves.
+//! One round of the balancer.
+//!
+//! [`Round::run`] works in order of urgency:
+//!
+//! 1. It reviews the balancer's ongoing moves, and abandons the copies that should not continue.
+//! 2. It repairs: replicas on dead brokers are moved elsewhere. A broker is dead once it has been
+//!    down for longer than the configured timeout.
+//! 3. If the cluster has been steady for a cooldown and nothing is moving, it starts optional
+//!    moves, which improve rack placement or even out the load.
+//!
+//! The [`planner`] chooses where replicas go, and the round decides how many of those moves start
+//! now. Whatever prevents a move is recorded as an obstacle, which operators see in the status.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,8 +67,9 @@ impl std::fmt::Display for Partition<'_> {
     }
 }
 
-fn partitions(seen: &Observation) -> impl Iterator<Item = Partition<'_>> {
-    seen.image.topics().flat_map(|topic| {
+/// Returns every partition of the observed image.
+fn partitions(observation: &Observation) -> impl Iterator<Item = Partition<'_>> {
+    observation.image.topics().flat_map(|topic| {
         let states = (0..).zip(&topic.states);
         states.map(move |(index, state)| Partition {
             topic,
@@ -69,7 +81,7 @@ fn partitions(seen: &Observation) -> impl Iterator<Item = Partition<'_>> {
 
 /// The state of a round.
 pub(super) struct Round<'a> {
-    seen: &'a Observation,
+    observation: &'a Observation,
     cluster: &'a ClusterImage,
     config: &'a BalancerConfig,
     history: &'a mut History,
@@ -81,11 +93,14 @@ pub(super) struct Round<'a> {
 }
 
 impl<'a> Round<'a> {
-    pub(super) fn new(seen: &'a Observation, history: &'a mut History) -> Self {
+    pub(super) fn new(observation: &'a Observation, history: &'a mut History) -> Self {
         Self {
-            seen,
-            cluster: seen.image.cluster().expect("only a cluster is observed"),
-            config: &seen.image.settings().balancer,
+            observation,
+            cluster: observation
+                .image
+                .cluster()
+                .expect("only a cluster is observed"),
+            config: &observation.image.settings().balancer,
             history,
             dead: Vec::new(),
             changes: BTreeMap::new(),
@@ -94,6 +109,7 @@ impl<'a> Round<'a> {
         }
     }
 
+    /// Runs the round. Returns the changes to apply, and the status to show to operators.
     pub(super) fn run(mut self) -> (Vec<Change>, BalancerStatus) {
         let mut brokers = Vec::new();
         if self.config.mode == BalancerMode::Off {
@@ -108,9 +124,10 @@ impl<'a> Round<'a> {
             self.report_full_disks();
             brokers = self.broker_loads();
         }
+
         let moves = self.moves;
-        let obstacles = self.obstacles.0;
-        let state = if obstacles.iter().any(|it| it.is_blocking) {
+        let obstacles = self.obstacles.into_vec();
+        let state = if obstacles.iter().any(|obstacle| obstacle.is_blocking) {
             BalancerState::Blocked
         } else if !moves.is_empty() || !self.changes.is_empty() {
             BalancerState::Moving
@@ -137,32 +154,38 @@ impl<'a> Round<'a> {
     /// Returns what the ongoing reassignment has yet to copy to `broker`.
     fn remaining_bytes(&self, partition: Partition<'_>, broker: i32) -> f64 {
         let (copied, _) = self
-            .seen
+            .observation
             .replica(broker, partition.id())
             .unwrap_or_default();
         (self.load(partition).size_bytes - copied as f64).max(0.0)
     }
 
     fn disk(&self, broker: i32) -> Option<PlannedDisk> {
-        self.seen.reports.get(&broker).map(|report| PlannedDisk {
-            used_bytes: report.used_bytes(),
-            limit_bytes: report.total_bytes as f64 * self.config.disk_ratio_max,
-        })
+        self.observation
+            .reports
+            .get(&broker)
+            .map(|report| PlannedDisk {
+                used_bytes: report.used_bytes(),
+                limit_bytes: report.total_bytes as f64 * self.config.disk_ratio_max,
+            })
     }
 
     fn is_over_disk_limit(&self, broker: i32) -> bool {
         self.disk(broker)
-            .is_some_and(|it| it.used_bytes > it.limit_bytes)
+            .is_some_and(|disk| disk.used_bytes > disk.limit_bytes)
     }
 
     /// Returns the write rate up to which copies catch up well: half the throttle.
     fn in_bytes_per_s_max(&self) -> f64 {
-        let own = &self.seen.image.settings().replica_fetch;
-        let [sent, received] = [own.leader_bytes_per_s, own.follower_bytes_per_s]
-            .map(|it| it.unwrap_or(self.config.bytes_per_s));
+        let limits = &self.observation.image.settings().replica_fetch;
+        let sent = limits.leader_bytes_per_s.unwrap_or(self.config.bytes_per_s);
+        let received = limits
+            .follower_bytes_per_s
+            .unwrap_or(self.config.bytes_per_s);
         sent.min(received) as f64 / 2.0
     }
 
+    /// Adds a change to the round's result.
     fn decide(&mut self, partition: Partition<'_>, action: Action, reason: &'static str) {
         if let Some(history) = self.history.partitions.get_mut(&partition.id()) {
             history.has_change = true;
@@ -177,9 +200,12 @@ impl<'a> Round<'a> {
         self.changes.insert(partition.id(), change);
     }
 
+    /// Fills `dead` with the brokers that have been down for too long. A broker in maintenance is
+    /// never considered dead.
     fn find_dead_brokers(&mut self) {
         for (&id, &since) in &self.history.down_since {
-            let left = (since + self.config.dead_broker_timeout).saturating_sub(self.seen.now);
+            let left =
+                (since + self.config.dead_broker_timeout).saturating_sub(self.observation.now);
             if self.cluster.is_in_maintenance(id) {
                 continue;
             }
@@ -196,7 +222,9 @@ impl<'a> Round<'a> {
 
     /// Lists the balancer's moves, and abandons the copies that should not continue.
     fn review_moves(&mut self) {
-        for partition in partitions(self.seen).filter(|it| it.state.is_balancing) {
+        for partition in
+            partitions(self.observation).filter(|partition| partition.state.is_balancing)
+        {
             let state = partition.state;
             let added = state.adding_replicas.iter().copied();
             let remaining = added.clone().map(|id| self.remaining_bytes(partition, id));
@@ -208,13 +236,20 @@ impl<'a> Round<'a> {
                 to: state.adding_replicas.to_vec(),
                 remaining_bytes,
             });
-            let incomplete = added.filter(|id| !state.isr.contains(id) && !state.elr.contains(id));
-            let (abandoned, reasons): (BrokerIds, Vec<_>) = incomplete
-                .filter_map(|id| Some((id, self.reason_to_abandon(partition, id)?)))
-                .unzip();
-            if let Some(reason) = reasons.first() {
+
+            // A replica in the ISR or the ELR has every committed record, so its copy is never abandoned.
+            let mut abandoned = BrokerIds::new();
+            let mut first_reason = None;
+            for id in added.filter(|id| !state.isr.contains(id) && !state.elr.contains(id)) {
+                if let Some(reason) = self.reason_to_abandon(partition, id) {
+                    abandoned.push(id);
+                    first_reason.get_or_insert(reason);
+                }
+            }
+            if let Some(reason) = first_reason {
                 self.decide(partition, Action::Abandon(abandoned), reason);
             }
+
             if self.is_stalled(partition) {
                 let message = format!(
                     "the move of {partition} is not catching up; check its brokers, or raise the throttle"
@@ -226,9 +261,11 @@ impl<'a> Round<'a> {
 
     fn is_stalled(&self, partition: Partition<'_>) -> bool {
         let progress = self.history.partitions[&partition.id()].progress;
-        progress.is_some_and(|(_, at)| self.seen.now - at >= STALL_TIME)
+        progress.is_some_and(|progress| self.observation.now - progress.reached_at >= STALL_TIME)
     }
 
+    /// Returns why the copy of a partition to broker `added` should stop, or `None` if it should
+    /// continue.
     fn reason_to_abandon(&self, partition: Partition<'_>, added: i32) -> Option<&'static str> {
         let is_repair = partition
             .state
@@ -257,17 +294,14 @@ impl<'a> Round<'a> {
         if self.dead.is_empty() {
             return;
         }
-        for partition in partitions(self.seen) {
-            if !partition
-                .state
-                .replicas
-                .iter()
-                .any(|id| self.dead.contains(id))
-            {
+
+        // Report the affected partitions that only an operator can repair.
+        for partition in partitions(self.observation) {
+            let replicas = &partition.state.replicas;
+            if !replicas.iter().any(|id| self.dead.contains(id)) {
                 continue;
             }
             if partition.state.leader == NO_LEADER {
-                let replicas = &partition.state.replicas;
                 let message = format!(
                     "{partition} has no leader to copy from; start one of the brokers {replicas:?}"
                 );
@@ -281,7 +315,10 @@ impl<'a> Round<'a> {
                 self.obstacles.block("reassignment_to_dead_broker", message);
             }
         }
-        let plan = self.plan(Goal::Drain(&self.dead), |it| !it.is_moved_by_operator());
+
+        let plan = self.plan(Goal::Drain(&self.dead), |partition| {
+            !partition.is_moved_by_operator()
+        });
         for unplaced in plan.unplaced {
             let kind = match unplaced {
                 Unplaced::TooFewBrokers { .. } => "too_few_brokers",
@@ -294,17 +331,20 @@ impl<'a> Round<'a> {
 
     /// Returns whether optional moves may start. Otherwise records why not.
     fn check_steady(&mut self) -> bool {
-        let known = self.obstacles.0.len();
+        let kinds_before = self.obstacles.kind_count();
         for id in self.cluster.brokers().map(|broker| broker.identity.id) {
             if self.cluster.is_in_maintenance(id) {
                 let message = format!("broker {id} is in maintenance");
                 self.obstacles.wait("maintenance", message);
-            } else if self.seen.is_active(id) && !self.seen.reports.contains_key(&id) {
+            } else if self.observation.is_active(id) && !self.observation.reports.contains_key(&id)
+            {
                 let message = format!("broker {id} has not reported its load");
                 self.obstacles.wait("no_report", message);
             }
         }
-        for partition in partitions(self.seen).filter(|it| it.is_moved_by_operator()) {
+        for partition in
+            partitions(self.observation).filter(|partition| partition.is_moved_by_operator())
+        {
             let message = format!("an operator is reassigning {partition}");
             self.obstacles.wait("reassignment", message);
         }
@@ -312,12 +352,17 @@ impl<'a> Round<'a> {
             let message = format!("broker {id} is dead and still has replicas");
             self.obstacles.wait("broker_dead", message);
         }
-        if self.obstacles.0.len() > known || !self.history.down_since.is_empty() {
+        if self.obstacles.kind_count() > kinds_before || !self.history.down_since.is_empty() {
             self.history.steady_since = None;
             return false;
         }
-        let since = *self.history.steady_since.get_or_insert(self.seen.now);
-        let left = (since + self.config.cooldown).saturating_sub(self.seen.now);
+
+        // Nothing is wrong now, but that must have been so for a whole cooldown.
+        let since = *self
+            .history
+            .steady_since
+            .get_or_insert(self.observation.now);
+        let left = (since + self.config.cooldown).saturating_sub(self.observation.now);
         if !left.is_zero() {
             let message = format!("observing the cluster for another {} s", left.as_secs());
             self.obstacles.wait("observing", message);
@@ -333,18 +378,27 @@ impl<'a> Round<'a> {
             in_bytes_per_s_max: self.in_bytes_per_s_max(),
         });
         let mut goals = vec![(Goal::Racks, "rack placement")];
-        goals.extend((self.config.mode == BalancerMode::Full).then_some((load, "uneven load")));
+        if self.config.mode == BalancerMode::Full {
+            goals.push((load, "uneven load"));
+        }
+
+        // Plan each goal twice: first with all partitions, to learn whether anything should move, and then with only the
+        // partitions that may move now.
         let mut unhindered = Plan::default();
         for (goal, reason) in goals {
-            unhindered = self.plan(goal, |it| !self.is_excluded(it));
+            unhindered = self.plan(goal, |partition| !self.is_excluded(partition));
             if unhindered.changed.is_empty() {
                 continue;
             }
-            let plan = self.plan(goal, |it| !self.is_excluded(it) && self.is_settled(it));
+            let plan = self.plan(goal, |partition| {
+                !self.is_excluded(partition) && self.is_settled(partition)
+            });
             if !plan.changed.is_empty() {
                 return self.start(&plan.changed, reason);
             }
         }
+
+        // No move has started. Record why.
         for (topic, index) in unhindered.changed.keys() {
             let message = format!("{topic}-{index} has moved recently, or is not fully in sync");
             self.obstacles.wait("cooldown", message);
@@ -364,20 +418,23 @@ impl<'a> Round<'a> {
         let history = &self.history.partitions[&partition.id()];
         let mut replicas = state.replicas.iter();
         replicas.all(|id| state.isr.contains(id) || self.is_over_disk_limit(*id))
-            && !history.is_cooling_down(self.seen.now, self.config.cooldown)
+            && !history.is_cooling_down(self.observation.now, self.config.cooldown)
     }
 
-    /// Records the disks over their limit from which nothing is moving, whatever the reason.
+    /// Records an obstacle for each disk that is over its limit and from which no replica is
+    /// moving.
     fn report_full_disks(&mut self) {
-        for &id in self.seen.reports.keys() {
-            let is_leaving =
-                |it: Partition<'_>| match self.changes.get(&it.id()).map(|it| &it.action) {
+        for &id in self.observation.reports.keys() {
+            let is_leaving = |partition: Partition<'_>| {
+                let change = self.changes.get(&partition.id());
+                match change.map(|change| &change.action) {
                     Some(Action::Reassign(target)) => {
-                        it.state.replicas.contains(&id) && !target.contains(&id)
+                        partition.state.replicas.contains(&id) && !target.contains(&id)
                     }
-                    _ => it.state.removing_replicas.contains(&id),
-                };
-            if self.is_over_disk_limit(id) && !partitions(self.seen).any(is_leaving) {
+                    _ => partition.state.removing_replicas.contains(&id),
+                }
+            };
+            if self.is_over_disk_limit(id) && !partitions(self.observation).any(is_leaving) {
                 let message = format!(
                     "the disk of broker {id} is above balancer.disk.max.percent, and nothing is moving off it; free space or add a broker"
                 );
@@ -394,14 +451,15 @@ impl<'a> Round<'a> {
             );
             self.obstacles.wait("uneven", message);
         }
-        for partition in partitions(self.seen) {
+
+        for partition in partitions(self.observation) {
             let leader = partition
                 .state
                 .replicas
                 .first()
                 .and_then(|id| self.cluster.broker(*id));
             if let Some(rack) = partition.topic.config.leader_rack.as_deref()
-                && leader.is_some_and(|it| it.identity.rack.as_deref() != Some(rack))
+                && leader.is_some_and(|broker| broker.identity.rack.as_deref() != Some(rack))
                 && !self.is_excluded(partition)
             {
                 let message = format!(
@@ -412,7 +470,9 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Runs the planner. Partitions also stay if their leader has not reported their size, or they already have a change.
+    /// Runs the planner on the cluster as it will be after the ongoing reassignments. A partition
+    /// is pinned in place if `may_move` rejects it, if its leader has not reported its size, if it
+    /// already has a change in this round, or if it is diskless during a bucket outage.
     fn plan(&self, goal: Goal<'_>, may_move: impl Fn(Partition<'_>) -> bool) -> Plan {
         let mut brokers = BTreeMap::new();
         for broker in self.cluster.brokers() {
@@ -421,7 +481,7 @@ impl<'a> Round<'a> {
             let disk = self.disk(id);
             let is_usable = broker.is_active()
                 && disk.is_some()
-                && !self.seen.degraded.contains(&id)
+                && !self.observation.degraded.contains(&id)
                 && !self.cluster.is_in_maintenance(id)
                 && !self.cluster.is_cordoned(id);
             brokers.insert(
@@ -433,18 +493,25 @@ impl<'a> Round<'a> {
                 },
             );
         }
+
         let mut current = BTreeMap::new();
-        for partition in partitions(self.seen) {
+        for partition in partitions(self.observation) {
             let id = partition.id();
             let state = partition.state;
+
+            // Reserve the space that the ongoing copies will still take.
             for added in &state.adding_replicas {
-                if let Some(disk) = brokers.get_mut(added).and_then(|it| it.disk.as_mut()) {
+                if let Some(disk) = brokers
+                    .get_mut(added)
+                    .and_then(|broker| broker.disk.as_mut())
+                {
                     disk.used_bytes += self.remaining_bytes(partition, *added);
                 }
             }
-            let is_known = self.seen.replica(state.leader, id).is_some();
+
+            let is_known = self.observation.replica(state.leader, id).is_some();
             let may_fail_takeover =
-                partition.topic.config.is_diskless && self.seen.has_bucket_outage;
+                partition.topic.config.is_diskless && self.observation.has_bucket_outage;
             let planned = PlannedPartition {
                 replicas: partition.target(),
                 load: self.load(partition),
@@ -457,49 +524,61 @@ impl<'a> Round<'a> {
             };
             current.insert(partition.name(), planned);
         }
+
         planner::plan(&brokers, &current, goal)
     }
 
-    /// Starts as many of the `planned` moves as the limits allow, those with the fewest in-sync replicas first, and
-    /// among them those with the fewest writes.
+    /// Starts as many of the `planned` moves as the limits allow.
     ///
-    /// Copies share their brokers' throttles, and none would finish if their partitions together grew faster than that.
-    /// So that a stuck move does not hold up the others, a stalled one claims none of the throttle, and one without a
-    /// leader does not count at all.
+    /// There are two limits: the number of concurrent moves, and the write rate on each broker that takes part in a copy.
+    /// Copies share their brokers' throttles, so none would finish if their partitions together grew faster than that.
     fn start(&mut self, planned: &Assignment, reason: &'static str) {
+        // Count the ongoing moves against the limits. A stuck move must not hold up the others, so a stalled move claims
+        // none of the throttle, and a move without a leader does not count at all.
+        let mut slots = self.config.moves_max;
         let mut write_rates = BTreeMap::<i32, f64>::new();
-        let copying = || {
-            partitions(self.seen).filter(|it| it.state.is_balancing && it.state.leader != NO_LEADER)
-        };
-        let mut slots = self.config.moves_max.saturating_sub(copying().count());
-        for partition in copying().filter(|it| !self.is_stalled(*it)) {
-            for id in partition
-                .state
-                .adding_replicas
-                .iter()
-                .chain([&partition.state.leader])
-            {
-                *write_rates.entry(*id).or_default() += self.load(partition).in_bytes_per_s;
+        for partition in partitions(self.observation) {
+            let state = partition.state;
+            if !state.is_balancing || state.leader == NO_LEADER {
+                continue;
+            }
+            slots = slots.saturating_sub(1);
+            if !self.is_stalled(partition) {
+                for id in state.adding_replicas.iter().chain([&state.leader]) {
+                    *write_rates.entry(*id).or_default() += self.load(partition).in_bytes_per_s;
+                }
             }
         }
-        let moves = partitions(self.seen).filter_map(|it| Some((it, planned.get(&it.name())?)));
-        let mut moves = Vec::from_iter(moves);
-        moves.sort_by_cached_key(|(it, _)| {
-            (it.state.isr.len(), self.load(*it).in_bytes_per_s as u64)
+
+        // Begin with the partitions that have the fewest in-sync replicas, and among those with the fewest writes.
+        let mut moves: Vec<_> = partitions(self.observation)
+            .filter_map(|partition| Some((partition, planned.get(&partition.name())?)))
+            .collect();
+        moves.sort_by_cached_key(|(partition, _)| {
+            (
+                partition.state.isr.len(),
+                self.load(*partition).in_bytes_per_s as u64,
+            )
         });
+
         for (partition, target) in moves {
             let state = partition.state;
             let rate = self.load(partition).in_bytes_per_s;
             let added = target.iter().filter(|id| !state.replicas.contains(id));
             let involved = added.flat_map(|id| [*id, state.leader]);
-            let mut busy = involved.clone().filter_map(|id| write_rates.get(&id));
+
+            // A partition that is already moving only gets a new target, so the limits do not apply to it.
             if !state.is_balancing {
-                if slots == 0 || busy.any(|sum| sum + rate > self.in_bytes_per_s_max()) {
+                let mut current_rates = involved.clone().filter_map(|id| write_rates.get(&id));
+                if slots == 0 || current_rates.any(|sum| sum + rate > self.in_bytes_per_s_max()) {
                     continue;
                 }
                 slots -= 1;
             }
-            involved.for_each(|id| *write_rates.entry(id).or_default() += rate);
+
+            for id in involved {
+                *write_rates.entry(id).or_default() += rate;
+            }
             self.decide(
                 partition,
                 Action::Reassign(BrokerIds::from_slice(target)),
@@ -508,11 +587,13 @@ impl<'a> Round<'a> {
         }
     }
 
+    /// Returns each broker's load as it will be after the ongoing reassignments.
     fn broker_loads(&self) -> Vec<BrokerLoad> {
-        let percent = |it: &LoadReport| (100.0 * it.used_bytes() / it.total_bytes as f64) as u8;
+        let percent =
+            |report: &LoadReport| (100.0 * report.used_bytes() / report.total_bytes as f64) as u8;
         let mut loads = BTreeMap::new();
         for broker in self.cluster.brokers().map(|broker| broker.identity.id) {
-            let disk_percent = self.seen.reports.get(&broker).map(percent);
+            let disk_percent = self.observation.reports.get(&broker).map(percent);
             loads.insert(
                 broker,
                 BrokerLoad {
@@ -522,7 +603,8 @@ impl<'a> Round<'a> {
                 },
             );
         }
-        for partition in partitions(self.seen) {
+
+        for partition in partitions(self.observation) {
             let load = self.load(partition);
             let replicas = partition.target();
             for (position, id) in replicas.iter().enumerate() {

@@ -47,9 +47,9 @@ pub struct BrokerLoad {
     pub broker: i32,
     /// The number of its replicas.
     pub replicas: usize,
-    /// Their local size.
+    /// The local size of its replicas.
     pub size_bytes: u64,
-    /// What they receive and send, including replication.
+    /// The traffic that its replicas receive and send, including replication.
     pub bytes_per_s: u64,
     /// The current usage of its disk, or `None` if it has not reported.
     pub disk_percent: Option<u8>,
@@ -64,7 +64,7 @@ pub struct MoveStatus {
     pub partition: i32,
     /// The brokers that lose a replica.
     pub from: Vec<i32>,
-    /// The brokers that gain one.
+    /// The brokers that gain a replica.
     pub to: Vec<i32>,
     /// The estimated amount that is still to be copied.
     pub remaining_bytes: u64,
@@ -79,13 +79,13 @@ pub struct Obstacle {
     pub is_blocking: bool,
     /// The number of partitions or brokers that it affects.
     pub count: usize,
-    /// A description of the first of them, and what to do.
+    /// A description of the first affected partition or broker, and what to do.
     pub message: String,
 }
 
 /// The obstacles of a round. Only the first message of each kind is kept, which limits the size of the status.
 #[derive(Default)]
-pub(super) struct Obstacles(pub(super) Vec<Obstacle>);
+pub(super) struct Obstacles(Vec<Obstacle>);
 
 impl Obstacles {
     /// Adds an obstacle that needs an operator.
@@ -93,13 +93,22 @@ impl Obstacles {
         self.add(kind, true, message);
     }
 
-    /// Adds one that is temporary or harmless.
+    /// Adds an obstacle that is temporary or harmless.
     pub(super) fn wait(&mut self, kind: &str, message: String) {
         self.add(kind, false, message);
     }
 
+    /// Returns the number of distinct kinds of obstacles so far.
+    pub(super) fn kind_count(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(super) fn into_vec(self) -> Vec<Obstacle> {
+        self.0
+    }
+
     fn add(&mut self, kind: &str, is_blocking: bool, message: String) {
-        match self.0.iter_mut().find(|it| it.kind == kind) {
+        match self.0.iter_mut().find(|obstacle| obstacle.kind == kind) {
             Some(known) => known.count += 1,
             None => self.0.push(Obstacle {
                 kind: kind.to_owned(),

@@ -7,8 +7,9 @@ use tailwater_security::Rules;
 
 use super::BrokerSettings;
 
-fn parts(text: &str, between: char) -> impl Iterator<Item = &str> {
-    let parts = text.split(between).map(str::trim);
+/// Splits a list, trimming each part and skipping the empty parts.
+fn parts(text: &str, separator: char) -> impl Iterator<Item = &str> {
+    let parts = text.split(separator).map(str::trim);
     parts.filter(|part| !part.is_empty())
 }
 

@@ -86,6 +86,7 @@ pub(crate) fn topic_overrides(
             "Null value not supported for topic configs: {names}"
         )));
     }
+
     let mut overrides = Overrides::new();
     for (name, value) in entries {
         let Some(key) = topic_key(name) else {
@@ -101,16 +102,18 @@ pub(crate) fn topic_overrides(
 
 /// Checks that `min.compaction.lag.ms` does not exceed `max.compaction.lag.ms`.
 fn check_lags(overrides: &Overrides, settings: &BrokerSettings) -> Result<(), MetadataError> {
-    let [min, max] = ["min.compaction.lag.ms", "max.compaction.lag.ms"];
-    if !overrides.contains_key(min) && !overrides.contains_key(max) {
+    const MIN_LAG: &str = "min.compaction.lag.ms";
+    const MAX_LAG: &str = "max.compaction.lag.ms";
+    if !overrides.contains_key(MIN_LAG) && !overrides.contains_key(MAX_LAG) {
         return Ok(());
     }
+
     let config = TopicConfig::resolve(settings, overrides);
-    let least = config.compaction_lag_min_ms;
-    let most = config.compaction_lag_max_ms;
-    if least > most {
+    let min_ms = config.compaction_lag_min_ms;
+    let max_ms = config.compaction_lag_max_ms;
+    if min_ms > max_ms {
         return Err(MetadataError::InvalidConfig(format!(
-            "conflict topic config setting {min} ({least}) > {max} ({most})"
+            "conflict topic config setting {MIN_LAG} ({min_ms}) > {MAX_LAG} ({max_ms})"
         )));
     }
     Ok(())
@@ -130,6 +133,7 @@ pub fn alter_topic(
     settings: &BrokerSettings,
 ) -> Result<Overrides, MetadataError> {
     check_operations(operations)?;
+
     let mut overrides = current.clone();
     for (name, operation, value) in operations {
         let key = topic_key(name);
@@ -143,6 +147,7 @@ pub fn alter_topic(
                 let key = key.ok_or_else(|| unknown_topic_config(name))?;
                 overrides.insert(name.clone(), key.key.parse_stored(text)?);
             }
+            // APPEND or SUBTRACT. Without an override, the list starts as the broker's default.
             operation => {
                 let kind = key.map(|key| key.key.kind);
                 let list = overrides
@@ -156,6 +161,7 @@ pub fn alter_topic(
             }
         }
     }
+
     check_lags(&overrides, settings)?;
     Ok(overrides)
 }
@@ -163,6 +169,7 @@ pub fn alter_topic(
 /// Applies operations to the broker's dynamic configuration.
 fn alter_broker(current: &Overrides, operations: &[Operation]) -> Result<Overrides, MetadataError> {
     check_operations(operations)?;
+
     let mut values = current.clone();
     for (name, operation, value) in operations {
         let text = value.as_deref().unwrap_or_default();
@@ -173,6 +180,7 @@ fn alter_broker(current: &Overrides, operations: &[Operation]) -> Result<Overrid
             SET => {
                 values.insert(name.clone(), broker_value(name, text)?);
             }
+            // APPEND or SUBTRACT.
             operation => {
                 let kind = dynamic_key(name).map(|key| key.kind);
                 let list = values.get(name).cloned().unwrap_or_default();
@@ -208,7 +216,8 @@ pub(crate) fn check_stored_broker(values: &Overrides) -> Result<(), MetadataErro
     check_stored(values, |name| broker_key(name).map(|key| &key.key))
 }
 
-/// Unknown keys, which a newer version may have set, are ignored. Any text can be read as a list.
+/// Checks that each value is in canonical form. Unknown keys are skipped, because a newer version
+/// may have set them. Lists are skipped too, because any text can be read as a list.
 fn check_stored(
     values: &Overrides,
     key_of: fn(&str) -> Option<&'static Key>,
@@ -225,6 +234,7 @@ fn check_stored(
     }
 }
 
+/// Validates one dynamic broker value, and returns it in canonical form.
 fn broker_value(name: &str, text: &str) -> Result<String, MetadataError> {
     let Some(key) = dynamic_key(name) else {
         return Err(MetadataError::InvalidRequest(format!(
@@ -236,6 +246,7 @@ fn broker_value(name: &str, text: &str) -> Result<String, MetadataError> {
         .map_err(|error| MetadataError::InvalidRequest(error.to_string()))
 }
 
+/// Rejects duplicate keys, unknown operations and missing values, with Kafka's messages.
 pub(super) fn check_operations(operations: &[Operation]) -> Result<(), MetadataError> {
     let mut names = BTreeSet::new();
     for (name, operation, value) in operations {
@@ -276,6 +287,7 @@ pub(super) fn merged_list(
             "Can't {word} to key {name} because its type is not LIST."
         )));
     }
+
     let mut words: Vec<&str> = current.split(',').filter(|word| !word.is_empty()).collect();
     let changes = change
         .split(',')

@@ -96,12 +96,19 @@ pub struct BalancerConfig {
     pub mode: BalancerMode,
     /// `balancer.interval.ms`.
     pub interval: Duration,
+    /// `balancer.throttled.rate`.
     pub(crate) bytes_per_s: u64,
+    /// `balancer.cooldown.ms`.
     pub(crate) cooldown: Duration,
+    /// `balancer.dead.broker.timeout.ms`.
     pub(crate) dead_broker_timeout: Duration,
+    /// `balancer.disk.max.percent`, as a fraction.
     pub(crate) disk_ratio_max: f64,
+    /// `balancer.excluded.topics`.
     pub(crate) excluded_topics: BTreeSet<String>,
+    /// `balancer.max.moves`.
     pub(crate) moves_max: usize,
+    /// `balancer.tolerance.percent`, as a fraction.
     pub(crate) tolerance: f64,
 }
 

@@ -15,6 +15,9 @@ use super::topic_keys::TOPIC_KEYS;
 use super::transaction_keys::TRANSACTION_KEYS;
 use crate::MetadataError;
 
+/// The largest edit distance at which a known key is suggested for an unknown name.
+const SUGGESTION_DISTANCE_MAX: usize = 4;
+
 /// A broker configuration key.
 #[derive(Clone, Copy)]
 pub(super) struct BrokerKey {
@@ -43,20 +46,29 @@ pub(super) const fn dynamic(key: Key) -> BrokerKey {
 }
 
 static BROKER_KEYS: LazyLock<BTreeMap<&'static str, BrokerKey>> = LazyLock::new(|| {
-    let own = SERVER_KEYS.iter().chain(CONTROLLER_KEYS).chain(GROUP_KEYS);
-    let own = own.chain(REPLICA_FETCH_KEYS).chain(BALANCER_KEYS);
-    let own = own.chain(TRANSACTION_KEYS).copied();
-    let of_topics = TOPIC_KEYS.iter().filter_map(|topic| {
+    let tables = [
+        SERVER_KEYS,
+        CONTROLLER_KEYS,
+        GROUP_KEYS,
+        REPLICA_FETCH_KEYS,
+        BALANCER_KEYS,
+        TRANSACTION_KEYS,
+    ];
+    let defined = tables.into_iter().flatten().copied();
+
+    // Most topic keys take their default from a broker key, which has the same type and valid values.
+    let topic_defaults = TOPIC_KEYS.iter().filter_map(|topic| {
         let broker = topic.broker.as_ref()?;
         let key = Key {
             name: broker.name,
-            default: topic.key.default.filter(|_| !broker.null),
+            default: if broker.null { None } else { topic.key.default },
             doc: broker.doc,
             ..topic.key
         };
         Some(dynamic(key))
     });
-    let all = own.chain(text_tables()).chain(of_topics);
+
+    let all = defined.chain(text_tables()).chain(topic_defaults);
     all.map(|key| (key.key.name, key)).collect()
 });
 
@@ -73,6 +85,7 @@ pub(super) fn broker_key(name: &str) -> Option<&'static BrokerKey> {
         ..of(Key::no_effect("", STRING, "", ANY, ""))
     };
     const PLUGINS: [&str; 3] = ["rsm.config.", "rlmm.config.", "metrics.context."];
+
     if let Some(key) = BROKER_KEYS.get(name) {
         return Some(key);
     }
@@ -88,21 +101,25 @@ pub(super) fn broker_key(name: &str) -> Option<&'static BrokerKey> {
 
 /// Returns whether the key can be set per listener.
 fn is_per_listener(name: &str) -> bool {
-    let ours = [
+    let prefixes = [
         "ssl.",
         "sasl.",
         "connections.max.reauth.ms",
         "principal.builder.class",
     ];
-    ours.iter().any(|prefix| name.starts_with(prefix))
+    prefixes.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// Resolves a listener-prefixed name (`listener.name.NAME.KEY`) to its base key, `KEY`.
 fn listener_base_key(name: &str) -> Option<&'static BrokerKey> {
-    let (_listener, of_it) = name.strip_prefix("listener.name.")?.split_once('.')?;
+    let (_listener, rest) = name.strip_prefix("listener.name.")?.split_once('.')?;
+    if let Some(key) = BROKER_KEYS.get(rest) {
+        return Some(key);
+    }
+
     // KEY may also be prefixed with a SASL mechanism.
-    let of_mechanism = || BROKER_KEYS.get(of_it.split_once('.')?.1);
-    BROKER_KEYS.get(of_it).or_else(of_mechanism)
+    let (_mechanism, base) = rest.split_once('.')?;
+    BROKER_KEYS.get(base)
 }
 
 /// Keys that Kafka removed in 4.0. An entry that ends in a dot is a prefix.
@@ -127,8 +144,9 @@ const REMOVED_KEYS: &[&str] = &[
 
 /// Returns whether `name` is a key that Kafka removed in 4.0.
 pub(super) fn is_removed_in_kafka_4(name: &str) -> bool {
-    let is = |known: &&str| *known == name || (known.ends_with('.') && name.starts_with(known));
-    REMOVED_KEYS.iter().any(is)
+    let matches_name =
+        |known: &&str| *known == name || (known.ends_with('.') && name.starts_with(known));
+    REMOVED_KEYS.iter().any(matches_name)
 }
 
 /// Returns the error for an unknown key, suggesting the closest known name.
@@ -140,11 +158,12 @@ pub(super) fn unknown_name(name: &str) -> MetadataError {
     MetadataError::InvalidConfig(format!("Unknown broker config name: {name}{hint}"))
 }
 
+/// Returns the known key that is closest to `name`, if it is close enough to be a likely typo.
 fn nearest(name: &str) -> Option<&'static str> {
     let known = BROKER_KEYS.keys();
     known
         .map(|known| (strsim::damerau_levenshtein(known, name), *known))
         .min()
-        .filter(|(distance, _)| *distance <= 4)
+        .filter(|(distance, _)| *distance <= SUGGESTION_DISTANCE_MAX)
         .map(|(_, known)| known)
 }

@@ -1,4 +1,9 @@
 //! The broker's effective settings, resolved from Kafka's broker keys.
+//!
+//! A key's value comes from the first of these sources that has one: this broker's dynamic values,
+//! the cluster-wide dynamic values, the static configuration, and the built-in default.
+//! [`BrokerSettings`] keeps the text from each source, and parses the values that are read often
+//! into typed fields.
 
 use super::balancer::BalancerConfig;
 use super::broker_keys::{broker_key, broker_keys, is_removed_in_kafka_4, unknown_name};
@@ -16,13 +21,18 @@ use tailwater_group::{Assignor, GroupConfig, MigrationPolicy};
 use tailwater_security::Rules;
 use tailwater_transaction::TransactionConfig;
 
+const MINUTE_MS: i64 = 60_000;
+const HOUR_MS: i64 = 60 * MINUTE_MS;
+
 /// The broker's settings: static values from the configuration file, environment and flags, plus dynamic values set at
 /// run time. Immutable; a change creates a new instance.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BrokerSettings {
+    /// The values from the configuration file, the environment and the flags.
     statics: BTreeMap<String, String>,
-    /// The dynamic cluster-wide defaults (resource name ""). The next field holds this broker's own dynamic values.
+    /// The dynamic cluster-wide defaults (resource name "").
     dynamic_default: BTreeMap<String, String>,
+    /// This broker's own dynamic values.
     dynamic_broker: BTreeMap<String, String>,
     /// Whether these are the settings of a cluster's node, which ignores its static [`MIN_ISR_CONFIG`].
     is_clustered: bool,
@@ -112,6 +122,8 @@ impl BrokerSettings {
             }
             statics.insert(name.clone(), value);
         }
+
+        // Some values of this key are actions, which cannot be configured statically.
         BucketConflict::of(statics.get(BUCKET_CONFLICT_CONFIG).map(String::as_str))?;
         Ok(Self::new(
             statics,
@@ -176,7 +188,7 @@ impl BrokerSettings {
     }
 
     /// Returns the name, default (`None` for null) and description of every key that has an effect,
-    /// except the one for tests.
+    /// except the key that exists only for tests.
     pub fn documented() -> impl Iterator<Item = (&'static str, Option<&'static str>, &'static str)>
     {
         let works = broker_keys().filter(|key| key.key.effect == Effect::Works);
@@ -270,19 +282,19 @@ impl BrokerSettings {
 
     /// Returns the value from each configuration source, highest precedence first.
     pub(super) fn sources(&self, name: &str) -> Vec<(Option<&str>, ConfigSource)> {
-        let set = [
+        let by_precedence = [
             (&self.dynamic_broker, ConfigSource::DynamicBroker),
             (&self.dynamic_default, ConfigSource::DynamicDefaultBroker),
             (&self.statics, ConfigSource::StaticBroker),
         ];
-        let mut found: Vec<_> = set
-            .iter()
-            .filter_map(|(values, source)| {
-                values
-                    .get(name)
-                    .map(|value| (Some(value.as_str()), *source))
-            })
-            .collect();
+        let mut found = Vec::new();
+        for (values, source) in by_precedence {
+            if let Some(value) = values.get(name) {
+                found.push((Some(value.as_str()), source));
+            }
+        }
+
+        // All nodes of a cluster must agree on this key, so only its cluster-wide value counts.
         if self.is_clustered && name == MIN_ISR_CONFIG {
             found.retain(|(_, source)| *source == ConfigSource::DynamicDefaultBroker);
         }
@@ -297,6 +309,8 @@ impl BrokerSettings {
         self.is_clustered && self.dynamic_default.contains_key(REPLICATED_MARKER)
     }
 
+    /// Returns a key's built-in default. The defaults for replication are higher in a cluster that
+    /// has had three voters.
     fn default_value(&self, name: &str) -> Option<&'static str> {
         let replicated = match name {
             "default.replication.factor"
@@ -305,9 +319,10 @@ impl BrokerSettings {
             "transaction.state.log.min.isr" => Some("2"),
             _ => None,
         };
-        replicated
-            .filter(|_| self.replicates_by_default())
-            .or_else(|| broker_key(name)?.key.default)
+        if replicated.is_some() && self.replicates_by_default() {
+            return replicated;
+        }
+        broker_key(name)?.key.default
     }
 
     /// Returns the value of a topic key for topics without an override. Kafka's older keys in hours and minutes apply
@@ -318,20 +333,23 @@ impl BrokerSettings {
         if let Some(value) = broker.and_then(|broker| self.value(broker.name)) {
             return Some(value.to_owned());
         }
-        let hour = 3_600_000;
-        let longer = match name {
+
+        let from_older_key_ms = match name {
             "retention.ms" => self
-                .in_ms("log.retention.minutes", 60_000)
-                .or_else(|| self.in_ms("log.retention.hours", hour)),
-            "segment.ms" => self.in_ms("log.roll.hours", hour),
+                .in_ms("log.retention.minutes", MINUTE_MS)
+                .or_else(|| self.in_ms("log.retention.hours", HOUR_MS)),
+            "segment.ms" => self.in_ms("log.roll.hours", HOUR_MS),
             _ => None,
         };
-        longer
-            .map(|ms| ms.to_string())
-            .or_else(|| key.key.default.map(str::to_owned))
+        match from_older_key_ms {
+            Some(ms) => Some(ms.to_string()),
+            None => key.key.default.map(str::to_owned),
+        }
     }
 
-    fn in_ms(&self, name: &str, unit: i64) -> Option<i64> {
+    /// Converts the value of a key whose unit is `unit_ms` to milliseconds. Any negative value
+    /// becomes -1 (unlimited).
+    fn in_ms(&self, name: &str, unit_ms: i64) -> Option<i64> {
         let number: i64 = self
             .value(name)?
             .parse()
@@ -339,7 +357,7 @@ impl BrokerSettings {
         Some(if number < 0 {
             -1
         } else {
-            number.saturating_mul(unit)
+            number.saturating_mul(unit_ms)
         })
     }
 
@@ -349,6 +367,7 @@ impl BrokerSettings {
         dynamic_broker: BTreeMap<String, String>,
         batch_bytes_max: i32,
     ) -> Self {
+        // The typed fields start as placeholders, because resolving them needs the lookup methods of a complete value.
         let mut settings = Self {
             statics,
             dynamic_default,
@@ -382,6 +401,8 @@ impl BrokerSettings {
             groups: GroupConfig::default(),
             batch_bytes_max,
         };
+
+        // Topics, fetching and storage.
         settings.auto_create_topics = settings.value("auto.create.topics.enable") == Some("true");
         settings.delete_topics = settings.value("delete.topic.enable") == Some("true");
         settings.num_partitions = settings.number("num.partitions");
@@ -395,15 +416,21 @@ impl BrokerSettings {
         settings.balancer = BalancerConfig::resolve(&settings);
         settings.described_partitions_max = settings.number("max.request.partition.size.limit");
         settings.producer_id_expiration_ms = settings.number("producer.id.expiration.ms");
+
+        // Replication and retention.
         settings.replica_lag_max =
             Duration::from_millis(settings.number("replica.lag.time.max.ms"));
         settings.replica_stall_max =
             Duration::from_millis(settings.number("replica.stall.time.max.ms"));
         settings.retention_check_interval_ms = settings.number("log.retention.check.interval.ms");
+
+        // Connections.
         settings.request_bytes_max = settings.number("socket.request.max.bytes");
         settings.connections_max = settings.number("max.connections");
         settings.connections_per_ip_max = settings.number("max.connections.per.ip");
         settings.connections_max_idle_ms = settings.number("connections.max.idle.ms");
+
+        // Security.
         settings.access = settings.access_rules();
         let delay_ms = settings.number("connection.failed.authentication.delay.ms");
         settings.failed_authentication_delay = Duration::from_millis(delay_ms);
@@ -414,6 +441,8 @@ impl BrokerSettings {
             "expiry.check.interval.ms",
         ]
         .map(|name| settings.number(&format!("delegation.token.{name}")));
+
+        // Quotas and groups.
         settings.connection_rate_max = settings.number("max.connection.creation.rate");
         settings.quota_window = settings.window("quota.window");
         settings.mutation_window = settings.window("controller.quota.window");
@@ -444,7 +473,7 @@ impl BrokerSettings {
                 .and_then(MigrationPolicy::by_name)
                 .expect("key has a valid migration policy"),
             offset_metadata_max: self.number("offset.metadata.max.bytes"),
-            offsets_retention_ms: retention_minutes * 60_000,
+            offsets_retention_ms: retention_minutes * MINUTE_MS,
             offsets_retention_check_ms: self.number("offsets.retention.check.interval.ms"),
             ..GroupConfig::default()
         }

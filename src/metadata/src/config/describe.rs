@@ -43,6 +43,8 @@ fn topic_entry(
     listing: Listing<'_>,
 ) -> ConfigEntry {
     let name = key.key.name;
+
+    // The synonyms are the values from each source, highest precedence first.
     let mut synonyms = Vec::new();
     if let Some(value) = overrides.get(name) {
         synonyms.push((
@@ -56,6 +58,7 @@ fn topic_entry(
             synonyms.push((broker.name.to_owned(), value.map(str::to_owned), source));
         }
     }
+
     let value = overrides
         .get(name)
         .cloned()
@@ -83,10 +86,13 @@ pub fn broker_entries(
     // Tools ask for these keys by name, also to find out whether the broker supports a feature.
     let probed = [super::MAINTENANCE_CONFIG, "allow.everyone.if.no.acl.found"];
     let is_probed = |name| probed.contains(&name) && listing.names.is_some();
+
     let mut keys: Vec<_> = broker_keys()
         .filter(|key| key.listed || is_set(key.key.name) || is_probed(key.key.name))
         .filter(|key| listing.wants(key.key.name))
         .collect();
+
+    // The cluster-wide scope lists only the keys that are set in it.
     if scope == BrokerScope::AllBrokers {
         let set = settings.dynamic(scope);
         keys.retain(|key| set.contains_key(key.key.name));
@@ -103,6 +109,7 @@ fn broker_entry(
     listing: Listing<'_>,
 ) -> ConfigEntry {
     let key = broker_key(name).expect("name comes from the key table");
+
     let mut sources = settings.sources(name);
     if scope == BrokerScope::AllBrokers {
         sources.retain(|(_, source)| *source == ConfigSource::DynamicDefaultBroker);
@@ -114,6 +121,7 @@ fn broker_entry(
     let source = sources
         .first()
         .map_or(ConfigSource::Default, |(_, source)| *source);
+
     let synonyms = sources
         .into_iter()
         .map(|(value, source)| (name.to_owned(), value.map(str::to_owned), source))
@@ -121,9 +129,10 @@ fn broker_entry(
     entry(&key.key, value, source, !key.dynamic, synonyms, listing)
 }
 
+/// Builds an entry. Hides the values of a password, and leaves out what `listing` does not ask for.
 pub(super) fn entry(
     key: &Key,
-    value: Option<String>,
+    mut value: Option<String>,
     source: ConfigSource,
     read_only: bool,
     mut synonyms: Vec<(String, Option<String>, ConfigSource)>,
@@ -131,11 +140,15 @@ pub(super) fn entry(
 ) -> ConfigEntry {
     let sensitive = key.kind == ConfigType::Password;
     if sensitive {
-        synonyms.iter_mut().for_each(|(_, value, _)| *value = None);
+        value = None;
+        for (_, synonym_value, _) in &mut synonyms {
+            *synonym_value = None;
+        }
     }
+
     ConfigEntry {
         name: key.name.to_owned(),
-        value: value.filter(|_| !sensitive),
+        value,
         read_only,
         source,
         sensitive,

@@ -89,6 +89,7 @@ pub(super) enum Effect {
 }
 
 impl Key {
+    /// Defines an implemented key.
     pub(super) const fn works(
         name: &'static str,
         kind: ConfigType,
@@ -174,6 +175,7 @@ impl Key {
             ConfigType::String | ConfigType::Class => self.parse_word(text)?,
             ConfigType::Password => HIDDEN.to_owned(),
         };
+
         // For a key that must stay null, an empty value counts as null.
         if self.effect == Effect::OnlyDefault && value != self.default.unwrap_or_default() {
             let supported = match self.default {
@@ -210,6 +212,7 @@ impl Key {
                 .is_ok_and(|bytes| bytes > batch_bytes_max)
     }
 
+    /// Returns Kafka's error for an invalid value of this key.
     pub(super) fn invalid(&self, value: &str, why: &str) -> MetadataError {
         MetadataError::InvalidConfig(format!(
             "Invalid value {value} for configuration {}: {why}",
@@ -236,6 +239,7 @@ impl Key {
         let Ok(number) = parsed else {
             return Err(self.invalid(raw, &format!("Not a number of type {word}")));
         };
+
         match self.check {
             Check::Range { min, .. } if number < min => Err(self.invalid(
                 &number.to_string(),
@@ -261,6 +265,7 @@ impl Key {
         let Ok(number) = digits.parse::<f64>() else {
             return Err(self.invalid(raw, "Not a number of type DOUBLE"));
         };
+
         let shown = canonical_double(number);
         if !matches!(self.check, Check::Ratio) {
             return Ok(shown);
@@ -280,6 +285,7 @@ impl Key {
         } else {
             text.split(',').map(str::trim).collect()
         };
+
         match self.check {
             Check::ListOf(allowed) => {
                 if let Some(word) = words.iter().find(|word| !allowed.contains(word)) {
@@ -303,6 +309,8 @@ impl Key {
         Ok(words.join(","))
     }
 
+    /// Validates a string or class name. A value from a fixed set is returned in the spelling of
+    /// that set.
     fn parse_word(&self, text: &str) -> Result<String, MetadataError> {
         let (allowed, found) = match self.check {
             Check::OneOf(allowed) => (allowed, allowed.iter().find(|word| **word == text)),
@@ -311,29 +319,26 @@ impl Key {
                 (allowed, allowed.iter().find(same))
             }
             Check::Principals => {
-                let checked = access::principals(text);
-                return checked
-                    .map(|_| text.to_owned())
-                    .map_err(|why| self.invalid(text, &why));
+                access::principals(text).map_err(|why| self.invalid(text, &why))?;
+                return Ok(text.to_owned());
             }
             Check::Roles => {
-                let checked = access::roles(text);
-                return checked
-                    .map(|_| text.to_owned())
-                    .map_err(|why| self.invalid(text, &why));
+                access::roles(text).map_err(|why| self.invalid(text, &why))?;
+                return Ok(text.to_owned());
             }
             _ => return Ok(text.to_owned()),
         };
-        let why = || {
-            let names = allowed.iter().copied().filter(|name| !name.is_empty());
-            format!(
-                "String must be one of: {}",
-                names.collect::<Vec<_>>().join(", ")
-            )
-        };
-        found
-            .map(|word| (*word).to_owned())
-            .ok_or_else(|| self.invalid(text, &why()))
+        if let Some(word) = found {
+            return Ok((*word).to_owned());
+        }
+
+        let names: Vec<_> = allowed
+            .iter()
+            .copied()
+            .filter(|name| !name.is_empty())
+            .collect();
+        let why = format!("String must be one of: {}", names.join(", "));
+        Err(self.invalid(text, &why))
     }
 }
 

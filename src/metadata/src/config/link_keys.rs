@@ -36,7 +36,7 @@ pub(super) const LINK_KEYS: &[Key] = &[
         BOOLEAN,
         "false",
         ANY,
-        "Whether the link leaves the source alone.",
+        "Whether mirroring and syncing from the source are paused.",
     ),
     Key::works(
         "refresh.ms",
@@ -88,7 +88,7 @@ pub(super) const LINK_KEYS: &[Key] = &[
     ),
 ];
 
-/// Returns the default of a link's key, unless the key is required.
+/// Returns the default of a link's key, or `None` if the key is required or unknown.
 pub(crate) fn link_default(name: &str) -> Option<&'static str> {
     LINK_KEYS.iter().find(|key| key.name == name)?.default
 }

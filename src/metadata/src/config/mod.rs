@@ -1,4 +1,9 @@
 //! Topic and broker configuration: key definitions, validation and effective values.
+//!
+//! The `*_keys` modules are tables that define each key's type, default and allowed values. `alter`
+//! validates a change against those tables and produces [`Overrides`] in canonical form.
+//! [`BrokerSettings`] and [`TopicConfig`] hold the effective values that result, and `describe`
+//! reports them together with their sources.
 
 mod access;
 mod alter;

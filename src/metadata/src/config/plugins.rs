@@ -76,6 +76,7 @@ pub(super) fn check(name: &str, key: &str, value: &str) -> Result<(), MetadataEr
     let Some(builtins) = builtins(name, key) else {
         return Ok(());
     };
+
     // Java matches algorithm names case-insensitively.
     let is_builtin = |builtin: &&str| {
         if key.ends_with(".algorithm") {
@@ -87,6 +88,7 @@ pub(super) fn check(name: &str, key: &str, value: &str) -> Result<(), MetadataEr
     if value.is_empty() || builtins.iter().any(is_builtin) {
         return Ok(());
     }
+
     let alternatives = match builtins {
         [] => String::new(),
         _ => format!(", or set it to one of: {}", builtins.join(", ")),

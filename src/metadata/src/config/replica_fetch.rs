@@ -48,6 +48,8 @@ pub(super) const REPLICA_FETCH_KEYS: &[BrokerKey] = &[
     )),
 ];
 
+/// Defines an unlisted dynamic key for a rate in bytes per second. Its default, `i64::MAX`, means
+/// unlimited.
 const fn throttle_key(name: &'static str, doc: &'static str) -> BrokerKey {
     let mut key = dynamic(Key::works(
         name,

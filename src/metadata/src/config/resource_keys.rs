@@ -18,7 +18,7 @@ use crate::{MetadataError, MetadataImage, check_topic_name};
 
 /// The group configuration that names the dead-letter topic.
 pub const DEAD_LETTER_TOPIC_CONFIG: &str = "errors.deadletterqueue.topic.name";
-/// Whether dead letters have the contents of their records.
+/// The group configuration that says whether a dead letter includes the contents of its record.
 pub const DEAD_LETTER_COPY_CONFIG: &str = "errors.deadletterqueue.copy.record.enable";
 /// The hidden group configuration in which the broker records who has set the dead-letter topic.
 pub const DEAD_LETTER_OWNER_CONFIG: &str = "errors.deadletterqueue.owner";
@@ -84,7 +84,7 @@ const GROUP_KEYS: &[Key] = &[
         "share.delivery.count.limit",
         INT,
         between(2, 25),
-        "How often a record is delivered before it is archived.",
+        "The number of times that a record is delivered before it is archived.",
     ),
     Key::works_null("share.heartbeat.interval.ms", INT, at_least(1), HEARTBEAT),
     Key::works(
@@ -169,19 +169,24 @@ fn keys_of(kind: ResourceKind) -> &'static [Key] {
     }
 }
 
+/// Returns the value of the broker key `group.NAME`, if there is such a key.
 fn broker_value<'a>(settings: &'a BrokerSettings, name: &str) -> Option<&'a str> {
     settings.value(broker_key(&format!("group.{name}"))?.key.name)
 }
 
+/// Returns a key's value from the resource's own `values`, or else from the broker, or else its
+/// default.
 fn effective<'a>(
     settings: &'a BrokerSettings,
     kind: ResourceKind,
     values: Option<&'a Overrides>,
     name: &str,
 ) -> Option<&'a str> {
-    let own = values.and_then(|it| it.get(name)).map(String::as_str);
+    let own = values
+        .and_then(|values| values.get(name))
+        .map(String::as_str);
     own.or_else(|| broker_value(settings, name))
-        .or_else(|| keys_of(kind).iter().find(|it| it.name == name)?.default)
+        .or_else(|| keys_of(kind).iter().find(|key| key.name == name)?.default)
 }
 
 /// The value of `share.auto.offset.reset`.
@@ -204,6 +209,7 @@ impl std::str::FromStr for ShareStart {
             "latest" => return Ok(Self::Latest),
             _ => text.strip_prefix("by_duration:").ok_or(())?,
         };
+
         let span = jiff::fmt::temporal::SpanParser::new()
             .parse_span(duration)
             .map_err(drop)?;
@@ -240,28 +246,28 @@ impl MetadataImage {
     ) -> Result<Vec<ConfigEntry>, MetadataError> {
         check_resource_name(resource)?;
         let values = self.resource_overrides(resource);
-        let keys = keys_of(resource.kind)
-            .iter()
-            .filter(|it| listing.wants(it.name) && it.name != DEAD_LETTER_OWNER_CONFIG);
-        Ok(keys
-            .map(|key| {
-                let source = match values.is_some_and(|it| it.contains_key(key.name)) {
-                    true if resource.kind == ResourceKind::GROUP => ConfigSource::DynamicGroup,
-                    true => ConfigSource::DynamicClientMetrics,
-                    false => ConfigSource::Default,
-                };
-                let value =
-                    effective(self.settings(), resource.kind, values, key.name).map(str::to_owned);
-                describe::entry(
-                    key,
-                    value.clone(),
-                    source,
-                    false,
-                    vec![(key.name.to_owned(), value, source)],
-                    listing,
-                )
-            })
-            .collect())
+
+        let mut entries = Vec::new();
+        for key in keys_of(resource.kind) {
+            if !listing.wants(key.name) || key.name == DEAD_LETTER_OWNER_CONFIG {
+                continue;
+            }
+            let is_set = values.is_some_and(|values| values.contains_key(key.name));
+            let source = if !is_set {
+                ConfigSource::Default
+            } else if resource.kind == ResourceKind::GROUP {
+                ConfigSource::DynamicGroup
+            } else {
+                ConfigSource::DynamicClientMetrics
+            };
+            let value =
+                effective(self.settings(), resource.kind, values, key.name).map(str::to_owned);
+            let synonyms = vec![(key.name.to_owned(), value.clone(), source)];
+            entries.push(describe::entry(
+                key, value, source, false, synonyms, listing,
+            ));
+        }
+        Ok(entries)
     }
 }
 
@@ -279,18 +285,21 @@ pub(crate) fn check_stored_resource(
     kind: ResourceKind,
     values: &Overrides,
 ) -> Result<(), MetadataError> {
-    let is_invalid = |key: &&Key| {
-        values.get(key.name).is_some_and(|text| {
-            key.parse(text).as_ref() != Ok(text)
-                || key.name == "share.auto.offset.reset" && text.parse::<ShareStart>().is_err()
-        })
-    };
-    keys_of(kind).iter().find(is_invalid).map_or(Ok(()), |key| {
-        Err(MetadataError::StoredMetadata(format!(
-            "invalid value of {}",
-            key.name
-        )))
-    })
+    for key in keys_of(kind) {
+        let Some(text) = values.get(key.name) else {
+            continue;
+        };
+        let is_canonical = key.parse(text).as_ref() == Ok(text);
+        let is_bad_start =
+            key.name == "share.auto.offset.reset" && text.parse::<ShareStart>().is_err();
+        if !is_canonical || is_bad_start {
+            return Err(MetadataError::StoredMetadata(format!(
+                "invalid value of {}",
+                key.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 impl Alteration {
@@ -301,6 +310,8 @@ impl Alteration {
         image: &MetadataImage,
     ) -> Result<Overrides, MetadataError> {
         check_resource_name(resource)?;
+
+        // A replacement is the same as setting each entry on an empty configuration.
         let (mut values, operations) = match self {
             Self::Replace(entries) => (
                 Overrides::new(),
@@ -319,51 +330,66 @@ impl Alteration {
             ),
         };
         check_operations(&operations)?;
+
         for (name, operation, value) in operations {
             let current = values.remove(&name).unwrap_or_default();
             let mut text = value.unwrap_or_default();
             if operation == DELETE {
                 continue;
             }
-            let key = keys_of(resource.kind).iter().find(|it| it.name == name);
+
+            let key = keys_of(resource.kind).iter().find(|key| key.name == name);
             let key = key.ok_or_else(|| {
                 MetadataError::InvalidConfig(format!("Unknown config name: {name}"))
             })?;
             if operation != SET {
                 text = merged_list(&name, Some(key.kind), operation, &current, &text)?;
             }
+
+            // Kafka's error code for an invalid value depends on the kind of resource.
             let value = key.parse_stored(&text).map_err(|error| {
-                if resource.kind != ResourceKind::CLIENT_METRICS {
-                    error
-                } else {
+                if resource.kind == ResourceKind::CLIENT_METRICS {
                     MetadataError::InvalidRequest(error.to_string())
+                } else {
+                    error
                 }
             })?;
             check_value(&name, &value, image.settings())
                 .map_err(|why| key.invalid(&value, &why))?;
             values.insert(name, value);
         }
-        for kind in ["consumer", "share", "streams"] {
-            let names =
-                ["heartbeat.interval.ms", "session.timeout.ms"].map(|it| format!("{kind}.{it}"));
-            let number = |name| {
-                effective(image.settings(), resource.kind, Some(&values), name)?
-                    .parse::<i32>()
-                    .ok()
-            };
-            if names.iter().any(|it| values.contains_key(it))
-                && number(&names[0]) >= number(&names[1])
-            {
-                return Err(MetadataError::InvalidConfig(format!(
-                    "{} must be less than {}",
-                    names[0], names[1]
-                )));
-            }
-        }
+
+        check_heartbeat_intervals(resource.kind, &values, image.settings())?;
         Ok(values)
     }
 }
 
+/// Checks that the heartbeat interval is below the session timeout, for each group protocol for which `values` sets
+/// either of them.
+fn check_heartbeat_intervals(
+    kind: ResourceKind,
+    values: &Overrides,
+    settings: &BrokerSettings,
+) -> Result<(), MetadataError> {
+    let number = |name: &str| {
+        effective(settings, kind, Some(values), name)?
+            .parse::<i32>()
+            .ok()
+    };
+    for protocol in ["consumer", "share", "streams"] {
+        let heartbeat = format!("{protocol}.heartbeat.interval.ms");
+        let session = format!("{protocol}.session.timeout.ms");
+        let is_set = values.contains_key(&heartbeat) || values.contains_key(&session);
+        if is_set && number(&heartbeat) >= number(&session) {
+            return Err(MetadataError::InvalidConfig(format!(
+                "{heartbeat} must be less than {session}"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Checks the rules that a key's definition cannot express. The error says what was expected.
 fn check_value(name: &str, value: &str, settings: &BrokerSettings) -> Result<(), String> {
     match name {
         "share.auto.offset.reset" if value.parse::<ShareStart>().is_err() => {
@@ -392,17 +418,38 @@ fn check_value(name: &str, value: &str, settings: &BrokerSettings) -> Result<(),
         }
         _ => {}
     }
-    if let (Some((kind, rest)), Ok(number)) = (name.split_once('.'), value.parse::<i64>()) {
-        for (bound, words, sign) in [("min", "at least", -1), ("max", "at most", 1)] {
-            let key = format!("{kind}.{bound}.{}", rest.trim_start_matches("num."));
-            if let Some(limit) = broker_value(settings, &key).and_then(|it| it.parse::<i64>().ok())
-                && (number - limit).signum() == sign
-            {
-                return Err(format!(
-                    "Value must be {words} {limit}, the broker's group.{key}"
-                ));
-            }
-        }
+    check_broker_bounds(name, value, settings)
+}
+
+/// Checks the number in `KIND.NAME` against the broker's `group.KIND.min.NAME` and `group.KIND.max.NAME`, where those
+/// keys exist.
+fn check_broker_bounds(name: &str, value: &str, settings: &BrokerSettings) -> Result<(), String> {
+    let Some((kind, rest)) = name.split_once('.') else {
+        return Ok(());
+    };
+    let Ok(number) = value.parse::<i64>() else {
+        return Ok(());
+    };
+
+    // The bound of `streams.num.standby.replicas` is `group.streams.max.standby.replicas`.
+    let rest = rest.trim_start_matches("num.");
+    let limit_of = |key: &str| broker_value(settings, key)?.parse::<i64>().ok();
+
+    let min_key = format!("{kind}.min.{rest}");
+    if let Some(min) = limit_of(&min_key)
+        && number < min
+    {
+        return Err(format!(
+            "Value must be at least {min}, the broker's group.{min_key}"
+        ));
+    }
+    let max_key = format!("{kind}.max.{rest}");
+    if let Some(max) = limit_of(&max_key)
+        && number > max
+    {
+        return Err(format!(
+            "Value must be at most {max}, the broker's group.{max_key}"
+        ));
     }
     Ok(())
 }

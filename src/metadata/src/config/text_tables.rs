@@ -1,10 +1,15 @@
-//! Parses the text key tables: `without_effect.txt` (Kafka keys that have no effect) and `security.txt` (authentication
-//! and authorization keys).
+//! Parses the text key tables: `without_effect.txt` (Kafka keys that have no effect),
+//! `security.txt` (authentication and authorization keys) and `groups.txt` (further group keys).
+//!
+//! A row is `NAME TYPE DEFAULT ALLOWED`, optionally followed by the flags `dynamic` and `unlisted`.
+//! A line that starts with `= ` gives the description of the rows below it, and a line that starts
+//! with `#` is a comment.
 
 use super::broker_keys::{BrokerKey, of};
 use super::key::*;
 
-/// Returns the keys of both tables. They are compiled in, so a malformed line panics and fails every test.
+/// Returns the keys of all tables. The tables are compiled in, so a malformed line panics and fails
+/// every test.
 pub(super) fn text_tables() -> impl Iterator<Item = BrokerKey> {
     let working = rows(include_str!("security.txt"))
         .chain(rows(include_str!("groups.txt")))
@@ -16,29 +21,31 @@ pub(super) fn text_tables() -> impl Iterator<Item = BrokerKey> {
 }
 
 fn rows(table: &'static str) -> impl Iterator<Item = BrokerKey> {
-    let mut why = "";
+    let mut description = "";
     table.lines().filter_map(move |line| {
         if let Some(reason) = line.strip_prefix("= ") {
-            why = reason;
+            description = reason;
         }
         let is_row = !line.is_empty() && !line.starts_with(['#', '=']);
-        is_row.then(|| row(line, why))
+        is_row.then(|| row(line, description))
     })
 }
 
-fn row(line: &'static str, why: &'static str) -> BrokerKey {
+fn row(line: &'static str, description: &'static str) -> BrokerKey {
     let mut columns = line.split(' ');
     let mut column = || columns.next().expect("row has at least four columns");
     let name = column();
     let kind = kind(column());
     let default = column();
     let allowed = column();
-    let mut key = Key::no_effect(name, kind, default, check(kind, allowed), why);
+
+    let mut key = Key::no_effect(name, kind, default, check(kind, allowed), description);
     key.default = match default {
         "null" => None,
         "empty" => Some(""),
         default => Some(default),
     };
+
     let mut key = of(key);
     for word in columns {
         match word {
@@ -65,6 +72,7 @@ fn kind(word: &str) -> ConfigType {
     }
 }
 
+/// Parses the ALLOWED column: a keyword, a range `MIN..MAX` or `MIN..`, or alternatives `a|b|c`.
 fn check(kind: ConfigType, allowed: &'static str) -> Check {
     match allowed {
         "any" => return ANY,
@@ -72,6 +80,7 @@ fn check(kind: ConfigType, allowed: &'static str) -> Check {
         "roles" => return Check::Roles,
         _ => {}
     }
+
     let Some((min, max)) = allowed.split_once("..") else {
         let words: &'static [&'static str] = allowed.split('|').collect::<Vec<_>>().leak();
         return match kind {
@@ -79,6 +88,7 @@ fn check(kind: ConfigType, allowed: &'static str) -> Check {
             _ => Check::OneOf(words),
         };
     };
+
     let number = |text: &str| text.parse().expect("range limit is a number");
     match max {
         "" => at_least(number(min)),

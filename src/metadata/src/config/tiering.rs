@@ -13,7 +13,8 @@ pub const REMOTE_STORAGE_SYSTEM_CONFIG: &str = "remote.log.storage.system.enable
 /// The broker key that holds a [`BucketConflict`], and by which the operator resolves it.
 pub const BUCKET_CONFLICT_CONFIG: &str = "remote.storage.conflict";
 
-/// Whether another copy of the cluster has used the bucket. Unless there is no conflict, the bucket is only read.
+/// Whether another copy of the cluster has used the bucket. In every state except `None`, this
+/// cluster only reads the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BucketConflict {
     /// The bucket belongs to this cluster.
@@ -41,7 +42,7 @@ impl BucketConflict {
     }
 }
 
-/// Returns whether a topic with these overrides is tiered, which a diskless one also is.
+/// Returns whether a topic with these overrides is tiered. A diskless topic counts as tiered.
 pub(crate) fn is_tiered(overrides: &Overrides) -> bool {
     storage_mode(overrides) != "local"
 }
@@ -50,7 +51,8 @@ pub(crate) fn is_diskless(overrides: &Overrides) -> bool {
     storage_mode(overrides) == "diskless"
 }
 
-/// Returns the mode that either of its two keys selects. Neither has a broker default.
+/// Returns the mode that `storage.mode` or `remote.storage.enable` selects. Neither key has a
+/// broker default.
 fn storage_mode(overrides: &Overrides) -> &str {
     match overrides.get(STORAGE_MODE_CONFIG) {
         Some(mode) => mode,
@@ -120,12 +122,14 @@ pub(crate) fn check_topic(
     Ok(())
 }
 
+/// Checks the requirements of a tiered topic. The error is Kafka's message.
 fn check_tiered_topic(overrides: &Overrides, settings: &BrokerSettings) -> Result<(), String> {
     if !settings.has_remote_storage() {
         let message = "Tiered Storage functionality is disabled in the broker. \
             Topic cannot be configured with remote log storage.";
         return Err(message.to_owned());
     }
+
     let policy = overrides.get("cleanup.policy").cloned();
     let policy = policy.or_else(|| settings.topic_value("cleanup.policy"));
     if policy.is_some_and(|policy| policy.contains("compact")) {
@@ -133,35 +137,50 @@ fn check_tiered_topic(overrides: &Overrides, settings: &BrokerSettings) -> Resul
             or cleanup.policy being an empty list.";
         return Err(message.to_owned());
     }
+
     let config = TopicConfig::resolve(settings, overrides);
     check_local_retention(&config, "")?;
-    match retentions(&config)
-        .into_iter()
-        .find(|(_, local, total)| local != total)
-    {
-        Some((unit, ..)) if config.remote_copy_disable => Err(format!(
-            "When `remote.log.copy.disable` is set to true, the `local.retention.{unit}` and `retention.{unit}` \
-             must be set to the identical value because there will be no more logs copied to the remote storage."
-        )),
-        _ => Ok(()),
+
+    // Without uploads, local retention is all the retention there is, so the two must be equal.
+    if config.remote_copy_disable {
+        for Retention { unit, local, total } in retentions(&config) {
+            if local != total {
+                return Err(format!(
+                    "When `remote.log.copy.disable` is set to true, the `local.retention.{unit}` and `retention.{unit}` \
+                         must be set to the identical value because there will be no more logs copied to the remote storage."
+                ));
+            }
+        }
     }
+    Ok(())
 }
 
-/// Returns the unit, the local retention and the total retention, by size and by time.
-fn retentions(config: &TopicConfig) -> [(&'static str, i64, i64); 2] {
+/// A topic's local and total retention, either by size or by time. A negative value means unlimited.
+struct Retention {
+    /// The suffix of the keys: `bytes` or `ms`.
+    unit: &'static str,
+    local: i64,
+    total: i64,
+}
+
+fn retentions(config: &TopicConfig) -> [Retention; 2] {
     [
-        (
-            "bytes",
-            config.local_retention_bytes,
-            config.retention_bytes,
-        ),
-        ("ms", config.local_retention_ms, config.retention_ms),
+        Retention {
+            unit: "bytes",
+            local: config.local_retention_bytes,
+            total: config.retention_bytes,
+        },
+        Retention {
+            unit: "ms",
+            local: config.local_retention_ms,
+            total: config.retention_ms,
+        },
     ]
 }
 
 /// Checks that local retention is within total retention. `prefix` precedes the key names in the message.
 fn check_local_retention(config: &TopicConfig, prefix: &str) -> Result<(), String> {
-    for (unit, local, total) in retentions(config) {
+    for Retention { unit, local, total } in retentions(config) {
         if total < 0 || (0..=total).contains(&local) {
             continue;
         }

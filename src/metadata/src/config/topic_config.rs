@@ -8,6 +8,8 @@ use std::sync::Arc;
 const DISKLESS_SEGMENT_BYTES_MAX: i32 = 64 << 20;
 /// The default local retention of a diskless topic, whose local log is only a cache.
 const DISKLESS_LOCAL_RETENTION_MS: i64 = 600_000;
+/// The value of `local.retention.*` that means the same as the total retention.
+const SAME_AS_TOTAL_RETENTION: i64 = -2;
 
 /// A topic's effective configuration: its overrides applied on top of the broker's defaults.
 #[derive(Clone, Debug, PartialEq)]
@@ -115,22 +117,13 @@ impl TopicConfig {
             settings,
             overrides,
         };
-        let level =
-            |name| i32::try_from(resolver.number(name)).expect("key's valid range fits in i32");
-        let compression = match resolver.text("compression.type").as_str() {
-            "uncompressed" => Compression::Uncompressed,
-            "gzip" => Compression::Gzip(level("compression.gzip.level")),
-            "snappy" => Compression::Snappy,
-            "lz4" => Compression::Lz4(level("compression.lz4.level")),
-            "zstd" => Compression::Zstd(level("compression.zstd.level")),
-            _ => Compression::Producer,
-        };
         let policy = resolver.text("cleanup.policy");
         // Any `flush.messages` limit is satisfied by disabling write caching, which leaves no record unsynced.
         let may_wait = resolver.number("flush.messages") == i64::MAX;
         let throttled = |name| ThrottledReplicas::parse(&resolver.text(name));
         let has_policy = |wanted| policy.split(',').any(|word| word == wanted);
         let remote_storage_enable = super::tiering::is_tiered(overrides);
+
         Self {
             delete: has_policy("delete"),
             // A restart can change the static default policy, which must not start compacting a tiered topic.
@@ -153,14 +146,14 @@ impl TopicConfig {
             retention_bytes: resolver.number("retention.bytes"),
             segment_bytes: resolver.segment_bytes(),
             segment_ms: resolver.number("segment.ms"),
-            max_message_bytes: i32::try_from(resolver.number("max.message.bytes"))
-                .expect("key has type INT")
+            max_message_bytes: resolver
+                .int("max.message.bytes")
                 .min(settings.batch_bytes_max),
             partition_bytes_max: resolver.limit(super::PARTITION_LIMIT_CONFIG),
             log_append_time: resolver.text("message.timestamp.type") == "LogAppendTime",
             timestamp_before_max_ms: resolver.number("message.timestamp.before.max.ms"),
             timestamp_after_max_ms: resolver.number("message.timestamp.after.max.ms"),
-            compression,
+            compression: resolver.compression(),
             is_frozen: overrides.contains_key(crate::link::FROZEN_CONFIG),
             write_caching: may_wait && resolver.text("write.caching") == "true",
             flush_ms: resolver.number("flush.ms"),
@@ -172,12 +165,13 @@ impl TopicConfig {
                 .map(Arc::from),
             leader_throttled: throttled("leader.replication.throttled.replicas"),
             follower_throttled: throttled("follower.replication.throttled.replicas"),
-            min_insync_replicas: level("min.insync.replicas"),
+            min_insync_replicas: resolver.int("min.insync.replicas"),
             unclean_leader_election: resolver.text("unclean.leader.election.enable") == "true",
         }
     }
 }
 
+/// Looks up the effective values of one topic's keys.
 struct Resolver<'a> {
     settings: &'a BrokerSettings,
     overrides: &'a BTreeMap<String, String>,
@@ -192,18 +186,37 @@ impl Resolver<'_> {
             .expect("every topic configuration has a default")
     }
 
+    fn int(&self, name: &str) -> i32 {
+        i32::try_from(self.number(name)).expect("key's valid range fits in i32")
+    }
+
+    /// Returns the value of a key for which a negative number means that there is no limit.
     fn limit(&self, name: &str) -> Option<u64> {
         self.number(name).try_into().ok()
+    }
+
+    fn compression(&self) -> Compression {
+        match self.text("compression.type").as_str() {
+            "uncompressed" => Compression::Uncompressed,
+            "gzip" => Compression::Gzip(self.int("compression.gzip.level")),
+            "snappy" => Compression::Snappy,
+            "lz4" => Compression::Lz4(self.int("compression.lz4.level")),
+            "zstd" => Compression::Zstd(self.int("compression.zstd.level")),
+            _ => Compression::Producer,
+        }
     }
 
     fn schema_validation(&self) -> Option<SchemaValidation> {
         let keys = self.text("confluent.key.schema.validation") == "true";
         let values = self.text("confluent.value.schema.validation") == "true";
-        match (keys, values) {
-            (false, false) => None,
-            (true, false) => Some(SchemaValidation::Keys),
-            (false, true) => Some(SchemaValidation::Values),
-            (true, true) => Some(SchemaValidation::Both),
+        if keys && values {
+            Some(SchemaValidation::Both)
+        } else if keys {
+            Some(SchemaValidation::Keys)
+        } else if values {
+            Some(SchemaValidation::Values)
+        } else {
+            None
         }
     }
 
@@ -212,7 +225,7 @@ impl Resolver<'_> {
     }
 
     fn segment_bytes(&self) -> i32 {
-        let bytes = i32::try_from(self.number("segment.bytes")).expect("key has type INT");
+        let bytes = self.int("segment.bytes");
         if self.is_diskless() {
             bytes.min(DISKLESS_SEGMENT_BYTES_MAX)
         } else {
@@ -220,9 +233,12 @@ impl Resolver<'_> {
         }
     }
 
+    /// Returns the local retention time. A diskless topic without its own value keeps records
+    /// locally for at most [`DISKLESS_LOCAL_RETENTION_MS`].
     fn local_retention_ms(&self) -> i64 {
         let ms = self.local_retention("local.retention.ms", "retention.ms");
-        let is_limited = self.is_diskless() && self.number("local.retention.ms") == -2;
+        let is_limited =
+            self.is_diskless() && self.number("local.retention.ms") == SAME_AS_TOTAL_RETENTION;
         if is_limited && !(0..DISKLESS_LOCAL_RETENTION_MS).contains(&ms) {
             DISKLESS_LOCAL_RETENTION_MS
         } else {
@@ -232,7 +248,7 @@ impl Resolver<'_> {
 
     fn local_retention(&self, local: &str, total: &str) -> i64 {
         match self.number(local) {
-            -2 => self.number(total),
+            SAME_AS_TOTAL_RETENTION => self.number(total),
             value => value,
         }
     }

@@ -31,6 +31,7 @@ impl Key {
         }
     }
 
+    /// Makes a topic key whose default comes from the broker key `name`.
     const fn default_from(self, name: &'static str) -> TopicKey {
         let null = false;
         let doc = self.doc;
@@ -40,6 +41,7 @@ impl Key {
 }
 
 impl TopicKey {
+    /// Makes the broker key default to null.
     const fn null_until_set(mut self) -> Self {
         self.broker
             .as_mut()

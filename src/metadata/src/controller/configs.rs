@@ -29,6 +29,8 @@ impl Controller {
         let mut outcomes = reject_duplicates(duplicates, DUPLICATE_RESOURCE);
         let mut broker_ids = BTreeSet::new();
         let mut records = Vec::new();
+
+        // A cluster's partitions must react to the changes afterwards, which needs the old configuration to compare with.
         let before = self.is_clustered().then(|| self.state.image().clone());
         for change in unique {
             // "1", "01" and "+1" are the same broker, and each would add a record with its whole configuration.
@@ -40,16 +42,22 @@ impl Controller {
                 outcomes.push((change.resource.clone(), Err(error)));
                 continue;
             }
-            let outcome = self.check_alteration(change).map(|record| {
-                if let Some(record) = record.filter(|_| !validate_only) {
+
+            let outcome = match self.check_alteration(change) {
+                Ok(Some(record)) if !validate_only => {
                     self.prepare_link_change(&record, &mut records);
-                    self.apply(&record);
-                    records.push(record);
+                    self.write(record, &mut records);
+                    Ok(())
                 }
-            });
+                Ok(_) => Ok(()),
+                Err(error) => Err(error),
+            };
             outcomes.push((change.resource.clone(), outcome));
         }
-        if let Some(before) = before.filter(|_| !records.is_empty()) {
+
+        if let Some(before) = before
+            && !records.is_empty()
+        {
             self.resolve_bucket_conflict(&before, &mut records);
             self.apply_config_changes(&before, &mut records);
         }
@@ -65,64 +73,17 @@ impl Controller {
         change: &ConfigChange,
     ) -> Result<Option<MetadataRecord>, MetadataError> {
         let resource = &change.resource;
-        let settings = self.state.image().settings();
         match resource.kind {
-            ResourceKind::Topic => {
-                let topic = self.topic_to_alter(&resource.name)?;
-                let mut overrides = change.alteration.of_topic(&topic.overrides, settings)?;
-                // Clients cannot remove the hidden overrides of links.
-                let current = topic.overrides.clone().into_iter();
-                overrides.extend(current.filter(|(name, _)| name.starts_with("link.")));
-                super::mirrors::check_alterable(topic, &overrides)?;
-                tiering::check_mode_change(&topic.overrides, &overrides)?;
-                self.check_tiering(&topic.name, &topic.overrides, &overrides)?;
-                self.check_leader_rack(&topic.overrides, &overrides)?;
-                self.check_topic_config_size(&topic.overrides, &overrides)?;
-                let changed = overrides != topic.overrides;
-                Ok(changed.then_some(MetadataRecord::SetTopicOverrides {
-                    id: topic.id,
-                    overrides,
-                }))
-            }
+            ResourceKind::Topic => self.check_topic_alteration(change),
             ResourceKind::Broker => {
+                // A cluster stores each broker's own values separately from the settings.
                 if self.is_clustered()
                     && let Ok(id) = resource.name.parse()
                 {
                     return self.check_broker_alteration(id, &change.alteration);
                 }
                 let scope = broker_scope(&resource.name, &self.nodes)?;
-                let current = settings.dynamic(scope);
-                let mut values = change.alteration.of_broker(current)?;
-                // A request that replaces all values must not make a copy of the cluster write to the bucket.
-                if let Some(conflict) = current.get(BUCKET_CONFLICT_CONFIG) {
-                    if matches!(change.alteration, Alteration::Operations(_))
-                        && !values.contains_key(BUCKET_CONFLICT_CONFIG)
-                    {
-                        return Err(MetadataError::InvalidConfig(format!(
-                            "{BUCKET_CONFLICT_CONFIG} cannot be removed. Use `tailwater cluster bucket`."
-                        )));
-                    }
-                    values
-                        .entry(BUCKET_CONFLICT_CONFIG.to_owned())
-                        .or_insert_with(|| conflict.clone());
-                }
-                if let Some(marker) = current.get(REPLICATED_MARKER) {
-                    values.insert(REPLICATED_MARKER.to_owned(), marker.clone());
-                }
-                check_per_broker_keys(&values)?;
-                self.check_balancer_keys(scope, &values)?;
-                self.check_tiering_defaults(scope, &values)?;
-                if self.is_clustered()
-                    && current.contains_key(MIN_ISR_CONFIG)
-                    && !values.contains_key(MIN_ISR_CONFIG)
-                {
-                    return Err(MetadataError::InvalidConfig(format!(
-                        "Cluster-level {MIN_ISR_CONFIG} cannot be removed while ELR is enabled."
-                    )));
-                }
-                BROKER_CONFIGS.check(config_usage(current), config_usage(&values))?;
-                let changed = values != *current;
-                Ok(changed.then_some(MetadataRecord::SetBrokerValues { scope, values }))
+                self.check_settings_alteration(scope, &change.alteration)
             }
             ResourceKind::GROUP | ResourceKind::CLIENT_METRICS => {
                 self.check_resource_alteration(change)
@@ -135,6 +96,79 @@ impl Controller {
         }
     }
 
+    fn check_topic_alteration(
+        &self,
+        change: &ConfigChange,
+    ) -> Result<Option<MetadataRecord>, MetadataError> {
+        let topic = self.topic_to_alter(&change.resource.name)?;
+        let settings = self.state.image().settings();
+        let mut overrides = change.alteration.of_topic(&topic.overrides, settings)?;
+
+        // Clients cannot remove the hidden overrides of links.
+        let current = topic.overrides.clone().into_iter();
+        overrides.extend(current.filter(|(name, _)| name.starts_with("link.")));
+
+        super::mirrors::check_alterable(topic, &overrides)?;
+        tiering::check_mode_change(&topic.overrides, &overrides)?;
+        self.check_tiering(&topic.name, &topic.overrides, &overrides)?;
+        self.check_leader_rack(&topic.overrides, &overrides)?;
+        self.check_topic_config_size(&topic.overrides, &overrides)?;
+
+        if overrides == topic.overrides {
+            return Ok(None);
+        }
+        Ok(Some(MetadataRecord::SetTopicOverrides {
+            id: topic.id,
+            overrides,
+        }))
+    }
+
+    /// Validates a change to the cluster-wide dynamic values, or to a standalone broker's own values.
+    fn check_settings_alteration(
+        &self,
+        scope: BrokerScope,
+        alteration: &Alteration,
+    ) -> Result<Option<MetadataRecord>, MetadataError> {
+        let current = self.state.image().settings().dynamic(scope);
+        let mut values = alteration.of_broker(current)?;
+
+        // Keep a recorded bucket conflict even if the request replaces all values. Without it, a copy of the cluster would
+        // write to the bucket.
+        if let Some(conflict) = current.get(BUCKET_CONFLICT_CONFIG)
+            && !values.contains_key(BUCKET_CONFLICT_CONFIG)
+        {
+            if matches!(alteration, Alteration::Operations(_)) {
+                return Err(MetadataError::InvalidConfig(format!(
+                    "{BUCKET_CONFLICT_CONFIG} cannot be removed. Use `tailwater cluster bucket`."
+                )));
+            }
+            values.insert(BUCKET_CONFLICT_CONFIG.to_owned(), conflict.clone());
+        }
+        // Clients cannot see the marker, so they cannot remove it either.
+        if let Some(marker) = current.get(REPLICATED_MARKER) {
+            values.insert(REPLICATED_MARKER.to_owned(), marker.clone());
+        }
+
+        check_per_broker_keys(&values)?;
+        self.check_balancer_keys(scope, &values)?;
+        self.check_tiering_defaults(scope, &values)?;
+        if self.is_clustered()
+            && current.contains_key(MIN_ISR_CONFIG)
+            && !values.contains_key(MIN_ISR_CONFIG)
+        {
+            return Err(MetadataError::InvalidConfig(format!(
+                "Cluster-level {MIN_ISR_CONFIG} cannot be removed while ELR is enabled."
+            )));
+        }
+        BROKER_CONFIGS.check(config_usage(current), config_usage(&values))?;
+
+        if values == *current {
+            return Ok(None);
+        }
+        Ok(Some(MetadataRecord::SetBrokerValues { scope, values }))
+    }
+
+    /// Validates a change to the configuration of a group, a client metrics subscription or a link.
     fn check_resource_alteration(
         &self,
         change: &ConfigChange,
@@ -147,20 +181,24 @@ impl Controller {
             image.resource_usage,
             image.resource_usage_with(&resource, &values),
         )?;
-        let is_subscription = |it: &ConfigResource| it.kind == ResourceKind::CLIENT_METRICS;
-        if is_subscription(&resource)
-            && current.is_none()
-            && image
-                .configured_resources()
-                .nth(SUBSCRIPTIONS_MAX - 1)
-                .is_some_and(|it| is_subscription(it.0))
-        {
-            return Err(MetadataError::InvalidConfig(format!(
-                "There can be at most {SUBSCRIPTIONS_MAX} client metrics subscriptions."
-            )));
+
+        if resource.kind == ResourceKind::CLIENT_METRICS && current.is_none() {
+            // Subscriptions sort before all other resources, so the limit is reached if one is in the last allowed position.
+            let last_allowed = image.configured_resources().nth(SUBSCRIPTIONS_MAX - 1);
+            if last_allowed.is_some_and(|(other, _)| other.kind == ResourceKind::CLIENT_METRICS) {
+                return Err(MetadataError::InvalidConfig(format!(
+                    "There can be at most {SUBSCRIPTIONS_MAX} client metrics subscriptions."
+                )));
+            }
         }
-        let has_changed = current.map_or(!values.is_empty(), |it| *it != values);
-        Ok(has_changed.then_some(MetadataRecord::SetResourceConfigs { resource, values }))
+
+        if current.map_or(values.is_empty(), |current| *current == values) {
+            return Ok(None);
+        }
+        Ok(Some(MetadataRecord::SetResourceConfigs {
+            resource,
+            values,
+        }))
     }
 
     fn topic_to_alter(&self, name: &str) -> Result<&Arc<Topic>, MetadataError> {

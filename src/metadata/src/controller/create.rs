@@ -26,6 +26,8 @@ impl Controller {
         let (unique, duplicates) = split_duplicates(topics, |(topic, _)| &topic.name);
         let mut outcomes = reject_duplicates(duplicates, "Duplicate topic name.");
         let mut records = Vec::new();
+
+        // If the request as a whole is too large, reject every topic in it.
         let partitions: usize = unique
             .iter()
             .map(|(topic, _)| self.requested_partitions(topic))
@@ -38,6 +40,7 @@ impl Controller {
                 records,
             };
         }
+
         let existing = self.collision_keys(&unique);
         for (topic, id) in unique {
             let outcome = self.create_topic(topic, *id, &existing, validate_only, &mut records);
@@ -49,6 +52,8 @@ impl Controller {
         }
     }
 
+    /// Validates one topic and, unless `validate_only` is set, writes its records. `existing` comes
+    /// from [`Self::collision_keys`].
     fn create_topic(
         &mut self,
         topic: &CreateTopic,
@@ -61,19 +66,27 @@ impl Controller {
         let mut overrides = topic_overrides(&topic.configs, self.state.image().settings())?;
         self.check_tiering(&topic.name, &Overrides::new(), &overrides)?;
         self.check_leader_rack(&Overrides::new(), &overrides)?;
-        let diskless = tiering::is_diskless(&overrides)
-            .then(|| with_one_replica(topic))
-            .transpose()?;
-        let topic = diskless.as_ref().unwrap_or(topic);
+
+        // A diskless topic has one replica of each partition, because its records are in the bucket.
+        let diskless_topic;
+        let topic = if tiering::is_diskless(&overrides) {
+            diskless_topic = with_one_replica(topic)?;
+            &diskless_topic
+        } else {
+            topic
+        };
         let partitions = self.check_layout(topic)?;
         self.check_partition_limits(partitions, partitions)?;
         self.check_topic_config_size(&Overrides::new(), &overrides)?;
         let partitions = i32::try_from(partitions).expect("partition count is limited per request");
+
+        // Place the replicas. A standalone broker stores no partition states.
         let mut states = Vec::new();
         if self.is_clustered() {
             states = self.place_topic(topic, id, partitions, &overrides)?;
             self.set_transaction_min_isr(topic, &mut overrides);
         }
+
         let replicas = states.first().map_or(1, |(_, state)| state.replicas.len());
         let created = |id| CreatedTopic {
             id,
@@ -84,6 +97,7 @@ impl Controller {
         if validate_only {
             return Ok(created(Uuid::nil()));
         }
+
         if id.is_nil() || self.state.image().topic_by_id(id).is_some() {
             return Err(MetadataError::InvalidRequest(format!(
                 "The topic ID {id} is reserved or in use."
@@ -93,6 +107,7 @@ impl Controller {
             let bytes = topic.name.bytes().cycle().take(16).collect::<Vec<_>>();
             id = Uuid::from_slice(&bytes).unwrap_or(id);
         }
+
         let created = created(id);
         let record = MetadataRecord::CreateTopic {
             id,
@@ -106,6 +121,8 @@ impl Controller {
         Ok(created)
     }
 
+    /// Checks that a name is valid, and that it neither equals nor collides with the name of an
+    /// existing topic.
     fn check_name(
         &self,
         name: &str,
@@ -136,6 +153,7 @@ impl Controller {
         if !topic.assignments.is_empty() {
             return self.check_manual_layout(topic);
         }
+
         match topic.replication_factor {
             -1 | 1 => {}
             factor if factor < 1 => {
@@ -144,6 +162,7 @@ impl Controller {
                         .to_owned(),
                 ));
             }
+            // In a cluster, placement checks whether there are enough brokers.
             _ if self.is_clustered() => {}
             factor if self.nodes.are_shards() => {
                 return Err(MetadataError::InvalidReplicationFactor(format!(
@@ -156,6 +175,7 @@ impl Controller {
                 )));
             }
         }
+
         match topic.num_partitions {
             -1 => Ok(self.requested_partitions(topic)),
             count if count < 1 => Err(MetadataError::InvalidPartitions(
@@ -177,6 +197,7 @@ impl Controller {
         if topic.num_partitions != -1 {
             return contradiction("numPartitions");
         }
+
         let mut seen = BTreeSet::new();
         let mut replicas = None;
         for (partition, brokers) in &topic.assignments {
@@ -188,10 +209,12 @@ impl Controller {
             self.check_assignment(brokers, replicas)?;
             replicas = Some(brokers.len());
         }
-        if !(0_i32..)
-            .zip(&seen)
-            .all(|(index, partition)| index == *partition)
-        {
+
+        let is_consecutive = seen
+            .iter()
+            .zip(0..)
+            .all(|(partition, index)| *partition == index);
+        if !is_consecutive {
             return Err(MetadataError::InvalidReplicaAssignment(
                 "partitions should be a consecutive 0-based integer sequence".to_owned(),
             ));
@@ -199,6 +222,7 @@ impl Controller {
         Ok(seen.len())
     }
 
+    /// Returns the number of partitions that a topic asks for, or 0 if its count is invalid.
     fn requested_partitions(&self, topic: &CreateTopic) -> usize {
         if !topic.assignments.is_empty() {
             return topic.assignments.len();

@@ -15,7 +15,9 @@ impl Controller {
         let (unique, duplicates) = split_duplicates(keys, |key| key);
         let mut outcomes: Vec<DeletedTopic<MetadataError>> =
             duplicates.into_iter().map(duplicate_error).collect();
-        // Process IDs first, so that a name that refers to the same topic is the one reported as a duplicate.
+
+        // A topic may be given both by ID and by name. Process IDs first, so that the name is
+        // reported as the duplicate.
         let (by_id, by_name): (Vec<_>, Vec<_>) = unique
             .into_iter()
             .partition(|key| matches!(key, TopicKey::Id(_)));
@@ -29,6 +31,8 @@ impl Controller {
                 outcomes.push(DeletedTopic::from_key(key.clone(), Err(error)));
             }
         }
+
+        // Delete the remaining topics, in request order.
         let mut deleted = BTreeSet::new();
         let mut records = Vec::new();
         let rejected: BTreeSet<TopicKey> =
@@ -57,6 +61,7 @@ impl Controller {
             };
             return DeletedTopic::from_key(key.clone(), Err(error));
         };
+
         let result = if !image.settings().delete_topics {
             Err(MetadataError::TopicDeletionDisabled)
         } else if &*topic.name == TRANSACTIONS_TOPIC {
@@ -71,12 +76,11 @@ impl Controller {
                 deleted.insert(topic.id),
                 "topic is deleted twice in one request"
             );
-            let record = MetadataRecord::DeleteTopic { id: topic.id };
-            self.apply(&record);
-            records.push(record);
+            self.write(MetadataRecord::DeleteTopic { id: topic.id }, records);
             self.cancel_elections(&topic);
             Ok(())
         };
+
         DeletedTopic {
             key: key.clone(),
             name: Some(topic.name.clone()),

@@ -31,15 +31,17 @@ impl Controller {
                 changes.push(MetadataRecord::SetFeatureLevel { name, level });
             }
         }
-        changes
-            .into_iter()
-            .for_each(|record| self.write(record, records));
+
+        for record in changes {
+            self.write(record, records);
+        }
         Ok(())
     }
 
-    /// Returns a feature's current level, or the reason why it cannot be changed to `level`.
-    /// A level that introduces a record must also be kept from being lowered here while the
-    /// metadata has such a record.
+    /// Returns a feature's current level, or the reason why the level cannot be changed to `level`.
+    ///
+    /// When a level introduces a new kind of record, this function must also reject a downgrade
+    /// below that level while the metadata contains such a record.
     fn check_feature_level(
         &self,
         name: &str,
@@ -56,10 +58,13 @@ impl Controller {
                 ))
             };
         }
+
         let mut supported = supported_features(self.state.image().settings());
         let Some((min, max)) = supported.remove(name) else {
             return Err("The controller does not support this feature.".to_owned());
         };
+
+        // A standalone broker is always at the highest level, and cannot change it.
         let (min, current) = match self.state.image().cluster() {
             Some(cluster) => (min, cluster.features().get(name).copied().unwrap_or(0)),
             None => (max, max),
@@ -69,6 +74,7 @@ impl Controller {
                 "The controller only supports versions {min}-{max}."
             ));
         }
+
         if let Some(broker) = self
             .brokers()
             .find(|broker| !broker.identity.supports(name, level))
@@ -92,20 +98,25 @@ impl Controller {
     pub(super) fn describe_quorum(&self) -> QuorumDescription {
         let node_id = self.nodes.id(ShardId(0));
         let end_offset = self.state.version().cast_signed();
-        let itself = (!self.is_clustered()).then(|| QuorumMember {
-            node_id,
-            directory: Uuid::nil(),
-            is_voter: true,
-            address: String::new(),
-            log_end_offset: end_offset,
-            last_contact_ms: -1,
-        });
-        QuorumDescription {
-            leader_id: itself.as_ref().map_or(-1, |member| member.node_id),
+        let mut description = QuorumDescription {
+            leader_id: -1,
             leader_epoch: i32::try_from(self.generation).unwrap_or(i32::MAX),
             high_watermark: end_offset,
-            members: Vec::from_iter(itself),
+            members: Vec::new(),
+        };
+
+        if !self.is_clustered() {
+            description.leader_id = node_id;
+            description.members.push(QuorumMember {
+                node_id,
+                directory: Uuid::nil(),
+                is_voter: true,
+                address: String::new(),
+                log_end_offset: end_offset,
+                last_contact_ms: -1,
+            });
         }
+        description
     }
 
     pub(super) fn reject_voter_change(&self) -> Result<(), MetadataError> {

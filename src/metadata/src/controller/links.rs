@@ -1,4 +1,20 @@
-//! The changes that operators make to links: their configuration, and the steps of a switchover or failover.
+//! The changes that operators make to links: their configuration, and the steps of a switchover or
+//! failover.
+//!
+//! A switchover moves a topic's producers from cluster A to cluster B, which mirrors A. Each step
+//! is one [`LinkAction`] in one of the clusters, and [`Controller::act`] records it:
+//!
+//! ```text
+//!   action    cluster   the topic in A        the topic in B
+//!   (start)             writable              mirror
+//!   Freeze    A         frozen (read-only)    mirror
+//!   Promote   B         frozen                writable, once its promotion has ended
+//!   Reverse   A         mirror of B           writable
+//! ```
+//!
+//! A failover promotes the mirror without the steps in A. The state of these steps is kept in
+//! hidden topic overrides, whose keys start with `link.`. One of them is a revision number, which
+//! lets a conditional action fail if another command has touched the topic in the meantime.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,6 +36,8 @@ use crate::{
 const LINKS_MAX: usize = 32;
 
 impl Controller {
+    /// Validates the creation, change or deletion of a link. A change that leaves no values deletes
+    /// the link.
     pub(super) fn check_link_alteration(&self, change: &ConfigChange) -> Result<(), MetadataError> {
         let image = self.state.image();
         let name = &change.resource.name;
@@ -30,19 +48,21 @@ impl Controller {
                     .to_owned(),
             );
         }
+
         let values = change.alteration.of_resource(&change.resource, image)?;
         if values.is_empty() {
-            return match image
+            if let Some(topic) = image
                 .topics_of_link(name)
                 .find(|topic| topic.is_read_only())
             {
-                Some(topic) => reject(format!(
+                return reject(format!(
                     "Link {name} still has the read-only topic {}. Complete a switchover or failover, or pause the link and delete its topics.",
                     topic.name
-                )),
-                None => Ok(()),
-            };
+                ));
+            }
+            return Ok(());
         }
+
         if LinkConfig::parse(&values)?.is_tiered && !image.settings().has_remote_storage() {
             return reject("Tiered mirrors need a broker with --remote-storage.".to_owned());
         }
@@ -52,42 +72,54 @@ impl Controller {
         Ok(())
     }
 
-    /// Updates the topics that are affected if `record` changes a link. A link releases its held topics
-    /// when it begins to follow losses, and is forgotten by its topics when it is deleted.
+    /// Updates the topics that are affected if `record` changes a link.
+    ///
+    /// When `on.source.loss` changes from `hold` to `follow`, the link's held topics resume mirroring. When the link is
+    /// deleted, its topics lose their reference to it, and its record of imports is removed.
     pub(super) fn prepare_link_change(
         &mut self,
         record: &MetadataRecord,
         records: &mut Vec<MetadataRecord>,
     ) {
-        let (name, config) = match record {
-            MetadataRecord::SetResourceConfigs { resource, values }
-                if resource.kind == ResourceKind::LINK =>
-            {
-                (&*resource.name, LinkConfig::parse(values).ok())
-            }
-            _ => return,
+        let MetadataRecord::SetResourceConfigs { resource, values } = record else {
+            return;
         };
-        let image = self.state.image().clone();
-        let resource = imports_resource(name);
-        if config.is_none() && image.resource_overrides(&resource).is_some() {
-            let values = Overrides::new();
-            self.write(
-                MetadataRecord::SetResourceConfigs { resource, values },
-                records,
-            );
+        if resource.kind != ResourceKind::LINK {
+            return;
         }
+        let name = &*resource.name;
+        // The values have been validated, so parsing fails only if they are empty, which deletes the link.
+        let new_config = LinkConfig::parse(values).ok();
+        let image = self.state.image().clone();
+
+        let imports = imports_resource(name);
+        if new_config.is_none() && image.resource_overrides(&imports).is_some() {
+            let removal = MetadataRecord::SetResourceConfigs {
+                resource: imports,
+                values: Overrides::new(),
+            };
+            self.write(removal, records);
+        }
+
         let was_holding = image.link(name).is_ok_and(|old| !old.follows_loss);
         for topic in image.topics().filter(|topic| !topic.is_bucket_view()) {
-            self.edit_origin(topic.id, records, |origin| match &config {
-                Some(new) if *origin.link == *name && was_holding && new.follows_loss => {
-                    origin.held = None
+            self.edit_origin(topic.id, records, |origin| {
+                if *origin.link != *name {
+                    return;
                 }
-                None if *origin.link == *name => (origin.link, origin.marks) = Default::default(),
-                _ => {}
+                match &new_config {
+                    Some(config) if was_holding && config.follows_loss => origin.held = None,
+                    Some(_) => {}
+                    None => {
+                        origin.link = Arc::default();
+                        origin.marks.clear();
+                    }
+                }
             });
         }
     }
 
+    /// Replaces the fingerprints of the entries of one kind that a link has copied from its source.
     pub(super) fn set_imports(
         &mut self,
         link: &str,
@@ -104,6 +136,7 @@ impl Controller {
                 kind.name()
             )));
         }
+
         let mut values = image
             .resource_overrides(&resource)
             .cloned()
@@ -113,6 +146,7 @@ impl Controller {
             image.resource_usage,
             image.resource_usage_with(&resource, &values),
         )?;
+
         self.write(
             MetadataRecord::SetResourceConfigs { resource, values },
             records,
@@ -130,42 +164,43 @@ impl Controller {
         self.state.image().link(link)?;
         match action {
             LinkAction::Sync => {}
-            LinkAction::Freeze(names) | LinkAction::Unfreeze(names) => {
-                let topics = self.named_topics(names.iter())?;
-                topics
-                    .iter()
-                    .try_for_each(|topic| check_freezable(topic, link))?;
-                let frozen_by = matches!(action, LinkAction::Freeze(_)).then_some(link);
-                for topic in topics {
-                    if frozen_by.is_some() {
-                        self.raise_revision(&topic, records);
-                    }
-                    self.set_hidden(&topic, FROZEN_CONFIG, frozen_by, records);
+            LinkAction::Freeze(names) => {
+                for topic in self.freezable_topics(link, names)? {
+                    self.raise_revision(&topic, records);
+                    self.set_hidden(&topic, FROZEN_CONFIG, Some(link), records);
+                }
+            }
+            LinkAction::Unfreeze(names) => {
+                for topic in self.freezable_topics(link, names)? {
+                    self.set_hidden(&topic, FROZEN_CONFIG, None, records);
                 }
             }
             LinkAction::Promote(names) | LinkAction::Failover(names) => {
                 let topics = self.named_topics(names.iter())?;
-                if let Some(other) = topics
-                    .iter()
-                    .find(|it| it.link() != Some(link) || it.config.is_frozen)
-                {
-                    return Err(rejected(other, "is not a mirror of this link"));
+                for topic in &topics {
+                    if topic.link() != Some(link) || topic.config.is_frozen {
+                        return Err(rejected(topic, "is not a mirror of this link"));
+                    }
                 }
+
+                // Skip the topics whose promotion has already begun, so that the action can be repeated.
+                let failover_link = matches!(action, LinkAction::Failover(_)).then_some(link);
                 for topic in topics.iter().filter(|topic| topic.followed().is_some()) {
-                    let mark = matches!(action, LinkAction::Failover(_)).then_some(link);
-                    self.set_hidden(topic, FAILOVER_CONFIG, mark, records);
+                    self.set_hidden(topic, FAILOVER_CONFIG, failover_link, records);
                     self.begin_promotion(topic, records);
                 }
             }
             LinkAction::Reverse { cluster_id, topics } => {
-                self.reverse(link, cluster_id, topics, records)?
+                self.reverse(link, cluster_id, topics, records)?;
             }
             LinkAction::Fence(names) => {
                 let topics = self.named_topics(names.iter())?;
-                if let Some(other) = topics.iter().find(|it| it.followed().is_none()) {
+                if let Some(promoted) = topics.iter().find(|topic| topic.followed().is_none()) {
                     let why = "is already promoted: complete the switchover, and then switch back";
-                    return Err(rejected(other, why));
+                    return Err(rejected(promoted, why));
                 }
+
+                // A new revision makes any `PromoteIf` that is still in flight fail.
                 for topic in topics {
                     self.raise_revision(&topic, records);
                 }
@@ -188,6 +223,20 @@ impl Controller {
         Ok(())
     }
 
+    /// Looks up the named topics, and checks that `link` may freeze or unfreeze each of them.
+    fn freezable_topics(
+        &self,
+        link: &str,
+        names: &[String],
+    ) -> Result<Vec<Arc<Topic>>, MetadataError> {
+        let topics = self.named_topics(names.iter())?;
+        for topic in &topics {
+            check_freezable(topic, link)?;
+        }
+        Ok(topics)
+    }
+
+    /// Turns frozen topics into mirrors of their promoted copies in the cluster `cluster_id`.
     fn reverse(
         &mut self,
         link: &str,
@@ -198,15 +247,15 @@ impl Controller {
         let config = Arc::clone(self.state.image().link(link)?);
         check_name("source cluster ID", cluster_id)?;
         let topics = self.named_topics(copies.iter().map(|copy| &copy.topic))?;
-        topics
-            .iter()
-            .zip(copies)
-            .try_for_each(|(topic, copy)| check_reversible(topic, link, copy))?;
-        for (topic, copy) in topics
-            .iter()
-            .zip(copies)
-            .filter(|(it, _)| it.config.is_frozen)
-        {
+        for (topic, copy) in topics.iter().zip(copies) {
+            check_reversible(topic, link, copy)?;
+        }
+
+        for (topic, copy) in topics.iter().zip(copies) {
+            // A topic that is no longer frozen was reversed by an earlier attempt.
+            if !topic.config.is_frozen {
+                continue;
+            }
             let origin = Arc::new(Origin {
                 link: link.into(),
                 source: config.bootstrap.as_str().into(),
@@ -216,7 +265,9 @@ impl Controller {
                 epoch_floor: self.leader_epochs(topic).into_iter().max().unwrap_or(0),
                 ..Origin::default()
             });
-            // In this order, the topic is not writable even if only the first record becomes durable.
+
+            // Make the topic a mirror before unfreezing it, so that it stays read-only even if only
+            // the first record becomes durable.
             if topic.followed().is_none() {
                 self.write(
                     MetadataRecord::SetOrigin {
@@ -233,9 +284,9 @@ impl Controller {
 
     /// Returns the topics' names, if all have the expected revisions.
     fn check_revisions(&self, expected: &[TopicRevision]) -> Result<Vec<String>, MetadataError> {
-        let names = Vec::from_iter(expected.iter().map(|it| it.topic.clone()));
+        let names = Vec::from_iter(expected.iter().map(|revision| revision.topic.clone()));
         for (topic, expected) in self.named_topics(names.iter())?.iter().zip(expected) {
-            if (topic.id, revision_of(topic)) != (expected.topic_id, expected.revision) {
+            if topic.id != expected.topic_id || revision_of(topic) != expected.revision {
                 return Err(rejected(
                     topic,
                     "was changed by another command, or has a new warning",
@@ -245,11 +296,14 @@ impl Controller {
         Ok(names)
     }
 
+    /// Increments a topic's revision, so that conditional actions that expect the old revision
+    /// fail.
     pub(super) fn raise_revision(&mut self, topic: &Topic, records: &mut Vec<MetadataRecord>) {
         let next = revision_of(topic).wrapping_add(1).to_string();
         self.set_hidden(topic, REVISION_CONFIG, Some(&next), records);
     }
 
+    /// Looks up topics by name, in order. Fails if a topic does not exist or is named twice.
     fn named_topics<'a>(
         &self,
         names: impl Iterator<Item = &'a String>,
@@ -274,9 +328,12 @@ impl Controller {
         let Some(topic) = self.state.image().topic_by_id(topic.id).cloned() else {
             return;
         };
+
         let mut overrides = topic.overrides.clone();
-        overrides.remove(key);
-        overrides.extend(value.map(|value| (key.to_owned(), value.to_owned())));
+        match value {
+            Some(value) => overrides.insert(key.to_owned(), value.to_owned()),
+            None => overrides.remove(key),
+        };
         if overrides != topic.overrides {
             self.write(
                 MetadataRecord::SetTopicOverrides {
@@ -288,6 +345,7 @@ impl Controller {
         }
     }
 
+    /// Returns the current leader epoch of each partition.
     fn leader_epochs(&self, topic: &Topic) -> Vec<i32> {
         let epoch = |index| match topic.state(index) {
             Some(state) => state.leader_epoch,
@@ -296,7 +354,8 @@ impl Controller {
         (0..topic.partitions).map(epoch).collect()
     }
 
-    /// Stops mirroring, in leader epochs above those of all mirrored batches.
+    /// Stops mirroring a topic, and moves its partitions to leader epochs above those of all
+    /// mirrored batches.
     fn begin_promotion(&mut self, topic: &Topic, records: &mut Vec<MetadataRecord>) {
         let epochs = self.leader_epochs(topic);
         let generation = self.generation;
@@ -304,6 +363,7 @@ impl Controller {
             let next = (0..).zip(epochs.iter().map(|epoch| epoch.saturating_add(1)));
             self.raise_leader_epochs(topic, next, records);
         }
+
         self.edit_origin(topic.id, records, |origin| {
             origin.epochs = epochs;
             origin.epoch_floor = 0;
@@ -328,6 +388,7 @@ fn check_freezable(topic: &Topic, link: &str) -> Result<(), MetadataError> {
     }
 }
 
+/// Checks that `topic` can become a mirror of `copy`, or already is one.
 fn check_reversible(topic: &Topic, link: &str, copy: &PromotedTopic) -> Result<(), MetadataError> {
     let is_reversed = topic
         .followed()

@@ -23,7 +23,8 @@ use crate::{
     CreateTopic, Handover, MetadataError, Origin, PartitionState, Phase, Topic, check_topic_name,
 };
 
-/// The highest source leader epoch that is accepted, which leaves room for local ones.
+/// The highest source leader epoch that is accepted. The range above it is left for local leader
+/// epochs.
 const SOURCE_EPOCH_MAX: i32 = i32::MAX / 2;
 
 /// A topic's metadata in the source cluster.
@@ -47,7 +48,8 @@ pub struct SourceEpoch {
     pub partition: i32,
     /// The leader epoch in the source cluster.
     pub leader_epoch: i32,
-    /// The local leader epoch in which the leader has truncated the log, if it has. That epoch must end.
+    /// The local leader epoch in which the leader has truncated the log, if it has. The controller
+    /// then starts a new epoch.
     pub truncated_in: Option<i32>,
 }
 
@@ -62,39 +64,29 @@ impl Controller {
                 source,
                 new_topic_id,
             } => self.sync_mirror(*source, new_topic_id, records)?,
-            MirrorRequest::Delete(id) => {
-                if let Some(topic) = self.followed(id)
-                    && self
-                        .state
-                        .image()
-                        .link(topic.link().unwrap_or_default())?
-                        .follows_loss
-                {
-                    self.begin_remote_deletion(&topic, records)?;
-                    self.cancel_elections(&topic);
-                    self.write(MetadataRecord::DeleteTopic { id }, records);
-                }
-            }
+            MirrorRequest::Delete(id) => self.delete_mirror(id, records)?,
             MirrorRequest::Hold(id, reason) => {
                 check_name("reason", &reason)?;
                 if !reason.is_empty() && self.followed(id).is_some() {
+                    // A topic that is already on hold keeps its first reason.
                     self.edit_origin(id, records, |origin| {
-                        _ = origin.held.get_or_insert(reason.into())
+                        origin.held.get_or_insert(reason.into());
                     });
                 }
             }
             MirrorRequest::RaiseEpochs(mut epochs) => {
-                epochs.retain(|it| it.leader_epoch <= SOURCE_EPOCH_MAX);
-                epochs.sort_by_key(|it| (it.topic_id, it.partition));
-                epochs.dedup_by_key(|it| (it.topic_id, it.partition));
-                for epochs in epochs.chunk_by(|a, b| a.topic_id == b.topic_id) {
-                    self.raise_source_epochs(epochs, records);
+                // Group the entries by topic, with at most one entry for each partition.
+                epochs.retain(|epoch| epoch.leader_epoch <= SOURCE_EPOCH_MAX);
+                epochs.sort_by_key(|epoch| (epoch.topic_id, epoch.partition));
+                epochs.dedup_by_key(|epoch| (epoch.topic_id, epoch.partition));
+                for topic_epochs in epochs.chunk_by(|a, b| a.topic_id == b.topic_id) {
+                    self.raise_source_epochs(topic_epochs, records);
                 }
             }
             MirrorRequest::Mark(id, marks) => self.add_marks(id, marks, records)?,
             MirrorRequest::Act { link, action } => self.act(&link, &action, records)?,
-            MirrorRequest::SetImports(link, kind, all) => {
-                self.set_imports(&link, kind, &all, records)?
+            MirrorRequest::SetImports(link, kind, fingerprints) => {
+                self.set_imports(&link, kind, &fingerprints, records)?
             }
             MirrorRequest::EndPromotions(topics) => {
                 for (id, handovers) in topics {
@@ -105,6 +97,25 @@ impl Controller {
         Ok(())
     }
 
+    /// Deletes a mirror whose source topic was deleted, unless its link keeps what the source loses.
+    fn delete_mirror(
+        &mut self,
+        id: Uuid,
+        records: &mut Vec<MetadataRecord>,
+    ) -> Result<(), MetadataError> {
+        let Some(topic) = self.followed(id) else {
+            return Ok(());
+        };
+        let link = self.state.image().link(topic.link().unwrap_or_default())?;
+        if link.follows_loss {
+            self.begin_remote_deletion(&topic, records)?;
+            self.cancel_elections(&topic);
+            self.write(MetadataRecord::DeleteTopic { id }, records);
+        }
+        Ok(())
+    }
+
+    /// Merges new marks into the stored marks of a mirror's partitions.
     fn add_marks(
         &mut self,
         id: Uuid,
@@ -115,9 +126,12 @@ impl Controller {
             return Ok(());
         };
         marks.retain(|(index, _)| (0..topic.partitions).contains(index));
-        if marks.iter().any(|(_, it)| *it != it.without_warnings()) {
+
+        // A new warning raises the revision, so that a command that has not seen the warning cannot clear it.
+        if marks.iter().any(|(_, new)| *new != new.without_warnings()) {
             self.raise_revision(&topic, records);
         }
+
         self.edit_origin(id, records, |origin| {
             for (index, new) in marks {
                 let stored = origin.marks.entry(index).or_default();
@@ -131,7 +145,7 @@ impl Controller {
     fn followed(&self, id: Uuid) -> Option<Arc<Topic>> {
         let topic = self.state.image().topic_by_id(id);
         topic
-            .filter(|it| it.followed().is_some() && it.link().is_some())
+            .filter(|topic| topic.followed().is_some() && topic.link().is_some())
             .cloned()
     }
 
@@ -142,14 +156,11 @@ impl Controller {
         records: &mut Vec<MetadataRecord>,
         edit: impl FnOnce(&mut Origin),
     ) {
-        let Some(old) = self
-            .state
-            .image()
-            .topic_by_id(id)
-            .and_then(|it| it.origin.as_deref())
-        else {
+        let topic = self.state.image().topic_by_id(id);
+        let Some(old) = topic.and_then(|topic| topic.origin.as_deref()) else {
             return;
         };
+
         let mut new = old.clone();
         edit(&mut new);
         if new != *old {
@@ -163,6 +174,7 @@ impl Controller {
         }
     }
 
+    /// Creates the mirror of a source topic, or updates the existing mirror to match the source.
     fn sync_mirror(
         &mut self,
         mut source: SourceTopic,
@@ -178,30 +190,28 @@ impl Controller {
         if link.is_paused || !link.selects(&source.name) {
             return Ok(());
         }
-        if origin.epochs.is_empty()
-            || origin
-                .epochs
-                .iter()
-                .any(|it| !(0..=SOURCE_EPOCH_MAX).contains(it))
-        {
+        let is_valid_epoch = |epoch: &i32| (0..=SOURCE_EPOCH_MAX).contains(epoch);
+        if origin.epochs.is_empty() || !origin.epochs.iter().all(is_valid_epoch) {
             return Err(MetadataError::InvalidRequest(
                 "The source topic has invalid leader epochs.".to_owned(),
             ));
         }
+
+        // Reset the fields and drop the keys that this cluster controls, whatever the request says.
         origin.phase = Phase::Following;
         origin.held = None;
         origin.epoch_floor = 0;
         origin.source = link.bootstrap.as_str().into();
         source.overrides.retain(|name, _| !is_local_config(name));
+
         let topic = image.topic(&source.name).cloned();
-        let added = origin
-            .epochs
-            .len()
-            .saturating_sub(topic.as_ref().map_or(0, |it| it.partitions as usize));
+        let existing_partitions = topic.as_ref().map_or(0, |topic| topic.partitions as usize);
+        let added = origin.epochs.len().saturating_sub(existing_partitions);
         self.check_partition_limits(origin.epochs.len(), added)?;
         if self.is_clustered() && added > REQUEST_PARTITIONS_MAX {
             return Err(too_many_partitions());
         }
+
         match topic {
             Some(topic) => self.update_mirror(&topic, source, records),
             None => self.create_mirror(new_topic_id, source, &link, records),
@@ -226,11 +236,14 @@ impl Controller {
                 "The topic ID {id} is reserved or in use."
             )));
         }
+
         if link.is_tiered && !TopicConfig::resolve(image.settings(), &overrides).compact {
             overrides.insert(REMOTE_STORAGE_CONFIG.to_owned(), "true".to_owned());
         }
         self.check_tiering(&name, &Overrides::new(), &overrides)?;
         self.check_topic_config_size(&Overrides::new(), &overrides)?;
+
+        // In a cluster, place the replicas with the default replication factor.
         let mut states = Vec::new();
         if self.is_clustered() {
             let layout = CreateTopic {
@@ -245,6 +258,7 @@ impl Controller {
                 &origin,
             );
         }
+
         self.write(
             MetadataRecord::CreateMirror {
                 id,
@@ -258,6 +272,8 @@ impl Controller {
         Ok(())
     }
 
+    /// Gives an existing mirror its source's new partitions and configuration. Fails if `topic`
+    /// mirrors something else, or is not a mirror.
     fn update_mirror(
         &mut self,
         topic: &Topic,
@@ -269,17 +285,23 @@ impl Controller {
             origin,
             mut overrides,
         } = source;
-        let is_same = topic
-            .followed()
-            .is_some_and(|it| it.cluster_id == origin.cluster_id && it.is_topic(origin.topic_id));
+
+        let is_same = topic.followed().is_some_and(|current| {
+            current.cluster_id == origin.cluster_id && current.is_topic(origin.topic_id)
+        });
         if !is_same || topic.link().is_some_and(|link| *link != *origin.link) {
             return Err(MetadataError::TopicAlreadyExists(name.to_string()));
         }
+
+        // Keep the overrides that are local to this cluster. Drop the frozen flag, which remains on a mirror only if a
+        // power loss interrupted a reversal.
         let local = topic.overrides.clone().into_iter();
-        // A power loss can interrupt a reversal before the topic is unfrozen.
         overrides.extend(local.filter(|(name, _)| is_local_config(name) && name != FROZEN_CONFIG));
         self.check_tiering(&name, &topic.overrides, &overrides)?;
         self.check_topic_config_size(&topic.overrides, &overrides)?;
+
+        // Add the source's new partitions. On a standalone broker, the longer list of epochs in the
+        // origin adds them.
         let id = topic.id;
         let partitions = partition_count(&origin);
         if self.is_clustered() && partitions > topic.partitions {
@@ -287,6 +309,7 @@ impl Controller {
             self.write(MetadataRecord::SetPartitions { id, partitions }, records);
             self.write_new_states(id, in_source_epochs(states, &origin), records);
         }
+
         self.edit_origin(id, records, |current| {
             current
                 .epochs
@@ -297,6 +320,7 @@ impl Controller {
                 current.topic_id = origin.topic_id;
             }
         });
+
         if overrides != topic.overrides {
             let before = self.state.image().clone();
             self.write(MetadataRecord::SetTopicOverrides { id, overrides }, records);
@@ -307,21 +331,32 @@ impl Controller {
         Ok(())
     }
 
-    /// Records the source's epochs for partitions of one topic, after raising the local epochs to at least those.
+    /// Records the source's leader epochs for some partitions of one topic, after raising the local
+    /// leader epochs to at least those values.
     fn raise_source_epochs(&mut self, epochs: &[SourceEpoch], records: &mut Vec<MetadataRecord>) {
-        let Some(topic) = epochs.first().and_then(|it| self.followed(it.topic_id)) else {
+        let Some(topic) = epochs
+            .first()
+            .and_then(|first| self.followed(first.topic_id))
+        else {
             return;
         };
-        let next_local = |it: &SourceEpoch| {
-            it.truncated_in
+
+        // A leader that has truncated its log needs an epoch above the one in which it did so.
+        let next_local = |source: &SourceEpoch| {
+            source
+                .truncated_in
                 .map_or(0, |epoch| epoch.min(SOURCE_EPOCH_MAX) + 1)
         };
         if !mutant::is(Mutant::MirrorEpochNotRaised) {
-            let local = epochs
-                .iter()
-                .map(|it| (it.partition, it.leader_epoch.max(next_local(it))));
+            let local = epochs.iter().map(|source| {
+                (
+                    source.partition,
+                    source.leader_epoch.max(next_local(source)),
+                )
+            });
             self.raise_leader_epochs(&topic, local, records);
         }
+
         self.edit_origin(topic.id, records, |origin| {
             for source in epochs {
                 if let Some(known) = origin.epochs.get_mut(source.partition as usize) {
@@ -334,30 +369,32 @@ impl Controller {
         });
     }
 
-    /// Raises the leader epochs of a cluster's partitions to at least the given ones, by ascending partition index.
+    /// Raises the leader epochs of a cluster's partitions to at least the given values. `epochs`
+    /// yields a partition index and an epoch, in ascending order of index.
     pub(super) fn raise_leader_epochs(
         &mut self,
         topic: &Topic,
         epochs: impl Iterator<Item = (i32, i32)>,
         records: &mut Vec<MetadataRecord>,
     ) {
-        let states = epochs.filter_map(|(index, leader_epoch)| {
-            let old = topic
-                .state(index)
-                .filter(|old| old.leader_epoch < leader_epoch)?;
-            let partition_epoch = old.partition_epoch.saturating_add(1);
-            Some((
-                index,
-                PartitionState {
+        let mut states = Vec::new();
+        for (index, leader_epoch) in epochs {
+            if let Some(old) = topic.state(index)
+                && old.leader_epoch < leader_epoch
+            {
+                let state = PartitionState {
                     leader_epoch,
-                    partition_epoch,
+                    partition_epoch: old.partition_epoch.saturating_add(1),
                     ..old.clone()
-                },
-            ))
-        });
-        self.write_new_states(topic.id, states.collect(), records);
+                };
+                states.push((index, state));
+            }
+        }
+        self.write_new_states(topic.id, states, records);
     }
 
+    /// Makes a topic writable. Does nothing unless the topic is being promoted and every partition
+    /// has a handover.
     fn end_promotion(
         &mut self,
         id: Uuid,
@@ -371,12 +408,14 @@ impl Controller {
             && let Phase::Promoting { generation } = origin.phase
             && handovers.len() == origin.epochs.len()
         {
+            // After a failover, add the point at which the two clusters diverged to the topic's history.
             let mut overrides = topic.overrides.clone();
             if overrides.remove(FAILOVER_CONFIG).is_some() {
                 let history = history_after_failover(&topic, &origin.epochs, &handovers);
                 overrides.insert(HISTORY_CONFIG.to_owned(), history);
                 self.write(MetadataRecord::SetTopicOverrides { id, overrides }, records);
             }
+
             self.edit_origin(id, records, |origin| {
                 origin.phase = Phase::Promoted {
                     generation,
@@ -389,8 +428,11 @@ impl Controller {
 
 /// Checks that a client may replace the overrides of `topic` by `new`. On a mirror, only local keys may change.
 pub(super) fn check_alterable(topic: &Topic, new: &Overrides) -> Result<(), MetadataError> {
-    let [old_copied, new_copied] =
-        [&topic.overrides, new].map(|all| all.iter().filter(|(name, _)| !is_local_config(name)));
+    let old_copied = topic
+        .overrides
+        .iter()
+        .filter(|(name, _)| !is_local_config(name));
+    let new_copied = new.iter().filter(|(name, _)| !is_local_config(name));
     if old_copied.eq(new_copied) && !topic.config.is_frozen {
         Ok(())
     } else {
@@ -402,6 +444,7 @@ fn partition_count(origin: &Origin) -> i32 {
     i32::try_from(origin.epochs.len()).expect("partition count is limited")
 }
 
+/// Starts each new partition in the leader epoch of its source.
 fn in_source_epochs(
     mut states: Vec<(i32, PartitionState)>,
     origin: &Origin,

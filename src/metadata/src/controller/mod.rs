@@ -1,7 +1,12 @@
 //! The controller, which decides every metadata change.
 //!
-//! It is a state machine without I/O: a request comes with its external inputs (new topic IDs, the time) and returns a
-//! response plus the records to log.
+//! It is a state machine without I/O: a request comes with its external inputs (new topic IDs, the
+//! time) and returns a response plus the records to log.
+//!
+//! [`Controller::handle`] passes each request to the submodule for its subject. A handler validates
+//! the request against the current image, and then calls `write` for each record. `write` applies
+//! the record immediately, so the next item of the same request is validated against the result of
+//! the items before it.
 
 mod cluster;
 mod configs;
@@ -71,10 +76,11 @@ impl<T> Decision<T> {
 pub struct Controller {
     state: MetadataState,
     generation: u64,
-    /// See [`Self::with_cluster_id`].
+    /// The cluster ID, which selects where producer IDs start. See [`Self::with_cluster_id`].
     cluster_id: Uuid,
     nodes: Nodes,
-    /// `None` on a standalone broker.
+    /// The state that only a cluster's controller has, such as broker sessions. `None` on a
+    /// standalone broker.
     control: Option<Box<cluster::ClusterControl>>,
 }
 
@@ -215,27 +221,32 @@ impl Controller {
         records.push(record);
     }
 
-    /// Returns the first producer ID of this generation (process run). Each generation has its own ID range, because
-    /// corruption may have lost earlier allocation records. A batch with a reused ID could be mistaken for a duplicate,
-    /// and be acknowledged without being stored.
+    /// Returns the first producer ID of this generation (process run).
     ///
-    /// After generation 0, the cluster ID selects a starting point in the first half of the range. Mirrored batches keep
-    /// another cluster's IDs, and can outlive the record of their origin, as in a restore from a bucket.
+    /// Each generation has its own ID range, because corruption may have lost earlier allocation
+    /// records. A batch with a reused ID could be mistaken for a duplicate, and be acknowledged
+    /// without being stored.
+    ///
+    /// After generation 0, the cluster ID selects a starting point in the first half of the range,
+    /// so that two clusters are unlikely to use the same IDs. That matters because mirrored batches
+    /// keep their source cluster's producer IDs, and can outlive the record of their origin, as in
+    /// a restore from a bucket.
     fn first_producer_id(&self) -> i64 {
         if mutant::is(Mutant::ProducerIdsReused) {
             return 0;
         }
-        let generation = i64::try_from(self.generation).unwrap_or(i64::MAX);
-        // A cluster's generation is that of its last allocation.
-        let generation =
-            generation.max(self.state.image().next_producer_id() / PRODUCER_IDS_PER_GENERATION);
+
+        // The nodes of a cluster have different generations, so never go below the generation of the last allocation.
+        let own_generation = i64::try_from(self.generation).unwrap_or(i64::MAX);
+        let allocated_generation =
+            self.state.image().next_producer_id() / PRODUCER_IDS_PER_GENERATION;
+        let generation = own_generation.max(allocated_generation);
         if generation == 0 {
             return 0;
         }
-        let start = self
-            .cluster_id
-            .as_u64_pair()
-            .1
+
+        let (_, low_bits) = self.cluster_id.as_u64_pair();
+        let start = low_bits
             .cast_signed()
             .rem_euclid(PRODUCER_IDS_PER_GENERATION / 2);
         generation
@@ -258,7 +269,9 @@ impl Controller {
 
     /// Applies `records` to the state and returns them as a decision.
     fn apply_all<T>(&mut self, response: T, records: Vec<MetadataRecord>) -> Decision<T> {
-        records.iter().for_each(|record| self.apply(record));
+        for record in &records {
+            self.apply(record);
+        }
         Decision { response, records }
     }
 
@@ -269,7 +282,8 @@ impl Controller {
             .expect("controller produced a record that cannot be applied");
     }
 
-    /// Validates a manual replica assignment, with Kafka's order of checks and messages.
+    /// Validates the manual assignment of one partition, with Kafka's order of checks and messages.
+    /// `replicas` is the replica count of the topic's other partitions, if it has any.
     fn check_assignment(
         &self,
         brokers: &[i32],
@@ -281,6 +295,7 @@ impl Controller {
                 "The manual partition assignment includes an empty replica list.".to_owned(),
             );
         }
+
         let mut sorted = brokers.to_vec();
         sorted.sort_unstable();
         let mut previous = None;
@@ -297,6 +312,7 @@ impl Controller {
             }
             previous = Some(broker);
         }
+
         match replicas {
             Some(replicas) if replicas != brokers.len() => reject(format!(
                 "The manual partition assignment includes a partition with {} replica(s), but this is not consistent with previous partitions, which have {replicas} replica(s).",

@@ -10,6 +10,13 @@ use crate::request::ItemResults;
 use crate::{MetadataError, PartitionState};
 use uuid::Uuid;
 
+/// A validated increase of a topic's partition count.
+struct Increase {
+    topic_id: Uuid,
+    /// In a cluster, the index and first state of each new partition. Empty on a standalone broker.
+    states: Vec<(i32, PartitionState)>,
+}
+
 impl Controller {
     /// Adds partitions to topics. As in Kafka, a name that is repeated in the request gets one result.
     pub(super) fn create_partitions(
@@ -22,17 +29,19 @@ impl Controller {
         let mut records = Vec::new();
         let mut total_added = 0;
         for topic in unique {
-            let increase = self.check_increase(topic, &mut total_added);
-            let outcome = increase.map(|(id, states)| {
-                if !validate_only {
-                    let partitions = topic.count;
-                    self.write(
-                        MetadataRecord::SetPartitions { id, partitions },
-                        &mut records,
-                    );
-                    self.write_new_states(id, states, &mut records);
+            let outcome = match self.check_increase(topic, &mut total_added) {
+                Ok(Increase { topic_id, states }) if !validate_only => {
+                    let record = MetadataRecord::SetPartitions {
+                        id: topic_id,
+                        partitions: topic.count,
+                    };
+                    self.write(record, &mut records);
+                    self.write_new_states(topic_id, states, &mut records);
+                    Ok(())
                 }
-            });
+                Ok(_) => Ok(()),
+                Err(error) => Err(error),
+            };
             outcomes.push((topic.name.clone(), outcome));
         }
         Decision {
@@ -41,12 +50,13 @@ impl Controller {
         }
     }
 
-    /// Validates an increase. Returns the topic's ID and, in a cluster, the states of the new partitions.
+    /// Validates an increase, and adds its partitions to `total_added`, which counts them over the
+    /// whole request.
     fn check_increase(
         &self,
         request: &CreatePartitions,
         total_added: &mut usize,
-    ) -> Result<(Uuid, Vec<(i32, PartitionState)>), MetadataError> {
+    ) -> Result<Increase, MetadataError> {
         let Some(topic) = self.state.image().topic(&request.name) else {
             return Err(MetadataError::UnknownTopicOrPartition);
         };
@@ -59,6 +69,7 @@ impl Controller {
             )));
         }
         topic.check_writable()?;
+
         let current = topic.partitions;
         if request.count == current {
             return Err(MetadataError::InvalidPartitions(format!(
@@ -71,6 +82,7 @@ impl Controller {
                 request.name, request.count
             )));
         }
+
         let added =
             usize::try_from(request.count - current).expect("new partition count is larger");
         if let Some(assignments) = &request.assignments {
@@ -84,16 +96,21 @@ impl Controller {
                 self.check_assignment(brokers, Some(Self::replication_factor(topic)))?;
             }
         }
+
         if *total_added + added > REQUEST_PARTITIONS_MAX {
             return Err(too_many_partitions());
         }
         self.check_partition_limits(usize::try_from(request.count).expect("positive"), added)?;
+
         let mut states = Vec::new();
         if self.is_clustered() {
             states =
                 self.place_added_partitions(topic, request.count, request.assignments.as_deref())?;
         }
         *total_added += added;
-        Ok((topic.id, states))
+        Ok(Increase {
+            topic_id: topic.id,
+            states,
+        })
     }
 }

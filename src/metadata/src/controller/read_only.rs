@@ -8,12 +8,16 @@ use crate::security::Security;
 use crate::{MetadataRecord, SourceTopic};
 
 impl Controller {
-    /// Replaces all topics except the internal ones by [views](crate::Topic::is_bucket_view) of `topics`, and the
-    /// security metadata by `security`. The names and IDs of `topics` must be distinct, and not those of internal topics.
+    /// Replaces all topics except the internal ones with [views](crate::Topic::is_bucket_view) of
+    /// `topics`, and the security metadata with `security`. The names and IDs of `topics` must be
+    /// distinct, and must not belong to internal topics.
     pub fn copy_backup(&mut self, topics: Vec<SourceTopic>, security: &Security) -> Decision<()> {
         let image = self.state.image();
         let changes = image.security().changes_to(security).into_iter();
         let mut records: Vec<_> = changes.map(MetadataRecord::Secure).collect();
+
+        // Delete the topics that the backup no longer has. This comes first, so that a recreated
+        // topic can reuse its name.
         let kept: BTreeSet<_> = topics
             .iter()
             .map(|topic| (topic.origin.topic_id, &topic.name))
@@ -22,6 +26,8 @@ impl Controller {
             .topics()
             .filter(|topic| !topic.is_internal() && !kept.contains(&(topic.id, &topic.name)));
         records.extend(deleted.map(|topic| MetadataRecord::DeleteTopic { id: topic.id }));
+
+        // Create the new topics, and update the topics that have changed.
         for SourceTopic {
             name,
             origin,

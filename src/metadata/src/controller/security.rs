@@ -1,4 +1,9 @@
-//! Validates changes to credentials, ACLs, quotas and delegation tokens, using Kafka's error messages.
+//! Validates changes to credentials, ACLs, quotas and delegation tokens, using Kafka's error
+//! messages.
+//!
+//! The handlers here do not modify the state. Each checks a request against the stored security
+//! metadata and the [`limits`], and collects [`SecurityRecord`]s, which
+//! [`Controller::change_security`] applies together afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,10 +23,12 @@ use crate::security::{Quotas, Security, SecurityRecord};
 
 /// The maximum size of a salt and of a salted password, in bytes.
 const SALTED_BYTES_MAX: usize = 1_024;
-/// The limits of one metadata log entry, which must fit in one WAL file: the maximum number of ACLs, and the size at
-/// which no more ACLs are added.
+/// The most ACLs in one metadata log entry, which must fit in one WAL file.
 const ACLS_PER_CHANGE: usize = 1_000;
+/// The size at which no more ACLs are added to a metadata log entry.
 const ACL_BYTES_PER_CHANGE: usize = 256 << 10;
+/// The largest fractional part with which a quota still counts as a whole number.
+const QUOTA_FRACTION_MAX: f64 = 1e-6;
 
 /// A credential to create or replace, from AlterUserScramCredentials.
 #[derive(Clone, Serialize, Deserialize)]
@@ -114,6 +121,7 @@ impl Controller {
         self.state.image().security()
     }
 
+    /// Deletes the ACLs that match any of the filters. Returns the matches of each filter.
     pub(super) fn delete_acls(
         &self,
         filters: &[AclFilter],
@@ -125,6 +133,7 @@ impl Controller {
         /// The most matches in one request, in addition to one per stored ACL. This bounds the response, which lists an
         /// ACL once for each filter that matches it.
         const REPEATED_MATCHES_MAX: usize = 10_000;
+
         let acls = &self.security().acls;
         let too_many = || {
             let message = "The filters match too many ACLs for one request. Send fewer filters.";
@@ -133,6 +142,7 @@ impl Controller {
         if filters.len() * acls.len() > COMPARISONS_MAX {
             return Err(too_many());
         }
+
         let mut matches_left = acls.len() + REPEATED_MATCHES_MAX;
         let mut matches_by_filter = Vec::with_capacity(filters.len());
         for filter in filters {
@@ -142,12 +152,16 @@ impl Controller {
                 .ok_or_else(too_many)?;
             matches_by_filter.push(matches);
         }
+
+        // An ACL that matches several filters is removed once.
         let removed: BTreeSet<&Acl> = matches_by_filter.iter().flatten().collect();
         let batches = acl_batches(removed.into_iter().cloned());
         changes.extend(batches.into_iter().map(SecurityRecord::RemoveAcls));
         Ok(matches_by_filter)
     }
 
+    /// Creates all of the ACLs, or none if one is invalid or they exceed the limit. Existing ACLs
+    /// are skipped.
     pub(super) fn create_acls(
         &self,
         mut acls: Vec<Acl>,
@@ -157,6 +171,7 @@ impl Controller {
         acls.retain(|acl| !known.contains(acl));
         acls.sort();
         acls.dedup();
+
         let before = self.security().acl_usage;
         let mut after = before;
         for acl in &acls {
@@ -166,10 +181,13 @@ impl Controller {
             after = after.replacing(None, Some(limits::acl_bytes(acl)));
         }
         limits::ACLS.check(before, after)?;
+
         changes.extend(acl_batches(acls).into_iter().map(SecurityRecord::AddAcls));
         Ok(())
     }
 
+    /// Deletes and upserts SCRAM credentials. Returns one result for each user, sorted by user
+    /// name.
     pub(super) fn alter_credentials(
         &self,
         deletions: Vec<(Arc<str>, i8)>,
@@ -177,8 +195,9 @@ impl Controller {
         changes: &mut Changes,
     ) -> AlteredCredentials {
         let security = self.security();
+
+        // Validate each entry. A user gets one result and at most one change, so a second entry for the user is an error.
         let mut decided: BTreeMap<Arc<str>, SecurityResult<SecurityRecord>> = BTreeMap::new();
-        // Each user gets one result and at most one change.
         let mut decide = |user: Arc<str>, change: SecurityResult<SecurityRecord>| {
             let change = match decided.get(&user) {
                 None => change,
@@ -188,39 +207,55 @@ impl Controller {
             decided.insert(user, change);
         };
         for (user, mechanism) in deletions {
-            let change = check_user(&user, mechanism).and_then(|mechanism| {
-                let key = (Arc::clone(&user), mechanism);
-                if security.credentials.contains_key(&key) {
-                    Ok(SecurityRecord::SetCredential(key.0, mechanism, None))
-                } else {
-                    Err(SecurityError::NoSuchCredential)
-                }
-            });
+            let change = self.deletion(&user, mechanism);
             decide(user, change);
         }
         for upsertion in upsertions {
             let change = self.upsertion(&upsertion);
             decide(upsertion.user, change);
         }
+
+        // The secret for unknown users' decoy salts is generated with the first credential.
         if security.lacks_secret() && decided.values().any(Result::is_ok) {
             changes.push(SecurityRecord::SetSecret(random_bytes()));
         }
+
+        // Accept the valid changes while the stored credentials stay within their limit.
         let mut usage = security.credential_usage;
-        let outcome = |(user, change): (_, SecurityResult<_>)| {
-            let outcome = change.and_then(|change| {
-                if let SecurityRecord::SetCredential(user, mechanism, new) = &change {
-                    let after = security.with_credential(usage, user, *mechanism, new.as_ref());
-                    limits::CREDENTIALS.check(usage, after)?;
-                    usage = after;
-                }
-                changes.push(change);
-                Ok(())
-            });
-            (user, outcome)
+        let mut accept = |change: SecurityRecord| -> SecurityResult<()> {
+            if let SecurityRecord::SetCredential(user, mechanism, new) = &change {
+                let after = security.with_credential(usage, user, *mechanism, new.as_ref());
+                limits::CREDENTIALS.check(usage, after)?;
+                usage = after;
+            }
+            changes.push(change);
+            Ok(())
         };
-        decided.into_iter().map(outcome).collect()
+        let mut results = Vec::with_capacity(decided.len());
+        for (user, change) in decided {
+            results.push((user, change.and_then(&mut accept)));
+        }
+        results
     }
 
+    /// Validates the deletion of a credential, and returns its record.
+    fn deletion(&self, user: &Arc<str>, mechanism: i8) -> SecurityResult<SecurityRecord> {
+        let mechanism = check_user(user, mechanism)?;
+        if !self
+            .security()
+            .credentials
+            .contains_key(&(Arc::clone(user), mechanism))
+        {
+            return Err(SecurityError::NoSuchCredential);
+        }
+        Ok(SecurityRecord::SetCredential(
+            Arc::clone(user),
+            mechanism,
+            None,
+        ))
+    }
+
+    /// Validates a new or replaced credential, and returns its record.
     fn upsertion(&self, upsertion: &Upsertion) -> SecurityResult<SecurityRecord> {
         let mechanism = check_user(&upsertion.user, upsertion.mechanism)?;
         let reject = |message: &str| Err(SecurityError::UnacceptableCredential(message.to_owned()));
@@ -237,20 +272,21 @@ impl Controller {
         if is_new && upsertion.user.len() > limits::NAME_BYTES_MAX {
             return reject("Username is too long");
         }
-        let Upsertion {
-            salt,
-            salted,
-            iterations,
-            ..
-        } = upsertion;
-        let credential = Credential::from_salted(mechanism, salt, salted, *iterations);
+
+        let credential = Credential::from_salted(
+            mechanism,
+            &upsertion.salt,
+            &upsertion.salted,
+            upsertion.iterations,
+        );
         Ok(SecurityRecord::SetCredential(
-            key.0,
+            Arc::clone(&upsertion.user),
             mechanism,
             Some(credential),
         ))
     }
 
+    /// Handles AlterClientQuotas. Returns one result for each entity, in request order.
     pub(super) fn alter_all_quotas(
         &self,
         request: AlterQuotasRequest,
@@ -270,8 +306,11 @@ impl Controller {
                 let message = "A quota entity cannot be altered twice in the same request.";
                 return Err(SecurityError::Invalid(message.to_owned()));
             }
+
             let change = self.alter_quotas(&entity, quotas, &mut usage)?;
-            changes.extend(change.filter(|_| !request.validate_only));
+            if !request.validate_only {
+                changes.extend(change);
+            }
             Ok(())
         });
         results.collect()
@@ -289,6 +328,7 @@ impl Controller {
         let before = known.of(entity).cloned().unwrap_or_default();
         let mut quotas: Quotas = before.clone();
         for (name, value) in alterations {
+            // IP addresses have their own quota keys, which are invalid for users and clients, and vice versa.
             let of_addresses = entity.ip.is_some();
             let key = QuotaKey::from_name(&name);
             let key = key.filter(|key| key.is_of_addresses() == of_addresses);
@@ -307,19 +347,27 @@ impl Controller {
                 (None, None) => {}
             }
         }
+
+        // Only an entity that is not stored yet adds names to the metadata.
         if before.is_empty() && !quotas.is_empty() {
-            limits::entity_names(entity).try_for_each(|name| check_name("entity name", name))?;
+            for name in limits::entity_names(entity) {
+                check_name("entity name", name)?;
+            }
         }
         let after = self.security().with_quotas(*usage, entity, &quotas);
         limits::QUOTAS.check(*usage, after)?;
         *usage = after;
-        let change = || SecurityRecord::SetQuotas(entity.clone(), quotas.clone());
-        Ok((quotas != before).then(change))
+
+        if quotas == before {
+            return Ok(None);
+        }
+        Ok(Some(SecurityRecord::SetQuotas(entity.clone(), quotas)))
     }
 
     pub(super) fn create_token(&self, token: Token, changes: &mut Changes) -> SecurityResult<()> {
         check_name("token ID", &token.id)?;
         check_token_size(&token)?;
+
         let tokens = || self.security().tokens.values().map(|token| &**token);
         if check_token_totals(&token, tokens()).is_err() {
             // Expired tokens stay stored until the periodic sweep, but must not count against the limits for a new
@@ -330,10 +378,13 @@ impl Controller {
             let ids = expired.into_iter().map(|other| Arc::clone(&other.id));
             changes.extend(ids.map(SecurityRecord::RemoveToken));
         }
+
         changes.push(SecurityRecord::SetToken(token));
         Ok(())
     }
 
+    /// Renews a token, or removes it if the period is negative. Returns the new expiry as Unix time
+    /// in ms.
     pub(super) fn set_token_expiry(
         &self,
         request: &SetTokenExpiryRequest,
@@ -344,6 +395,7 @@ impl Controller {
         if !token.is_of(&request.principal) {
             return Err(SecurityError::TokenOwnerMismatch);
         }
+
         if request.period_ms < 0 {
             changes.push(SecurityRecord::RemoveToken(token.id));
             return Ok(request.now_ms);
@@ -351,6 +403,7 @@ impl Controller {
         if token.has_expired(request.now_ms) {
             return Err(SecurityError::TokenExpired);
         }
+
         let expires_ms = request
             .now_ms
             .saturating_add(request.period_ms)
@@ -380,7 +433,9 @@ fn acl_batches(acls: impl IntoIterator<Item = Acl>) -> Vec<Vec<Acl>> {
             bytes = 0;
         }
     }
-    batches.extend((!batch.is_empty()).then_some(batch));
+    if !batch.is_empty() {
+        batches.push(batch);
+    }
     batches
 }
 
@@ -389,7 +444,9 @@ fn check_token_size(token: &Token) -> SecurityResult<()> {
         let limit = format!("{} renewers of a token", limits::RENEWERS_MAX);
         return Err(SecurityError::TooMany(limit));
     }
-    limits::token_principals(token).try_for_each(|name| check_name("principal", name))?;
+    for name in limits::token_principals(token) {
+        check_name("principal", name)?;
+    }
     if limits::token_bytes(token) > limits::TOKEN_BYTES_MAX {
         let limit = format!(
             "{} bytes for the owner, requester and renewer names of one delegation token",
@@ -405,27 +462,24 @@ fn check_token_totals<'a>(
     new: &Token,
     existing: impl IntoIterator<Item = &'a Token>,
 ) -> SecurityResult<()> {
-    let mut totals = [
-        limits::TOKENS_PER_OWNER,
-        limits::TOKENS_PER_REQUESTER,
-        limits::TOKENS,
-    ]
-    .map(|limit| (limit, Usage::default()));
+    let mut of_owner = Usage::default();
+    let mut of_requester = Usage::default();
+    let mut overall = Usage::default();
     for token in existing {
         let bytes = Some(limits::token_bytes(token));
-        let counts = [
-            token.owner == new.owner,
-            token.requester == new.requester,
-            true,
-        ];
-        for ((_, usage), counts) in totals.iter_mut().zip(counts) {
-            *usage = usage.replacing(None, bytes.filter(|_| counts));
+        if token.owner == new.owner {
+            of_owner = of_owner.replacing(None, bytes);
         }
+        if token.requester == new.requester {
+            of_requester = of_requester.replacing(None, bytes);
+        }
+        overall = overall.replacing(None, bytes);
     }
+
     let bytes = Some(limits::token_bytes(new));
-    totals
-        .iter()
-        .try_for_each(|(limit, usage)| limit.check(*usage, usage.replacing(None, bytes)))
+    limits::TOKENS_PER_OWNER.check(of_owner, of_owner.replacing(None, bytes))?;
+    limits::TOKENS_PER_REQUESTER.check(of_requester, of_requester.replacing(None, bytes))?;
+    limits::TOKENS.check(overall, overall.replacing(None, bytes))
 }
 
 fn check_user(user: &str, mechanism: i8) -> SecurityResult<Scram> {
@@ -442,6 +496,8 @@ fn check_quota(key: QuotaKey, value: f64) -> SecurityResult<()> {
     if value.is_nan() || value <= 0.0 {
         return reject(format!("Quota {name} must be greater than 0"));
     }
+
+    // Quotas arrive as doubles, but some of them must be whole numbers of a Java integer type.
     let (most, kind) = match key {
         QuotaKey::Produce | QuotaKey::Fetch => (i64::MAX as f64, "a LONG"),
         QuotaKey::Connection => (f64::from(i32::MAX), "an INT"),
@@ -452,7 +508,7 @@ fn check_quota(key: QuotaKey, value: f64) -> SecurityResult<()> {
             "Proposed value for {name} is too large for {kind}."
         ));
     }
-    if value.fract() > 1e-6 {
+    if value.fract() > QUOTA_FRACTION_MAX {
         reject(format!("{name} cannot be a fractional value."))
     } else {
         Ok(())

@@ -12,8 +12,9 @@ use crate::{
     TRANSACTIONS_TOPIC, Topic,
 };
 
-/// The maximum number of pending remote deletions. At the limit, a topic whose configuration shows that it has
-/// objects cannot be deleted, and any other is deleted without a record.
+/// The maximum number of pending remote deletions. At the limit, a topic cannot be deleted if its
+/// configuration shows that it has objects. Any other topic is then deleted without a pending
+/// deletion.
 pub const REMOTE_DELETIONS_MAX: usize = 50_000;
 
 impl Controller {
@@ -47,12 +48,15 @@ impl Controller {
         if !image.settings().has_remote_storage() {
             return Ok(());
         }
-        // The active controller's own values say nothing about other nodes.
+
+        // Check cluster-wide values without the active controller's own values, which do not apply to other nodes.
         let mut settings = image.settings().with_dynamic(scope, values.clone());
         if self.is_clustered() && scope == BrokerScope::AllBrokers {
             settings = settings.with_dynamic(BrokerScope::ThisBroker, Overrides::new());
         }
         settings.check_local_retention()?;
+
+        // A tiered topic cannot be compacted, even through the default policy.
         if TopicConfig::resolve(&settings, &Overrides::new()).compact
             && let Some(topic) = image
                 .tiered_topics()
@@ -67,8 +71,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Records that the objects of `topic`, which is about to be deleted, must be removed from the bucket. Any topic may
-    /// have some, because it may have been tiered or compacted earlier.
+    /// Records that the objects of `topic`, which is about to be deleted, must be removed from the
+    /// bucket. Any topic may have objects, because it may have been tiered or compacted earlier.
     pub(super) fn begin_remote_deletion(
         &mut self,
         topic: &Topic,
@@ -80,6 +84,7 @@ impl Controller {
         if !has_bucket {
             return Ok(());
         }
+
         if image.remote_deletions().len() < REMOTE_DELETIONS_MAX {
             self.write(
                 MetadataRecord::SetRemoteDeletion {
@@ -98,18 +103,23 @@ impl Controller {
         Ok(())
     }
 
-    /// Records the acceptable marks, and returns which those are.
+    /// Records the acceptable marks. Returns, for each update in order, whether it was accepted.
     pub(super) fn set_journal_marks(
         &mut self,
         updates: &[JournalMarkUpdate],
         records: &mut Vec<MetadataRecord>,
     ) -> Vec<bool> {
-        let accepted = Vec::from_iter(updates.iter().map(|it| self.accepts_journal_mark(it)));
+        let mut accepted = Vec::with_capacity(updates.len());
         let mut topics = BTreeMap::<Uuid, BTreeMap<i32, JournalMark>>::new();
-        for (update, _) in updates.iter().zip(&accepted).filter(|(_, it)| **it) {
-            let marks = topics.entry(update.topic_id).or_default();
-            marks.insert(update.partition, update.mark);
+        for update in updates {
+            let is_accepted = self.accepts_journal_mark(update);
+            if is_accepted {
+                let marks = topics.entry(update.topic_id).or_default();
+                marks.insert(update.partition, update.mark);
+            }
+            accepted.push(is_accepted);
         }
+
         for (id, marks) in topics {
             let marks = Vec::from_iter(marks);
             self.write(MetadataRecord::SetJournalMarks { id, marks }, records);
@@ -119,13 +129,17 @@ impl Controller {
 
     fn accepts_journal_mark(&self, update: &JournalMarkUpdate) -> bool {
         let image = self.state.image();
-        // The metadata that elects a leader must have the last mark of its predecessor.
+        // Only the current leader may set a mark, so that the metadata that elects a new leader
+        // already contains the last mark of its predecessor.
         let is_from_leader = image.topic_by_id(update.topic_id).is_some_and(|topic| {
             let state = topic.state(update.partition);
             topic.config.is_diskless
                 && (0..topic.partitions).contains(&update.partition)
                 && state.is_none_or(|state| state.leader_epoch == update.leader_epoch)
         });
+
+        // A mark only rises, unless the leader has explicitly given up the records of the current
+        // mark.
         let current = image.journal_mark(update.topic_id, update.partition);
         is_from_leader
             && update.mark.is_valid()

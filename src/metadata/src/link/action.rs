@@ -8,7 +8,8 @@ use crate::Topic;
 /// The hidden topic override with the topic's [revision](revision_of).
 pub(crate) const REVISION_CONFIG: &str = "link.revision";
 
-/// An operation on the topics of a link. Each applies to all of its topics or to none, and can be repeated.
+/// An operation on the topics of a link. An action applies to all of its topics or to none, and can
+/// be repeated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LinkAction {
@@ -30,7 +31,8 @@ pub enum LinkAction {
         /// The promoted copies.
         topics: Vec<PromotedTopic>,
     },
-    /// Raises the revisions of mirrors, so that no running switchover can promote them. Fails if one already has.
+    /// Raises the revisions of mirrors, so that no running switchover can promote them. Fails if
+    /// any of them is already promoted.
     Fence(Vec<String>),
     /// Like `Promote`, if the topics still have these revisions.
     PromoteIf(Vec<TopicRevision>),
@@ -54,7 +56,7 @@ pub struct TopicRevision {
 /// Returns a counter that every `Freeze`, `Fence` and new warning of the topic raises.
 pub fn revision_of(topic: &Topic) -> u64 {
     let stored = topic.overrides.get(REVISION_CONFIG);
-    stored.and_then(|it| it.parse().ok()).unwrap_or(0)
+    stored.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 /// A promoted copy of a frozen topic, with values from the [`TopicStatus`](super::TopicStatus) of the copy.

@@ -55,11 +55,13 @@ impl LinkConfig {
                 "expected the name of a file in --link-secrets-dir",
             ));
         }
+
         Ok(Self {
             bootstrap,
             secret: Some(secret).filter(|name| !name.is_empty()),
             topics: value(values, "topics")?,
-            groups: Some(value::<Pattern>(values, "groups")?).filter(|it| !it.text().is_empty()),
+            groups: Some(value::<Pattern>(values, "groups")?)
+                .filter(|pattern| !pattern.text().is_empty()),
             bytes_per_s: NonZeroU64::new(value(values, "bytes.per.second")?),
             refresh: Duration::from_millis(value(values, "refresh.ms")?),
             is_paused: value(values, "paused")?,
@@ -77,7 +79,9 @@ impl LinkConfig {
         match name {
             OFFSETS_TOPIC | TRANSACTIONS_TOPIC => false,
             "_schemas" => self.syncs_schemas,
-            _ if name.starts_with("_tailwater") => self.topics.names().any(|it| it == name),
+            _ if name.starts_with("_tailwater") => {
+                self.topics.names().any(|literal| literal == name)
+            }
             _ => self.topics.matches(name),
         }
     }
@@ -97,6 +101,7 @@ pub fn is_local_config(name: &str) -> bool {
     name != super::HISTORY_CONFIG && PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
+/// Parses the value of the key `name`, or its default if it is not set.
 fn value<T: FromStr<Err: Display>>(values: &Overrides, name: &str) -> Result<T, MetadataError> {
     let text = values
         .get(name)

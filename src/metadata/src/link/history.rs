@@ -1,7 +1,13 @@
-//! The identity of a topic's offsets across clusters, for consumers that store offsets elsewhere, such as sinks.
+//! The identity of a topic's offsets across clusters, for consumers that store offsets elsewhere,
+//! such as sinks.
 //!
-//! Topics with the same history ID have the same records at the same offsets. A topic begins with its own ID, and
-//! mirrors inherit it. A failover begins a new history, because the source may have other records from the handover on.
+//! Topics with the same history ID have the same records at the same offsets. A topic's history ID
+//! is at first its own topic ID, and mirrors inherit it. A failover begins a new history, because
+//! from the handover offset on, the source may have different records.
+//!
+//! For example, a topic with two partitions has the history `A`. After a failover at offsets 100
+//! and 250, the promoted mirror has `B;A=100,250`. A sink that stored offsets in history `A` can
+//! trust them up to those two offsets.
 
 use uuid::Uuid;
 
@@ -14,7 +20,8 @@ pub const HISTORY_CONFIG: &str = "link.history";
 /// The hidden override of a topic whose promotion is a failover, until the handover offsets are known.
 pub(crate) const FAILOVER_CONFIG: &str = "link.failover";
 
-/// The most ancestors. A consumer needs only the one in which it last stored offsets.
+/// The most ancestors in a history. A consumer needs only the ancestor in which it last stored
+/// offsets.
 const ANCESTORS_MAX: usize = 8;
 
 /// Returns a topic's value of [`HISTORY_CONFIG`].
@@ -31,7 +38,7 @@ pub fn has_failed_over(topic: &Topic) -> bool {
     let id = topic
         .origin
         .as_ref()
-        .map(|it| failover_id(topic, &it.epochs));
+        .map(|origin| failover_id(topic, &origin.epochs));
     id.is_some_and(|id| history_of(topic).starts_with(&id.to_string()))
 }
 
@@ -40,7 +47,7 @@ fn failover_id(topic: &Topic, epochs: &[i32]) -> Uuid {
     // Topic IDs are random, and each promotion of a topic has higher epochs.
     let promotion: u128 = epochs
         .iter()
-        .map(|it| u128::from(it.unsigned_abs()) + 1)
+        .map(|epoch| u128::from(epoch.unsigned_abs()) + 1)
         .sum();
     Uuid::from_u128(topic.id.as_u128() ^ promotion)
 }
@@ -52,13 +59,15 @@ pub(crate) fn history_after_failover(
     handovers: &[Handover],
 ) -> String {
     let id = failover_id(topic, epochs);
-    let ends = Vec::from_iter(handovers.iter().map(|it| it.offset.to_string()));
-    let mut ancestors = Vec::from_iter(
-        history_of(topic)
-            .split(';')
-            .take(ANCESTORS_MAX)
-            .map(str::to_owned),
-    );
+    let ends = Vec::from_iter(handovers.iter().map(|handover| handover.offset.to_string()));
+
+    // The current history ID becomes the newest ancestor, and gets the offsets at which it ended.
+    let current = history_of(topic);
+    let mut ancestors: Vec<_> = current
+        .split(';')
+        .take(ANCESTORS_MAX)
+        .map(str::to_owned)
+        .collect();
     ancestors[0] += &format!("={}", ends.join(","));
     format!("{id};{}", ancestors.join(";"))
 }

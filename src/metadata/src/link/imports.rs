@@ -32,7 +32,11 @@ impl ImportKind {
 
     /// Replaces this kind's fingerprints in the values of an [`imports_resource`].
     pub(crate) fn store(self, fingerprints: &BTreeSet<u64>, values: &mut Overrides) {
-        let texts = Vec::from_iter(fingerprints.iter().map(|it| format!("{it:x}")));
+        let texts = Vec::from_iter(
+            fingerprints
+                .iter()
+                .map(|fingerprint| format!("{fingerprint:x}")),
+        );
         values.insert(self.name().to_owned(), texts.join(","));
     }
 }
@@ -49,10 +53,12 @@ impl MetadataImage {
     pub fn link_imports(&self, link: &str, kind: ImportKind) -> BTreeSet<u64> {
         let stored = self
             .resource_overrides(&imports_resource(link))
-            .and_then(|it| it.get(kind.name()));
-        let texts = stored.into_iter().flat_map(|it| it.split_terminator(','));
+            .and_then(|values| values.get(kind.name()));
+        let texts = stored
+            .into_iter()
+            .flat_map(|list| list.split_terminator(','));
         texts
-            .filter_map(|it| u64::from_str_radix(it, 16).ok())
+            .filter_map(|hex| u64::from_str_radix(hex, 16).ok())
             .collect()
     }
 }

@@ -48,50 +48,61 @@ impl MirrorMarks {
         }
     }
 
-    /// Describes each kind of warning in `partitions` once, by the first partition that has it.
+    /// Describes each kind of warning in `partitions` once, using the first partition that has it.
     pub fn warnings(partitions: &BTreeMap<i32, Self>) -> impl Iterator<Item = String> {
         let kinds: [fn(&Self) -> Option<String>; 3] = [
-            |it| {
-                let (from, upto) = it.skipped?;
-                let last = upto.saturating_sub(1);
-                Some(format!(
-                    "the source deleted offsets {from} to {last} before they were mirrored"
-                ))
-            },
-            |it| {
-                let end = it.uncompared?;
-                Some(format!(
-                    "the batch before offset {end} could not be compared, so a restore of the source would be missed (run `tailwater links verify`)"
-                ))
-            },
-            |it| {
-                let end = it.compacted?;
-                Some(format!(
-                    "the source compacted records after offset {end}, and deletions may be missing if its delete.retention.ms was lower then (run `tailwater links verify`)"
-                ))
-            },
+            Self::skipped_warning,
+            Self::uncompared_warning,
+            Self::compacted_warning,
         ];
         kinds.into_iter().filter_map(move |describe| {
-            let mut all = partitions
+            let mut affected = partitions
                 .iter()
-                .filter_map(|(index, it)| Some((index, describe(it)?)));
-            let (index, text) = all.next()?;
-            Some(match all.count() {
+                .filter_map(|(index, marks)| Some((index, describe(marks)?)));
+            let (index, text) = affected.next()?;
+            Some(match affected.count() {
                 0 => format!("partition {index}: {text}"),
                 more => format!("partition {index} (and {more} more): {text}"),
             })
         })
     }
 
+    fn skipped_warning(&self) -> Option<String> {
+        let (from, upto) = self.skipped?;
+        let last = upto.saturating_sub(1);
+        Some(format!(
+            "the source deleted offsets {from} to {last} before they were mirrored"
+        ))
+    }
+
+    fn uncompared_warning(&self) -> Option<String> {
+        let end = self.uncompared?;
+        Some(format!(
+            "the batch before offset {end} could not be compared, so a restore of the source would be missed (run `tailwater links verify`)"
+        ))
+    }
+
+    fn compacted_warning(&self) -> Option<String> {
+        let end = self.compacted?;
+        Some(format!(
+            "the source compacted records after offset {end}, and deletions may be missing if its delete.retention.ms was lower then (run `tailwater links verify`)"
+        ))
+    }
+
+    /// Writes six optional numbers, each as a presence byte that is followed by the value if there is one.
     pub(crate) fn encode(&self, out: &mut Writer) {
-        let (offset, at_ms) = self.reached.map(|it| (it.offset, it.at_ms)).unzip();
-        let (from, upto) = self.skipped.unzip();
-        for field in [offset, at_ms, from, upto, self.uncompared, self.compacted] {
-            out.u8(field.is_some().into());
-            if let Some(value) = field {
+        let mut field = |value: Option<i64>| {
+            out.u8(value.is_some().into());
+            if let Some(value) = value {
                 out.i64(value);
             }
-        }
+        };
+        field(self.reached.map(|end| end.offset));
+        field(self.reached.map(|end| end.at_ms));
+        field(self.skipped.map(|(from, _)| from));
+        field(self.skipped.map(|(_, upto)| upto));
+        field(self.uncompared);
+        field(self.compacted);
     }
 
     pub(crate) fn decode(from: &mut Reader<'_>) -> Result<Self, MetadataError> {
@@ -99,11 +110,15 @@ impl MirrorMarks {
             0 => Ok(None),
             _ => from.i64().map(Some),
         };
+        let reached_offset = field()?;
+        let reached_at_ms = field()?;
+        let skipped_from = field()?;
+        let skipped_upto = field()?;
         Ok(Self {
-            reached: field()?
-                .zip(field()?)
+            reached: reached_offset
+                .zip(reached_at_ms)
                 .map(|(offset, at_ms)| SourceEnd { offset, at_ms }),
-            skipped: field()?.zip(field()?),
+            skipped: skipped_from.zip(skipped_upto),
             uncompared: field()?,
             compacted: field()?,
         })

@@ -31,11 +31,15 @@ impl FromStr for Pattern {
         if text.len() > TEXT_BYTES_MAX {
             return Err(format!("the pattern is longer than {TEXT_BYTES_MAX} bytes"));
         }
+
         let text = if text.contains('{') {
             text.to_owned()
         } else {
             text.replace(',', "|")
         };
+
+        // Compile the expression on its own first. Otherwise unbalanced parentheses, as in `a)|(b`,
+        // could escape the anchors.
         let compile = |text: &str| {
             RegexBuilder::new(text)
                 .unicode(false)

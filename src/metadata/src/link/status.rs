@@ -99,25 +99,27 @@ impl LinkStatus {
     pub fn topic(&self, name: &str) -> Option<&TopicStatus> {
         let index = self
             .topics
-            .binary_search_by_key(&name, |it| &it.topic)
+            .binary_search_by_key(&name, |status| &status.topic)
             .ok()?;
         Some(&self.topics[index])
     }
 
     /// Returns the topics that are [mirrors](TopicState::is_mirror).
     pub fn mirrors(&self) -> impl Iterator<Item = &TopicStatus> {
-        self.topics.iter().filter(|it| it.state.is_mirror())
+        self.topics.iter().filter(|topic| topic.state.is_mirror())
     }
 
     /// Returns the sum of the mirrors' [`TopicStatus::lag_records`], if all are known.
     pub fn lag_records(&self) -> Option<i64> {
-        self.mirrors()
-            .try_fold(0, |sum, it| Some(it.lag_records()?.saturating_add(sum)))
+        self.mirrors().try_fold(0, |sum, topic| {
+            Some(topic.lag_records()?.saturating_add(sum))
+        })
     }
 
     /// Returns the first error of the link, its topics or its groups.
     pub fn first_problem(&self) -> Option<String> {
-        let of_topic = |it: &TopicStatus| Some(format!("{}: {}", it.topic, it.problem.as_ref()?));
+        let of_topic =
+            |topic: &TopicStatus| Some(format!("{}: {}", topic.topic, topic.problem.as_ref()?));
         let problem = self
             .problem
             .clone()
@@ -127,7 +129,8 @@ impl LinkStatus {
 
     /// Returns the first error, or else the first warning.
     pub fn first_message(&self) -> Option<String> {
-        let of_topic = |it: &TopicStatus| Some(format!("{}: {}", it.topic, it.note.as_ref()?));
+        let of_topic =
+            |topic: &TopicStatus| Some(format!("{}: {}", topic.topic, topic.note.as_ref()?));
         self.first_problem()
             .or_else(|| self.topics.iter().find_map(of_topic))
             .or_else(|| self.notes.first().cloned())
@@ -135,7 +138,7 @@ impl LinkStatus {
 
     /// Returns `switching`, `paused`, `failing`, `mirroring` or `idle`, whichever applies first.
     pub fn summary(&self) -> &'static str {
-        let has = |state| self.topics.iter().any(|it| it.state == state);
+        let has = |state| self.topics.iter().any(|topic| topic.state == state);
         if has(TopicState::Frozen) || has(TopicState::Promoting) {
             "switching"
         } else if self.paused {
@@ -183,39 +186,44 @@ impl TopicStatus {
     /// Returns the last known number of source offsets that are not committed locally, if known for every partition.
     pub fn lag_records(&self) -> Option<i64> {
         let lags = self
-            .known()?
-            .map(|(it, end)| end.saturating_sub(it.end).max(0));
+            .with_source_ends()?
+            .map(|(partition, source_end)| source_end.saturating_sub(partition.end).max(0));
         Some(lags.fold(0, i64::saturating_add))
     }
 
     /// Returns the largest [`PartitionStatus::lag_ms`], if known for every partition.
     pub fn lag_ms(&self) -> Option<u64> {
-        self.known()?.map(|(it, _)| it.lag_ms).max()
+        self.with_source_ends()?
+            .map(|(partition, _)| partition.lag_ms)
+            .max()
     }
 
     /// Returns the largest [`PartitionStatus::silent_ms`], if known for every partition.
     pub fn silent_ms(&self) -> Option<u64> {
-        self.known()?.map(|(it, _)| it.silent_ms).max()
+        self.with_source_ends()?
+            .map(|(partition, _)| partition.silent_ms)
+            .max()
     }
 
     /// Returns the high watermarks, if every partition is [settled](PartitionStatus::is_settled).
     pub fn settled_ends(&self) -> Option<Vec<i64>> {
-        let ends = self
-            .partitions
-            .iter()
-            .map(|it| it.filter(|it| it.is_settled).map(|it| it.end));
-        ends.collect::<Option<Vec<_>>>()
-            .filter(|ends| !ends.is_empty())
+        if self.partitions.is_empty() {
+            return None;
+        }
+        let settled_end = |partition: &Option<PartitionStatus>| match partition {
+            Some(status) if status.is_settled => Some(status.end),
+            _ => None,
+        };
+        self.partitions.iter().map(settled_end).collect()
     }
 
-    /// Returns the partitions with their source ends, if all have one.
-    fn known(&self) -> Option<impl Iterator<Item = (&PartitionStatus, i64)>> {
-        let known = self
-            .partitions
-            .iter()
-            .flatten()
-            .filter_map(|it| Some((it, it.source_end?)));
-        (!self.partitions.is_empty() && known.clone().count() == self.partitions.len())
-            .then_some(known)
+    /// Returns each partition with its source's high watermark, or `None` unless that is known for all partitions.
+    fn with_source_ends(&self) -> Option<impl Iterator<Item = (&PartitionStatus, i64)>> {
+        let reported = self.partitions.iter().flatten();
+        let known = reported.filter_map(|partition| Some((partition, partition.source_end?)));
+        if self.partitions.is_empty() || known.clone().count() < self.partitions.len() {
+            return None;
+        }
+        Some(known)
     }
 }

@@ -1,4 +1,15 @@
 //! Evens out the preferred leaders by reordering replicas, which copies no data.
+//!
+//! A handover makes one of a partition's followers its preferred leader, so it is possible only
+//! between brokers that share a partition. Where the busiest and the idlest broker share none, a
+//! chain of handovers has the same effect:
+//!
+//! ```text
+//!   broker    1      2      3
+//!   before    5      4      3     leaderships
+//!             1 ---> 2 ---> 3     two handovers, in different partitions
+//!   after     4      4      4
+//! ```
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -14,6 +25,14 @@ struct Leaders {
     handovers: BTreeMap<(i32, i32), BTreeSet<usize>>,
 }
 
+/// The move of one preferred leadership between two brokers.
+struct Handover {
+    from: i32,
+    to: i32,
+}
+
+/// Applies chains of handovers until no broker can pass a leadership to one that has at least two
+/// fewer.
 pub(super) fn even_out(placement: &mut Placement<'_>) {
     let mut leaders = Leaders::default();
     for (index, partition) in placement.partitions.iter().enumerate() {
@@ -25,8 +44,9 @@ pub(super) fn even_out(placement: &mut Placement<'_>) {
             leaders.list(index, placement, true);
         }
     }
+
     while let Some(chain) = leaders.find_chain(&placement.usable) {
-        for (from, to) in chain {
+        for Handover { from, to } in chain {
             leaders.hand_over(placement, from, to);
         }
     }
@@ -40,46 +60,57 @@ impl Leaders {
             let pair = (partition.replicas[0], *follower);
             let partitions = self.handovers.entry(pair).or_default();
             if is_listed && placement.may_lead(index, *follower) {
-                partitions.insert(index)
+                partitions.insert(index);
             } else {
-                partitions.remove(&index)
-            };
+                partitions.remove(&index);
+            }
         }
     }
 
-    /// Finds handovers that together move one leadership to a broker that has at least two fewer. Several are needed if
-    /// those brokers share no partition. They are returned last to first, so that none affects the next.
-    fn find_chain(&self, usable: &[i32]) -> Option<Vec<(i32, i32)>> {
+    /// Finds handovers that together move one leadership to a broker that has at least two fewer, trying the busiest brokers
+    /// first.
+    fn find_chain(&self, usable: &[i32]) -> Option<Vec<Handover>> {
         let mut sources = usable.to_vec();
         sources.sort_by_key(|id| Reverse(self.counts.of(*id)));
-        sources.into_iter().find_map(|source| {
-            let mut reached_from = BTreeMap::from([(source, source)]);
-            let mut queue = VecDeque::from([source]);
-            while let Some(from) = queue.pop_front() {
-                for &to in usable {
-                    let partitions = self.handovers.get(&(from, to));
-                    if partitions.is_some_and(|it| !it.is_empty())
-                        && !reached_from.contains_key(&to)
-                    {
-                        reached_from.insert(to, from);
-                        queue.push_back(to);
-                    }
-                }
-            }
-            let mut to = *reached_from.keys().min_by_key(|id| self.counts.of(**id))?;
-            if self.counts.of(source) - self.counts.of(to) < 2 {
-                return None;
-            }
-            let mut chain = Vec::new();
-            while to != source {
-                chain.push((reached_from[&to], to));
-                to = reached_from[&to];
-            }
-            Some(chain)
-        })
+        sources
+            .into_iter()
+            .find_map(|source| self.find_chain_from(source, usable))
     }
 
+    /// Finds a chain that starts at `source`. The handovers are returned last to first, so that none affects the next.
+    fn find_chain_from(&self, source: i32, usable: &[i32]) -> Option<Vec<Handover>> {
+        // Search breadth first for all brokers that handovers can reach, noting the predecessor of each.
+        let mut reached_from = BTreeMap::from([(source, source)]);
+        let mut queue = VecDeque::from([source]);
+        while let Some(from) = queue.pop_front() {
+            for &to in usable {
+                let partitions = self.handovers.get(&(from, to));
+                let is_possible = partitions.is_some_and(|partitions| !partitions.is_empty());
+                if is_possible && !reached_from.contains_key(&to) {
+                    reached_from.insert(to, from);
+                    queue.push_back(to);
+                }
+            }
+        }
+
+        // With a difference of one, the two brokers would only swap their counts.
+        let mut to = *reached_from.keys().min_by_key(|id| self.counts.of(**id))?;
+        if self.counts.of(source) - self.counts.of(to) < 2 {
+            return None;
+        }
+
+        let mut chain = Vec::new();
+        while to != source {
+            let from = reached_from[&to];
+            chain.push(Handover { from, to });
+            to = from;
+        }
+        Some(chain)
+    }
+
+    /// Moves the preferred leadership of one partition from `from` to `to`.
     fn hand_over(&mut self, placement: &mut Placement<'_>, from: i32, to: i32) {
+        // Prefer the topic whose leaders are most uneven between the two, and then a partition that changes anyway.
         let candidates = self.handovers[&(from, to)].iter().copied();
         let best = candidates.take(CANDIDATES_MAX).max_by_key(|&index| {
             let partition = &placement.partitions[index];
@@ -88,6 +119,7 @@ impl Leaders {
             (count(from) - count(to), is_changed)
         });
         let index = best.expect("a chain has only pairs with a partition");
+
         self.list(index, placement, false);
         let partition = &mut placement.partitions[index];
         partition.replicas.sort_by_key(|id| *id != to);

@@ -1,7 +1,13 @@
-//! Chooses new replicas for partitions, for both the [balancer](crate::balancer) and the `cluster` commands.
+//! Chooses new replicas for partitions, for both the [balancer](crate::balancer) and the `cluster`
+//! commands.
 //!
-//! In order of priority, a plan keeps disks within their limits, spreads each partition's replicas over racks, puts its
-//! preferred leader into its leader rack, and balances the brokers. It changes nothing that its goal does not require.
+//! In order of priority, a plan keeps disks within their limits, spreads each partition's replicas
+//! over racks, puts its preferred leader into its leader rack, and balances the brokers. It changes
+//! nothing that its goal does not require.
+//!
+//! [`plan`] is a pure function that edits a copy of the current assignment in greedy steps.
+//! `placement` has the steps that place and count replicas, `leaders` evens out the preferred
+//! leaders, and `weights` balances by size and traffic.
 
 mod leaders;
 mod placement;
@@ -148,7 +154,11 @@ pub fn plan(
     let mut placement = Placement::new(brokers, current, goal);
     let mut plan = Plan::default();
     let all = 0..placement.partitions.len();
-    let movable = Vec::from_iter(all.filter(|it| !placement.partitions[*it].input.is_pinned));
+    let movable: Vec<_> = all
+        .filter(|partition| !placement.partitions[*partition].input.is_pinned)
+        .collect();
+
+    // First make the changes that the goal demands: replace the drained replicas, or change the replication factor.
     for &partition in &movable {
         let placed = match goal {
             Goal::Drain(drained) => placement.drain(partition, drained),
@@ -159,13 +169,20 @@ pub fn plan(
             }
             _ => Ok(()),
         };
-        plan.unplaced.extend(placed.err());
+        if let Err(unplaced) = placed {
+            plan.unplaced.push(unplaced);
+        }
     }
+
+    // Then enforce the rack constraints. A drain skips this, because it must not move any other
+    // replica.
     if !matches!(goal, Goal::Drain(_)) {
         for &partition in &movable {
             placement.spread_over_racks(partition);
         }
     }
+
+    // Finally balance the brokers.
     match goal {
         Goal::Rebalance { .. } | Goal::Drain(_) => {
             while placement.even_out_replicas() {}
@@ -178,8 +195,11 @@ pub fn plan(
             plan.overloaded = weights::even_out(&mut placement, movable, goal);
         }
     }
+
     let changed = placement.partitions.into_iter();
     let changed = changed.filter(|partition| partition.replicas != partition.original);
-    plan.changed = changed.map(|it| (it.name.clone(), it.replicas)).collect();
+    plan.changed = changed
+        .map(|partition| (partition.name.clone(), partition.replicas))
+        .collect();
     plan
 }

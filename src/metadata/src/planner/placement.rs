@@ -1,19 +1,46 @@
-//! A plan in progress, and the steps that count replicas.
+//! A plan in progress, and the steps that place replicas by rack and by count.
+//!
+//! [`Placement`] holds each partition's planned replicas together with running counts per broker.
+//! Every choice between brokers compares their [`RackCost`] first, and their replica counts only
+//! after that.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{CANDIDATES_MAX, Goal, PartitionName, PlannedBroker, PlannedPartition, Unplaced};
 
-/// The part of a disk's limit up to which optional moves fill it. The rest keeps growth from undoing them.
+/// The fraction of a disk's limit up to which optional moves fill it. The headroom keeps normal
+/// growth from undoing them.
 const OPTIONAL_FILL: f64 = 0.95;
+/// The fraction of a disk's limit up to which required moves fill it.
+const REQUIRED_FILL: f64 = 1.0;
 
+/// How badly a replica fits the rack constraints. Lower is better, and the first field matters most.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct RackCost {
+    /// The number of the partition's other replicas in the same rack.
+    others_in_rack: usize,
+    /// Whether the partition is left without a replica in its leader rack.
+    misses_leader_rack: bool,
+}
+
+/// A replica on a broker. New replicas sort first, because placing them elsewhere copies no additional data.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct HostedReplica {
+    /// Whether the broker had the replica before the plan.
+    is_original: bool,
+    partition: usize,
+}
+
+/// A partition in a plan in progress.
 pub(super) struct PlacedPartition<'a> {
     pub(super) name: &'a PartitionName,
     /// A number that identifies the topic.
     pub(super) topic: usize,
+    /// The replicas before the plan.
     pub(super) original: &'a [i32],
     pub(super) input: &'a PlannedPartition,
+    /// The replicas in the plan so far.
     pub(super) replicas: Vec<i32>,
 }
 
@@ -48,10 +75,10 @@ pub(super) struct Placement<'a> {
     /// Sorted by partition index and then by topic, so that any run of them covers many topics.
     pub(super) partitions: Vec<PlacedPartition<'a>>,
     counts: Counts,
-    /// Each broker's replicas, as whether it had the replica before the plan, and the partition. New replicas sort first,
-    /// because placing them elsewhere copies no more data.
-    hosted: BTreeMap<i32, BTreeSet<(bool, usize)>>,
-    /// The bytes that the plan copies to each broker. Those that it removes are free only afterwards, and do not count.
+    /// The replicas on each broker.
+    hosted: BTreeMap<i32, BTreeSet<HostedReplica>>,
+    /// The bytes that the plan copies to each broker. Removed replicas are not subtracted, because
+    /// their space is free only afterwards.
     incoming_bytes: BTreeMap<i32, f64>,
 }
 
@@ -61,19 +88,23 @@ impl<'a> Placement<'a> {
         current: &'a BTreeMap<PartitionName, PlannedPartition>,
         goal: Goal<'a>,
     ) -> Self {
-        let mut topics = BTreeMap::new();
-        let partitions = current.iter().map(|(name, input)| {
-            let next = topics.len();
-            PlacedPartition {
+        let mut topic_numbers = BTreeMap::new();
+        let mut partitions = Vec::with_capacity(current.len());
+        for (name @ (topic, _), input) in current {
+            let next_number = topic_numbers.len();
+            partitions.push(PlacedPartition {
                 name,
-                topic: *topics.entry(&name.0).or_insert(next),
+                topic: *topic_numbers.entry(topic).or_insert(next_number),
                 original: &input.replicas,
                 input,
                 replicas: input.replicas.clone(),
-            }
+            });
+        }
+        partitions.sort_by_key(|partition| {
+            let (_, index) = partition.name;
+            *index
         });
-        let mut partitions: Vec<_> = partitions.collect();
-        partitions.sort_by_key(|partition| partition.name.1);
+
         let usable = brokers.iter().filter(|(_, broker)| broker.is_usable);
         let usable = usable.map(|(id, _)| *id);
         let mut placement = Self {
@@ -87,6 +118,7 @@ impl<'a> Placement<'a> {
             hosted: BTreeMap::new(),
             incoming_bytes: BTreeMap::new(),
         };
+
         for partition in 0..placement.partitions.len() {
             for broker in placement.partitions[partition].original {
                 placement.count(partition, *broker, true);
@@ -98,24 +130,33 @@ impl<'a> Placement<'a> {
     /// Records that `broker` gains or loses a replica.
     fn count(&mut self, partition: usize, broker: i32, is_hosted: bool) {
         let placed = &self.partitions[partition];
-        let entry = (placed.original.contains(&broker), partition);
+        let is_original = placed.original.contains(&broker);
+        let replica = HostedReplica {
+            is_original,
+            partition,
+        };
         let hosted = self.hosted.entry(broker).or_default();
         if is_hosted {
-            hosted.insert(entry)
+            hosted.insert(replica);
         } else {
-            hosted.remove(&entry)
-        };
+            hosted.remove(&replica);
+        }
+
         let change = if is_hosted { 1 } else { -1 };
         self.counts.add(placed.topic, broker, change);
-        if !placed.original.contains(&broker) {
+        if !is_original {
             *self.incoming_bytes.entry(broker).or_default() +=
                 change as f64 * placed.input.load.size_bytes;
         }
     }
 
+    /// Moves a partition's replica to another broker, keeping its position in the replica list.
     pub(super) fn replace(&mut self, partition: usize, from: i32, to: i32) {
-        let replicas = self.partitions[partition].replicas.iter_mut();
-        replicas.filter(|id| **id == from).for_each(|id| *id = to);
+        for id in &mut self.partitions[partition].replicas {
+            if *id == from {
+                *id = to;
+            }
+        }
         self.count(partition, from, false);
         self.count(partition, to, true);
     }
@@ -136,10 +177,9 @@ impl<'a> Placement<'a> {
         self.is_in_leader_rack(partition, broker) || !self.is_in_leader_rack(partition, leader)
     }
 
-    /// Rates a replica on `broker` beside the partition's others, except for the one on `ignored`. Lower is better.
-    /// Returns the number of others in its rack, and whether the leader rack is left without a replica. A broker without
-    /// a rack shares it with no other.
-    fn rack_cost(&self, partition: usize, broker: i32, ignored: i32) -> (usize, bool) {
+    /// Rates a replica on `broker` together with the partition's other replicas, leaving out the replica on `ignored`. A
+    /// broker without a rack shares it with no other broker.
+    fn rack_cost(&self, partition: usize, broker: i32, ignored: i32) -> RackCost {
         let replicas = self.partitions[partition].replicas.iter().copied();
         let others = replicas.filter(|id| *id != ignored);
         let rack = self.rack(broker);
@@ -147,13 +187,14 @@ impl<'a> Placement<'a> {
             .clone()
             .filter(|id| rack.is_some() && self.rack(*id) == rack);
         let mut all = others.chain([broker]);
-        (
-            in_rack.count(),
-            !all.any(|id| self.is_in_leader_rack(partition, id)),
-        )
+        RackCost {
+            others_in_rack: in_rack.count(),
+            misses_leader_rack: !all.any(|id| self.is_in_leader_rack(partition, id)),
+        }
     }
 
-    /// Returns whether `broker` lacks a replica of the partition, and stays within `fill` of its disk limit with one.
+    /// Returns whether `broker` has no replica of the partition yet, and would stay within the
+    /// fraction `fill` of its disk limit with one.
     fn can_host(&self, partition: usize, broker: i32, fill: f64) -> bool {
         let placed = &self.partitions[partition];
         let incoming =
@@ -170,7 +211,8 @@ impl<'a> Placement<'a> {
             && self.rack_cost(partition, to, from) <= self.rack_cost(partition, from, from)
     }
 
-    /// Returns the best broker for a further replica, or for the one that is now on `replaced`.
+    /// Returns the best broker for an additional replica, or for the replica that is now on
+    /// `replaced`.
     fn best_broker(&self, partition: usize, replaced: Option<i32>, fill: f64) -> Option<i32> {
         let placed = &self.partitions[partition];
         let free = self.usable.iter().copied();
@@ -218,7 +260,7 @@ impl<'a> Placement<'a> {
         let original = self.partitions[partition].original;
         let mut available = original.len();
         for &from in original.iter().filter(|id| drained.contains(id)) {
-            match self.best_broker(partition, Some(from), 1.0) {
+            match self.best_broker(partition, Some(from), REQUIRED_FILL) {
                 Some(to) => self.replace(partition, from, to),
                 None => available -= 1,
             }
@@ -233,11 +275,12 @@ impl<'a> Placement<'a> {
     /// Adds or removes replicas to reach the replication factor `needed`.
     pub(super) fn resize(&mut self, partition: usize, needed: usize) -> Result<(), Unplaced> {
         for available in self.partitions[partition].replicas.len()..needed {
-            let added = self.best_broker(partition, None, 1.0);
+            let added = self.best_broker(partition, None, REQUIRED_FILL);
             let added = added.ok_or_else(|| self.unplaced(partition, needed, available))?;
             self.partitions[partition].replicas.push(added);
             self.count(partition, added, true);
         }
+
         while self.partitions[partition].replicas.len() > needed
             && let Some(removed) = self.worst_replica(partition)
         {
@@ -248,11 +291,12 @@ impl<'a> Placement<'a> {
         Ok(())
     }
 
-    /// Moves replicas out of crowded racks, and one into the leader rack.
+    /// Moves replicas out of crowded racks and into the leader rack, for as long as a move lowers
+    /// the rack cost.
     pub(super) fn spread_over_racks(&mut self, partition: usize) {
         while let Some(from) = self.worst_replica(partition)
             && let cost = self.rack_cost(partition, from, from)
-            && cost > (0, false)
+            && cost > RackCost::default()
             && let Some(to) = self.best_broker(partition, Some(from), OPTIONAL_FILL)
             && self.rack_cost(partition, to, from) < cost
         {
@@ -274,7 +318,9 @@ impl<'a> Placement<'a> {
         for partition in 0..self.partitions.len() {
             let mut replicas = self.partitions[partition].replicas.iter();
             let found = replicas.position(|id| self.is_in_leader_rack(partition, *id));
-            if let Some(position) = found.filter(|_| self.may_reorder(partition)) {
+            if let Some(position) = found
+                && self.may_reorder(partition)
+            {
                 self.partitions[partition].replicas[..=position].rotate_right(1);
             }
         }
@@ -288,40 +334,45 @@ impl<'a> Placement<'a> {
             .iter()
             .flat_map(|from| usable.iter().map(move |to| (*from, *to)));
         let mut pairs: Vec<_> = pairs.collect();
+
         let mut has_moved = false;
         loop {
-            let differences = pairs
+            let gaps = pairs
                 .iter()
                 .map(|(from, to)| self.counts.of(*from) - self.counts.of(*to));
-            let widest = differences.enumerate().max_by_key(|(_, gap)| *gap);
-            let Some((at, 2..)) = widest else {
+            let Some((position, widest_gap)) = gaps.enumerate().max_by_key(|(_, gap)| *gap) else {
                 return has_moved;
             };
-            let (from, to) = pairs[at];
-            match self.best_move(from, to) {
-                Some(partition) => {
-                    self.replace(partition, from, to);
-                    has_moved = true;
-                }
-                None => drop(pairs.swap_remove(at)),
+            // With a gap of one, the two brokers would only swap their counts.
+            if widest_gap < 2 {
+                return has_moved;
+            }
+
+            let (from, to) = pairs[position];
+            if let Some(partition) = self.best_move(from, to) {
+                self.replace(partition, from, to);
+                has_moved = true;
+            } else {
+                pairs.swap_remove(position);
             }
         }
     }
 
     /// Returns the best partition to move between two brokers without crowding a rack.
     fn best_move(&self, from: i32, to: i32) -> Option<usize> {
+        // Only a rebalance may move the replicas that were there before the plan.
         let is_rebalance = matches!(self.goal, Goal::Rebalance { .. });
         let hosted = self.hosted.get(&from)?.iter().copied();
-        let movable = hosted.take_while(|(is_original, _)| is_rebalance || !is_original);
-        let possible = movable.filter(|&(_, partition)| self.may_move(partition, from, to));
-        let best = possible
-            .take(CANDIDATES_MAX)
-            .min_by_key(|&(is_original, partition)| {
-                let placed = &self.partitions[partition];
-                let count = |broker| self.counts.of_topic(placed.topic, broker);
-                let is_copied = is_original && !placed.original.contains(&to);
-                (is_copied, Reverse(count(from) - count(to)))
-            });
-        best.map(|(_, partition)| partition)
+        let movable = hosted.take_while(|replica| is_rebalance || !replica.is_original);
+        let possible = movable.filter(|replica| self.may_move(replica.partition, from, to));
+
+        // Prefer a move that adds no copy, and then the topic that is most uneven between the two brokers.
+        let best = possible.take(CANDIDATES_MAX).min_by_key(|replica| {
+            let placed = &self.partitions[replica.partition];
+            let count = |broker| self.counts.of_topic(placed.topic, broker);
+            let adds_copy = replica.is_original && !placed.original.contains(&to);
+            (adds_copy, Reverse(count(from) - count(to)))
+        });
+        best.map(|replica| replica.partition)
     }
 }

@@ -1,8 +1,21 @@
 //! Evens out the brokers by size, traffic, replicas and leaders together.
 //!
-//! A replica or a leadership moves only if its broker, even without it, exceeds the other broker by the tolerance,
-//! measured in the direction of the moved weight. Each such step lowers the sum of the brokers' squared weights, so steps
-//! cannot form a cycle. Reversing one takes a change in load of twice the tolerance.
+//! Each replica has a [`Weight`], a vector of those four quantities, and a broker's weight is the
+//! sum over its replicas. All are scaled so that the mean broker has 1 in each dimension.
+//! [`even_out`] moves replicas and leaderships in greedy steps, heaviest partitions first.
+//!
+//! A step's margin is the amount by which the source broker, without the moved weight, still
+//! exceeds the target, measured in the direction of that weight. A step is taken only if its margin
+//! exceeds the tolerance. In one dimension, with a tolerance of 0.1:
+//!
+//! ```text
+//!   source   target   replica   margin
+//!   1.3      0.7      0.2       (1.3 - 0.2) - 0.7 = 0.4    moves
+//!   1.1      0.9      0.2       (1.1 - 0.2) - 0.9 = 0.0    stays
+//! ```
+//!
+//! Each step lowers the sum of the brokers' squared weights, so steps cannot form a cycle.
+//! Reversing a step takes a change in load of twice the tolerance.
 
 use std::array::from_fn;
 use std::collections::BTreeMap;
@@ -24,11 +37,11 @@ fn dot(a: Weight, b: Weight) -> f64 {
 }
 
 fn plus(a: Weight, b: Weight) -> Weight {
-    from_fn(|at| a[at] + b[at])
+    from_fn(|dimension| a[dimension] + b[dimension])
 }
 
 fn minus(a: Weight, b: Weight) -> Weight {
-    from_fn(|at| a[at] - b[at])
+    from_fn(|dimension| a[dimension] - b[dimension])
 }
 
 /// Returns the weight of the replica at `position`, in multiples of `unit`.
@@ -36,7 +49,7 @@ fn weigh(partition: &PlacedPartition<'_>, position: usize, unit: Weight) -> Weig
     let load = &partition.input.load;
     let traffic = load.replica_traffic(position, partition.replicas.len());
     let weight = [load.size_bytes, traffic, 1.0, f64::from(position == 0)];
-    from_fn(|at| weight[at] / unit[at])
+    from_fn(|dimension| weight[dimension] / unit[dimension])
 }
 
 /// A move of a replica or a leadership.
@@ -52,8 +65,9 @@ struct BrokerWeights {
     goal: LoadGoal,
     /// The mean weight of a broker, but at least [`UNIT_MIN`].
     unit: Weight,
-    /// In multiples of `unit`.
+    /// Each broker's weight, in multiples of `unit`.
     by_broker: BTreeMap<i32, Weight>,
+    /// The number of steps taken so far.
     steps: usize,
 }
 
@@ -64,11 +78,14 @@ pub(super) fn even_out(
     goal: LoadGoal,
 ) -> Vec<i32> {
     let mut weights = BrokerWeights::new(placement, goal);
+
+    // Handle the heaviest partitions first.
     let magnitude = |partition: &usize| {
         let weight = weigh(&placement.partitions[*partition], 0, weights.unit);
         dot(weight, weight)
     };
     movable.sort_by(|a, b| magnitude(b).total_cmp(&magnitude(a)));
+
     weights.free_full_disks(placement, &movable);
     for _ in 0..PASSES_MAX {
         let steps_before = weights.steps;
@@ -87,6 +104,7 @@ pub(super) fn even_out(
             break;
         }
     }
+
     let all = weights.by_broker.into_iter();
     let overloaded =
         all.filter(|(_, [size, traffic, ..])| size.max(*traffic) > 1.0 + 2.0 * goal.tolerance);
@@ -101,14 +119,17 @@ impl BrokerWeights {
                 let weight = weigh(partition, position, [1.0; 4]);
                 by_broker
                     .entry(*id)
-                    .and_modify(|it| *it = plus(*it, weight));
+                    .and_modify(|sum| *sum = plus(*sum, weight));
             }
         }
+
+        // Scale each dimension by its mean, so that bytes and counts become comparable.
         let total = by_broker.values().copied().fold([0.0; 4], plus);
-        let unit: Weight =
-            from_fn(|at| UNIT_MIN[at].max(total[at] / by_broker.len().max(1) as f64));
+        let unit: Weight = from_fn(|dimension| {
+            UNIT_MIN[dimension].max(total[dimension] / by_broker.len().max(1) as f64)
+        });
         for weight in by_broker.values_mut() {
-            *weight = from_fn(|at| weight[at] / unit[at]);
+            *weight = from_fn(|dimension| weight[dimension] / unit[dimension]);
         }
         Self {
             goal,
@@ -118,20 +139,24 @@ impl BrokerWeights {
         }
     }
 
-    /// Returns by how much the source without the step's weight exceeds the target. A source that is not usable counts as
-    /// empty, so its margin is negative.
+    /// Returns the amount by which the source, without the step's weight, exceeds the target. A
+    /// source that is not usable counts as empty, so its margin is negative.
     fn margin(&self, step: &Step) -> f64 {
-        let of = |id| self.by_broker.get(&id).copied().unwrap_or_default();
-        let gap = minus(minus(of(step.from), step.weight), of(step.to));
+        let weight_of = |id| self.by_broker.get(&id).copied().unwrap_or_default();
+        let source_after = minus(weight_of(step.from), step.weight);
+        let gap = minus(source_after, weight_of(step.to));
+        // Project the gap onto the direction of the moved weight.
         dot(gap, step.weight) / dot(step.weight, step.weight).sqrt()
     }
 
+    /// Returns the step with the largest margin.
     fn best(&self, steps: impl Iterator<Item = Step>) -> Option<Step> {
         let rated = steps.map(|step| (self.margin(&step), step));
-        let best = rated.max_by(|a, b| a.0.total_cmp(&b.0));
+        let best = rated.max_by(|(a, _), (b, _)| a.total_cmp(b));
         best.map(|(_, step)| step)
     }
 
+    /// Returns the best move of a partition's preferred leadership to one of its followers.
     fn best_handover(&self, placement: &Placement<'_>, partition: usize) -> Option<Step> {
         let placed = &placement.partitions[partition];
         let (&from, followers) = placed.replicas.split_first()?;
@@ -142,6 +167,7 @@ impl BrokerWeights {
         self.best(targets.map(|to| Step { from, to, weight }))
     }
 
+    /// Returns the best move of any of a partition's replicas to another broker.
     fn best_move(&self, placement: &Placement<'_>, partition: usize) -> Option<Step> {
         let replicas = placement.partitions[partition].replicas.iter();
         let margin_min = self.goal.tolerance;
@@ -161,10 +187,13 @@ impl BrokerWeights {
     ) -> Option<Step> {
         let placed = &placement.partitions[partition];
         let position = placed.replicas.iter().position(|id| *id == from)?;
+
+        // A throttled copy of a partition that is written too quickly would never catch up.
         let load = &placed.input.load;
         if load.size_bytes > 0.0 && load.in_bytes_per_s > self.goal.in_bytes_per_s_max {
             return None;
         }
+
         let weight = weigh(placed, position, self.unit);
         let steps = placement.usable.iter().map(|&to| Step { from, to, weight });
         // The margin is the cheapest check, and in a balanced cluster it rules out nearly every step.
@@ -178,7 +207,9 @@ impl BrokerWeights {
     /// Moves replicas off each disk that is over its limit, until it no longer is.
     fn free_full_disks(&mut self, placement: &mut Placement<'_>, movable: &[usize]) {
         for (&from, broker) in placement.brokers {
-            let mut excess_bytes = broker.disk.map_or(0.0, |it| it.used_bytes - it.limit_bytes);
+            let mut excess_bytes = broker
+                .disk
+                .map_or(0.0, |disk| disk.used_bytes - disk.limit_bytes);
             for &partition in movable {
                 if excess_bytes <= 0.0 || self.steps >= self.goal.steps_max {
                     break;
@@ -194,19 +225,23 @@ impl BrokerWeights {
         }
     }
 
+    /// Applies a step to the placement and to the brokers' weights.
     fn take(&mut self, placement: &mut Placement<'_>, partition: usize, step: Step) {
         let Step { from, to, weight } = step;
         let replicas = &mut placement.partitions[partition].replicas;
         if replicas.contains(&to) {
-            replicas.sort_by_key(|id| *id != to)
+            // The target already has a replica, so this is a handover. The sort moves the target to the front.
+            replicas.sort_by_key(|id| *id != to);
         } else {
-            placement.replace(partition, from, to)
+            placement.replace(partition, from, to);
         }
-        let weights = &mut self.by_broker;
-        weights
-            .entry(from)
-            .and_modify(|it| *it = minus(*it, weight));
-        weights.entry(to).and_modify(|it| *it = plus(*it, weight));
+
+        if let Some(sum) = self.by_broker.get_mut(&from) {
+            *sum = minus(*sum, weight);
+        }
+        if let Some(sum) = self.by_broker.get_mut(&to) {
+            *sum = plus(*sum, weight);
+        }
         self.steps += 1;
     }
 }

@@ -18,24 +18,27 @@ const RETENTION_KEYS: [(&str, &str); 5] = [
     ("retention.ms", "log.retention.ms"),
 ];
 
-/// Returns the dynamic cluster-wide defaults, plus the static values of [`RETENTION_KEYS`] that differ from the built-in
-/// ones. Without those, a restored broker that lacks the old configuration file would delete records.
+/// Returns the dynamic cluster-wide defaults, plus the static values of [`RETENTION_KEYS`] that
+/// differ from the built-in defaults. Without those static values, a restored broker that lacks the
+/// old configuration file would delete records.
 fn cluster_defaults(settings: &BrokerSettings) -> Overrides {
     let settings = settings.with_dynamic(BrokerScope::ThisBroker, Overrides::new());
     let built_in = BrokerSettings::default();
     let mut values = settings.dynamic(BrokerScope::AllBrokers).clone();
     for (topic_key, broker_key) in RETENTION_KEYS {
-        let value = settings.topic_value(topic_key);
-        if value != built_in.topic_value(topic_key) {
-            values.extend(value.map(|value| (broker_key.to_owned(), value)));
+        if let Some(value) = settings.topic_value(topic_key)
+            && built_in.topic_value(topic_key).as_ref() != Some(&value)
+        {
+            values.insert(broker_key.to_owned(), value);
         }
     }
     values
 }
 
 impl MetadataImage {
-    /// Returns the topics that a backup names. A restore aborts all transactions, so it needs no transaction state, and
-    /// mirrors that are not tiered are mirrored again from their source.
+    /// Returns the topics that a backup includes. It omits the transaction state, because a restore
+    /// aborts all transactions. It also omits mirrors that are not tiered, because they are
+    /// mirrored again from their source.
     pub fn backup_topics(&self) -> impl Iterator<Item = &Arc<Topic>> {
         self.topics().filter(|topic| {
             &*topic.name != TRANSACTIONS_TOPIC
@@ -58,43 +61,45 @@ impl MetadataImage {
     /// The leader epoch of every topic is then that broker's generation. The remote deletions come last, by topic ID.
     /// This node's static retention and cleanup policy become dynamic cluster-wide defaults.
     pub fn backup_records(&self) -> Vec<MetadataRecord> {
-        let own_scope = self.cluster().is_none().then_some(BrokerScope::ThisBroker);
-        let scopes = [BrokerScope::AllBrokers].into_iter().chain(own_scope);
-        let configs = scopes.map(|scope| MetadataRecord::SetBrokerValues {
-            scope,
-            values: match scope {
-                BrokerScope::AllBrokers => cluster_defaults(self.settings()),
-                BrokerScope::ThisBroker => self.settings().dynamic(scope).clone(),
-            },
-        });
-        let topics = self
-            .backup_topics()
-            .map(|topic| MetadataRecord::CreateTopic {
+        let mut records = vec![MetadataRecord::SetBrokerValues {
+            scope: BrokerScope::AllBrokers,
+            values: cluster_defaults(self.settings()),
+        }];
+        if self.cluster().is_none() {
+            let scope = BrokerScope::ThisBroker;
+            let values = self.settings().dynamic(scope).clone();
+            records.push(MetadataRecord::SetBrokerValues { scope, values });
+        }
+        for (resource, values) in self.configured_resources() {
+            records.push(MetadataRecord::SetResourceConfigs {
+                resource: resource.clone(),
+                values: values.clone(),
+            });
+        }
+
+        for topic in self.backup_topics() {
+            records.push(MetadataRecord::CreateTopic {
                 id: topic.id,
                 name: topic.name.clone(),
                 partitions: topic.partitions,
                 created_generation: 0,
                 overrides: topic.overrides.clone(),
             });
-        let security = self.security().changes().into_iter();
-        let security = security.map(MetadataRecord::Secure);
-        let deletions = self.remote_deletions();
-        let deletions = deletions.map(|id| MetadataRecord::SetRemoteDeletion {
-            id,
-            is_pending: true,
-        });
-        let resources = self.configured_resources().map(|(resource, values)| {
-            MetadataRecord::SetResourceConfigs {
-                resource: resource.clone(),
-                values: values.clone(),
-            }
-        });
-        configs
-            .chain(resources)
-            .chain(topics)
-            .chain(security)
-            .chain(deletions)
-            .collect()
+        }
+
+        records.extend(
+            self.security()
+                .changes()
+                .into_iter()
+                .map(MetadataRecord::Secure),
+        );
+        for id in self.remote_deletions() {
+            records.push(MetadataRecord::SetRemoteDeletion {
+                id,
+                is_pending: true,
+            });
+        }
+        records
     }
 }
 
@@ -120,6 +125,7 @@ impl MetadataState {
                 | MetadataRecord::SetRemoteDeletion { .. } => {}
                 _ => return invalid("unexpected record type in a backup"),
             }
+
             state.apply(&record)?;
             if state.image.partition_count() > ALL_PARTITIONS_MAX {
                 return invalid("too many partitions in a backup");

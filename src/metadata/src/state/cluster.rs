@@ -15,6 +15,10 @@ use crate::{
     PartitionState, TRANSACTIONS_TOPIC, Topic, supported_features,
 };
 
+/// The highest metadata version that a snapshot may have. Broker epochs are versions, and must fit in an `i64` with room to
+/// grow.
+const VERSION_MAX: u64 = u64::MAX / 4;
+
 impl MetadataState {
     /// Converts a standalone broker's metadata into the first state of a cluster, in which node `node_id` has the only
     /// replica of every partition. `generation` is that of the converting process, which must not have served any
@@ -37,6 +41,9 @@ impl MetadataState {
                 cluster.id()
             )));
         }
+
+        // Give every partition a stored state. A view of another cluster's bucket cannot be
+        // converted.
         let topics: Vec<_> = self.image.topics().cloned().collect();
         for topic in topics {
             if topic.is_bucket_view() {
@@ -55,6 +62,7 @@ impl MetadataState {
             });
         }
 
+        // In a cluster, `min.insync.replicas` can be set only for all brokers, so move this broker's value there.
         let settings = self.image.settings().for_cluster();
         let mut defaults = settings.dynamic(BrokerScope::AllBrokers).clone();
         let mut own = settings.dynamic(BrokerScope::ThisBroker).clone();
@@ -64,6 +72,7 @@ impl MetadataState {
         let settings = settings.with_dynamic(BrokerScope::AllBrokers, defaults);
         self.image.set_settings(Arc::new(settings));
 
+        // Create the cluster image, with every feature at its highest level.
         let mut cluster = ClusterImage::new(cluster_id);
         if !own.is_empty() {
             cluster.broker_configs.insert_mut(node_id, own);
@@ -90,16 +99,16 @@ impl MetadataState {
     /// # Errors
     /// `StoredMetadata` if no controller would have written the batch. The state must then be discarded.
     pub fn apply_batch(&mut self, records: &[MetadataRecord]) -> Result<(), MetadataError> {
-        let mut grown = Vec::new();
+        let mut grown_topics = Vec::new();
         for record in records {
             match record {
                 MetadataRecord::CreateTopic { id, overrides, .. }
                 | MetadataRecord::CreateMirror { id, overrides, .. } => {
                     check_stored_topic(overrides)?;
-                    grown.push(*id);
+                    grown_topics.push(*id);
                 }
                 MetadataRecord::SetPartitions { id, .. } | MetadataRecord::SetOrigin { id, .. } => {
-                    grown.push(*id)
+                    grown_topics.push(*id)
                 }
                 MetadataRecord::SetTopicOverrides { overrides, .. } => {
                     check_stored_topic(overrides)?
@@ -110,7 +119,9 @@ impl MetadataState {
             }
             self.apply(record)?;
         }
-        let mut topics = grown
+
+        // A batch that creates partitions must also give each of them a state.
+        let mut topics = grown_topics
             .into_iter()
             .filter_map(|id| self.image.topic_by_id(id));
         match topics.find(|topic| i32::try_from(topic.states.len()) != Ok(topic.partitions)) {
@@ -134,6 +145,8 @@ impl MetadataState {
         }
     }
 
+    /// Replaces the states of some partitions. The states of new partitions must come in ascending
+    /// order, without gaps.
     pub(super) fn set_states(
         &mut self,
         id: Uuid,
@@ -142,10 +155,10 @@ impl MetadataState {
         let invalid = || MetadataError::StoredMetadata(format!("topic {id} has no such partition"));
         let mut topic = Topic::clone(self.image.topic_by_id(id).ok_or_else(invalid)?);
         for (index, state) in states {
-            let index = usize::try_from(*index)
-                .ok()
-                .filter(|_| *index < topic.partitions);
-            let index = index.ok_or_else(invalid)?;
+            if *index >= topic.partitions {
+                return Err(invalid());
+            }
+            let index = usize::try_from(*index).map_err(|_| invalid())?;
             if index == topic.states.len() {
                 topic.states.push_back_mut(state.clone());
             } else if !topic.states.set_mut(index, state.clone()) {
@@ -169,18 +182,18 @@ impl MetadataState {
 
     pub(super) fn decode_cluster(&mut self, from: &mut Reader<'_>) -> Result<(), MetadataError> {
         let version = from.u64()?;
-        // Broker epochs are versions, and must fit in an `i64`.
-        if version > u64::MAX / 4 {
+        if version > VERSION_MAX {
             let message = format!("metadata version {version} is out of range");
             return Err(MetadataError::StoredMetadata(message));
         }
+
         let cluster = ClusterImage::decode(from)?;
-        cluster
-            .broker_configs
-            .values()
-            .try_for_each(check_stored_broker)?;
+        for values in cluster.broker_configs.values() {
+            check_stored_broker(values)?;
+        }
         self.image.set_cluster(cluster);
         self.apply_own_configs();
+
         let topics: Vec<_> = self.image.topics().cloned().collect();
         for topic in topics {
             let states = (0..topic.partitions).map(|_| PartitionState::decode(from));
@@ -189,6 +202,7 @@ impl MetadataState {
                 ..Topic::clone(&topic)
             });
         }
+
         self.image.set_version(version);
         Ok(())
     }

@@ -1,4 +1,8 @@
 //! The authoritative metadata on shard 0: replayed at startup and then changed by the controller.
+//!
+//! [`MetadataState::apply`] turns each record into a change of the image.
+//! [`MetadataState::snapshot`] encodes the whole image, and [`MetadataState::replay`] rebuilds it
+//! from such a snapshot and the records after it.
 
 mod backup;
 mod cluster;
@@ -157,6 +161,8 @@ impl MetadataState {
         Ok(())
     }
 
+    /// Sets a topic's origin, and adds partitions if the origin has more. Does nothing if the topic
+    /// does not exist.
     fn set_origin(&mut self, id: Uuid, origin: Arc<Origin>) {
         if let Some(topic) = self.image.topic_by_id(id) {
             let mirrored = i32::try_from(origin.epochs.len()).expect("partition count fits in i32");
@@ -168,6 +174,8 @@ impl MetadataState {
         }
     }
 
+    /// Adds a topic. A replay may repeat a creation, so a topic with the same name and ID is
+    /// replaced.
     fn create(
         &mut self,
         id: Uuid,
@@ -197,6 +205,7 @@ impl MetadataState {
                 "duplicate topic ID {id}"
             )));
         }
+
         self.image.insert(Topic {
             name: name.clone(),
             id,
@@ -217,11 +226,14 @@ impl MetadataState {
         out.u8(SNAPSHOT_VERSION);
         out.u8(cluster.is_some().into());
         out.i64(self.image.next_producer_id());
+
+        // Dynamic broker configuration. A cluster keeps each broker's own values in its cluster image instead.
         out.string_map(self.image.settings().dynamic(BrokerScope::AllBrokers));
         match cluster {
             Some(_) => out.string_map(&Overrides::new()),
             None => out.string_map(self.image.settings().dynamic(BrokerScope::ThisBroker)),
         }
+
         out.count(self.image.topic_count());
         for topic in self.image.topics() {
             out.uuid(topic.id);
@@ -230,9 +242,13 @@ impl MetadataState {
             out.u64(topic.created_generation);
             out.string_map(&topic.overrides);
         }
-        let users = self.image.security().changes();
-        out.count(users.len());
-        users.iter().for_each(|change| change.encode(&mut out));
+
+        let security_records = self.image.security().changes();
+        out.count(security_records.len());
+        for record in &security_records {
+            record.encode(&mut out);
+        }
+
         let origins = self
             .image
             .topics()
@@ -243,6 +259,7 @@ impl MetadataState {
             out.uuid(id);
             origin.encode(&mut out);
         }
+
         if let Some(cluster) = cluster {
             self.encode_cluster(cluster, &mut out);
         }
@@ -263,6 +280,8 @@ impl MetadataState {
         out.into_vec().into()
     }
 
+    /// Decodes a [snapshot](Self::snapshot). A cluster's snapshot may come from another node, so
+    /// its configuration values are validated.
     fn decode(settings: Arc<BrokerSettings>, bytes: &[u8]) -> Result<Self, MetadataError> {
         let mut from = Reader::new(bytes);
         let version = from.u8()?;
@@ -273,21 +292,24 @@ impl MetadataState {
         }
         let is_cluster = from.u8()? != 0;
         let next_producer_id = from.i64()?;
-        let all = from.string_map()?;
-        let this = from.string_map()?;
+
+        // The settings come first, because each topic's effective configuration depends on them.
+        let cluster_values = from.string_map()?;
+        let own_values = from.string_map()?;
         if is_cluster {
-            [&all, &this]
-                .into_iter()
-                .try_for_each(check_stored_broker)?;
+            check_stored_broker(&cluster_values)?;
+            check_stored_broker(&own_values)?;
         }
         let mut settings = settings
-            .with_dynamic(BrokerScope::AllBrokers, all)
-            .with_dynamic(BrokerScope::ThisBroker, this);
+            .with_dynamic(BrokerScope::AllBrokers, cluster_values)
+            .with_dynamic(BrokerScope::ThisBroker, own_values);
         if is_cluster {
             settings = settings.for_cluster();
         }
         let mut state = Self::new(Arc::new(settings));
         state.image.raise_next_producer_id(next_producer_id);
+
+        // The argument of each `count` is the smallest encoded size of an element, in bytes.
         for _ in 0..from.count(TOPIC_BYTES_MIN)? {
             let id = from.uuid()?;
             let name = Arc::from(from.str()?);
@@ -299,15 +321,18 @@ impl MetadataState {
             }
             state.create(id, &name, partitions, created_generation, &overrides)?;
         }
+
         for _ in 0..from.count(1)? {
             state.image.secure(&SecurityRecord::decode(&mut from)?);
         }
         for _ in 0..from.count(16)? {
             state.set_origin(from.uuid()?, Origin::decode(&mut from)?);
         }
+
         if is_cluster {
             state.decode_cluster(&mut from)?;
         }
+
         for _ in 0..from.count(16)? {
             state.image.set_remote_deletion(from.uuid()?, true);
         }
@@ -316,6 +341,7 @@ impl MetadataState {
             state.image.set_resource(resource, values)?;
         }
         state.image.decode_journal_marks(&mut from)?;
+
         from.finish()?;
         Ok(state)
     }

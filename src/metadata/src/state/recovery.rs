@@ -1,4 +1,18 @@
-//! The metadata with which one node continues after the quorum is lost, or after a restore from the bucket.
+//! The metadata with which one node continues after the quorum is lost, or after a restore from the
+//! bucket.
+//!
+//! The lost quorum may have got further than the surviving node knows. Every counter therefore
+//! jumps by a large gap, so that no epoch, version or producer ID is used twice. For a partition on
+//! brokers 1, 2 and 3, of which 1 survives:
+//!
+//! ```text
+//!            leader   leader epoch   ISR     ELR   lost   adding
+//!   before   2        7              1 2 3
+//!   after    none     10007                  1     2 3    2 3
+//! ```
+//!
+//! Broker 1 is elected from the ELR once it has registered again. The replicas on 2 and 3 count as
+//! being added, so that broker 1 can commit alone until new brokers with those IDs have caught up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,6 +36,8 @@ impl MetadataState {
     /// `StoredMetadata` if the state is not that of a cluster.
     pub fn into_recovered(mut self, survivor: i32, quorum_id: Uuid) -> Result<Self, MetadataError> {
         let cluster = self.image.cluster_mut()?;
+
+        // Unregister all other brokers.
         let others: Vec<i32> = cluster
             .brokers
             .keys()
@@ -32,7 +48,7 @@ impl MetadataState {
             cluster.brokers.remove_mut(&id);
             cluster.broker_configs.remove_mut(&id);
         }
-        // It must not be elected before its next process has registered.
+        // Fence the survivor, so that it is not elected before its next process has registered.
         if let Some(own) = cluster.brokers.get_mut(&survivor) {
             own.is_fenced = true;
         }
@@ -49,18 +65,20 @@ impl MetadataState {
                 ..Topic::clone(&topic)
             });
         }
-        self.image.raise_next_producer_id(
-            self.image
-                .next_producer_id()
-                .saturating_add(PRODUCER_ID_GAP),
-        );
+
+        let next_producer_id = self
+            .image
+            .next_producer_id()
+            .saturating_add(PRODUCER_ID_GAP);
+        self.image.raise_next_producer_id(next_producer_id);
         self.image.set_version(self.version() + VERSION_GAP);
         Ok(self)
     }
 
-    /// Gives the partitions of a [converted](Self::into_cluster) restore empty replicas on `others`, the further
-    /// voters, up to each topic's replication factor in `factors`. They count toward `min.insync.replicas` at once, so
-    /// the restored node does not acknowledge records alone. `quorum_id` keeps the nodes of the old cluster out.
+    /// Gives the partitions of a [converted](Self::into_cluster) restore empty replicas on
+    /// `others`, the other voters, up to each topic's replication factor in `factors`. The new
+    /// replicas count toward `min.insync.replicas` at once, so the restored node does not
+    /// acknowledge records alone. `quorum_id` keeps the nodes of the old cluster out.
     ///
     /// # Errors
     /// `StoredMetadata` if the state is not that of a cluster.
@@ -80,6 +98,8 @@ impl MetadataState {
             let settings = settings.with_dynamic(scope, defaults);
             self.image.set_settings(Arc::new(settings));
         }
+
+        // Assign the followers round robin. They count as lost until they have caught up.
         let mut followers = others.iter().copied().cycle();
         let mut placed = 0;
         let topics: Vec<_> = self.image.topics().cloned().collect();
@@ -89,7 +109,7 @@ impl MetadataState {
             let states = topic.states.iter().cloned().map(|mut state| {
                 state.lost_replicas = followers.by_ref().take(factor - 1).collect();
                 state.replicas.extend_from_slice(&state.lost_replicas);
-                // This spreads the preferred leaders.
+                // Rotate the replicas, so that the preferred leaders are spread over the brokers.
                 state.replicas.rotate_left(placed % factor);
                 placed += 1;
                 state
@@ -103,6 +123,7 @@ impl MetadataState {
     }
 }
 
+/// Returns a partition's first state after a recovery. See the module's example.
 fn recovered_state(topic: &Topic, old: &PartitionState, survivor: i32) -> PartitionState {
     let leader_epoch = old.leader_epoch.saturating_add(LEADER_EPOCH_GAP);
     let others: BrokerIds = old
@@ -120,6 +141,7 @@ fn recovered_state(topic: &Topic, old: &PartitionState, survivor: i32) -> Partit
         }),
         ..PartitionState::new(old.replicas.clone(), BrokerIds::new(), leader_epoch)
     };
+
     if old.replicas.contains(&survivor) {
         state.elr = smallvec![survivor];
         state.last_known_leader = survivor;

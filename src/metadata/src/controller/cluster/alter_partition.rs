@@ -11,6 +11,7 @@ use crate::cluster_request::{
 use crate::{BrokerIds, Controller, MetadataError, PartitionState, Topic};
 
 impl Controller {
+    /// Handles a leader's proposed ISR changes. Each partition succeeds or fails on its own.
     pub(in crate::controller) fn alter_partition(
         &mut self,
         request: &AlterPartitionRequest,
@@ -27,8 +28,9 @@ impl Controller {
         Ok(results)
     }
 
-    /// Returns the partition's new state. It has another leader if the change completes a reassignment, or lets a
-    /// leader that is degraded or in maintenance hand over.
+    /// Applies one proposal, and returns the partition's new state. That state has a different
+    /// leader if the change completes a reassignment, or if it lets a leader that is degraded or in
+    /// maintenance hand over.
     fn alter_isr(
         &self,
         leader: i32,
@@ -40,21 +42,26 @@ impl Controller {
         let topic = topic.ok_or(MetadataError::UnknownTopicId)?;
         let state = pending.get(topic, proposal.partition)?;
         let isr = check_proposal(leader, proposal, state)?;
+
         let is_eligible = self.are_members_eligible(proposal, topic, state, brokers);
         let mut change = PartitionChange::new(state, &topic.config, brokers);
         if is_eligible {
             change.target.isr = isr;
         }
-        // The leader stops waiting for the proposed members after any response. A delayed copy of the request must
-        // therefore never be accepted, even if they have become eligible by then.
+
+        // Raise the partition epoch even when rejecting the members, so that a delayed copy of this request is never
+        // accepted. The leader stops waiting for the proposed members after any response, so they could lack committed
+        // records by then.
         change.must_raise_epoch = !is_eligible || change.target.isr != state.isr;
         let Some(new) = change.build() else {
             return Ok(state.clone());
         };
         pending.set(topic, proposal.partition, new.clone());
-        is_eligible
-            .then_some(new)
-            .ok_or(MetadataError::IneligibleReplica)
+
+        if !is_eligible {
+            return Err(MetadataError::IneligibleReplica);
+        }
+        Ok(new)
     }
 
     /// Returns whether all members are active (KIP-841) and have their current broker epoch (KIP-903). A degraded
@@ -78,7 +85,8 @@ impl Controller {
         })
     }
 
-    /// Removes a broker's corrupt replicas from their ISR and ELR. Ignores partitions that it no longer has.
+    /// Removes a broker's corrupt replicas from their ISR and ELR. Ignores the partitions of which
+    /// the broker has no replica, or the only replica.
     pub(in crate::controller) fn report_lost_replicas(
         &mut self,
         request: &ReportLostReplicasRequest,
@@ -95,8 +103,9 @@ impl Controller {
             {
                 let mut change = PartitionChange::new(state, &topic.config, &brokers);
                 change.remove_lost(request.broker_id);
-                // The broker epoch stays the same, so only a new leader epoch keeps the leader from adding the replica
-                // to the ISR because of an earlier fetch.
+                // Raise the leader epoch, so that the leader does not add the replica to the ISR
+                // again because of an earlier fetch. The broker epoch cannot prevent that, because
+                // it stays the same.
                 change.must_raise_leader_epoch = true;
                 if let Some(new) = change.build() {
                     pending.set(topic, partition, new);
@@ -115,6 +124,8 @@ fn check_proposal(
     state: &PartitionState,
 ) -> Result<BrokerIds, MetadataError> {
     let invalid = |message: &str| Err(MetadataError::InvalidRequest(message.to_owned()));
+
+    // A leader with newer epochs has heard from a newer controller.
     if proposal.leader_epoch > state.leader_epoch
         || proposal.partition_epoch > state.partition_epoch
     {
@@ -129,6 +140,7 @@ fn check_proposal(
     if proposal.partition_epoch < state.partition_epoch {
         return Err(MetadataError::InvalidUpdateVersion);
     }
+
     let mut isr = BrokerIds::new();
     for (id, _) in &proposal.new_isr {
         if !state.replicas.contains(id) || isr.contains(id) {

@@ -26,8 +26,8 @@ impl Controller {
         }
     }
 
-    /// Applies the balancer's `changes`, and removes from them those that no longer fit the state. The returned records
-    /// have already been applied.
+    /// Applies the balancer's `changes`, and removes from the list the changes that no longer fit
+    /// the state. The returned records have already been applied.
     ///
     /// # Panics
     /// Panics on a standalone broker.
@@ -41,24 +41,30 @@ impl Controller {
             let Some(state) = self.balanced_state(topic, change, &brokers) else {
                 return false;
             };
-            pending.set(topic, change.partition.1, state);
+            let (_, index) = change.partition;
+            pending.set(topic, index, state);
             true
         });
+
         let mut records = Vec::new();
         self.write_pending(pending, &mut records);
         records
     }
 
+    /// Returns a partition's state after `change`, or `None` if the change is outdated, is no
+    /// longer allowed or has no effect.
     fn balanced_state(
         &self,
         topic: &Topic,
         change: &Change,
         brokers: &ActiveBrokers,
     ) -> Option<PartitionState> {
-        let old = topic.state(change.partition.1)?;
+        let (_, index) = change.partition;
+        let old = topic.state(index)?;
         if old.partition_epoch != change.partition_epoch || old.leader == NO_LEADER {
             return None;
         }
+
         let mut new = PartitionChange::new(old, &topic.config, brokers);
         match &change.action {
             Action::Abandon(added) => abandon(&mut new.target, added),
@@ -69,6 +75,7 @@ impl Controller {
                     return None;
                 }
                 self.check_not_cordoned(&added).ok()?;
+
                 reassignment::start(&mut new.target, target, false).ok()?;
                 new.target.is_balancing = true;
                 if target.first() != old.replicas.first() {
@@ -92,6 +99,8 @@ impl Controller {
             let message = format!("{key} can be set only for all brokers.");
             return Err(MetadataError::InvalidConfig(message));
         }
+
+        // A standalone broker rejects a change that turns the balancer on.
         match values.get("balancer.mode").map(String::as_str) {
             None | Some("off") => Ok(()),
             Some(mode)
@@ -116,10 +125,14 @@ impl Controller {
         let Some(rack) = new.get(LEADER_RACK_CONFIG) else {
             return Ok(());
         };
-        let racks = BTreeSet::from_iter(self.brokers().filter_map(|it| it.identity.rack.as_ref()));
+        let racks = BTreeSet::from_iter(
+            self.brokers()
+                .filter_map(|broker| broker.identity.rack.as_ref()),
+        );
         if rack.is_empty() || old.get(LEADER_RACK_CONFIG) == Some(rack) || racks.contains(rack) {
             return Ok(());
         }
+
         let reason = if self.is_clustered() {
             format!(
                 "the registered brokers have the racks {:?}",
@@ -134,12 +147,15 @@ impl Controller {
     }
 }
 
-/// Gives the place of each of the `added` replicas back to one that was being removed, in-sync ones first. Unlike a
-/// cancellation, this keeps the other added replicas, so the ISR and the ELR never shrink.
+/// Stops adding the `added` replicas. Each gives its place in the replica list back to a replica
+/// that was being removed. Unlike a cancellation, this keeps the other added replicas, so the ISR
+/// and the ELR never shrink.
 fn abandon(state: &mut PartitionState, added: &[i32]) {
+    // Sort the in-sync replicas last, so that they are the first to be kept.
     state
         .removing_replicas
         .sort_by_key(|id| (state.isr.contains(id), state.elr.contains(id)));
+
     for &dropped in added {
         let Some(kept) = state.removing_replicas.pop() else {
             return;

@@ -6,7 +6,7 @@ use super::diskless::DisklessPlacer;
 use super::sessions::Sessions;
 use crate::{BrokerRegistration, MetadataImage};
 
-/// The condition of an active broker. Elections choose the lowest.
+/// The condition of an active broker, from best to worst. Elections prefer the lowest value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Health {
     Healthy,
@@ -22,6 +22,7 @@ pub(super) struct ActiveBrokers {
     /// Sorted by ID.
     active: Vec<(i32, Health)>,
     registered: RedBlackTreeMapSync<i32, BrokerRegistration>,
+    /// The choice of brokers for diskless partitions, which lasts as long as this value.
     pub(super) diskless: DisklessPlacer,
 }
 
@@ -30,6 +31,7 @@ impl ActiveBrokers {
         let Some(cluster) = image.cluster() else {
             return Self::default();
         };
+
         let health = |id| {
             if sessions.is_degraded(id) {
                 Health::Degraded
@@ -39,6 +41,7 @@ impl ActiveBrokers {
                 Health::Healthy
             }
         };
+
         let active = cluster.brokers().filter(|broker| broker.is_active());
         let ids = active.map(|broker| broker.identity.id);
         Self {
@@ -55,16 +58,18 @@ impl ActiveBrokers {
     /// Returns a broker's health, or `None` if it is not active.
     pub(super) fn health(&self, id: i32) -> Option<Health> {
         let index = self.active.binary_search_by_key(&id, |(id, _)| *id).ok()?;
-        Some(self.active[index].1)
+        let (_, health) = self.active[index];
+        Some(health)
     }
 
-    /// Returns whether there is a `rack`, and the broker is registered in it. The broker need not be active.
+    /// Returns whether `rack` is set and the broker is registered in it. The broker need not be
+    /// active.
     pub(super) fn is_in_rack(&self, id: i32, rack: Option<&str>) -> bool {
         rack.is_some()
             && self
                 .registered
                 .get(&id)
-                .is_some_and(|it| it.identity.rack.as_deref() == rack)
+                .is_some_and(|broker| broker.identity.rack.as_deref() == rack)
     }
 
     /// Returns the first of the healthiest active brokers among `candidates`.

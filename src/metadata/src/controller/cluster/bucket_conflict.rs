@@ -1,4 +1,10 @@
-//! Records that another copy of the cluster has written to the bucket, and applies the operator's resolution.
+//! Records that another copy of the cluster has written to the bucket, and applies the operator's
+//! resolution.
+//!
+//! Two copies exist if, for example, a cluster is restored while the original still runs. A leader
+//! that finds the other copy's manifest reports it, and the controller sets
+//! `remote.storage.conflict=detected`, which stops all writes to the bucket. The operator then sets
+//! that key to one of the [`Resolution`]s.
 
 use smallvec::smallvec;
 
@@ -30,11 +36,11 @@ impl Resolution {
             .settings()
             .dynamic(BrokerScope::AllBrokers)
             .get(BUCKET_CONFLICT_CONFIG);
-        match values
-            .get(BUCKET_CONFLICT_CONFIG)
-            .filter(|value| Some(*value) != previous)?
-            .as_str()
-        {
+        let value = values.get(BUCKET_CONFLICT_CONFIG)?;
+        if previous == Some(value) {
+            return None;
+        }
+        match value.as_str() {
             "detach" => Some(Self::Detach),
             "adopt" => Some(Self::Adopt),
             "overwrite" => Some(Self::Overwrite),
@@ -42,17 +48,21 @@ impl Resolution {
         }
     }
 
-    /// Returns by how many gaps epochs and producer IDs rise. An overwrite must outbid the other copy's adoption.
+    /// Returns the multiple of [`LEADER_EPOCH_GAP`] and [`PRODUCER_ID_GAP`] by which epochs and
+    /// producer IDs rise. An overwrite uses two gaps, so that it ends up higher even if the other
+    /// copy has used one gap to adopt the bucket.
     fn gaps(self) -> i32 {
         if self == Self::Overwrite { 2 } else { 1 }
     }
 
+    /// Returns a partition's state after the resolution.
     fn apply(self, topic: &Topic, old: &PartitionState) -> PartitionState {
         let mut state = old.clone();
         state.leader_epoch = old
             .leader_epoch
             .saturating_add(LEADER_EPOCH_GAP * self.gaps());
         state.partition_epoch = old.partition_epoch.saturating_add(1);
+
         let adopts_bucket = self == Self::Adopt && topic.can_adopt_bucket();
         if self != Self::Detach {
             state.reset = Some(LogReset {
@@ -74,6 +84,8 @@ impl Resolution {
 }
 
 impl Controller {
+    /// Records a conflict that a leader has found. Returns whether the report is current, and
+    /// therefore counts.
     pub(in crate::controller) fn report_bucket_conflict(
         &mut self,
         request: &ReportBucketConflictRequest,
@@ -83,11 +95,15 @@ impl Controller {
         let state = image
             .topic_by_id(request.topic_id)
             .and_then(|topic| topic.state(request.partition));
-        let is_current = !self.is_clustered()
-            || state.map_or(
-                request.topic_id.is_nil() && image.topics().next().is_none(),
-                |state| state.leader_epoch == request.leader_epoch,
-            );
+
+        // A cluster without topics can still find a conflict, which it reports with the nil topic ID.
+        let is_current = match state {
+            _ if !self.is_clustered() => true,
+            Some(state) => state.leader_epoch == request.leader_epoch,
+            None => request.topic_id.is_nil() && image.topics().next().is_none(),
+        };
+
+        // Keep a conflict that is already recorded, and the operator's decision to detach.
         let recorded = image
             .settings()
             .dynamic(BrokerScope::AllBrokers)
@@ -106,30 +122,37 @@ impl Controller {
         scope: BrokerScope,
         values: &Overrides,
     ) -> Result<(), MetadataError> {
-        let (image, Some(value)) = (self.state.image(), values.get(BUCKET_CONFLICT_CONFIG)) else {
+        let Some(value) = values.get(BUCKET_CONFLICT_CONFIG) else {
             return Ok(());
         };
         if !self.is_clustered() {
             return BucketConflict::of(Some(value)).map(drop);
         }
-        let adopts = Resolution::requested(image, values) == Some(Resolution::Adopt);
-        let problem = if scope != BrokerScope::AllBrokers {
-            format!("{BUCKET_CONFLICT_CONFIG} can be set only for all brokers.")
-        } else if adopts && image.settings().bucket_conflict != BucketConflict::Detected {
-            "The bucket's records can be adopted only while a conflict is detected and unresolved."
-                .to_owned()
-        } else if adopts
-            && image
-                .topics()
-                .filter(|topic| topic.is_uploaded())
-                .flat_map(|topic| &topic.states)
-                .any(|state| state.leader == NO_LEADER)
-        {
-            "The bucket's records can be adopted only while all tiered and compacted partitions have a leader.".to_owned()
-        } else {
+        let reject = |message: &str| Err(MetadataError::InvalidConfig(message.to_owned()));
+        if scope != BrokerScope::AllBrokers {
+            return reject(&format!(
+                "{BUCKET_CONFLICT_CONFIG} can be set only for all brokers."
+            ));
+        }
+
+        // Only an adoption has further preconditions.
+        let image = self.state.image();
+        if Resolution::requested(image, values) != Some(Resolution::Adopt) {
             return Ok(());
-        };
-        Err(MetadataError::InvalidConfig(problem))
+        }
+        if image.settings().bucket_conflict != BucketConflict::Detected {
+            return reject(
+                "The bucket's records can be adopted only while a conflict is detected and unresolved.",
+            );
+        }
+        let uploaded_topics = image.topics().filter(|topic| topic.is_uploaded());
+        let mut states = uploaded_topics.flat_map(|topic| &topic.states);
+        if states.any(|state| state.leader == NO_LEADER) {
+            return reject(
+                "The bucket's records can be adopted only while all tiered and compacted partitions have a leader.",
+            );
+        }
+        Ok(())
     }
 
     /// Applies the resolution that was requested since `before`, if any.
@@ -144,6 +167,7 @@ impl Controller {
         else {
             return;
         };
+
         for topic in image.topics() {
             let states = topic
                 .states
@@ -151,8 +175,10 @@ impl Controller {
                 .map(|state| resolution.apply(topic, state));
             self.write_states(topic, (0..).zip(states).collect(), records);
         }
+
         if resolution != Resolution::Detach {
-            // The next metadata backup is of a new generation, which fences the other copy.
+            // Raise the producer IDs, which puts the next metadata backup in a new generation. That
+            // fences the other copy.
             let end = image
                 .next_producer_id()
                 .saturating_add(PRODUCER_ID_GAP * i64::from(resolution.gaps()));
@@ -164,8 +190,10 @@ impl Controller {
     fn set_bucket_conflict(&mut self, value: Option<&str>, records: &mut Records) {
         let scope = BrokerScope::AllBrokers;
         let mut values = self.state.image().settings().dynamic(scope).clone();
-        values.remove(BUCKET_CONFLICT_CONFIG);
-        values.extend(value.map(|value| (BUCKET_CONFLICT_CONFIG.to_owned(), value.to_owned())));
+        match value {
+            Some(value) => values.insert(BUCKET_CONFLICT_CONFIG.to_owned(), value.to_owned()),
+            None => values.remove(BUCKET_CONFLICT_CONFIG),
+        };
         self.write(MetadataRecord::SetBrokerValues { scope, values }, records);
     }
 }

@@ -35,6 +35,7 @@ impl Controller {
         if self.broker(id).is_none() {
             return Err(MetadataError::BrokerIdNotRegistered(id));
         }
+
         let current = self
             .state
             .image()
@@ -42,6 +43,7 @@ impl Controller {
             .and_then(|cluster| cluster.broker_configs(id));
         let current = current.cloned().unwrap_or_default();
         let values = alteration.of_broker(&current)?;
+
         if values.contains_key(MIN_ISR_CONFIG) {
             return Err(MetadataError::InvalidConfig(format!(
                 "Broker-level {MIN_ISR_CONFIG} cannot be altered while ELR is enabled."
@@ -53,7 +55,8 @@ impl Controller {
         Ok((values != current).then_some(MetadataRecord::SetBrokerConfigs { id, values }))
     }
 
-    /// Records that the cluster replicates by default, once it has enough voters. That outlasts the removal of a voter.
+    /// Records that the cluster replicates by default, once it has enough voters. The record
+    /// remains if a voter is removed later.
     pub(super) fn ensure_replicated_defaults(&mut self, voters: usize, records: &mut Records) {
         let settings = self.state.image().settings();
         let scope = BrokerScope::AllBrokers;
@@ -64,7 +67,8 @@ impl Controller {
         }
     }
 
-    /// Returns this node's static value of a minimum ISR key, else 2 if the cluster replicates by default.
+    /// Returns this node's static value of a minimum ISR key, or else 2 if the cluster replicates
+    /// by default.
     pub(super) fn configured_min_isr(&self, key: &str) -> Option<String> {
         let settings = self.state.image().settings();
         let automatic = settings.replicates_by_default().then_some("2");
@@ -72,8 +76,9 @@ impl Controller {
         value.map(str::to_owned)
     }
 
-    /// Sets the cluster-wide `min.insync.replicas` if it has no value. A small cluster without a configured value gets
-    /// none, so that a value of 1 is always the user's choice and is kept when the cluster grows.
+    /// Sets the cluster-wide `min.insync.replicas` if it has no value. In a small cluster without a
+    /// configured value it stays unset, so that a value of 1 is always the user's choice and can be
+    /// kept when the cluster grows.
     pub(super) fn ensure_default_min_isr(&mut self, records: &mut Records) {
         let before = self.state.image().clone();
         let scope = BrokerScope::AllBrokers;
@@ -93,9 +98,11 @@ impl Controller {
         before: &MetadataImage,
         records: &mut Records,
     ) {
-        // A leader gets partition states from AlterPartition responses too, which can overtake the configuration. With
-        // an outdated minimum, it could advance the high watermark past members of the ELR. A new partition epoch makes
-        // it read the metadata first. The change also clears the ELR if the ISR has reached the new minimum.
+        // Raise the partition epoch wherever `min.insync.replicas` has changed. A leader also gets
+        // partition states from AlterPartition responses, which can overtake the new configuration,
+        // and with an outdated minimum it could advance the high watermark past members of the ELR.
+        // The new epoch makes the leader read the metadata first. Building the change also clears
+        // the ELR if the ISR has reached the new minimum.
         let old_min_isr = |id| {
             before
                 .topic_by_id(id)
@@ -112,6 +119,8 @@ impl Controller {
                 records,
             );
         }
+
+        // Where `leader.rack` has changed, make a replica in that rack the preferred leader.
         let has_new_rack = |topic: &Topic| {
             let rack = &topic.config.leader_rack;
             rack.is_some()
@@ -124,7 +133,9 @@ impl Controller {
             |change| change.prefer_leader_rack(),
             records,
         );
-        // A broker may have entered or left maintenance, and unclean elections may have been enabled.
+
+        // Hold the elections that have become possible: a broker may have entered or left maintenance, and unclean
+        // elections may have been enabled.
         let has_broker_changes = before.cluster() != self.state.image().cluster();
         self.change_partitions(
             |_, state| has_broker_changes || state.leader == NO_LEADER,

@@ -1,4 +1,8 @@
-//! The placement of diskless partitions. Each has one replica, which any active broker can replace at once.
+//! The placement of diskless partitions.
+//!
+//! A diskless partition has one replica, which is its leader. Its records are in the bucket, so any
+//! active broker can replace that replica at once, without copying. [`DisklessPlacer::place`]
+//! therefore takes the place of the election rules for these partitions.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -12,13 +16,16 @@ use super::sessions::Sessions;
 use crate::cluster_request::BucketAccess;
 use crate::{BrokerIds, Controller, CreateTopic, MetadataError, MetadataImage, PartitionState};
 
-/// Returns the request for a diskless topic with a replication factor of 1. Applications such as Kafka Streams ask for
-/// their usual factor, whose purpose the bucket serves.
+/// Returns the request for a diskless topic with its replication factor set to 1. A higher factor
+/// is accepted and ignored, because applications such as Kafka Streams always ask for one, and the
+/// bucket already provides the durability.
 pub(in crate::controller) fn with_one_replica(
     topic: &CreateTopic,
 ) -> Result<CreateTopic, MetadataError> {
     let mut topic = topic.clone();
-    (topic.assignments.iter()).try_for_each(|(_, replicas)| check_one_replica(replicas))?;
+    for (_, replicas) in &topic.assignments {
+        check_one_replica(replicas)?;
+    }
     if topic.assignments.is_empty() && matches!(topic.replication_factor, -1 | 2..) {
         topic.replication_factor = 1;
     }
@@ -52,7 +59,7 @@ impl Controller {
         let brokers = self.active_brokers();
         let has_target = brokers
             .iter()
-            .any(|it| brokers.diskless.should_replace(&brokers, id, it));
+            .any(|candidate| brokers.diskless.should_replace(&brokers, id, candidate));
         let leads_any = || DisklessPlacer::count_loads(self.state.image()).contains_key(&id);
         if has_target && leads_any() {
             self.change_partitions(
@@ -70,10 +77,13 @@ pub(super) struct DisklessPlacer {
     image: Option<MetadataImage>,
     /// The brokers that may still be waiting for their claim of the bucket.
     starting: Vec<i32>,
-    /// The brokers that report each kind of [`BucketAccess`]. Normally none probes the bucket.
+    /// The brokers that report [`BucketAccess::Failing`]. Both lists are normally empty, because brokers probe the bucket
+    /// only during an outage.
     failing: Vec<i32>,
+    /// The brokers that report [`BucketAccess::Working`].
     working: Vec<i32>,
-    /// The number of diskless partitions on each broker. Most decisions do not need it.
+    /// The number of diskless partitions on each broker. It is counted on first use, since most
+    /// decisions do not need it.
     loads: OnceCell<RefCell<BTreeMap<i32, usize>>>,
 }
 
@@ -88,8 +98,8 @@ impl DisklessPlacer {
         }
     }
 
-    /// Completes any reassignment of `state`, and moves it if another broker is more suitable. Returns its leader.
-    /// `rack` is the topic's `leader.rack`.
+    /// Completes any reassignment of `state`, and moves the partition if another broker is more
+    /// suitable. Returns its leader. `rack` is the topic's `leader.rack`.
     pub(super) fn place(
         &self,
         state: &mut PartitionState,
@@ -99,6 +109,8 @@ impl DisklessPlacer {
         let wanted = without(&state.replicas, &state.removing_replicas);
         let current = brokers.best(wanted.iter().copied());
         let leader = self.choose(brokers, current, rack).or(current);
+
+        // Without an active broker, the partition keeps its replica and has no leader.
         let replicas = leader.map_or(wanted, |id| smallvec![id]);
         *state = PartitionState {
             partition_epoch: state.partition_epoch,
@@ -108,8 +120,11 @@ impl DisklessPlacer {
         leader
     }
 
-    /// Returns whether a partition should move from the active broker `current` to another. Without the bucket, only
-    /// `current` can serve the cached records, so the other must have shown that the outage does not affect it.
+    /// Returns whether a partition should move from the active broker `current` to broker `id`.
+    ///
+    /// If `current` cannot reach the bucket, it can at least serve its cached records. The
+    /// partition then moves only to a broker that has shown that the outage does not affect it.
+    /// Otherwise it moves only to a healthier broker.
     fn should_replace(
         &self,
         brokers: &ActiveBrokers,
@@ -123,7 +138,8 @@ impl DisklessPlacer {
         }
     }
 
-    /// Returns the best broker among those that should replace `current`.
+    /// Returns the best of the brokers that should replace `current`, and counts the partition
+    /// towards that broker's load.
     fn choose(
         &self,
         brokers: &ActiveBrokers,
@@ -132,15 +148,20 @@ impl DisklessPlacer {
     ) -> Option<i32> {
         let mut candidates = brokers
             .iter()
-            .filter(|it| current.is_none_or(|current| self.should_replace(brokers, current, *it)))
+            .filter(|candidate| {
+                current.is_none_or(|current| self.should_replace(brokers, current, *candidate))
+            })
             .peekable();
         candidates.peek()?;
+
         let image = self.image.as_ref()?;
         let cluster = image.cluster()?;
         let mut loads = self
             .loads
             .get_or_init(|| Self::count_loads(image).into())
             .borrow_mut();
+
+        // The criteria are in order of importance, and `false` sorts first.
         let (id, _) = candidates.min_by_key(|(id, health)| {
             let is_starting = self.starting.contains(id);
             let load = loads.get(id).copied();

@@ -1,4 +1,8 @@
 //! ElectLeaders (KIP-460) and the automatic election of preferred leaders.
+//!
+//! A partition's preferred leader is its first replica. When that replica is in the ISR but does
+//! not lead, typically after a restart, [`PreferredLeaderSchedule`] notes a time at which to elect
+//! it. The controller's tick then holds the due elections in small rounds.
 
 use std::time::Duration;
 
@@ -14,8 +18,9 @@ use crate::{Controller, MetadataError, MetadataImage, NO_LEADER, PartitionState,
 
 /// The time that a preferred replica spends in the ISR before it is elected.
 const PREFERRED_LEADER_DELAY: Duration = Duration::from_secs(30);
-/// The most automatic elections in one round, and the shortest time between two rounds.
+/// The most automatic elections in one round.
 const ROUND_PARTITIONS_MAX: usize = 100;
+/// The shortest time between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The partitions whose preferred replica is in the ISR but does not lead.
@@ -42,11 +47,10 @@ impl PreferredLeaderSchedule {
             next_round: Duration::MAX,
         };
         for topic in image.topics() {
-            for (index, _) in (0..)
-                .zip(&topic.states)
-                .filter(|(_, state)| awaits_preferred_leader(state))
-            {
-                schedule.insert((topic.id, index), now);
+            for (index, state) in (0..).zip(&topic.states) {
+                if awaits_preferred_leader(state) {
+                    schedule.insert((topic.id, index), now);
+                }
             }
         }
         schedule
@@ -60,7 +64,8 @@ impl PreferredLeaderSchedule {
         }
     }
 
-    /// Accounts for new states of `topic`, which still has the old ones.
+    /// Schedules or cancels elections for the new `states` of `topic`. `topic` must still have the
+    /// old states.
     pub(super) fn update(
         &mut self,
         topic: &Topic,
@@ -69,18 +74,17 @@ impl PreferredLeaderSchedule {
     ) {
         for (index, state) in states {
             let was_waiting = topic.state(*index).is_some_and(awaits_preferred_leader);
-            match (was_waiting, awaits_preferred_leader(state)) {
-                (false, true) => self.insert((topic.id, *index), now),
-                (true, false) => {
-                    self.due.remove_mut(&(topic.id, *index));
-                }
-                _ => {}
+            let is_waiting = awaits_preferred_leader(state);
+            if is_waiting && !was_waiting {
+                self.insert((topic.id, *index), now);
+            } else if was_waiting && !is_waiting {
+                self.due.remove_mut(&(topic.id, *index));
             }
         }
     }
 
-    /// Removes the partitions of `topic`. Rounds are too small to keep up with topics that are created and deleted in a
-    /// loop.
+    /// Removes the partitions of a deleted topic. The rounds would drop them too, but are too small
+    /// to keep up with topics that are created and deleted in a loop.
     pub(super) fn remove(&mut self, topic: &Topic) {
         for index in 0..topic.partitions {
             self.due.remove_mut(&(topic.id, index));
@@ -92,6 +96,7 @@ impl PreferredLeaderSchedule {
         if now < self.next_round {
             return Vec::new();
         }
+
         let due = self.due.iter().filter(|(_, due)| **due <= now);
         let round: Vec<_> = due
             .map(|(key, _)| *key)
@@ -100,6 +105,7 @@ impl PreferredLeaderSchedule {
         for partition in &round {
             self.due.remove_mut(partition);
         }
+
         let earliest = self.due.values().copied().min().unwrap_or(Duration::MAX);
         self.next_round = earliest.max(now + ROUND_INTERVAL);
         round
@@ -113,6 +119,7 @@ impl Controller {
         if round.is_empty() {
             return;
         }
+
         let brokers = self.active_brokers();
         let mut pending = PendingStates::default();
         for (id, index) in round {
@@ -120,13 +127,14 @@ impl Controller {
                 && elect(topic, index, Election::Preferred, &brokers, &mut pending)
                     == Err(MetadataError::PreferredLeaderNotAvailable)
             {
-                // The preferred replica is degraded or in maintenance.
+                // The preferred replica is degraded or in maintenance, so try again later.
                 self.control_mut().schedule.insert((id, index), now);
             }
         }
         self.write_pending(pending, records);
     }
 
+    /// Handles ElectLeaders. Returns one result for each partition.
     pub(in crate::controller) fn elect_leaders(
         &mut self,
         request: ElectLeadersRequest,
@@ -137,26 +145,23 @@ impl Controller {
         } else {
             Election::Preferred
         };
-        let image = self.state.image();
-        let partitions = request.partitions.unwrap_or_else(|| {
-            let of_topics = image.topics().flat_map(|topic| {
-                let needed = (0..)
-                    .zip(&topic.states)
-                    .filter(|(_, state)| is_needed(election, state));
-                needed.map(|(index, _)| (topic.name.to_string(), index))
-            });
-            of_topics.collect()
-        });
+        let partitions = match request.partitions {
+            Some(partitions) => partitions,
+            None => partitions_needing(election, self.state.image()),
+        };
+
+        // A standalone broker leads every partition already, so it needs no election.
         let brokers = self.is_clustered().then(|| self.active_brokers());
         let mut pending = PendingStates::default();
-        let results = partitions.into_iter().map(|(name, index)| {
+        let mut results = Vec::with_capacity(partitions.len());
+        for (name, index) in partitions {
             let result = self.topic_with_partition(&name, index).and_then(|topic| {
                 let brokers = brokers.as_ref().ok_or(MetadataError::ElectionNotNeeded)?;
                 elect(topic, index, election, brokers, &mut pending)
             });
-            ((name, index), result)
-        });
-        let results = results.collect();
+            results.push(((name, index), result));
+        }
+
         self.write_pending(pending, records);
         results
     }
@@ -173,6 +178,19 @@ impl Controller {
     }
 }
 
+/// Returns the topic name and index of each partition that needs this kind of election.
+fn partitions_needing(election: Election, image: &MetadataImage) -> Vec<(String, i32)> {
+    let mut partitions = Vec::new();
+    for topic in image.topics() {
+        for (index, state) in (0..).zip(&topic.states) {
+            if is_needed(election, state) {
+                partitions.push((topic.name.to_string(), index));
+            }
+        }
+    }
+    partitions
+}
+
 fn is_needed(election: Election, state: &PartitionState) -> bool {
     match election {
         Election::Preferred => state.replicas.first() != Some(&state.leader),
@@ -180,6 +198,8 @@ fn is_needed(election: Election, state: &PartitionState) -> bool {
     }
 }
 
+/// Holds one election, and adds the new state to `pending`. Fails if the election is not needed or
+/// does not reach its goal.
 fn elect(
     topic: &Topic,
     index: i32,
@@ -191,6 +211,7 @@ fn elect(
     if !is_needed(election, state) {
         return Err(MetadataError::ElectionNotNeeded);
     }
+
     let mut change = PartitionChange::new(state, &topic.config, brokers);
     change.election = election;
     let elected = change.build().filter(|new| !is_needed(election, new));

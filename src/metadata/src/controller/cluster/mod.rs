@@ -1,9 +1,16 @@
-//! The controller's decisions about the brokers and partitions of a cluster, by the rules of Kafka 4.3.
+//! The controller's decisions about the brokers and partitions of a cluster, by the rules of Kafka
+//! 4.3.
+//!
+//! Every event that affects a partition (a broker that is fenced or returns, an ISR change, an
+//! election, a reassignment, a configuration change) is handled in the same way. The handler edits
+//! the replica lists in a [`PartitionChange`], which then derives the leader, the ELR and the
+//! epochs. See [`partition_change`] for those rules and an example.
 //!
 //! Invariants of every partition:
-//! - The leader is in the ISR, and every ISR member is an active broker.
-//! - Every member of the ISR and the ELR has all committed records. The ELR is therefore empty unless the ISR is below
-//!   its minimum size, at which the high watermark does not advance.
+//! - The leader is in the ISR (the in-sync replicas), and every ISR member is an active broker.
+//! - Every member of the ISR and the ELR (the eligible leader replicas, KIP-966) has all committed
+//!   records. The ELR is therefore empty unless the ISR is below its minimum size, where the high
+//!   watermark does not advance.
 
 mod alter_partition;
 mod balancing;
@@ -51,7 +58,8 @@ pub struct ControllerConfig {
     pub session_timeout: Duration,
 }
 
-/// The state that an active controller keeps in memory only. Its successor rebuilds it.
+/// The state that an active controller keeps in memory only. The next controller rebuilds it from
+/// the metadata.
 #[derive(Clone)]
 pub(super) struct ClusterControl {
     sessions: Sessions,
@@ -102,10 +110,12 @@ impl Controller {
         for broker in brokers.filter(|broker| !broker.is_fenced) {
             sessions.renew(broker.identity.id);
         }
+
         let control = ClusterControl {
             sessions,
             schedule: PreferredLeaderSchedule::new(image, now),
         };
+
         let node_id = image
             .settings()
             .value("node.id")
@@ -149,7 +159,8 @@ impl Controller {
         records
     }
 
-    /// Counts a broker's session from `last_contact` instead of from the activation. Used for the previous controller.
+    /// Counts a broker's session from `last_contact` instead of from the activation. The new
+    /// controller calls this for the previous controller, whose last contact it knows.
     pub fn backdate_session(&mut self, broker_id: i32, last_contact: Duration) {
         self.control_mut()
             .sessions
@@ -160,11 +171,10 @@ impl Controller {
     pub fn end_session(&mut self, broker_id: i32) -> Vec<MetadataRecord> {
         let mut records = Vec::new();
         self.control_mut().sessions.end(broker_id);
-        if let Some(broker) = self
-            .broker(broker_id)
-            .filter(|broker| !broker.is_fenced)
-            .cloned()
+        if let Some(broker) = self.broker(broker_id)
+            && !broker.is_fenced
         {
+            let broker = broker.clone();
             self.control_mut().sessions.count_failure(broker_id);
             self.fence(broker, &mut records);
         }
@@ -212,7 +222,9 @@ impl Controller {
         })
     }
 
-    /// Applies `edit` to the partitions that `is_affected` selects, and records those that change.
+    /// Applies `edit` to the partitions that `is_affected` selects, and records the states that
+    /// change. An empty `edit` is useful too, because building the change holds any election that
+    /// has become possible.
     fn change_partitions(
         &mut self,
         is_affected: impl Fn(&Topic, &PartitionState) -> bool,
@@ -222,15 +234,18 @@ impl Controller {
         let brokers = self.active_brokers();
         let image = self.state.image().clone();
         for topic in image.topics() {
-            let affected = (0..)
-                .zip(&topic.states)
-                .filter(|(_, state)| is_affected(topic, state));
-            let states = affected.filter_map(|(index, state)| {
+            let mut states = Vec::new();
+            for (index, state) in (0..).zip(&topic.states) {
+                if !is_affected(topic, state) {
+                    continue;
+                }
                 let mut change = PartitionChange::new(state, &topic.config, &brokers);
                 edit(&mut change);
-                Some((index, change.build()?))
-            });
-            self.write_states(topic, states.collect(), records);
+                if let Some(new) = change.build() {
+                    states.push((index, new));
+                }
+            }
+            self.write_states(topic, states, records);
         }
     }
 
@@ -252,6 +267,8 @@ impl Controller {
         }
     }
 
+    /// Records new states for some partitions of `topic`, which must still have the old states, and
+    /// updates the schedule of preferred leader elections.
     fn write_states(
         &mut self,
         topic: &Topic,
@@ -261,6 +278,7 @@ impl Controller {
         if states.is_empty() {
             return;
         }
+
         // A reset is recorded only where a leader may need it to compare its log with the bucket.
         let has_bucket = topic.config.remote_storage_enable
             || self.state.image().settings().has_remote_storage();
@@ -269,10 +287,12 @@ impl Controller {
                 state.reset = topic.state(*index).and_then(|old| old.reset);
             }
         }
+
         let control = self.control_mut();
         control
             .schedule
             .update(topic, &states, control.sessions.now());
+
         for states in states.chunks(RECORD_STATES_MAX) {
             let id = topic.id;
             let states = states.to_vec();

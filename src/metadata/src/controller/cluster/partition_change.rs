@@ -1,4 +1,35 @@
 //! The rules for a partition's leader, ISR and ELR, like Kafka's `PartitionChangeBuilder`.
+//!
+//! A caller creates a [`PartitionChange`], edits its replica lists, and calls
+//! [`PartitionChange::build`], which elects the leader and raises the epochs. The leader comes from
+//! the first of these sets that is not empty:
+//!
+//! 1. The ISR.
+//! 2. The ELR (eligible leader replicas, KIP-966). While the ISR is below `min.insync.replicas`,
+//!    the high watermark does not advance, so a replica that leaves the ISR then still has every
+//!    committed record.
+//! 3. The last known leader.
+//!
+//! If that set has no active broker, the partition has no leader, unless an unclean election is
+//! allowed.
+//!
+//! # Example
+//!
+//! With replicas 1, 2 and 3 and `min.insync.replicas=2`:
+//!
+//! ```text
+//!   event                  leader  ISR     ELR
+//!   (start)                1       1 2 3
+//!   3 is fenced            1       1 2           commits continue, so 3 falls behind
+//!   2 is fenced            1       1       2     commits stop, so 2 stays complete
+//!   1 loses power          none            1 2
+//!   1 restarts uncleanly   none            2     1 may have lost the end of its log
+//!   2 returns              2       2
+//!   1 and 3 catch up       2       1 2 3
+//! ```
+//!
+//! If 2 had restarted uncleanly too, both sets would be empty, and the last known leader, 1, would
+//! be elected.
 
 use smallvec::smallvec;
 use tailwater_mutant::{self as mutant, Mutant};
@@ -28,7 +59,8 @@ pub(super) struct PartitionChange<'a> {
     pub(super) election: Election,
     /// Whether to raise the partition epoch even if nothing else changes, which invalidates ISR changes in flight.
     pub(super) must_raise_epoch: bool,
-    /// Whether to raise the leader epoch even if the leader stays, which makes it forget its followers' progress.
+    /// Whether to raise the leader epoch even if the leader stays, which makes the leader forget
+    /// its followers' progress.
     pub(super) must_raise_leader_epoch: bool,
     /// A broker that may lack committed records, and so cannot be in the ELR.
     incomplete: Option<i32>,
@@ -79,8 +111,9 @@ impl<'a> PartitionChange<'a> {
         self.incomplete = Some(broker_id);
     }
 
-    /// Removes a broker that has lost its log from the ISR and the ELR. If there are other replicas, it also cannot be
-    /// elected as the last known leader, because they would truncate their logs to match.
+    /// Removes a broker that has lost its log from the ISR and the ELR. If there are other
+    /// replicas, the broker also cannot be elected as the last known leader, because the others
+    /// would truncate their logs to match.
     pub(super) fn remove_lost(&mut self, broker_id: i32) {
         self.remove_incomplete(broker_id);
         if self.target.replicas.len() > 1 && !self.target.lost_replicas.contains(&broker_id) {
@@ -99,7 +132,8 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
-    /// Returns the new state, or `None` if nothing changes.
+    /// Elects the leader and raises the epochs. Returns the new state, or `None` if nothing
+    /// changes.
     pub(super) fn build(mut self) -> Option<PartitionState> {
         let brokers = self.brokers;
         let rack = self.config.leader_rack.as_deref();
@@ -108,6 +142,8 @@ impl<'a> PartitionChange<'a> {
         } else {
             self.elect()
         };
+
+        // Set the leader, and clear the fields that no longer apply.
         let old = self.old;
         let mut new = self.target;
         new.leader = leader.unwrap_or(NO_LEADER);
@@ -120,11 +156,17 @@ impl<'a> PartitionChange<'a> {
         if new == *old && !self.must_raise_epoch && !self.must_raise_leader_epoch {
             return None;
         }
-        // A removed replica deletes its log. If it is added again, its earlier fetches must no longer count.
-        let is_new_epoch = new.leader != old.leader
-            || self.must_raise_leader_epoch
-            || !without(&old.replicas, &new.replicas).is_empty();
-        new.leader_epoch = old.leader_epoch.saturating_add(is_new_epoch.into());
+
+        // Removing a replica also starts a new leader epoch. The replica deletes its log, so its earlier fetches must not
+        // count if it is added again.
+        let has_removed_replica = !without(&old.replicas, &new.replicas).is_empty();
+        let is_new_epoch =
+            new.leader != old.leader || self.must_raise_leader_epoch || has_removed_replica;
+        new.leader_epoch = if is_new_epoch {
+            old.leader_epoch.saturating_add(1)
+        } else {
+            old.leader_epoch
+        };
         new.partition_epoch = old.partition_epoch.saturating_add(1);
         Some(new)
     }
@@ -135,8 +177,11 @@ impl<'a> PartitionChange<'a> {
         self.remove_degraded();
         self.update_elr();
         self.update_last_known_leader();
+
         let leader = self.clean_leader().or_else(|| self.unclean_leader());
-        if let Some(leader) = leader.filter(|leader| !self.target.isr.contains(leader)) {
+        if let Some(leader) = leader
+            && !self.target.isr.contains(&leader)
+        {
             self.restart_isr(leader);
         }
         leader
@@ -151,23 +196,29 @@ impl<'a> PartitionChange<'a> {
     /// Completes a reassignment once the added replicas are in sync, and enough complete replicas remain.
     fn complete_reassignment(&mut self) {
         let state = &mut self.target;
+
+        // After a recovery, each restored replica is complete as soon as it is in the ISR, without
+        // waiting for the others.
         if is_recovering(state) {
             state.adding_replicas = without(&state.adding_replicas, &state.isr);
         }
         if !state.is_reassigning() {
             return;
         }
+
+        // Work out the replicas and the ISR as they would be after completion.
         let replicas = without(&state.replicas, &state.removing_replicas);
         let isr = without(&state.isr, &state.removing_replicas);
         let required = if state.adding_replicas.len() < state.removing_replicas.len() {
             // As in Kafka, a lower replication factor waits for all remaining replicas.
             replicas.len()
         } else {
-            replicas
-                .len()
-                .min(usize::try_from(self.config.min_insync_replicas).unwrap_or(1))
+            let min_isr = usize::try_from(self.config.min_insync_replicas).unwrap_or(1);
+            replicas.len().min(min_isr)
         };
-        if isr.len() >= required.max(1) && without(&state.adding_replicas, &isr).is_empty() {
+
+        let are_added_in_sync = without(&state.adding_replicas, &isr).is_empty();
+        if are_added_in_sync && isr.len() >= required.max(1) {
             state.replicas = replicas;
             state.isr = isr;
             state.adding_replicas.clear();
@@ -192,6 +243,7 @@ impl<'a> PartitionChange<'a> {
             self.target.elr.clear();
             return;
         }
+
         let is_eligible = |id: &i32| {
             (self.old.isr.contains(id) || self.old.elr.contains(id))
                 && !self.target.isr.contains(id)
@@ -206,8 +258,8 @@ impl<'a> PartitionChange<'a> {
             .collect();
     }
 
-    /// Chooses the replica to fall back on if every ISR and ELR member restarts uncleanly. It had all committed records,
-    /// so it still has those that were durable.
+    /// Chooses the replica to fall back on if every ISR and ELR member restarts uncleanly. That
+    /// replica once had all committed records, so it still has the ones that were durable.
     fn update_last_known_leader(&mut self) {
         let state = &self.target;
         let last = [self.old.leader, self.old.last_known_leader];
@@ -217,16 +269,21 @@ impl<'a> PartitionChange<'a> {
         self.target.last_known_leader = found.unwrap_or(NO_LEADER);
     }
 
-    /// Chooses the leader from the ISR, else from the ELR, else the last known leader.
+    /// Chooses the leader from the ISR, or else from the ELR, or else the last known leader. Returns `None` if the first of
+    /// these sets that is not empty has no active broker.
     fn clean_leader(&self) -> Option<i32> {
         let state = &self.target;
         let last_known = [state.last_known_leader];
-        let candidates: &[i32] = match (state.isr.is_empty(), state.elr.is_empty()) {
-            (false, _) => &state.isr,
-            (true, false) => &state.elr,
-            (true, true) => &last_known,
+        let candidates: &[i32] = if !state.isr.is_empty() {
+            &state.isr
+        } else if !state.elr.is_empty() {
+            &state.elr
+        } else {
+            &last_known
         };
-        let health = |id| self.brokers.health(id).filter(|_| candidates.contains(&id));
+
+        // Find the healthiest candidate. Ties go by replica order, in which `leader.rack` comes first unless the
+        // preferred replica is being asked for.
         let mut replicas = state.replicas.clone();
         if self.election != Election::Preferred {
             let rack = self.config.leader_rack.as_deref();
@@ -235,18 +292,27 @@ impl<'a> PartitionChange<'a> {
         let best = self
             .brokers
             .best(replicas.into_iter().filter(|id| candidates.contains(id)))?;
-        let is_best_healthy = health(best) == Some(Health::Healthy);
+
+        let current = self.old.leader;
+        if !candidates.contains(&current) {
+            return Some(best);
+        }
+
+        // A leader that can continue hands over only to a healthy broker: either because it is in maintenance, or
+        // because the preferred replica is being elected.
+        let is_best_healthy = self.brokers.health(best) == Some(Health::Healthy);
         let is_preferred =
             self.election == Election::Preferred && state.replicas.first() == Some(&best);
-        let keeps_leader = match health(self.old.leader) {
-            None => false,
-            Some(Health::InMaintenance) => !is_best_healthy,
-            Some(Health::Healthy | Health::Degraded) => !(is_preferred && is_best_healthy),
+        let hands_over = match self.brokers.health(current) {
+            None => true,
+            Some(Health::InMaintenance) => is_best_healthy,
+            Some(Health::Healthy | Health::Degraded) => is_preferred && is_best_healthy,
         };
-        Some(if keeps_leader { self.old.leader } else { best })
+        Some(if hands_over { best } else { current })
     }
 
-    /// Chooses any active replica if that is allowed, preferring those that still have a log.
+    /// Chooses any active replica if an unclean election is allowed, preferring the replicas that
+    /// still have a log.
     fn unclean_leader(&self) -> Option<i32> {
         let is_allowed = self.election == Election::Unclean
             || self.config.unclean_leader_election
@@ -254,31 +320,40 @@ impl<'a> PartitionChange<'a> {
         if !is_allowed {
             return None;
         }
+
+        // Only an operator can elect the balancer's unfinished copy. Electing it automatically would turn a short outage
+        // into a loss.
         let state = &self.target;
-        // The balancer's unfinished copy must not turn a short outage into a loss, so only an operator can elect it.
         let is_candidate =
             |id: &i32| self.election == Election::Unclean || !state.is_balancing_to(*id);
         let intact = without(&state.replicas, &state.lost_replicas);
-        let best = self.brokers.best(intact.into_iter().filter(is_candidate));
+        if let Some(best) = self.brokers.best(intact.into_iter().filter(is_candidate)) {
+            return Some(best);
+        }
+
+        // As a last resort, elect a lost replica, but not the broker that this change is removing.
         let others = state
             .replicas
             .iter()
             .copied()
             .filter(|id| Some(*id) != self.incomplete);
-        best.or_else(|| self.brokers.best(others.filter(is_candidate)))
+        self.brokers.best(others.filter(is_candidate))
     }
 
-    /// Makes a leader from outside the ISR its only member.
+    /// Makes a leader from outside the ISR the only member of the ISR. Unless the leader comes from
+    /// the ELR, this is recorded as a break in the partition's history.
     fn restart_isr(&mut self, leader: i32) {
         let was_eligible = self.target.elr.contains(&leader);
         self.target.isr = smallvec![leader];
         self.complete_reassignment();
+
         if was_eligible {
             self.update_elr();
         } else {
             // The new leader's log now defines what is committed.
             self.target.elr.clear();
-            // An adoption is incomplete while its followers are lost.
+            // Carry over an adoption of the bucket that is unfinished, which it is while followers
+            // are still marked as lost.
             let adopts_bucket = self.old.reset.is_some_and(|reset| reset.adopts_bucket)
                 && !self.old.lost_replicas.is_empty();
             self.target.reset = Some(LogReset {

@@ -1,4 +1,9 @@
 //! Replica placement for new partitions.
+//!
+//! A manual assignment is only validated. Otherwise a [`Placer`] chooses each partition's leader
+//! round robin, starting at a position that depends on the topic ID. It then adds one follower at a
+//! time, preferring a rack that has the fewest of the partition's replicas, then an active broker,
+//! then a broker with the fewest followers so far.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +24,7 @@ type NewStates = Vec<(i32, PartitionState)>;
 /// A broker that can receive replicas.
 struct Candidate {
     id: i32,
-    /// The rack's number. Brokers without a rack share one.
+    /// The rack's number. All brokers without a rack share one number.
     rack: usize,
     is_active: bool,
     /// The follower replicas placed on it so far.
@@ -30,7 +35,8 @@ struct Candidate {
 /// each partition over racks.
 struct Placer {
     candidates: Vec<Candidate>,
-    /// The indexes of the healthiest candidates; only those in `leader.rack` if it has any.
+    /// The indexes of the candidates that may lead: the healthiest ones, restricted to
+    /// `leader.rack` if any of them is in that rack.
     leaders: Vec<usize>,
     /// The position in `leaders` of partition 0's leader.
     first_leader: usize,
@@ -39,13 +45,16 @@ struct Placer {
 }
 
 impl Placer {
+    /// Returns the `factor` replicas of a partition, with the leader first.
     fn place(&mut self, partition: usize, factor: usize) -> BrokerIds {
         // Consecutive partitions are on consecutive shards, so shift the leaders by one in each period.
         let position = self.first_leader + partition + partition / self.period;
         let leader = self.leaders[position % self.leaders.len()];
+
         let count = self.candidates.len();
         // Vary the first follower, so that a failed broker's leaderships move to several others.
         let first_follower = leader + 1 + partition / self.leaders.len() % (count - 1).max(1);
+
         let mut replicas = BrokerIds::from_slice(&[self.candidates[leader].id]);
         let mut rack_replicas = vec![0_usize; count];
         rack_replicas[self.candidates[leader].rack] += 1;
@@ -92,6 +101,7 @@ impl Controller {
                 .map(|(index, brokers)| (*index, &brokers[..]));
             return self.assigned_states(assignments.collect());
         }
+
         let factor = usize::try_from(topic.replication_factor);
         let factor = factor.unwrap_or_else(|_| self.default_replication_factor(&topic.name));
         let leader_rack = overrides.get(LEADER_RACK_CONFIG).map(String::as_str);
@@ -136,8 +146,10 @@ impl Controller {
         self.state.image().settings().number(key)
     }
 
-    /// Applies `transaction.state.log.min.isr` to the transaction state topic when it is created with the default
-    /// replication factor. With few voters it follows the cluster-wide value, which rises as the cluster grows.
+    /// Applies `transaction.state.log.min.isr` to the transaction state topic when it is created
+    /// with the default replication factor. If that key has no value, as in a cluster with few
+    /// voters, the topic follows the cluster-wide `min.insync.replicas`, which rises as the cluster
+    /// grows.
     pub(in crate::controller) fn set_transaction_min_isr(
         &self,
         topic: &CreateTopic,
@@ -149,11 +161,14 @@ impl Controller {
         {
             return;
         }
+
         overrides.remove(MIN_ISR_CONFIG);
-        let value = self.configured_min_isr("transaction.state.log.min.isr");
-        overrides.extend(value.map(|value| (MIN_ISR_CONFIG.to_owned(), value)));
+        if let Some(value) = self.configured_min_isr("transaction.state.log.min.isr") {
+            overrides.insert(MIN_ISR_CONFIG.to_owned(), value);
+        }
     }
 
+    /// Returns the first states of manually assigned partitions.
     fn assigned_states(
         &self,
         assignments: BTreeMap<i32, &[i32]>,
@@ -165,6 +180,7 @@ impl Controller {
         self.initial_states(states.collect::<Result<_, MetadataError>>()?)
     }
 
+    /// Places the partitions with these indexes, and returns their first states.
     fn placed_states(
         &self,
         topic_id: Uuid,
@@ -192,6 +208,9 @@ impl Controller {
         leader_rack: Option<&str>,
     ) -> Result<Placer, String> {
         let active = self.active_brokers();
+
+        // Every broker that is not cordoned is a candidate. A fenced broker can be a follower, but
+        // not a leader.
         let mut candidates = Vec::new();
         let mut racks = BTreeMap::new();
         let mut shards = 1;
@@ -208,6 +227,7 @@ impl Controller {
                 followers: 0,
             });
         }
+
         let health = |candidate: &Candidate| active.health(candidate.id);
         let best: Option<Health> = candidates.iter().filter_map(health).min();
         if best.is_none() {
@@ -225,6 +245,7 @@ impl Controller {
         if factor > REPLICAS_MAX {
             return Err(format!("A partition has at most {REPLICAS_MAX} replicas."));
         }
+
         let mut leaders: Vec<usize> = (0..candidates.len())
             .filter(|index| health(&candidates[*index]) == best)
             .collect();
@@ -232,6 +253,7 @@ impl Controller {
         if leaders.iter().any(is_in_rack) {
             leaders.retain(is_in_rack);
         }
+
         Ok(Placer {
             first_leader: (topic_id.as_u128() % leaders.len() as u128) as usize,
             period: least_common_multiple(leaders.len(), shards),
@@ -246,18 +268,26 @@ impl Controller {
         assignments: Vec<(i32, BrokerIds)>,
     ) -> Result<NewStates, MetadataError> {
         let active = self.active_brokers();
-        let states = assignments.into_iter().map(|(index, replicas)| {
+        let mut states = Vec::with_capacity(assignments.len());
+        for (index, replicas) in assignments {
             let Some(leader) = active.best(replicas.iter().copied()) else {
                 return Err(MetadataError::InvalidReplicaAssignment(format!(
                     "All brokers specified in the manual partition assignment for partition {index} are fenced or in controlled shutdown."
                 )));
             };
-            let may_join = |id: &i32| *id == leader || active.health(*id).is_some_and(|health| health != Health::Degraded);
+
+            // A degraded broker is in the ISR only if it is the leader.
+            let may_join = |id: &i32| {
+                *id == leader
+                    || active
+                        .health(*id)
+                        .is_some_and(|health| health != Health::Degraded)
+            };
             let isr = replicas.iter().copied().filter(may_join).collect();
             let state = PartitionState::new(replicas, isr, 0);
-            Ok((index, PartitionState { leader, ..state }))
-        });
-        states.collect()
+            states.push((index, PartitionState { leader, ..state }));
+        }
+        Ok(states)
     }
 
     /// Returns whether `id` is a registered broker of the cluster, or this standalone broker.

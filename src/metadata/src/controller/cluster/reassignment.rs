@@ -1,4 +1,17 @@
 //! Starting and cancelling reassignments (KIP-455). [`PartitionChange`] completes them.
+//!
+//! During a reassignment, a partition has both its old and its new replicas, so it never has fewer
+//! complete copies than before. This example moves a replica from broker 3 to broker 4:
+//!
+//! ```text
+//!   event                replicas   adding   removing   ISR
+//!   (start)              1 2 3                          1 2 3
+//!   target is 1 2 4      1 2 4 3    4        3          1 2 3
+//!   4 joins the ISR      1 2 4                          1 2 4
+//! ```
+//!
+//! The ISR change that adds broker 4 also completes the reassignment. Cancelling before then drops
+//! broker 4 instead of broker 3.
 
 use super::brokers::ActiveBrokers;
 use super::partition_change::{PartitionChange, is_recovering, without};
@@ -7,6 +20,7 @@ use crate::cluster_request::AlterReassignmentsRequest;
 use crate::{BrokerIds, Controller, MetadataError, PartitionState, Topic};
 
 impl Controller {
+    /// Handles AlterPartitionReassignments. Returns one result for each entry, in order.
     pub(in crate::controller) fn alter_reassignments(
         &mut self,
         request: &AlterReassignmentsRequest,
@@ -14,40 +28,45 @@ impl Controller {
     ) -> Vec<Result<(), MetadataError>> {
         let brokers: Option<ActiveBrokers> = self.is_clustered().then(|| self.active_brokers());
         let mut pending = PendingStates::default();
-        let results = request.reassignments.iter().map(|(name, index, target)| {
-            let topic = self.topic_with_partition(name, *index)?;
+        let mut reassign = |name: &str, index: i32, target: Option<&BrokerIds>| {
+            let topic = self.topic_with_partition(name, index)?;
             if let Some(target) = target {
                 self.check_assignment(target, None)?;
             }
             let Some(brokers) = &brokers else {
-                // The only valid target on a standalone broker is the current assignment.
-                return target
-                    .as_ref()
-                    .map(drop)
-                    .ok_or(MetadataError::NoReassignmentInProgress);
+                // On a standalone broker, the only valid target is the current assignment, and there is nothing to cancel.
+                return match target {
+                    Some(_) => Ok(()),
+                    None => Err(MetadataError::NoReassignmentInProgress),
+                };
             };
-            let state = pending.get(topic, *index)?;
+
+            let state = pending.get(topic, index)?;
             let mut change = PartitionChange::new(state, &topic.config, brokers);
-            match target {
-                Some(target) => {
-                    if topic.config.is_diskless && *target != state.replicas {
-                        diskless::check_target(target, brokers)?;
-                    }
-                    self.check_not_cordoned(&without(target, &state.replicas))?;
-                    start(
-                        &mut change.target,
-                        target,
-                        request.allow_replication_factor_change,
-                    )?;
+            if let Some(target) = target {
+                if topic.config.is_diskless && *target != state.replicas {
+                    diskless::check_target(target, brokers)?;
                 }
-                None => cancel(&mut change.target, topic, *index)?,
+                self.check_not_cordoned(&without(target, &state.replicas))?;
+                start(
+                    &mut change.target,
+                    target,
+                    request.allow_replication_factor_change,
+                )?;
+            } else {
+                cancel(&mut change.target, topic, index)?;
             }
+
             if let Some(new) = change.build() {
-                pending.set(topic, *index, new);
+                pending.set(topic, index, new);
             }
             Ok(())
-        });
-        let results = results.collect();
+        };
+
+        let entries = request.reassignments.iter();
+        let results = entries
+            .map(|(name, index, target)| reassign(name, *index, target.as_ref()))
+            .collect();
         self.write_pending(pending, records);
         results
     }
@@ -72,14 +91,18 @@ pub(super) fn start(
             "A reassignment removes at most {REPLICAS_MAX} replicas. Cancel the ongoing one first."
         )));
     }
-    state.adding_replicas = without(target, &without(&state.replicas, &state.adding_replicas));
+
+    // A replica that an earlier target was adding is still being added if the new target keeps it.
+    let original = without(&state.replicas, &state.adding_replicas);
+    state.adding_replicas = without(target, &original);
     state.replicas = target.iter().chain(&removing).copied().collect();
     state.removing_replicas = removing;
     state.is_balancing = false;
     Ok(())
 }
 
-/// Drops the replicas that the reassignment was adding, unless only they are known to have all committed records.
+/// Cancels a reassignment by dropping the replicas that it was adding. Fails if only those replicas
+/// are known to have all committed records, unless unclean elections are enabled.
 fn cancel(state: &mut PartitionState, topic: &Topic, index: i32) -> Result<(), MetadataError> {
     if !state.is_reassigning() {
         return Err(MetadataError::NoReassignmentInProgress);
@@ -90,6 +113,9 @@ fn cancel(state: &mut PartitionState, topic: &Topic, index: i32) -> Result<(), M
             topic.name
         )));
     }
+
+    // A clean election must stay possible. That needs a remaining replica in the ISR or the ELR. If
+    // both are empty, the last known leader must not be dropped.
     let replicas = without(&state.replicas, &state.adding_replicas);
     let is_complete = |id: &i32| state.isr.contains(id) || state.elr.contains(id);
     let has_only_fallback = state.isr.is_empty() && state.elr.is_empty();
@@ -101,6 +127,7 @@ fn cancel(state: &mut PartitionState, topic: &Topic, index: i32) -> Result<(), M
             topic.name
         )));
     }
+
     state.isr = without(&state.isr, &state.adding_replicas);
     state.replicas = replicas;
     state.adding_replicas.clear();

@@ -1,8 +1,23 @@
 //! Broker registration, heartbeats, fencing and controlled shutdown (KIP-631).
+//!
+//! Each run of a broker's process, called an incarnation, registers once and starts fenced. A
+//! heartbeat unfences it when it is ready and has caught up with the metadata. It is fenced again
+//! when its session expires or its controlled shutdown completes.
+//!
+//! What a registration does to the broker's replicas depends on what the broker may have lost:
+//!
+//! ```text
+//!   the new incarnation              its replicas
+//!   has all its records              leave the ISR, and may stay in the ELR
+//!   may have lost the end of a log   leave the ISR and the ELR
+//!   has another data directory       leave the ISR and the ELR, and count as lost
+//! ```
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tailwater_mutant::{self as mutant, Mutant};
+use uuid::Uuid;
 
 use super::partition_change::without;
 use super::{BROKERS_MAX, Records};
@@ -30,16 +45,21 @@ impl Controller {
         identity.rack = identity.rack.filter(|rack| !rack.is_empty());
         self.check_identity(&identity)?;
         let id = identity.id;
+
+        // Compare the broker with its previous registration, to find out what it may have lost.
         let mut is_unclean = request.may_have_lost_records;
         let mut is_lost = false;
         let is_restored = is_unclean && self.broker(id).is_none();
         if let Some(old) = self.broker(id).cloned() {
+            // A repeated request gets the same epoch.
             if old.identity.incarnation == identity.incarnation {
                 self.control_mut().sessions.renew(id);
                 return Ok(old.epoch);
             }
+
             is_lost = old.identity.directory != identity.directory;
-            // The directory is locked by its process, so a later startup on it proves that the old one has exited.
+            // A process locks its directory, so a later startup on the same directory proves that
+            // the old process has exited. Otherwise the old incarnation's session must have ended.
             let is_restart = !is_lost && identity.generation > old.identity.generation;
             if !is_restart && self.control().sessions.is_live(id) {
                 let Endpoint { host, port, .. } = &old.identity.cluster_endpoint;
@@ -65,12 +85,14 @@ impl Controller {
         let sessions = &mut self.control_mut().sessions;
         sessions.remove(id);
         sessions.renew(id).registered_at = Some(sessions.now());
+
         if is_lost {
             self.remove_lost_broker(id, records);
             return Ok(epoch);
         }
         if is_restored {
-            // Its replicas have counted as lost since it was unregistered. An unclean election must prefer them to empty ones.
+            // The broker's replicas have counted as lost since it was unregistered. Where all replicas are lost, clear that
+            // mark, so that an unclean election prefers this broker's log to an empty one.
             self.change_partitions(
                 |_, state| {
                     state.leader == NO_LEADER
@@ -80,8 +102,26 @@ impl Controller {
                 records,
             );
         }
+        self.remove_incomplete_replicas(id, is_unclean, &request.cached_topics, records);
+
+        // Take away the old incarnation's leaderships, so that the new incarnation never continues its leader epochs.
+        if !mutant::is(Mutant::NewIncarnationKeepsLeaderEpoch) {
+            self.remove_from_isrs(id, records);
+        }
+        Ok(epoch)
+    }
+
+    /// Removes a registering broker from the ISR and the ELR of the partitions whose last records it may have lost: all
+    /// partitions if `is_unclean`, and otherwise the partitions of `cached_topics`.
+    fn remove_incomplete_replicas(
+        &mut self,
+        id: i32,
+        is_unclean: bool,
+        cached_topics: &BTreeSet<Uuid>,
+        records: &mut Records,
+    ) {
         let is_incomplete = |topic: &Topic| {
-            (is_unclean || request.cached_topics.contains(&topic.id))
+            (is_unclean || cached_topics.contains(&topic.id))
                 && !mutant::is(Mutant::ElrKeptAfterUncleanRegistration)
         };
         self.change_partitions(
@@ -91,7 +131,9 @@ impl Controller {
             |change| change.remove_incomplete(id),
             records,
         );
-        // A disk from a backup can have keys whose tombstones all other replicas have removed since.
+
+        // Treat the broker's compacted replicas as lost, provided that a broker known to be serving is in the ISR. The disk
+        // may come from a backup, and then has keys whose tombstones all other replicas have removed since.
         let confirmed = self.control().sessions.confirmed();
         self.change_partitions(
             |topic, state| {
@@ -103,18 +145,17 @@ impl Controller {
             |change| change.remove_lost(id),
             records,
         );
-        if !mutant::is(Mutant::NewIncarnationKeepsLeaderEpoch) {
-            self.remove_from_isrs(id, records);
-        }
-        Ok(epoch)
     }
 
+    /// Checks the sizes in a registration, and that the broker supports every finalized feature
+    /// level.
     fn check_identity(&self, identity: &BrokerIdentity) -> Result<(), MetadataError> {
         let id = identity.id;
         let reject = |fault: &str| {
             let message = format!("The registration of broker {id} is invalid: {fault}.");
             Err(MetadataError::InvalidRegistration(message))
         };
+
         if id < 0 || identity.shards == 0 {
             return reject("the node ID is negative or the shard count is zero");
         }
@@ -123,6 +164,7 @@ impl Controller {
                 "it has more than {ENTRIES_MAX} listeners or features"
             ));
         }
+
         let endpoints = identity
             .listeners
             .iter()
@@ -134,6 +176,7 @@ impl Controller {
                 "a host, listener, rack or feature name is longer than {NAME_BYTES_MAX} bytes"
             ));
         }
+
         let cluster = self.state.image().cluster();
         for (name, level) in cluster.into_iter().flat_map(|cluster| cluster.features()) {
             if !identity.supports(name, *level) {
@@ -162,6 +205,8 @@ impl Controller {
         }
     }
 
+    /// Renews a broker's session, and acts on what the heartbeat reports: a shutdown, readiness or
+    /// a change of health.
     pub(in crate::controller) fn handle_heartbeat(
         &mut self,
         request: &BrokerHeartbeatRequest,
@@ -179,18 +224,26 @@ impl Controller {
             should_shut_down = self.continue_shutdown(broker, records);
         } else if broker.is_fenced {
             let is_caught_up = request.metadata_version > broker.epoch.cast_unsigned();
+            // A broker that keeps failing stays fenced for a while, unless a partition needs it.
             let is_delayed = || self.control().sessions.is_flapping(id) && !self.is_needed(id);
             if request.is_ready && is_caught_up && !is_delayed() {
                 self.unfence(broker, records);
             }
         } else if was_degraded != request.is_degraded {
-            // After a recovery, this broker may be what another degraded member needs in order to leave.
+            // Rebuild the partitions that have this broker in their ISR. If it has become degraded,
+            // it may leave them. If it has recovered, another degraded member may now be able to
+            // leave.
             self.change_partitions(|_, state| state.isr.contains(&id), |_| {}, records);
         }
-        // This is repeated during an outage, in which targets appear and partitions are created.
-        if [old_access, request.bucket].contains(&Some(BucketAccess::Failing)) {
+
+        // Review the broker's diskless partitions on every heartbeat during an outage, because suitable targets can appear
+        // and new partitions can be created at any time.
+        if old_access == Some(BucketAccess::Failing)
+            || request.bucket == Some(BucketAccess::Failing)
+        {
             self.review_diskless_leader(id, records);
         }
+
         Ok(BrokerHeartbeatResponse {
             is_fenced: self.broker(id).is_none_or(|broker| broker.is_fenced),
             should_shut_down,
@@ -218,19 +271,20 @@ impl Controller {
             self.write(MetadataRecord::SetBroker(broker.clone()), records);
             self.remove_from_isrs(id, records);
         }
+
+        // Wait until all unfenced brokers know the new leaders, so that none still directs clients
+        // to this broker.
         if !broker.is_fenced {
             let unfenced = self.brokers().filter(|broker| !broker.is_fenced);
             let observers: Vec<i32> = unfenced.map(|broker| broker.identity.id).collect();
             let version = self.state.version();
-            if !self
-                .control_mut()
-                .sessions
-                .is_shutdown_complete(id, version, &observers)
-            {
+            let sessions = &mut self.control_mut().sessions;
+            if !sessions.is_shutdown_complete(id, version, &observers) {
                 return false;
             }
             self.fence(broker, records);
         }
+
         self.control_mut().sessions.end(id);
         true
     }
@@ -248,6 +302,7 @@ impl Controller {
         self.elect_missing_leaders(records);
     }
 
+    /// Holds an election for every partition that has no leader.
     pub(super) fn elect_missing_leaders(&mut self, records: &mut Records) {
         self.change_partitions(|_, state| state.leader == NO_LEADER, |_| {}, records);
     }
@@ -260,6 +315,7 @@ impl Controller {
         );
     }
 
+    /// Marks all of a broker's replicas as lost.
     fn remove_lost_broker(&mut self, id: i32, records: &mut Records) {
         self.change_partitions(
             |_, state| state.replicas.contains(&id),
@@ -282,6 +338,7 @@ impl Controller {
         if self.broker(id).is_none() {
             return Err(MetadataError::BrokerIdNotRegistered(id));
         }
+
         self.write(MetadataRecord::RemoveBroker { id }, records);
         self.control_mut().sessions.remove(id);
         self.remove_lost_broker(id, records);

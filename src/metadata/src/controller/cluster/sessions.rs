@@ -1,4 +1,8 @@
 //! Broker sessions, like Kafka's `BrokerHeartbeatManager`.
+//!
+//! Each heartbeat renews a broker's session. The controller's tick asks for
+//! [`Sessions::oldest_expired`], and fences that broker. Sessions exist only in the active
+//! controller's memory.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,14 +28,24 @@ pub(super) struct Session {
     last_contact: Option<Duration>,
     /// The metadata version in the last heartbeat.
     pub(super) metadata_version: u64,
+    /// Whether the last heartbeat reported a full or stalled disk.
     pub(super) is_degraded: bool,
+    /// The access to the bucket that the last heartbeat reported.
     pub(super) bucket: Option<BucketAccess>,
     /// The time of the registration, if this controller handled it.
     pub(super) registered_at: Option<Duration>,
-    /// The metadata version that a controlled shutdown waits for, and the end of that wait.
-    shutdown: Option<(u64, Duration)>,
+    /// What the broker's controlled shutdown waits for, once it has begun.
+    shutdown: Option<ShutdownWait>,
     /// The time of the last failure, and how long the broker stays fenced after it.
     failure: Option<(Duration, Duration)>,
+}
+
+/// The wait of a controlled shutdown for the other brokers to learn its leader changes.
+#[derive(Clone, Copy, Debug)]
+struct ShutdownWait {
+    /// The metadata version that includes the leader changes.
+    version: u64,
+    deadline: Duration,
 }
 
 /// The sessions of the registered brokers, and the controller's clock.
@@ -73,6 +87,7 @@ impl Sessions {
         session
     }
 
+    /// Moves a live session's last contact back to `last_contact`, if that is earlier.
     pub(super) fn backdate(&mut self, id: i32, last_contact: Duration) {
         if let Some(session) = self.by_broker.get_mut(&id) {
             session.last_contact = session.last_contact.map(|time| time.min(last_contact));
@@ -102,7 +117,8 @@ impl Sessions {
         self.now.saturating_sub(last_contact) > self.timeout
     }
 
-    /// Returns the broker whose session expired first, among those that have not been ended.
+    /// Returns the broker whose session expired first. Sessions that have already been ended are
+    /// skipped.
     pub(super) fn oldest_expired(&self) -> Option<i32> {
         let sessions = self.by_broker.iter();
         let contacts = sessions.filter_map(|(id, session)| Some((session.last_contact?, *id)));
@@ -110,7 +126,8 @@ impl Sessions {
         self.has_expired(last_contact).then_some(id)
     }
 
-    /// Returns the brokers that have served since this controller was activated. Any other may have died before that.
+    /// Returns the brokers whose heartbeats this controller has received. Any other broker may have
+    /// died before this controller was activated.
     pub(super) fn confirmed(&self) -> Vec<i32> {
         let confirmed = self
             .by_broker
@@ -122,8 +139,8 @@ impl Sessions {
     /// Returns the brokers that have only just registered.
     pub(super) fn starting(&self) -> Vec<i32> {
         let is_recent = |at| self.now < at + STARTUP_TIME;
-        let starting =
-            (self.by_broker.iter()).filter(|(_, it)| it.registered_at.is_some_and(is_recent));
+        let starting = (self.by_broker.iter())
+            .filter(|(_, session)| session.registered_at.is_some_and(is_recent));
         starting.map(|(id, _)| *id).collect()
     }
 
@@ -136,7 +153,8 @@ impl Sessions {
     /// Returns the live brokers whose last heartbeat reported `access`.
     pub(super) fn with_bucket(&self, access: BucketAccess) -> Vec<i32> {
         let sessions = self.by_broker.iter();
-        let found = sessions.filter(|(id, it)| it.bucket == Some(access) && self.is_live(**id));
+        let found =
+            sessions.filter(|(id, session)| session.bucket == Some(access) && self.is_live(**id));
         found.map(|(id, _)| *id).collect()
     }
 
@@ -172,11 +190,15 @@ impl Sessions {
         observers: &[i32],
     ) -> bool {
         let shutdown = &mut self.by_broker.entry(id).or_default().shutdown;
-        let (version, deadline) = *shutdown.get_or_insert((version, self.now + SHUTDOWN_WAIT_MAX));
+        let wait = *shutdown.get_or_insert(ShutdownWait {
+            version,
+            deadline: self.now + SHUTDOWN_WAIT_MAX,
+        });
+
         let has_applied = |id| {
             let session = self.by_broker.get(id);
-            session.is_some_and(|session| session.metadata_version >= version)
+            session.is_some_and(|session| session.metadata_version >= wait.version)
         };
-        self.now >= deadline || observers.iter().all(has_applied)
+        self.now >= wait.deadline || observers.iter().all(has_applied)
     }
 }
