@@ -22,6 +22,10 @@ pub(crate) const ADDRESS_BYTES_MAX: usize = 512;
 
 const MEMBER_ID_BYTES: usize = 20;
 
+/// An upper bound of the encoded size of an entry apart from its data or members.
+const ENTRY_OVERHEAD_BYTES: usize = 64;
+
+// The tags of an entry's payload.
 const BLANK: u8 = 0;
 const DATA: u8 = 1;
 const MEMBERSHIP: u8 = 2;
@@ -39,7 +43,10 @@ pub(crate) fn invalid(r: &Reader<'_>, field: &'static str) -> DecodeError {
 
 /// Fails with [`invalid`] unless `valid`.
 pub(crate) fn require(r: &Reader<'_>, valid: bool, field: &'static str) -> Result<(), DecodeError> {
-    valid.then_some(()).ok_or_else(|| invalid(r, field))
+    if !valid {
+        return Err(invalid(r, field));
+    }
+    Ok(())
 }
 
 impl Encoded for bool {
@@ -63,7 +70,11 @@ impl<T: Encoded> Encoded for Option<T> {
     }
 
     fn decode(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        bool::decode(r)?.then(|| T::decode(r)).transpose()
+        let is_some = bool::decode(r)?;
+        if !is_some {
+            return Ok(None);
+        }
+        T::decode(r).map(Some)
     }
 }
 
@@ -92,7 +103,8 @@ impl Encoded for LogId {
     }
 }
 
-/// Omits whether the election was won. A request's kind implies that, and a restarted member learns it again.
+/// The encoding omits whether the election was won. A request's kind implies that, and a restarted
+/// member learns it again.
 impl Encoded for Vote {
     fn encode(&self, w: &mut Writer) {
         w.u64(self.leader_id.term);
@@ -111,10 +123,13 @@ impl Encoded for Membership {
             id.encode(w);
             w.str(address);
         }
+
         w.count(self.get_joint_config().len());
         for voters in self.get_joint_config() {
             w.count(voters.len());
-            voters.iter().for_each(|id| id.encode(w));
+            for id in voters {
+                id.encode(w);
+            }
         }
     }
 
@@ -128,6 +143,9 @@ impl Encoded for Membership {
             require(r, address.len() <= ADDRESS_BYTES_MAX, "address")?;
             members.insert(id, address.to_owned());
         }
+
+        // There are two sets of voters during a change of membership (joint consensus), and
+        // otherwise one.
         let sets = r.count(4)?;
         require(r, matches!(sets, 1 | 2), "number of voter sets")?;
         let mut voter_sets = Vec::new();
@@ -176,12 +194,14 @@ impl Encoded for Entry {
 
 /// Returns an upper bound of an entry's encoded size.
 pub(crate) fn entry_bytes(entry: &Entry) -> usize {
+    // A member's ID appears in the list of members and in up to two sets of voters.
     let member_bytes = |(_, address): (_, &String)| 3 * MEMBER_ID_BYTES + 4 + address.len();
-    64 + match &entry.payload {
-        EntryPayload::Blank => 0,
-        EntryPayload::Normal(data) => data.0.len(),
-        EntryPayload::Membership(membership) => membership.nodes().map(member_bytes).sum(),
-    }
+    ENTRY_OVERHEAD_BYTES
+        + match &entry.payload {
+            EntryPayload::Blank => 0,
+            EntryPayload::Normal(data) => data.0.len(),
+            EntryPayload::Membership(membership) => membership.nodes().map(member_bytes).sum(),
+        }
 }
 
 impl Encoded for SnapshotMeta {
@@ -194,8 +214,10 @@ impl Encoded for SnapshotMeta {
     fn decode(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let last_log_id = Option::decode(r)?;
         let membership_id = Option::decode(r)?;
-        let ids = membership_id.zip(last_log_id);
-        let ordered = ids.is_some_and(|(membership, last)| can_precede(&membership, &last));
+        let ordered = match (&membership_id, &last_log_id) {
+            (Some(membership), Some(last)) => can_precede(membership, last),
+            _ => false,
+        };
         require(r, ordered, "position of the snapshot's membership")?;
         Ok(SnapshotMeta {
             last_log_id,

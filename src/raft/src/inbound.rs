@@ -1,5 +1,15 @@
-//! Requests from other members. openraft asserts that its peers follow the protocol, so each request is first checked
-//! against this member's vote and log.
+//! Requests from other members.
+//!
+//! openraft asserts that its peers follow the protocol, so a faulty peer could make it panic.
+//! [`Inbound::handle`] therefore checks each request against this member's vote and log before it
+//! passes the request on:
+//!
+//! - [`check_leader`]: the sender can be the leader of its term.
+//! - [`check_position`]: each entry that the request names can be in that leader's log.
+//! - [`commit_position`]: the commit index is limited to the entries that are known to match the
+//!   leader's.
+//!
+//! Snapshots arrive in chunks, which are collected here and installed together.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -33,9 +43,9 @@ const LOG_BYTES_MAX: usize = 512 << 20;
 /// How long a partly received snapshot is kept without a new chunk.
 const TRANSFER_IDLE_MAX: Duration = Duration::from_secs(30);
 
-/// The reason why a request goes no further.
+/// The reason why a request is not passed to openraft.
 enum Rejection {
-    /// The sender's term is over.
+    /// The sender's term is over. The response carries this member's later vote.
     Superseded(Vote),
     Error(RaftError),
 }
@@ -97,10 +107,12 @@ impl Inbound {
 
     /// Frees a partly received snapshot whose sender has stopped.
     pub(crate) fn expire_transfer(&self) {
-        let is_idle = |it: &mut Transfer| it.last_chunk_at.elapsed() > TRANSFER_IDLE_MAX;
+        let is_idle =
+            |transfer: &mut Transfer| transfer.last_chunk_at.elapsed() > TRANSFER_IDLE_MAX;
         self.transfer.borrow_mut().take_if(is_idle);
     }
 
+    /// Handles one encoded request, and returns the encoded response.
     pub(crate) async fn handle(self: &Rc<Self>, request: Bytes) -> Result<Bytes, RaftError> {
         match self.dispatch(request).await {
             Ok(response) => Ok(response.encode()),
@@ -112,6 +124,7 @@ impl Inbound {
     async fn dispatch(self: &Rc<Self>, bytes: Bytes) -> Result<Response, Rejection> {
         let Request { target, vote, body } = Request::decode(&bytes).map_err(invalid)?;
         drop(bytes);
+
         let id = self.log.id();
         if target != id && !mutant::is(Mutant::RaftTargetNotChecked) {
             return Err(invalid(format!("it is for member {target}, not {id}")));
@@ -123,6 +136,7 @@ impl Inbound {
             let error = RaftError::Storage("the disk is not responding".to_owned());
             return Err(Rejection::Error(error));
         }
+
         match body {
             Body::Append {
                 previous,
@@ -151,7 +165,8 @@ impl Inbound {
         }
     }
 
-    /// Runs `check` on openraft's state, after all requests that it already has.
+    /// Runs `check` on openraft's state, once openraft has processed all requests that it has
+    /// already been given.
     async fn check<T: 'static>(
         &self,
         check: impl FnOnce(&RaftState<Types>) -> Result<T, Rejection> + 'static,
@@ -164,7 +179,9 @@ impl Inbound {
         self.last_leader_contact.set(Some(contact));
     }
 
-    /// Rejects the second of two concurrent requests from different leaders of one term. Both pass [`check_leader`].
+    /// Rejects the second of two concurrent requests from different leaders of one term.
+    /// [`check_leader`] cannot do that, because both requests may be checked before openraft has
+    /// processed either.
     fn admit(&self, leader: Vote) -> Result<(), Rejection> {
         let term = leader.leader_id.term;
         match self.admitted_leader.get() {
@@ -177,6 +194,7 @@ impl Inbound {
         Ok(())
     }
 
+    /// Checks a leader's entries against this member's state, and returns the request for openraft.
     async fn checked_append(
         &self,
         vote: Vote,
@@ -186,7 +204,10 @@ impl Inbound {
     ) -> Result<AppendEntriesRequest<Types>, Rejection> {
         let request = self.check(move |state| {
             check_leader(state, &vote)?;
-            for id in previous.iter().chain(entries.iter().map(|it| &it.log_id)) {
+            for id in previous
+                .iter()
+                .chain(entries.iter().map(|entry| &entry.log_id))
+            {
                 check_position(state, &vote, id)?;
             }
             Ok(AppendEntriesRequest {
@@ -197,11 +218,13 @@ impl Inbound {
             })
         });
         let request = request.await?;
+
         self.admit(vote)?;
         self.record_contact(&vote);
         Ok(request)
     }
 
+    /// Appends a leader's entries, and responds once they are durable.
     async fn append(
         &self,
         vote: Vote,
@@ -213,16 +236,21 @@ impl Inbound {
             let error = RaftError::Storage("the log is too long without a snapshot".to_owned());
             return Err(Rejection::Error(error));
         }
+
         let lock = self.log_lock.acquire(1).await;
-        let request = self.checked_append(vote, previous, committed, entries);
-        let mut response = pin!(self.raft.append_entries(request.await?));
-        // The first poll queues the request. Heartbeats must not wait for the disk as well.
+        let request = self
+            .checked_append(vote, previous, committed, entries)
+            .await?;
+        let mut response = pin!(self.raft.append_entries(request));
+
+        // Release the lock as soon as the first poll has queued the request, so that heartbeats do not wait for the disk.
         let first_poll = poll!(&mut response);
         drop(lock);
         let response = match first_poll {
             Poll::Ready(response) => response,
             Poll::Pending => response.await,
         };
+
         Ok(match response.map_err(stopped)? {
             AppendEntriesResponse::Success => Response::Accepted,
             AppendEntriesResponse::Conflict => Response::Conflict,
@@ -233,23 +261,32 @@ impl Inbound {
         })
     }
 
-    /// Responds without waiting for openraft, which would wait for earlier writes. A slow fsync would then cost the leader
-    /// its lease. This is safe because the response commits nothing, and the lease is not used for reads.
+    /// Handles a heartbeat, and responds without waiting for openraft.
+    ///
+    /// openraft would wait for earlier writes, so a slow fsync would cost the leader its lease.
+    /// Responding early is safe because the response commits nothing, and the lease is not used for
+    /// reads.
     async fn heartbeat(
         &self,
         vote: Vote,
         previous: Option<LogId>,
         committed: u64,
     ) -> Result<Response, Rejection> {
-        // Without the lock, the heartbeat only defers the election: with no position it cannot affect the log.
+        // If another request holds the lock, drop the position. The heartbeat then only defers the election, and cannot
+        // affect the log.
         let lock = self.log_lock.try_acquire(1);
-        let position = previous.filter(|_| lock.is_some());
-        let request = self.checked_append(vote, position, committed, Vec::new());
-        self.raft.append_entries(request.await?).now_or_never();
+        let position = if lock.is_some() { previous } else { None };
+        let request = self
+            .checked_append(vote, position, committed, Vec::new())
+            .await?;
+
+        // One poll queues the request. Its response is not needed.
+        self.raft.append_entries(request).now_or_never();
         self.acknowledged.set(previous.next_index());
         Ok(Response::Accepted)
     }
 
+    /// Handles the leader's request to transfer the leadership to `successor`.
     async fn take_over(
         &self,
         vote: Vote,
@@ -267,12 +304,14 @@ impl Inbound {
         });
         check.await?;
         self.admit(vote)?;
+
         let request = TransferLeaderRequest::new(vote, successor, last);
         let outcome = self.raft.handle_transfer_leader(request).await;
         outcome.map_err(stopped)?.map_err(invalid)?;
         Ok(Response::Accepted)
     }
 
+    /// Adds a chunk to the snapshot in transfer, and installs the snapshot if it is now complete.
     async fn receive_chunk(
         self: &Rc<Self>,
         vote: Vote,
@@ -283,7 +322,9 @@ impl Inbound {
         let Some(snapshot) = self.add_chunk(vote, chunk)? else {
             return Ok(Response::Accepted);
         };
-        // The installation must finish even if the connection closes. The lock limits these tasks to one.
+
+        // Install in a separate task, because the installation must finish even if the connection closes. The lock limits
+        // these tasks to one.
         let this = self.clone();
         let lock = self.log_lock.acquire(1).await;
         let install = ShardRuntime::spawn(async move {
@@ -305,20 +346,28 @@ impl Inbound {
                 last_chunk_at: now(),
             });
         }
-        let continued = current.as_mut().filter(|it| {
-            (it.vote, it.total_bytes, it.data.len()) == (vote, chunk.total_bytes, chunk.offset)
-                && it.meta == chunk.meta
-        });
-        let transfer = continued.ok_or_else(|| invalid("the snapshot chunk is out of order"))?;
+
+        let is_continued = |transfer: &&mut Transfer| {
+            transfer.vote == vote
+                && transfer.total_bytes == chunk.total_bytes
+                && transfer.data.len() == chunk.offset
+                && transfer.meta == chunk.meta
+        };
+        let Some(transfer) = current.as_mut().filter(is_continued) else {
+            return Err(invalid("the snapshot chunk is out of order"));
+        };
         transfer.data.extend_from_slice(&chunk.data);
         transfer.last_chunk_at = now();
-        let complete = current.take_if(|it| it.data.len() == it.total_bytes);
+
+        let complete = current.take_if(|transfer| transfer.data.len() == transfer.total_bytes);
         Ok(complete.map(|transfer| Snapshot {
             meta: transfer.meta,
             snapshot: transfer.data.into(),
         }))
     }
 
+    /// Installs a complete snapshot, unless this member has already committed all the entries that
+    /// it covers.
     async fn install(&self, vote: Vote, snapshot: Snapshot) -> Result<Response, Rejection> {
         let last = snapshot.meta.last_log_id;
         let membership = *snapshot.meta.last_membership.log_id();
@@ -332,8 +381,12 @@ impl Inbound {
         if !is_needed.await? {
             return Ok(Response::Accepted);
         }
+
+        // Restore the state before openraft gets the snapshot, because openraft stops if an
+        // installation fails.
         self.machine.restore(&snapshot).await.map_err(invalid)?;
-        // Heartbeats and elections may have changed the vote meanwhile.
+
+        // Check the leader again, because heartbeats and elections may have changed the vote meanwhile.
         self.check(move |state| check_leader(state, &vote)).await?;
         self.admit(vote)?;
         let response = self.raft.install_full_snapshot(vote, snapshot).await;
@@ -352,6 +405,7 @@ fn ballot(response: VoteResponse<Types>) -> Response {
     }
 }
 
+/// Checks that the sender's term is at most [`TERM_STEP_MAX`] ahead of this member's.
 fn check_term(state: &RaftState<Types>, vote: &Vote) -> Result<(), Rejection> {
     let term = vote.leader_id.term;
     if term > state.vote_ref().leader_id.term + TERM_STEP_MAX {
@@ -373,18 +427,23 @@ fn check_leader(state: &RaftState<Types>, leader: &Vote) -> Result<(), Rejection
     check_term(state, leader)
 }
 
-/// Checks that the current leader's log can hold the entry `id`. That log has every committed entry, and all of this
-/// member's entries if the last of them is from that leader.
+/// Checks that the current leader's log can hold the entry `id`.
 fn check_position(state: &RaftState<Types>, leader: &Vote, id: &LogId) -> Result<(), Rejection> {
+    // Find the last entry that both logs are known to share. The leader has every committed entry, and it has all of
+    // this member's entries if it wrote the last one itself.
     let last = state.log_ids.last();
     let from_leader = last.filter(|last| term_of(last) == leader.leader_id.term);
-    let is_possible = match from_leader.or(state.local_committed()) {
-        None => true,
-        Some(shared) if id.index > shared.index => can_precede(shared, id),
-        Some(shared) => match state.log_ids.get(id.index) {
-            Some(own) => own == *id,
-            None => can_precede(id, shared),
-        },
+    let Some(shared) = from_leader.or(state.local_committed()) else {
+        return Ok(());
+    };
+
+    let is_possible = if id.index > shared.index {
+        can_precede(shared, id)
+    } else if let Some(own) = state.log_ids.get(id.index) {
+        own == *id
+    } else {
+        // The entry has been purged, so only its order relative to the shared entry can be checked.
+        can_precede(id, shared)
     };
     if !is_possible {
         return Err(invalid(format!("entry {id} contradicts this member's log")));
@@ -392,20 +451,36 @@ fn check_position(state: &RaftState<Types>, leader: &Vote, id: &LogId) -> Result
     Ok(())
 }
 
-/// Returns the last of the `committed` entries that this request proves to be in the log. openraft would apply up to any
-/// position that it is given.
+/// Returns the last committed entry that this request proves to be in this member's log.
+/// `committed` is the leader's number of committed entries.
+///
+/// openraft would apply entries up to any position that it is given, but the entries beyond those
+/// in the request may be left over from an earlier leader. In this example the result is entry 1,
+/// and the stale entry 2 is not applied:
+///
+/// ```text
+///   index         0 1 2 3
+///   leader        1 1 3 3     terms; `committed` is 4
+///   this member   1 1 2
+///   request         ^         `previous` is entry 1, and there are no entries
+/// ```
 fn commit_position(
     state: &RaftState<Types>,
     previous: Option<LogId>,
     entries: &[Entry],
     committed: u64,
 ) -> Option<LogId> {
+    // If the logs do not match at `previous`, the request proves nothing.
     if previous.is_some_and(|id| state.log_ids.get(id.index) != Some(id)) {
         return None;
     }
+
     let mut sent = entries.iter().map(|entry| entry.log_id);
-    sent.rfind(|id| id.index < committed).or_else(|| {
-        let known = committed.min(previous.next_index());
-        state.log_ids.get(known.checked_sub(1)?)
-    })
+    if let Some(last_committed) = sent.rfind(|id| id.index < committed) {
+        return Some(last_committed);
+    }
+
+    // None of the sent entries is committed, but the logs match up to `previous`.
+    let proven_count = committed.min(previous.next_index());
+    state.log_ids.get(proven_count.checked_sub(1)?)
 }

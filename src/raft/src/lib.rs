@@ -1,6 +1,28 @@
 //! A replicated log of opaque entries: openraft on a shard.
 //!
-//! openraft's types stay inside this crate, and out of the file and wire formats. Start at [`RaftNode`].
+//! Start at [`RaftNode`]. The caller provides a [`StateMachine`], to which committed entries are
+//! applied, and a [`Transport`] to the other members. openraft makes the protocol's decisions. This
+//! crate gives it a runtime (`runtime`), files (`storage`) and messages (`message`, `network`), and
+//! checks every request before openraft sees it (`inbound`). openraft's types stay inside this
+//! crate, and out of the file and wire formats.
+//!
+//! # When an entry is committed
+//!
+//! A leader commits an entry of its own term once a majority of the voters has it on disk, and that
+//! commits all earlier entries too. An entry of an earlier term is never committed by counting its
+//! copies (section 5.4.2 of the Raft paper). In this example, each number is the term of an entry:
+//!
+//! ```text
+//!   index   0 1 2
+//!   A       1 2 4     the leader of term 4
+//!   B       1 2
+//!   C       1 3       the leader of term 3, which reached no other member
+//! ```
+//!
+//! Entry 1 is on a majority, but is not committed: if A fails, B can elect C, whose last term is
+//! higher, and C overwrites the entry. Once B also has entry 2, C can no longer win, and both
+//! entries are committed. This is why a new leader is [ready](QuorumStatus::is_ready_leader) only
+//! after it has applied an entry of its own term.
 
 mod encoding;
 mod inbound;
@@ -113,7 +135,8 @@ pub enum RaftError {
     /// This member is not the leader, or lost the leadership. A proposed entry may still be committed.
     #[error("this node is not the leader of the metadata quorum")]
     NotLeader,
-    /// Another membership change is in progress, or the requested one is invalid; the message says which.
+    /// Another membership change is in progress, or the requested change is invalid; the message
+    /// says which.
     #[error("{0}")]
     Membership(String),
     /// A peer's request is malformed, or is addressed to another member.

@@ -1,8 +1,10 @@
 //! The adapter between openraft and the caller's [`StateMachine`].
 //!
-//! openraft stops if it cannot install a snapshot, so a leader's snapshot is restored first, and handed to openraft only
-//! if that succeeds. If openraft then rejects it because the term has changed, the state is ahead of what openraft has
-//! applied. That is harmless, because a snapshot holds only committed entries: they are skipped when they arrive.
+//! openraft stops if it cannot install a snapshot, so a leader's snapshot is restored first, and
+//! handed to openraft only if that succeeds. If openraft then rejects it because the term has
+//! changed, the state is ahead of what openraft has applied. That is harmless, because a snapshot
+//! holds only committed entries. [`Machine`] counts the entries that the state reflects, and skips
+//! them when openraft applies them later.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -92,6 +94,7 @@ impl RaftStateMachine<Types> for Machine {
     {
         let _lock = self.0.lock.acquire(1).await;
         while let Some((entry, responder)) = entries.try_next().await? {
+            // Skip the data of an entry that a restored snapshot already includes.
             let id = entry.log_id;
             let is_new = id.index >= self.applied();
             if is_new {
@@ -105,6 +108,7 @@ impl RaftStateMachine<Types> for Machine {
                     self.0.applied.borrow_mut().last_membership = membership;
                 }
             }
+
             self.0.applied.borrow_mut().last_log_id = Some(id);
             if let Some(responder) = responder {
                 responder.send(());
@@ -116,6 +120,8 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn try_create_snapshot_builder(&mut self, _force: bool) -> Option<SnapshotBuilder> {
         let _lock = self.0.lock.acquire(1).await;
+
+        // A state that is ahead of openraft would be saved under the wrong log position.
         let is_ahead = self.applied() > self.0.applied.borrow().last_log_id.next_index();
         if is_ahead {
             return None;

@@ -19,6 +19,24 @@ pub(crate) const REQUEST_ENTRIES_MAX: usize = 512;
 /// The largest accepted increase of the term. Without a limit, one message could use up all terms.
 pub(crate) const TERM_STEP_MAX: u64 = 1 << 32;
 
+/// The byte that identifies the kind of a request.
+mod request_tag {
+    pub(super) const APPEND: u8 = 0;
+    pub(super) const HEARTBEAT: u8 = 1;
+    pub(super) const VOTE: u8 = 2;
+    pub(super) const PRE_VOTE: u8 = 3;
+    pub(super) const TRANSFER: u8 = 4;
+    pub(super) const SNAPSHOT: u8 = 5;
+}
+
+/// The byte that identifies the kind of a response.
+mod response_tag {
+    pub(super) const ACCEPTED: u8 = 0;
+    pub(super) const CONFLICT: u8 = 1;
+    pub(super) const SUPERSEDED: u8 = 2;
+    pub(super) const BALLOT: u8 = 3;
+}
+
 /// A request to a member.
 pub(crate) struct Request {
     /// The copy of the log that the request is meant for (KIP-853).
@@ -30,7 +48,8 @@ pub(crate) struct Request {
 
 /// The part of a request that depends on its kind.
 pub(crate) enum Body {
-    /// Entries to make durable. `committed` is the number of committed entries.
+    /// Entries to make durable. `previous` is the entry before them, and `committed` is the number
+    /// of committed entries.
     Append {
         previous: Option<LogId>,
         committed: u64,
@@ -72,42 +91,45 @@ impl Request {
         w.u8(VERSION);
         self.target.encode(w);
         self.vote.encode(w);
+
         match &self.body {
             Body::Append {
                 previous,
                 committed,
                 entries,
             } => {
-                w.u8(0);
+                w.u8(request_tag::APPEND);
                 previous.encode(w);
                 w.u64(*committed);
                 w.count(entries.len());
-                entries.iter().for_each(|entry| entry.encode(w));
+                for entry in entries {
+                    entry.encode(w);
+                }
             }
             Body::Heartbeat {
                 previous,
                 committed,
             } => {
-                w.u8(1);
+                w.u8(request_tag::HEARTBEAT);
                 previous.encode(w);
                 w.u64(*committed);
             }
             Body::Vote { last, is_transfer } => {
-                w.u8(2);
+                w.u8(request_tag::VOTE);
                 last.encode(w);
                 is_transfer.encode(w);
             }
             Body::PreVote { last } => {
-                w.u8(3);
+                w.u8(request_tag::PRE_VOTE);
                 last.encode(w);
             }
             Body::Transfer { successor, last } => {
-                w.u8(4);
+                w.u8(request_tag::TRANSFER);
                 successor.encode(w);
                 last.encode(w);
             }
             Body::Snapshot(chunk) => {
-                w.u8(5);
+                w.u8(request_tag::SNAPSHOT);
                 chunk.meta.encode(w);
                 w.count(chunk.total_bytes);
                 w.count(chunk.offset);
@@ -126,8 +148,9 @@ impl Request {
         let mut vote = Vote::decode(r)?;
         let term = vote.leader_id.term;
         require(r, term > 0, "term")?;
+
         let body = match r.u8()? {
-            0 => {
+            request_tag::APPEND => {
                 let previous = decode_position(r, term)?;
                 Body::Append {
                     previous,
@@ -135,25 +158,29 @@ impl Request {
                     entries: decode_entries(r, previous, term)?,
                 }
             }
-            1 => Body::Heartbeat {
+            request_tag::HEARTBEAT => Body::Heartbeat {
                 previous: decode_position(r, term)?,
                 committed: r.u62()?,
             },
-            2 => Body::Vote {
+            request_tag::VOTE => Body::Vote {
                 last: decode_position(r, term)?,
                 is_transfer: bool::decode(r)?,
             },
-            3 => Body::PreVote {
+            request_tag::PRE_VOTE => Body::PreVote {
                 last: decode_position(r, term)?,
             },
-            4 => Body::Transfer {
+            request_tag::TRANSFER => Body::Transfer {
                 successor: MemberId::decode(r)?,
                 last: decode_position(r, term)?,
             },
-            5 => Body::Snapshot(decode_chunk(r, bytes, term)?),
+            request_tag::SNAPSHOT => Body::Snapshot(decode_chunk(r, bytes, term)?),
             _ => return Err(invalid(r, "request type")),
         };
+
         reader.finish()?;
+
+        // Only a candidate asks for votes. Every other request comes from a member that has won its
+        // election.
         vote.committed = !matches!(body, Body::Vote { .. } | Body::PreVote { .. });
         Ok(Request { target, vote, body })
     }
@@ -171,6 +198,8 @@ fn decode_position(r: &mut Reader<'_>, term: u64) -> Result<Option<LogId>, Decod
     Ok(id)
 }
 
+/// Decodes entries, and checks that their indexes continue from `previous` and that their terms
+/// never fall or exceed `term`.
 fn decode_entries(
     r: &mut Reader<'_>,
     mut previous: Option<LogId>,
@@ -201,6 +230,7 @@ fn decode_chunk(
         offset: r.u32()? as usize,
         data: request.slice_ref(r.bytes()?),
     };
+
     let last = chunk.meta.last_log_id;
     require(r, last.is_some_and(|id| term_of(&id) <= term), "entry term")?;
     let fits = chunk.offset + chunk.data.len() <= chunk.total_bytes
@@ -232,10 +262,10 @@ impl Response {
         let w = &mut writer;
         w.u8(VERSION);
         match self {
-            Self::Accepted => w.u8(0),
-            Self::Conflict => w.u8(1),
+            Self::Accepted => w.u8(response_tag::ACCEPTED),
+            Self::Conflict => w.u8(response_tag::CONFLICT),
             Self::Superseded(vote) => {
-                w.u8(2);
+                w.u8(response_tag::SUPERSEDED);
                 vote.encode(w);
             }
             Self::Ballot {
@@ -243,7 +273,7 @@ impl Response {
                 vote,
                 last,
             } => {
-                w.u8(3);
+                w.u8(response_tag::BALLOT);
                 granted.encode(w);
                 vote.encode(w);
                 last.encode(w);
@@ -257,10 +287,10 @@ impl Response {
         let r = &mut reader;
         decode_version(r)?;
         let response = match r.u8()? {
-            0 => Self::Accepted,
-            1 => Self::Conflict,
-            2 => Self::Superseded(Vote::decode(r)?),
-            3 => Self::Ballot {
+            response_tag::ACCEPTED => Self::Accepted,
+            response_tag::CONFLICT => Self::Conflict,
+            response_tag::SUPERSEDED => Self::Superseded(Vote::decode(r)?),
+            response_tag::BALLOT => Self::Ballot {
                 granted: bool::decode(r)?,
                 vote: Vote::decode(r)?,
                 last: Option::decode(r)?,

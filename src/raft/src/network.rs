@@ -1,7 +1,12 @@
 //! Requests to other members, and the validation of their responses.
 //!
-//! openraft abandons a heartbeat after one interval and a pre-vote request after one election timeout. Connecting and
-//! authenticating can take longer, and dropping a call closes its connection, so such calls outlive openraft's wait.
+//! openraft asks the [`Network`] for one [`Peer`] for each stream of requests to a member:
+//! replication, heartbeats, or an election. A `Peer` encodes each request, and turns any response
+//! that a correct member could not have sent into a failure.
+//!
+//! openraft abandons a heartbeat after one interval and a pre-vote request after one election
+//! timeout. Connecting and authenticating can take longer, and dropping a call closes its
+//! connection, so such calls are made to outlive openraft's wait.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -32,7 +37,7 @@ use crate::{Link, Member, MemberId, RaftConfig, Transport};
 /// retries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The transfer rate for which a timeout allows.
+/// The lowest transfer rate at which a large request still completes within its timeout.
 const BYTES_PER_MS_MIN: u64 = 1000;
 
 const SNAPSHOT_CHUNK_BYTES: usize = 4 << 20;
@@ -56,7 +61,8 @@ struct Connection {
 impl Connection {
     async fn call(&mut self, request: Bytes, timeout: Duration) -> Result<Response, Failure> {
         let response = self.link.call(request, timeout).await;
-        Response::decode(&response.map_err(Failure::from_string)?).map_err(|it| Failure::new(&it))
+        let response = response.map_err(Failure::from_string)?;
+        Response::decode(&response).map_err(|error| Failure::new(&error))
     }
 }
 
@@ -139,8 +145,9 @@ impl Peer {
         Request { target, vote, body }.encode()
     }
 
-    /// Takes the connection, or creates one if there is none to the current address. openraft does not replace a peer
-    /// when its address changes.
+    /// Takes the connection, or creates one if there is no connection to the member's current
+    /// address. The address is looked up each time, because openraft does not replace a peer when
+    /// its address changes.
     fn take_connection(&mut self) -> Connection {
         if let Some(metrics) = self.network.metrics.get()
             && let metrics = metrics.borrow_watched()
@@ -148,8 +155,9 @@ impl Peer {
         {
             self.member.address.clone_from(address);
         }
+
         let current = self.connection.take();
-        let current = current.filter(|it| it.address == self.member.address);
+        let current = current.filter(|connection| connection.address == self.member.address);
         current.unwrap_or_else(|| Connection {
             address: self.member.address.clone(),
             link: self.network.transport.link(&self.member),
@@ -162,36 +170,47 @@ impl Peer {
         connection.call(request, timeout).await
     }
 
-    /// Sends a heartbeat, or waits for the previous one if openraft abandoned it. A response that is older than the
-    /// leader's lease is no sign of life, and is discarded.
+    /// Sends a heartbeat, or waits for the previous heartbeat if openraft abandoned it.
     async fn call_heartbeat(&mut self, request: Bytes) -> Result<Response, Failure> {
         loop {
-            let mut is_previous = true;
-            if self.heartbeat.is_none() {
-                is_previous = false;
-                // A new leader's first heartbeat must arrive within an election timeout, which connecting can exceed.
-                if self.connection.is_none() {
-                    self.connection = self.network.idle.borrow_mut().remove(&self.member.id);
-                }
-                let mut connection = self.take_connection();
-                let request = request.clone();
-                let call = Box::pin(async move {
-                    let response = connection.call(request, timeout_for(0)).await;
-                    (connection, response)
-                });
-                let sent_at = now();
-                self.heartbeat = Some(Heartbeat { sent_at, call });
+            let is_previous = self.heartbeat.is_some();
+            if !is_previous {
+                self.start_heartbeat(request.clone());
             }
+
+            // The call stays in `self` while it is awaited, so that it survives if openraft drops this future.
             let heartbeat = self.heartbeat.as_mut().expect("a heartbeat is in flight");
             let (connection, response) = heartbeat.call.as_mut().await;
-            let is_recent = heartbeat.sent_at.elapsed()
-                < Clock::scaled(2 * self.network.config.election_timeout);
+            let lease = Clock::scaled(2 * self.network.config.election_timeout);
+            let is_recent = heartbeat.sent_at.elapsed() < lease;
             self.connection = Some(connection);
             self.heartbeat = None;
+
+            // Discard the response to a previous heartbeat that is older than the leader's lease, and send a new heartbeat.
+            // Such a response does not show that the member is still alive.
             if is_recent || !is_previous {
                 return response;
             }
         }
+    }
+
+    /// Stores a new heartbeat call, which owns the connection until it completes.
+    fn start_heartbeat(&mut self, request: Bytes) {
+        // Reuse the election's connection. A new leader's first heartbeat must arrive within an election timeout, and
+        // connecting can take longer.
+        if self.connection.is_none() {
+            self.connection = self.network.idle.borrow_mut().remove(&self.member.id);
+        }
+
+        let mut connection = self.take_connection();
+        let call = Box::pin(async move {
+            let response = connection.call(request, timeout_for(0)).await;
+            (connection, response)
+        });
+        self.heartbeat = Some(Heartbeat {
+            sent_at: now(),
+            call,
+        });
     }
 
     /// Sends a request of an election in a task of its own, on the shared idle connection if there is one.
@@ -201,9 +220,10 @@ impl Peer {
         self.connection = network.idle.borrow_mut().remove(&id);
         let was_idle = self.connection.is_some();
         let mut connection = self.take_connection();
+
         let call = ShardRuntime::spawn(async move {
             let mut response = connection.call(request.clone(), timeout_for(0)).await;
-            // The member may have closed the connection while it was idle.
+            // Retry once, because the member may have closed the connection while it was idle.
             if response.is_err() && was_idle {
                 response = connection.call(request, timeout_for(0)).await;
             }
@@ -244,6 +264,8 @@ impl Peer {
         })
     }
 
+    /// Sends a snapshot in chunks. Returns `vote` if the member has installed it, or else the
+    /// member's later vote.
     async fn send_snapshot(&mut self, vote: Vote, snapshot: Snapshot) -> Result<Vote, Failure> {
         let total_bytes = snapshot.snapshot.len();
         for offset in (0..total_bytes.max(1)).step_by(SNAPSHOT_CHUNK_BYTES) {
@@ -254,12 +276,10 @@ impl Peer {
                 offset,
                 data: snapshot.snapshot.slice(offset..end),
             };
+
             // The response to the last chunk waits until the whole snapshot is installed.
-            let timeout = timeout_for(if end == total_bytes {
-                end
-            } else {
-                end - offset
-            });
+            let is_last = end == total_bytes;
+            let timeout = timeout_for(if is_last { total_bytes } else { end - offset });
             let request = self.request(vote, Body::Snapshot(chunk));
             match self.call(request, timeout).await? {
                 Response::Accepted => {}
@@ -273,8 +293,9 @@ impl Peer {
     }
 }
 
-/// Returns whether `vote` can follow the term `term` of the member that `own` names. No one can have voted for that
-/// member in a term that it has not reached.
+/// Returns whether a peer's `vote` is a plausible successor of `term`, the current term of the
+/// member that `own` names. The vote must be in a later term, and for another member, because no
+/// one can have voted for this member in a term that it has not reached.
 fn supersedes(vote: &Vote, own: &Vote, term: u64) -> bool {
     (term + 1..=term + TERM_STEP_MAX).contains(&vote.leader_id.term)
         && vote.leader_id.voted_for != own.leader_id.voted_for
@@ -291,6 +312,7 @@ impl RaftNetworkV2<Types> for Peer {
         let vote = request.vote;
         let previous = request.prev_log_id;
         let committed = request.leader_commit.next_index();
+
         let response = if self.sends_heartbeats {
             let body = Body::Heartbeat {
                 previous,
@@ -307,9 +329,11 @@ impl RaftNetworkV2<Types> for Peer {
             let timeout = timeout_for(request.len());
             self.call(request, timeout).await?
         };
+
         match response {
             Response::Accepted => Ok(AppendEntriesResponse::Success),
-            // A member cannot lose an entry that it has acknowledged.
+            // A conflict at an acknowledged entry is invalid, because a member cannot lose such an
+            // entry.
             Response::Conflict if previous.is_some_and(|id| !self.has_acknowledged(id)) => {
                 Ok(AppendEntriesResponse::Conflict)
             }
@@ -339,10 +363,14 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        // An election takes two syncs in a row. On slow disks, each would otherwise time out and be replaced by the next.
+        // Do not start another election while the last one waits for a disk. An election takes two
+        // syncs in a row, so on slow disks each would otherwise time out and be replaced by the
+        // next.
         if self.network.log.is_election_in_progress() {
             return Err(Failure::from_string("an election is in progress").into());
         }
+
+        // A pre-vote names the next term, which this member has not started.
         let last = request.last_log_id;
         let term = request.vote.leader_id.term - 1;
         self.call_election(request.vote, term, Body::PreVote { last })

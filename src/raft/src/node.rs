@@ -1,4 +1,9 @@
 //! The member's public operations and its background tasks.
+//!
+//! [`RaftNode`] wraps openraft's handle. One task, [`RaftNode::track_status`], condenses openraft's
+//! metrics into the term, the leader and whether this member is a *ready* leader, which alone
+//! accepts proposals. Another task, [`RaftNode::maintain`], limits the size of the log and finishes
+//! interrupted changes of the voters.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,8 +41,9 @@ const LOG_BYTES_PER_SNAPSHOT: usize = 32 << 20;
 /// The interval of [`RaftNode::maintain`].
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The most by which a slow network multiplies the timeouts. Members choose their factors independently, and with this
-/// one the leader's heartbeats are still frequent enough for a member that uses none.
+/// The largest factor by which the timeouts are lengthened on a slow network. Members choose their
+/// factors independently. At this factor, the leader's heartbeats are still frequent enough for a
+/// member that uses the configured timeouts.
 const TIMEOUT_SCALE_MAX: u32 = 6;
 
 /// The part of the status whose changes [`RaftNode::changed`] reports.
@@ -90,6 +96,8 @@ impl RaftNode {
             let opened = Box::pin(storage::open(dir, node_id)).await;
             let (log, snapshots) = opened.map_err(|error| storage::to_raft_error(dir, &error))?;
             let network = Network::new(transport, config, log.clone());
+
+            // Restore the snapshot and start openraft. If that fails, close the log again.
             let started = Box::pin(async {
                 let machine = Machine::open(state_machine, snapshots).await?;
                 let settings = Arc::new(openraft_config(config));
@@ -106,14 +114,17 @@ impl RaftNode {
                 Ok(started) => started,
                 Err(reason) => {
                     log.close().await;
-                    // The checksums are valid, so the files may be those of a newer version, and must be kept.
+                    // Do not report corruption. The checksums are valid, so the files may be from a
+                    // newer version, and must be kept.
                     return Err(RaftError::Storage(format!("{}: {reason}", dir.display())));
                 }
             };
-            // The metrics describe the log only once openraft's task has run.
+
+            // Wait for openraft's task to run once, because until then its metrics do not describe the log.
             let running = raft.with_raft_state(|_| ()).await;
             running.map_err(|fatal| stop_reason(&fatal))?;
             network.set_metrics(raft.metrics());
+
             let node = RaftNode(Rc::new(Shared {
                 config,
                 metrics: raft.metrics(),
@@ -128,6 +139,7 @@ impl RaftNode {
                 stopped: RefCell::new(None),
                 changed: Notify::new(),
             }));
+
             node.refresh();
             spawn("raft status", node.clone().track_status()).detach();
             spawn("raft maintenance", node.clone().maintain()).detach();
@@ -173,7 +185,10 @@ impl RaftNode {
             for voter in &voters {
                 check_limits(voter, voters.len())?;
             }
-            let voters: BTreeMap<_, _> = voters.into_iter().map(|it| (it.id, it.address)).collect();
+            let voters: BTreeMap<_, _> = voters
+                .into_iter()
+                .map(|voter| (voter.id, voter.address))
+                .collect();
             match self.0.raft.initialize(voters).await {
                 Ok(()) => {
                     self.refresh();
@@ -217,19 +232,28 @@ impl RaftNode {
         let metrics = self.0.metrics.borrow_watched();
         let membership = self.0.membership.borrow();
         let voters: BTreeSet<_> = membership.voter_ids().collect();
+
         let members = membership.nodes().map(|(&id, address)| {
+            // Only a leader tracks progress, and it is always in contact with itself.
             let matched = metrics.replication.as_ref().and_then(|all| all.get(&id));
-            let contact = metrics.heartbeat.as_ref().and_then(|all| *all.get(&id)?);
+            let responded_at = metrics.heartbeat.as_ref().and_then(|all| *all.get(&id)?);
             let is_leader = id == self.id() && matched.is_some();
-            let address = address.clone();
+            let last_contact = if is_leader {
+                Some(tailwater_shards::now())
+            } else {
+                responded_at.map(|at| at.into_inner().into())
+            };
             MemberStatus {
-                member: Member { id, address },
+                member: Member {
+                    id,
+                    address: address.clone(),
+                },
                 is_voter: voters.contains(&id),
                 matched: matched.map(LogIdOptionExt::next_index),
-                last_contact: (is_leader.then(tailwater_shards::now))
-                    .or(contact.map(|at| at.into_inner().into())),
+                last_contact,
             }
         });
+
         QuorumStatus {
             term: leadership.term,
             leader: leadership.leader,
@@ -240,8 +264,9 @@ impl RaftNode {
         }
     }
 
-    /// Returns whether the log lacks entries that this member has acknowledged to the leader, as after a restore. That leader
-    /// sends it no more. The result can also be true for a moment after an append.
+    /// Returns whether the log lacks entries that this member has acknowledged to the leader, as
+    /// after its disk was restored from a backup. That leader never sends those entries again. The
+    /// result can also be true for a moment after an append.
     pub fn has_lost_entries(&self) -> bool {
         let last = self.0.metrics.borrow_watched().last_log_index;
         last.map_or(0, |index| index + 1) < self.0.inbound.acknowledged()
@@ -307,32 +332,39 @@ impl RaftNode {
     pub fn resign(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async move {
             let status = self.status();
-            let candidates = status.members.iter().filter(|it| {
-                let is_responsive = it
+            let candidates = status.members.iter().filter(|other| {
+                let is_responsive = other
                     .last_contact
                     .is_some_and(|at| at.elapsed() < self.lease());
-                it.is_voter && is_responsive && it.member.id != self.id()
+                other.is_voter && is_responsive && other.member.id != self.id()
             });
-            let Some(successor) = candidates.max_by_key(|it| (it.matched, it.last_contact)) else {
+            let Some(successor) =
+                candidates.max_by_key(|other| (other.matched, other.last_contact))
+            else {
                 return;
             };
+
+            // Stop being ready first, so that no further entries are proposed during the transfer.
             self.0.resigned_term.set(Some(status.term));
             self.refresh();
             let trigger = self.0.raft.trigger();
-            if trigger.transfer_leader(successor.member.id).await.is_ok() {
-                let replaced = async {
-                    while self
-                        .0
-                        .leadership
-                        .get()
-                        .leader
-                        .is_none_or(|id| id == self.id())
-                    {
-                        self.changed().await;
-                    }
-                };
-                timeout(self.lease(), replaced).await.ok();
+            if trigger.transfer_leader(successor.member.id).await.is_err() {
+                return;
             }
+
+            let has_other_leader = || {
+                self.0
+                    .leadership
+                    .get()
+                    .leader
+                    .is_some_and(|id| id != self.id())
+            };
+            let replaced = async {
+                while !has_other_leader() {
+                    self.changed().await;
+                }
+            };
+            timeout(self.lease(), replaced).await.ok();
         })
     }
 
@@ -357,6 +389,7 @@ impl RaftNode {
         self.0.stopped.borrow().is_some()
     }
 
+    /// Marks the member as stopped, and wakes all waiters. The first reason is kept.
     fn stop(&self, reason: RaftError) {
         self.0.stopped.borrow_mut().get_or_insert(reason);
         self.0.leadership.set(Leadership {
@@ -377,13 +410,14 @@ impl RaftNode {
         })
     }
 
-    /// Runs `write` for as long as this member is a ready leader.
+    /// Runs `write`, and abandons it as soon as this member is no longer a ready leader.
     async fn write<T>(
         &self,
         write: impl Future<Output = Result<T, ApiError<Types, ClientWriteError<Types>>>>,
     ) -> Result<(), RaftError> {
         let not_leader = || (self.0.stopped.borrow().clone()).unwrap_or(RaftError::NotLeader);
         let term = self.ready_leader_term().ok_or_else(not_leader)?;
+
         let deposed = async {
             while self.ready_leader_term() == Some(term) {
                 self.changed().await;
@@ -392,6 +426,7 @@ impl RaftNode {
         let Either::Left((result, _)) = select(pin!(write), pin!(deposed)).await else {
             return Err(not_leader());
         };
+
         self.refresh();
         result.map(drop).map_err(|error| match error {
             ApiError::Fatal(fatal) => stop_reason(&fatal),
@@ -406,7 +441,8 @@ impl RaftNode {
     async fn track_status(self) {
         let mut metrics = self.0.raft.metrics();
         while !self.is_stopped() {
-            // The lease also expires while openraft waits for the disk and publishes nothing.
+            // A ready leader also refreshes on a timer, because its lease can expire while openraft
+            // waits for the disk and publishes nothing.
             let changed = match self.ready_leader_term() {
                 Some(_) => timeout(self.0.config.heartbeat_interval, metrics.changed()).await,
                 None => Ok(metrics.changed().await),
@@ -427,6 +463,8 @@ impl RaftNode {
         if let Err(fatal) = &metrics.running_state {
             return self.stop(stop_reason(fatal));
         }
+
+        // openraft can still name this member as the leader when it no longer leads.
         let leads = metrics.state == ServerState::Leader;
         let leadership = Leadership {
             term: metrics.current_term,
@@ -443,6 +481,7 @@ impl RaftNode {
             let term = leadership.term;
             tracing::info!(leader, term, "the metadata quorum has a new leader");
         }
+
         let membership = &metrics.membership_config;
         let membership_changed = !Arc::ptr_eq(&self.0.membership.borrow(), membership);
         if membership_changed {
@@ -450,8 +489,10 @@ impl RaftNode {
             let is_member = |id: &MemberId| membership.get_node(id).is_some();
             self.0.network.retain_idle(is_member);
         }
+
         if membership_changed || leadership != previous {
-            // openraft's timer fires five times per heartbeat, but only voters and the leader act on it.
+            // Turn openraft's timer off on a learner. It fires five times per heartbeat, and only
+            // voters and the leader act on it.
             let mut voters =
                 (membership.voter_ids()).chain(metrics.committed_membership_config.voter_ids());
             let needs_timer = leads || voters.any(|id| id == self.id());
@@ -463,19 +504,25 @@ impl RaftNode {
     /// Returns whether this member, which leads, is ready.
     fn is_ready(&self, metrics: &Metrics) -> bool {
         let term = metrics.current_term;
+
+        // The leader must be in recent contact with a majority.
         let voter_sets = metrics.membership_config.get_joint_config();
         let is_only_voter = voter_sets.iter().flatten().all(|id| *id == self.id());
         let acknowledged_at = metrics
             .last_quorum_acked
             .map(|at| Instant::from(at.into_inner()));
-        let has_lease = acknowledged_at.is_some_and(|at| at.elapsed() < self.lease());
-        // Entries whose proposals failed when the lease expired must be applied before new ones are decided.
+        let has_lease =
+            is_only_voter || acknowledged_at.is_some_and(|at| at.elapsed() < self.lease());
+
+        // To become ready, it must also have applied its whole log. The log may hold entries whose proposals failed when the
+        // lease expired, and new decisions must take those into account. A leader that is ready already stays so.
         let has_applied_log = metrics
             .last_applied
             .is_some_and(|id| term_of(&id) == term && Some(id.index) == metrics.last_log_index);
-        (is_only_voter || has_lease)
-            && (has_applied_log || self.ready_leader_term() == Some(term))
-            && self.0.resigned_term.get() != Some(term)
+        let is_up_to_date = has_applied_log || self.ready_leader_term() == Some(term);
+
+        let has_resigned = self.0.resigned_term.get() == Some(term);
+        has_lease && is_up_to_date && !has_resigned
     }
 
     /// Limits the log's size, and finishes changes of voters, until the member stops. Failures are retried in the next
@@ -493,11 +540,12 @@ impl RaftNode {
         }
     }
 
+    /// Takes the next step towards a shorter log: purges the entries that the snapshot covers, or else takes a new snapshot.
     async fn shorten_log(&self) -> Result<(), Fatal<Types>> {
-        let (applied, snapshot, purged) = {
-            let metrics = self.0.metrics.borrow_watched();
-            (metrics.last_applied, metrics.snapshot, metrics.purged)
-        };
+        let applied = self.0.metrics.borrow_watched().last_applied;
+        let snapshot = self.0.metrics.borrow_watched().snapshot;
+        let purged = self.0.metrics.borrow_watched().purged;
+
         let trigger = self.0.raft.trigger();
         match snapshot {
             Some(last) if snapshot > purged => trigger.purge_log(last.index).await,
@@ -506,21 +554,25 @@ impl RaftNode {
         }
     }
 
-    /// Leaves a joint configuration that its proposer did not leave, and resigns if this leader is no longer a voter.
+    /// Completes a change of voters that was interrupted in its joint configuration, in which both
+    /// the old and the new voters count. Resigns if this leader is no longer a voter.
     async fn finish_voter_change(&self) {
         let membership = {
             let metrics = self.0.metrics.borrow_watched();
             let latest = &metrics.membership_config;
-            // Once it is applied, a proposer that is still waiting appends the next configuration itself.
+            // Wait until the latest membership is applied. A proposer that is still waiting then
+            // appends the next configuration itself.
             if *latest.log_id() > metrics.last_applied {
                 return;
             }
             latest.clone()
         };
+
         match membership.get_joint_config().as_slice() {
             [voters] if voters.contains(&self.id()) => {}
             [_] => self.resign().await,
             _ => {
+                // Any change, even an empty one, makes openraft leave the joint configuration.
                 let no_change = ChangeMembers::AddVoterIds(BTreeSet::new());
                 self.change_membership(no_change).await.ok();
             }

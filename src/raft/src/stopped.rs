@@ -50,6 +50,7 @@ impl StoppedMember {
                 .await
                 .map_err(RaftError::Storage)?;
         }
+
         let entries = self.log.try_get_log_entries(next..).await;
         for entry in entries.map_err(|error| storage::to_raft_error(&self.dir, &error))? {
             if let EntryPayload::Normal(data) = entry.payload {
@@ -72,11 +73,12 @@ impl StoppedMember {
         let snapshots = &self.snapshots;
         let write = async {
             let id = log.id();
-            let term = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term) + TERM_GAP;
-            let last_log_id = Some(log_id(
-                term,
-                log.get_log_state().await?.last_log_id.next_index(),
-            ));
+
+            // Place the snapshot after the end of the log, in a term far above any that the lost quorum may have reached.
+            let last_term = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
+            let term = last_term + TERM_GAP;
+            let index = log.get_log_state().await?.last_log_id.next_index();
+            let last_log_id = Some(log_id(term, index));
             let membership =
                 Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, address)]))
                     .map_err(io::Error::other)?;
@@ -84,6 +86,9 @@ impl StoppedMember {
                 last_log_id,
                 last_membership: StoredMembership::new(last_log_id, membership),
             };
+
+            // Save the vote first, because a snapshot from a later term than the vote counts as
+            // corruption.
             log.save_vote(&Vote::new(term, id)).await?;
             // The next startup drops the entries, because they do not lead up to this snapshot.
             snapshots.save(&Snapshot { meta, snapshot }).await

@@ -23,7 +23,9 @@ struct Queue<T> {
 }
 
 /// The part that all senders of a queue share. Dropping it closes the queue.
-struct QueueInput<T>(Rc<Queue<T>>);
+struct QueueInput<T> {
+    queue: Rc<Queue<T>>,
+}
 
 pub(crate) struct QueueSender<T>(Rc<QueueInput<T>>);
 pub(crate) struct WeakQueueSender<T>(Weak<QueueInput<T>>);
@@ -42,14 +44,16 @@ impl rt::Mpsc for Channels {
             readable: Notify::new(),
             writable: Notify::new(),
         });
-        let input = Rc::new(QueueInput(queue.clone()));
+        let input = Rc::new(QueueInput {
+            queue: queue.clone(),
+        });
         (QueueSender(input), QueueReceiver(queue))
     }
 }
 
 impl<T> rt::MpscSender<Channels, T> for QueueSender<T> {
     async fn send(&self, item: T) -> Result<(), rt::SendError<T>> {
-        let queue = &self.0.0;
+        let queue = &self.0.queue;
         while !queue.closed.get() {
             if queue.items.borrow().len() < queue.capacity {
                 queue.items.borrow_mut().push_back(item);
@@ -109,8 +113,8 @@ impl<T> Clone for WeakQueueSender<T> {
 
 impl<T> Drop for QueueInput<T> {
     fn drop(&mut self) {
-        self.0.closed.set(true);
-        self.0.readable.notify_all();
+        self.queue.closed.set(true);
+        self.queue.readable.notify_all();
     }
 }
 
@@ -118,7 +122,7 @@ impl<T> Drop for QueueReceiver<T> {
     fn drop(&mut self) {
         self.0.closed.set(true);
         self.0.writable.notify_all();
-        // Queued requests hold reply channels, whose receivers must see them close.
+        // Drop the queued requests. They hold reply channels, whose receivers must see them close.
         drop(self.0.items.take());
     }
 }
@@ -133,7 +137,9 @@ struct Watched<T> {
 }
 
 /// The part that all senders of a watched value share. Every other reference to the value is a receiver.
-struct WatchInput<T>(Rc<Watched<T>>);
+struct WatchInput<T> {
+    watched: Rc<Watched<T>>,
+}
 
 pub(crate) struct WatchSender<T>(Rc<WatchInput<T>>);
 
@@ -148,12 +154,13 @@ impl rt::Watch for Channels {
     type Ref<'a, T: 'a> = Ref<'a, T>;
 
     fn channel<T>(value: T) -> (WatchSender<T>, WatchReceiver<T>) {
-        let sender = WatchSender(Rc::new(WatchInput(Rc::new(Watched {
+        let watched = Rc::new(Watched {
             value: RefCell::new(value),
             version: Cell::new(0),
             closed: Cell::new(false),
             changed: Notify::new(),
-        }))));
+        });
+        let sender = WatchSender(Rc::new(WatchInput { watched }));
         let receiver = rt::WatchSender::subscribe(&sender);
         (sender, receiver)
     }
@@ -161,7 +168,8 @@ impl rt::Watch for Channels {
 
 impl<T> rt::WatchSender<Channels, T> for WatchSender<T> {
     fn send(&self, value: T) -> Result<(), rt::watch::SendError<T>> {
-        if Rc::strong_count(&self.0.0) == 1 {
+        let has_receivers = Rc::strong_count(&self.0.watched) > 1;
+        if !has_receivers {
             return Err(rt::watch::SendError(value));
         }
         self.send_if_modified(|current| {
@@ -172,7 +180,7 @@ impl<T> rt::WatchSender<Channels, T> for WatchSender<T> {
     }
 
     fn send_if_modified<F: FnOnce(&mut T) -> bool>(&self, modify: F) -> bool {
-        let watched = &self.0.0;
+        let watched = &self.0.watched;
         let modified = modify(&mut watched.value.borrow_mut());
         if modified {
             watched.version.set(watched.version.get() + 1);
@@ -182,13 +190,13 @@ impl<T> rt::WatchSender<Channels, T> for WatchSender<T> {
     }
 
     fn borrow_watched(&self) -> Ref<'_, T> {
-        self.0.0.value.borrow()
+        self.0.watched.value.borrow()
     }
 
     fn subscribe(&self) -> WatchReceiver<T> {
         WatchReceiver {
-            watched: self.0.0.clone(),
-            seen_version: self.0.0.version.get(),
+            watched: self.0.watched.clone(),
+            seen_version: self.0.watched.version.get(),
         }
     }
 }
@@ -232,12 +240,13 @@ impl<T> Clone for WatchReceiver<T> {
 
 impl<T> Drop for WatchInput<T> {
     fn drop(&mut self) {
-        self.0.closed.set(true);
-        self.0.changed.notify_all();
+        self.watched.closed.set(true);
+        self.watched.changed.notify_all();
     }
 }
 
-/// The state of a channel for one value. Either end is gone when the other holds the only reference.
+/// The state of a channel for one value. One end knows that the other is gone when it holds the
+/// only reference.
 struct Slot<T> {
     value: Cell<Option<T>>,
     waker: Cell<Option<Waker>>,
@@ -267,9 +276,11 @@ impl rt::Oneshot for Channels {
 
 impl<T> rt::OneshotSender<T> for OneshotSender<T> {
     fn send(self, value: T) -> Result<(), T> {
-        if Rc::strong_count(&self.0) == 1 {
+        let is_receiver_gone = Rc::strong_count(&self.0) == 1;
+        if is_receiver_gone {
             return Err(value);
         }
+        // Dropping `self` wakes the receiver.
         self.0.value.set(Some(value));
         Ok(())
     }
@@ -287,7 +298,8 @@ impl<T> Future for OneshotReceiver<T> {
     type Output = Result<T, SenderDropped>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if Rc::strong_count(&self.0) == 1 {
+        let is_sender_gone = Rc::strong_count(&self.0) == 1;
+        if is_sender_gone {
             return Poll::Ready(self.0.value.take().ok_or(SenderDropped));
         }
         self.0.waker.set(Some(cx.waker().clone()));

@@ -1,4 +1,7 @@
-//! The clock that openraft sees. Its timeouts are fixed at startup, so they are lengthened by slowing this clock down.
+//! The clock that openraft sees.
+//!
+//! openraft's timeouts are fixed at startup, so they are lengthened by slowing this clock down. At
+//! a scale of 3, openraft sees 150 ms pass in 450 ms.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -10,8 +13,9 @@ use super::SignedInstant;
 /// A linear mapping between the shard's time and openraft's.
 #[derive(Clone, Copy)]
 pub(crate) struct Clock {
-    /// The shard's time and openraft's when the scale last changed.
+    /// The shard's time when the scale last changed.
     shard_ns: i64,
+    /// openraft's time at the same moment.
     raft_ns: i64,
     /// The factor by which all timeouts are longer than configured.
     scale: u32,
@@ -57,14 +61,9 @@ impl Clock {
     }
 
     pub(super) fn to_shard(self, at: SignedInstant) -> Instant {
-        let elapsed_ns =
-            at.0.saturating_sub(self.raft_ns)
-                .saturating_mul(self.scale.into());
-        Instant::from_nanos(
-            self.shard_ns
-                .saturating_add(elapsed_ns)
-                .max(0)
-                .cast_unsigned(),
-        )
+        let raft_elapsed_ns = at.0.saturating_sub(self.raft_ns);
+        let shard_elapsed_ns = raft_elapsed_ns.saturating_mul(self.scale.into());
+        let shard_ns = self.shard_ns.saturating_add(shard_elapsed_ns);
+        Instant::from_nanos(shard_ns.max(0).cast_unsigned())
     }
 }

@@ -43,6 +43,9 @@ pub(super) async fn write(
     let header = [len, checksum(len, payload)].map(u32::to_le_bytes);
     let mut header = header.as_flattened();
     let mut rest = payload;
+
+    // Write in pieces of bounded size. Only the first piece has the header, and only the last needs
+    // padding.
     while !header.is_empty() || !rest.is_empty() {
         let (piece, after) = rest.split_at(rest.len().min(IO_BYTES_MAX - header.len()));
         let padded = (header.len() + piece.len()).next_multiple_of(BLOCK_BYTES);
@@ -55,7 +58,8 @@ pub(super) async fn write(
     Ok(())
 }
 
-/// Reads blocks. Those that keep failing with EIO count as damaged: a bad sector or a torn write can cause that.
+/// Reads blocks. Blocks that keep failing with EIO count as damaged, since a bad sector or a torn
+/// write can cause that.
 async fn read_blocks(file: &File, position: u64, len: usize) -> io::Result<Bytes> {
     for _ in 0..READ_ATTEMPTS {
         match file.read(IoClass::Maintenance, position, len).await {
@@ -71,16 +75,18 @@ async fn read_blocks(file: &File, position: u64, len: usize) -> io::Result<Bytes
 /// Reads the payload of the frame at `position`, which must end at or before `limit`.
 pub(super) async fn read(file: &File, position: u64, limit: u64) -> io::Result<Bytes> {
     let damaged = || corrupt(format!("the frame at byte {position} is damaged"));
+
+    // The first block has the header, which gives the size of the whole frame.
     let first = read_blocks(file, position, BLOCK_BYTES).await?;
     let mut header = Reader::new(&first);
-    let (Ok(len), Ok(expected)) = (header.u32(), header.u32()) else {
-        return Err(damaged());
-    };
+    let len = header.u32().map_err(|_| damaged())?;
+    let expected_checksum = header.u32().map_err(|_| damaged())?;
     let frame_bytes = HEADER_BYTES + len as usize;
     let padded = frame_bytes.next_multiple_of(BLOCK_BYTES);
     if position + padded as u64 > limit || first.len() < BLOCK_BYTES {
         return Err(damaged());
     }
+
     let mut frame = Vec::with_capacity(padded);
     frame.extend_from_slice(&first);
     while frame.len() < padded {
@@ -92,8 +98,9 @@ pub(super) async fn read(file: &File, position: u64, limit: u64) -> io::Result<B
         }
         frame.extend_from_slice(&piece);
     }
+
     let payload = Bytes::from(frame).slice(HEADER_BYTES..frame_bytes);
-    if checksum(len, &payload) != expected {
+    if checksum(len, &payload) != expected_checksum {
         return Err(damaged());
     }
     Ok(payload)

@@ -1,11 +1,18 @@
 //! The log file: four header blocks, then frames of records.
 //!
-//! The header holds the identity, the vote and the end of the frames. It is updated after the frames are durable and
-//! before they are acknowledged. Anything beyond that end is therefore a torn write and is ignored, and any damage before
-//! it is corruption.
+//! ```text
+//!   block   0        1        2        3        4 ...
+//!           header   header   header   header   frame | frame | frame | torn write
+//!           even     odd      even     odd                            ^ end
+//! ```
 //!
-//! Updates alternate between blocks 0 and 2 and blocks 1 and 3, so a torn update leaves the previous header intact. Each
-//! update writes two copies, so one damaged block does not bring the previous header back.
+//! The header holds the identity, the vote and the end of the frames. It is updated after the
+//! frames are durable and before they are acknowledged. Anything beyond that end is therefore a
+//! torn write and is ignored, and any damage before it is corruption.
+//!
+//! Updates alternate between the even and the odd blocks, so a torn update leaves the previous
+//! header intact. Each update writes two copies, so one damaged block does not bring the previous
+//! header back.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -34,6 +41,7 @@ const RESERVE_BYTES: u64 = 8 << 20;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 const LOCK_ATTEMPTS: u32 = 1000;
 
+/// The contents of a header block.
 #[derive(Clone, Copy)]
 struct Header {
     /// The number of updates so far.
@@ -122,8 +130,11 @@ impl LogFile {
     ) -> io::Result<Self> {
         let file = File::open(&dir.join(LOG), OpenOptions::WRITE).await?;
         lock(&file).await?;
-        // What a killed process wrote must be durable before this one acts on it.
+        // Sync first, because whatever a killed process wrote must be durable before this process
+        // acts on it.
         file.sync(IoClass::Wal).await?;
+
+        // Replay the frames up to the header's end, recomputing their checksum on the way.
         let header = read_header(&file).await?;
         let limit = header.end.min(file.size().await?);
         let mut replayed = Header::new(header.id, None);
@@ -135,13 +146,14 @@ impl LogFile {
         if replayed.frames_checksum != header.frames_checksum {
             return Err(corrupt("the log's frames do not match its header"));
         }
+
         let mut log = LogFile {
             dir: dir.to_owned(),
             file,
             header,
             reserved: 0,
         };
-        // The header that was read may have only one copy.
+        // Write the header again, because the one that was read may have only one intact copy.
         log.write_header().await?;
         log.file.sync(IoClass::Wal).await?;
         log.reserve().await;
@@ -158,13 +170,18 @@ impl LogFile {
 
     /// Durably appends `records`, which may be empty, and sets the vote. Does no I/O if neither changes the file.
     pub(super) async fn append(&mut self, records: &[u8], vote: Option<Vote>) -> io::Result<()> {
+        let leader_of = |vote: Option<Vote>| vote.map(|vote| vote.leader_id);
+        if records.is_empty() && leader_of(vote) == leader_of(self.header.vote) {
+            return Ok(());
+        }
+
+        // The frame must be durable before the header that includes it.
         if !records.is_empty() {
             frame::write(&self.file, IoClass::Wal, self.header.end, records).await?;
             self.file.sync(IoClass::Wal).await?;
             self.header.add_frame(records);
-        } else if vote.map(|it| it.leader_id) == self.header.vote.map(|it| it.leader_id) {
-            return Ok(());
         }
+
         self.header.vote = vote;
         self.write_header().await?;
         if records.is_empty() && mutant::is(Mutant::RaftVoteNotSynced) {
@@ -208,6 +225,7 @@ impl LogFile {
         self.file.close().await;
     }
 
+    /// Writes and syncs a complete log file under its temporary name.
     async fn write_replacement(
         dir: &Path,
         header: Header,
@@ -220,17 +238,21 @@ impl LogFile {
             reserved: 0,
         };
         lock(&log.file).await?;
+
         for payload in frames {
             frame::write(&log.file, IoClass::Wal, log.header.end, &payload).await?;
             log.header.add_frame(&payload);
         }
-        // Writing all header blocks now means that no later update needs space.
+
+        // Write both pairs of header blocks now, so that no later update needs to allocate space.
         log.write_header().await?;
         log.write_header().await?;
         log.file.sync(IoClass::Wal).await?;
         Ok(log)
     }
 
+    /// Writes the next version of the header to the pair of blocks that does not hold the previous
+    /// version. Does not sync.
     async fn write_header(&mut self) -> io::Result<()> {
         self.header.sequence += 1;
         let payload = self.header.encode();

@@ -1,4 +1,9 @@
-//! The vote and the entries. They are read from memory, and a task writes each change to the [`LogFile`] in order.
+//! The vote and the entries.
+//!
+//! The whole log is kept in memory, and all reads come from there. A change is applied to memory at
+//! once, and is also encoded as a record into [`Pending`]. One task, [`write_changes`], takes the
+//! pending records in batches, writes each batch to the [`LogFile`] as one frame, and then calls
+//! the batch's callbacks. At startup, replaying the records rebuilds the log.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -40,6 +45,7 @@ const PURGE: u8 = 2;
 #[derive(Default)]
 struct Log {
     vote: Option<Vote>,
+    /// The last entry that has been removed because a snapshot covers it.
     purged: Option<LogId>,
     entries: VecDeque<Entry>,
     /// The sum of [`entry_bytes`].
@@ -48,7 +54,10 @@ struct Log {
 
 impl Log {
     fn last(&self) -> Option<LogId> {
-        self.entries.back().map(|it| it.log_id).or(self.purged)
+        self.entries
+            .back()
+            .map(|entry| entry.log_id)
+            .or(self.purged)
     }
 
     fn push(&mut self, entry: Entry) {
@@ -58,12 +67,13 @@ impl Log {
 
     /// Returns the number of entries before `index`.
     fn count_before(&self, index: u64) -> usize {
-        self.entries.partition_point(|it| it.log_id.index < index)
+        self.entries
+            .partition_point(|entry| entry.log_id.index < index)
     }
 
     fn remove(&mut self, range: impl RangeBounds<usize>) {
         let removed = self.entries.drain(range);
-        self.bytes -= removed.map(|it| entry_bytes(&it)).sum::<usize>();
+        self.bytes -= removed.map(|entry| entry_bytes(&entry)).sum::<usize>();
     }
 
     fn truncate(&mut self, from: u64) {
@@ -80,6 +90,7 @@ impl Log {
         self.entries.range(range)
     }
 
+    /// Applies the records of one frame.
     fn replay(&mut self, records: &[u8]) -> Result<(), DecodeError> {
         let r = &mut Reader::new(records);
         while let Ok(kind) = r.u8() {
@@ -100,7 +111,8 @@ impl Log {
         Ok(())
     }
 
-    /// Returns the frames of a file that holds only the current entries. They are encoded on demand.
+    /// Returns the frames of a file that holds only the current entries. Each frame is encoded when
+    /// the iterator reaches it.
     fn frames(&self) -> impl Iterator<Item = Vec<u8>> + use<> {
         let mut purged = self.purged;
         let mut entries = self.entries.clone();
@@ -133,7 +145,7 @@ struct Pending {
 struct Shared {
     id: MemberId,
     log: RefCell<Log>,
-    /// The end of [`LogStore::is_election_in_progress`].
+    /// The time until which [`LogStore::is_election_in_progress`] returns true.
     election_until: Cell<Instant>,
     pending: RefCell<Pending>,
     /// Signals pending changes or `closing`.
@@ -158,6 +170,8 @@ impl LogStore {
         let mut log = Log::default();
         let file = LogFile::open(dir, |records| log.replay(&records).map_err(corrupt)).await?;
         log.vote = file.vote();
+
+        // Check that the log belongs to this node and fits the snapshot.
         let id = file.id();
         if id.node_id != node_id {
             let message = format!("the log belongs to node {}, not {node_id}", id.node_id);
@@ -166,13 +180,16 @@ impl LogStore {
         if log.purged.next_index() > snapshot_end.next_index() {
             return Err(corrupt("the snapshot is missing, or older than the log"));
         }
-        if snapshot_end.map_or(0, |id| term_of(&id)) > log.vote.map_or(0, |it| it.leader_id.term) {
+        let snapshot_term = snapshot_end.map_or(0, |id| term_of(&id));
+        let vote_term = log.vote.map_or(0, |vote| vote.leader_id.term);
+        if snapshot_term > vote_term {
             return Err(corrupt("the snapshot is newer than the log's vote"));
         }
-        let disconnected = snapshot_end.filter(|end| {
+        let is_log_connected = snapshot_end.is_none_or(|end| {
             let mut at_end = log.range(end.index, end.index + 1);
-            log.purged != Some(*end) && at_end.all(|entry| entry.log_id != *end)
+            log.purged == Some(end) || at_end.any(|entry| entry.log_id == end)
         });
+
         let mut store = LogStore(Rc::new(Shared {
             id,
             log: RefCell::new(log),
@@ -185,8 +202,12 @@ impl LogStore {
         }));
         let writer = spawn("raft log", write_changes(store.0.clone(), file));
         store.0.writer.set(Some(writer));
-        // Finish the installation of a leader's snapshot that a crash interrupted.
-        if let Some(end) = disconnected {
+
+        // If the log does not lead up to the snapshot, a crash interrupted the snapshot's installation. Finish it by
+        // dropping all entries.
+        if let Some(end) = snapshot_end
+            && !is_log_connected
+        {
             store.truncate(0);
             store.purge(end).await?;
         }
@@ -229,6 +250,7 @@ impl LogStore {
         }
     }
 
+    /// Removes the entries from index `from` on. The caller must flush the change.
     fn truncate(&self, from: u64) {
         self.0.log.borrow_mut().truncate(from);
         let records = &mut self.0.pending.borrow_mut().records;
@@ -242,6 +264,7 @@ impl LogStore {
         self.0.work.notify_one();
     }
 
+    /// Waits until all changes so far are durable.
     async fn flushed(&self) -> io::Result<()> {
         let (sender, receiver) = Types::oneshot();
         self.flush(IOFlushed::signal(sender));
@@ -262,6 +285,7 @@ async fn write_changes(shared: Rc<Shared>, mut file: LogFile) {
             shared.work.notified().await;
             continue;
         }
+
         shared.writing_since.set(Some(now()));
         if result.is_ok() {
             let written = write_batch(&shared, &mut file, &batch).await;
@@ -270,15 +294,18 @@ async fn write_changes(shared: Rc<Shared>, mut file: LogFile) {
         for callback in batch.callbacks {
             callback.io_completed(result.clone().map_err(io::Error::other));
         }
+
         file.reserve().await;
         shared.writing_since.set(None);
     }
 }
 
-/// Writes `batch`, which must hold the latest change when this is first polled.
+/// Writes `batch` by appending it or by rewriting the file. The batch must include the latest
+/// change when this future is first polled, because a rewrite takes the entries from memory.
 async fn write_batch(shared: &Shared, file: &mut LogFile, batch: &Pending) -> io::Result<()> {
     let vote = shared.log.borrow().vote;
     if batch.rewrite {
+        // If the disk is too full for a rewrite, fall back to appending.
         let frames = shared.log.borrow().frames();
         if file.rewrite(frames, vote).await? {
             return Ok(());
@@ -336,6 +363,9 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.0.log.borrow_mut().vote = Some(*vote);
+
+        // An election counts as in progress during the sync, and afterwards for twice as long as
+        // the sync took.
         let began = now();
         let earlier = self.0.election_until.replace(began + ELECTION_WAIT_MAX);
         let flushed = self.flushed().await;
@@ -363,7 +393,8 @@ impl RaftLogStorage<Types> for LogStore {
         self.flushed().await
     }
 
-    /// Does not wait for the disk, which would delay heartbeats. openraft purges only what a durable snapshot covers, and
+    /// Removes the entries up to `through`, without waiting for the disk, which would delay
+    /// heartbeats. That is safe because openraft purges only what a durable snapshot covers, and
     /// [`LogStore::open`] copes with a lost purge.
     async fn purge(&mut self, through: LogId) -> io::Result<()> {
         self.0.log.borrow_mut().purge(through);

@@ -22,10 +22,12 @@ const SNAPSHOT: &str = "snapshot";
 /// Opens or creates the files in `path`, and checks that they belong together.
 pub(crate) async fn open(path: &Path, node_id: i32) -> io::Result<(LogStore, SnapshotStore)> {
     create_durably(path).await?;
-    // A killed process may have renamed a file without syncing the directory.
+    // Sync the directory, because a killed process may have renamed a file without doing so.
     dir::sync(path).await?;
+
     let snapshots = SnapshotStore::open(path).await?;
     let snapshot_end = snapshots.last_log_id();
+
     if !dir::exists(&path.join(LOG)).await? {
         if snapshot_end.is_some() {
             return Err(corrupt("the log file is missing"));
@@ -58,6 +60,7 @@ async fn create_durably(path: &Path) -> io::Result<()> {
         }
         unsynced.push(parent);
     }
+
     dir::create_all(path).await?;
     for created in unsynced {
         sync_parent(created).await?;
@@ -66,7 +69,9 @@ async fn create_durably(path: &Path) -> io::Result<()> {
 }
 
 async fn sync_parent(path: &Path) -> io::Result<()> {
-    let parent = path.parent().filter(|it| !it.as_os_str().is_empty());
+    let parent = path
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty());
     dir::sync(parent.unwrap_or(Path::new("."))).await
 }
 

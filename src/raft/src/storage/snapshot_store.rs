@@ -1,5 +1,7 @@
-//! The latest snapshot. Its file has one frame with the version and the metadata and one with the state, and is only ever
-//! replaced as a whole.
+//! The latest snapshot.
+//!
+//! Its file has two frames: the first holds the format version and the snapshot's metadata, and the
+//! second holds the state. The file is only ever replaced as a whole.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -57,6 +59,7 @@ impl SnapshotStore {
             let message = format!("a snapshot of {bytes} bytes exceeds {SNAPSHOT_BYTES_MAX}");
             return Err(io::Error::other(message));
         }
+
         loop {
             match self.try_save(snapshot).await {
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
@@ -68,7 +71,7 @@ impl SnapshotStore {
         }
     }
 
-    /// Waits for a write in progress, and fails later ones.
+    /// Waits for any write in progress, and makes later writes fail.
     pub(crate) async fn close(&self) {
         self.closed.set(true);
         drop(self.writing.acquire(1).await);
@@ -82,6 +85,7 @@ impl SnapshotStore {
         if snapshot.meta.last_log_id < self.last_log_id() {
             return Ok(());
         }
+
         if let Err(error) = write_replacement(&self.dir, snapshot).await {
             frame::remove_replacement(&self.dir, SNAPSHOT).await?;
             return Err(error);
@@ -97,6 +101,7 @@ async fn write_replacement(dir: &Path, snapshot: &Snapshot) -> io::Result<()> {
     header.u16(VERSION);
     snapshot.meta.encode(&mut header);
     let header = header.as_slice();
+
     let class = IoClass::Maintenance;
     let file = frame::create_replacement(dir, SNAPSHOT).await?;
     frame::write(&file, class, 0, header).await?;
@@ -109,6 +114,7 @@ async fn write_replacement(dir: &Path, snapshot: &Snapshot) -> io::Result<()> {
 async fn read(path: &Path) -> io::Result<Snapshot> {
     let file = File::open(path, OpenOptions::READ).await?;
     let size = file.size().await?;
+
     let header = frame::read(&file, 0, size).await?;
     let mut r = Reader::new(&header);
     let version = r.u16().map_err(corrupt)?;
@@ -118,6 +124,7 @@ async fn read(path: &Path) -> io::Result<Snapshot> {
     }
     let meta = SnapshotMeta::decode(&mut r).map_err(corrupt)?;
     r.finish().map_err(corrupt)?;
+
     let snapshot = frame::read(&file, frame::size(&header), size).await?;
     file.close().await;
     Ok(Snapshot { meta, snapshot })
