@@ -1,4 +1,11 @@
 //! One shard's handle to a cluster's objects.
+//!
+//! [`Bucket`] sits between the raw requests of [`Client`] and the rest of the crate. It gives each
+//! object its name, finds the topic's key, seals or verifies the [`envelope`], and decodes
+//! manifests, pages and indexes.
+//!
+//! A segment's records are stored in *pieces*, each of which is one object, and each piece is
+//! sealed in *chunks*. [`Bucket::read_range`] downloads the whole chunks that overlap a range.
 
 use std::fmt;
 use std::ops::Range;
@@ -26,8 +33,8 @@ use crate::{Manifest, PageRef, RemoteConfig, RemoteError, RemoteSegment, Segment
 pub(crate) const MANIFEST_BYTES_MAX: u64 = 16 << 20;
 /// The largest contents of any other object that is read whole, and the largest range of a segment.
 pub(crate) const OBJECT_BYTES_MAX: u64 = 1 << 30;
-/// The size from which a shard loads only one whole object at a time. Only very many aborted transactions or producers
-/// make an index or a producer state this large.
+/// The size from which a shard loads only one whole object at a time. An index or a producer state
+/// is this large only if it has very many aborted transactions or producers.
 const LARGE_OBJECT_BYTES: u64 = 2 << 20;
 /// The maximum number of lookups of the latest manifest, which a writer may delete between the listing and the get.
 const LOAD_ATTEMPTS: usize = 5;
@@ -50,6 +57,23 @@ struct Inner {
     upload_memory: UploadMemory,
     /// Held while an object of at least [`LARGE_OBJECT_BYTES`] is loaded.
     large_load: Semaphore,
+}
+
+/// Frames as they are stored, with the key that opens them.
+struct Download {
+    stored: Bytes,
+    /// `None` if objects are not encrypted.
+    key: Option<DataKey>,
+}
+
+/// The chunks that [`Bucket::read_range`] has downloaded from one piece.
+struct PiecePart {
+    /// The piece's number in its segment.
+    piece: u64,
+    name: String,
+    /// The positions of the chunks' contents within the piece.
+    chunks: Range<u64>,
+    download: Download,
 }
 
 impl fmt::Debug for Bucket {
@@ -147,8 +171,9 @@ impl Bucket {
         Ok(self.manifest_numbers(tp).await?.pop())
     }
 
-    /// Loads a partition's latest manifest, if it has one, in two round trips. If that manifest is corrupt, this fails:
-    /// an older one would lack segments whose local copies are gone.
+    /// Loads a partition's latest manifest, if it has one, in two round trips. If that manifest is
+    /// corrupt, this fails instead of falling back to an older manifest, which would lack segments
+    /// whose local copies are gone.
     pub async fn load_manifest(
         &self,
         tp: TopicPartition,
@@ -167,7 +192,8 @@ impl Bucket {
         }))
     }
 
-    /// Loads a partition's latest manifest, and returns `None` only if the partition has no objects at all.
+    /// Loads a partition's latest manifest, and returns `None` only if the partition has no objects
+    /// at all.
     ///
     /// # Errors
     /// [`RemoteError::Missing`] if it has other objects. A writer stores a manifest first, so the manifests were lost.
@@ -178,11 +204,13 @@ impl Bucket {
         if let Some(manifest) = self.load_manifest(tp).await? {
             return Ok(Some(manifest));
         }
+
+        // There is no manifest, so check that there is nothing else either.
         let names = self.names(tp);
         let mut listing = self.client().list(&names.directory);
         while let Some(listed) = listing.next_page().await? {
             if listed.iter().any(|name| names.parse(name).is_some()) {
-                // The first manifest may have been written just now.
+                // Look again, because the first manifest may have been written just now.
                 let manifest = self.load_manifest(tp).await?;
                 return manifest
                     .map(Some)
@@ -192,8 +220,11 @@ impl Bucket {
         Ok(None)
     }
 
-    /// Loads a manifest without a listing. Only the last three exist, so [`RemoteError::Missing`] is normal here, and is
-    /// not counted. Under an older number there may briefly be a fenced writer's uncommitted manifest.
+    /// Loads a manifest by number, without a listing.
+    ///
+    /// Only the last three manifests exist, so [`RemoteError::Missing`] is normal here, and is not
+    /// counted as a failure. An older number may briefly hold a fenced writer's uncommitted
+    /// manifest.
     pub async fn load_manifest_number(
         &self,
         tp: TopicPartition,
@@ -260,8 +291,9 @@ impl Bucket {
         .await
     }
 
-    /// Downloads and verifies up to 1 GiB of a segment's record bytes, with one get per piece. The result is shorter than
-    /// `range` only at the segment's end. It keeps the [chunks](CHUNK_BYTES) that it overlaps in memory.
+    /// Downloads and verifies up to 1 GiB of a segment's record bytes, with one get per piece. The
+    /// result is shorter than `range` only at the segment's end. It keeps all the
+    /// [chunks](CHUNK_BYTES) that it overlaps in memory.
     pub async fn read_range(
         &self,
         tp: TopicPartition,
@@ -277,43 +309,54 @@ impl Bucket {
                 "the range {range:?} is too large"
             )));
         }
+
+        // Download the whole chunks that overlap the range, from all pieces concurrently.
         let pieces = range.start / segment.piece_bytes..range.end.div_ceil(segment.piece_bytes);
-        let first_start = chunks_in_piece(segment, pieces.start, &range).start;
-        let skipped = (range.start % segment.piece_bytes - first_start) as usize;
+        let first_chunk_start = chunks_in_piece(segment, pieces.start, &range).start;
         let names = self.names(tp);
         let is_encrypted = self.config().keys.is_some();
         let downloads = stream::iter(pieces).map(|piece| {
             let name = names.piece(segment, piece);
             let chunks = chunks_in_piece(segment, piece, &range);
             async move {
-                let [start, end] = [chunks.start, chunks.end]
-                    .map(|bytes| envelope::stored_bytes(bytes, is_encrypted));
+                let start = envelope::stored_bytes(chunks.start, is_encrypted);
+                let end = envelope::stored_bytes(chunks.end, is_encrypted);
                 let found = self.download(tp.topic, &name, start..end).await?;
-                let (stored, key) = found.ok_or_else(|| self.missing(&name))?;
-                if stored.len() as u64 != end - start {
+                let download = found.ok_or_else(|| self.missing(&name))?;
+                if download.stored.len() as u64 != end - start {
                     return Err(self.corrupt(&name, "it is truncated"));
                 }
-                Ok((piece, name, chunks, stored, key))
+                Ok(PiecePart {
+                    piece,
+                    name,
+                    chunks,
+                    download,
+                })
             }
         });
-        let downloads: Vec<_> = downloads.buffered(CONCURRENT_GETS).try_collect().await?;
-        let content_bytes: u64 = downloads
+        let parts: Vec<PiecePart> = downloads.buffered(CONCURRENT_GETS).try_collect().await?;
+
+        // Verify the chunks, and join their contents in one buffer.
+        let content_bytes: u64 = parts
             .iter()
-            .map(|(_, _, chunks, ..)| chunks.end - chunks.start)
+            .map(|part| part.chunks.end - part.chunks.start)
             .sum();
         let mut contents = Vec::with_capacity(content_bytes as usize + TAG_BYTES);
-        for (piece, name, chunks, stored, key) in downloads {
+        for part in parts {
             let frames = Frames {
-                name: &name,
-                stored: &stored,
-                first_chunk: chunks.start / CHUNK_BYTES as u64,
-                reaches_end: chunks.end == piece_len(segment, piece),
+                name: &part.name,
+                stored: &part.download.stored,
+                first_chunk: part.chunks.start / CHUNK_BYTES as u64,
+                reaches_end: part.chunks.end == piece_len(segment, part.piece),
             };
             frames
-                .open(key.as_ref(), &mut contents)
+                .open(part.download.key.as_ref(), &mut contents)
                 .await
                 .map_err(|error| self.client().report(error))?;
         }
+
+        // Cut off the parts of the first and the last chunk that are outside the range.
+        let skipped = (range.start % segment.piece_bytes - first_chunk_start) as usize;
         Ok(Bytes::from(contents).slice(skipped..skipped + (range.end - range.start) as usize))
     }
 
@@ -367,6 +410,7 @@ impl Bucket {
         let client = self.client();
         client.delete(&client.names.key(topic)).await?;
         self.inner.keys.remove(topic);
+
         let directory = client.names.topic(topic);
         let mut listing = client.list(&directory);
         let mut deleted = 0;
@@ -470,25 +514,27 @@ impl Bucket {
         topic: Uuid,
         name: &str,
         range: Range<u64>,
-    ) -> Result<Option<(Bytes, Option<DataKey>)>, RemoteError> {
+    ) -> Result<Option<Download>, RemoteError> {
         let client = self.client();
         let keys = &self.inner.keys;
         let (stored, key) = join(client.get(name, range), keys.find(client, topic)).await;
         let Some(stored) = stored? else {
             return Ok(None);
         };
-        // An unencrypted object explains a missing key, so it is reported first.
+
+        // Check the header before the key, because an unencrypted object explains why the key is missing.
         envelope::check_header(name, &stored, client.config.keys.is_some())
             .map_err(|error| client.report(error))?;
         let key = match key? {
             Some(key) => Some(key),
-            // Both objects may have been created between the two gets.
+            // Look again, because both the key and the object may have been created between the two gets.
             None => keys.require(client, topic).await?,
         };
-        Ok(Some((stored, key)))
+        Ok(Some(Download { stored, key }))
     }
 
-    /// Loads a whole object, if it exists. One above `max_bytes` lacks its last frame, and so is corrupt.
+    /// Loads a whole object, if it exists. An object above `max_bytes` is read without its last
+    /// frame, and so is reported as corrupt.
     fn find_object<'a>(
         &'a self,
         topic: Uuid,
@@ -496,22 +542,27 @@ impl Bucket {
         max_bytes: u64,
     ) -> LocalBoxFuture<'a, Result<Option<Bytes>, RemoteError>> {
         Box::pin(async move {
-            let limit = envelope::stored_bytes(max_bytes, self.config().keys.is_some());
+            // Most objects are small, and the first get returns all of them.
             let mut found = self.download(topic, name, 0..LARGE_OBJECT_BYTES).await?;
+
+            // A large object is downloaded again, one at a time per shard. Free its first part before waiting.
+            let large_part =
+                found.take_if(|download| download.stored.len() as u64 == LARGE_OBJECT_BYTES);
+            let is_large = large_part.is_some();
+            drop(large_part);
             let mut _permit = None;
-            if found
-                .take_if(|(stored, _)| stored.len() as u64 == LARGE_OBJECT_BYTES)
-                .is_some()
-            {
+            if is_large {
+                let limit = envelope::stored_bytes(max_bytes, self.config().keys.is_some());
                 _permit = Some(self.inner.large_load.acquire(1).await);
                 found = self.download(topic, name, 0..limit).await?;
             }
-            let Some((stored, key)) = found else {
+            let Some(Download { stored, key }) = found else {
                 return Ok(None);
             };
+
             let contents = envelope::open(name, key.as_ref(), &stored).await;
             if contents.is_err() {
-                // The cached key may be outdated. The caller's retry then succeeds.
+                // Reload the key, so that the caller's retry succeeds if the cached key was outdated.
                 let _ = self.inner.keys.load(self.client(), topic).await;
             }
             contents
@@ -520,6 +571,7 @@ impl Bucket {
         })
     }
 
+    /// Loads a whole object that must exist.
     async fn get_object(
         &self,
         topic: Uuid,

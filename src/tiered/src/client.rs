@@ -1,4 +1,8 @@
 //! Requests to the object store, with timeouts, retries, counters and failure logs.
+//!
+//! A [`Client`] moves stored bytes, and knows nothing about their format. Every request goes
+//! through [`Client::request`]. Before a shard's first put, the client probes that the store
+//! honours create-only puts, because fencing depends on them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,14 +21,17 @@ use crate::{RemoteConfig, RemoteError, envelope};
 
 /// The pauses before the retries of a request that found the store unavailable. Longer outages are left to callers.
 const RETRY_BACKOFFS: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(250)];
+/// The time without a response after which a request is reported as slow.
 const SLOW_REQUEST: Duration = Duration::from_secs(10);
 /// The least time between two log messages about the same condition.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// The empty object with which [`Client::probe`] tests the store.
 const PROBE_OBJECT: &str = "probe";
 const CONCURRENT_DELETES: usize = 16;
 /// The most names that [`Client::list_all`] returns. Beyond it, the listing fails.
 const LISTED_NAMES_MAX: usize = 1 << 20;
-/// The most pages of one listing, which then fails. Full pages of 16 MiB pieces would name more than a petabyte.
+/// The most pages of one listing, beyond which it fails. That many full pages of 16 MiB pieces
+/// would name more than a petabyte.
 const LISTED_PAGES_MAX: u32 = 100_000;
 
 /// One shard's access to the stored bytes of a cluster's objects.
@@ -37,9 +44,11 @@ pub(crate) struct Client {
 /// What a shard's clients of all lanes know about the store.
 #[derive(Default)]
 pub(crate) struct StoreStatus {
+    /// Whether the store is known to honour create-only puts.
     has_passed_probe: Cell<bool>,
     last_logged: RefCell<BTreeMap<Counter, Instant>>,
-    /// The time of the last error that no retry hid.
+    /// The time of the last error that was returned to a caller, as opposed to being retried
+    /// successfully.
     pub(crate) failed_at: Cell<Option<Instant>>,
     /// The last time that a request exceeded [`SLOW_REQUEST`].
     pub(crate) slow_at: Cell<Option<Instant>>,
@@ -83,6 +92,7 @@ impl Client {
         if !is_transient {
             self.status.failed_at.set(Some(now()));
         }
+
         if let Some((counter, message)) = error.condition()
             && self.count_condition(counter)
         {
@@ -96,7 +106,8 @@ impl Client {
         error
     }
 
-    /// Awaits one attempt of a request.
+    /// Awaits one attempt of a request. Reports the attempt if it is slow, and abandons it at the
+    /// request timeout.
     async fn attempt<T>(
         &self,
         name: &str,
@@ -113,6 +124,7 @@ impl Client {
             }
             response.await
         };
+
         timeout(Duration::from_millis(timeout_ms), watched)
             .await
             .unwrap_or_else(|_| {
@@ -123,7 +135,8 @@ impl Client {
             })
     }
 
-    /// Sends a request with retries. Reports every failure, except one of the `expected` kind.
+    /// Sends a request with retries. Counts and logs every failure, except failures of the
+    /// `expected` kind.
     async fn request<T>(
         &self,
         counter: Counter,
@@ -158,13 +171,9 @@ impl Client {
         range: Range<u64>,
     ) -> Result<Option<Bytes>, RemoteError> {
         let send = || self.config.store.get(name, range.clone());
+        let expected = Some(ObjectErrorKind::NotFound);
         match self
-            .request(
-                Counter::RemoteGetRequests,
-                name,
-                Some(ObjectErrorKind::NotFound),
-                send,
-            )
+            .request(Counter::RemoteGetRequests, name, expected, send)
             .await
         {
             Ok(bytes) => {
@@ -206,13 +215,9 @@ impl Client {
         mode: PutMode,
     ) -> Result<bool, RemoteError> {
         let send = || self.config.store.put(name, frames.to_vec(), mode);
+        let expected = Some(ObjectErrorKind::AlreadyExists);
         match self
-            .request(
-                Counter::RemotePutRequests,
-                name,
-                Some(ObjectErrorKind::AlreadyExists),
-                send,
-            )
+            .request(Counter::RemotePutRequests, name, expected, send)
             .await
         {
             Ok(()) => {
@@ -228,6 +233,8 @@ impl Client {
     async fn probe(&self) -> Result<(), RemoteError> {
         let name = self.names.cluster_object(PROBE_OBJECT);
         let frames = envelope::seal(&name, None, &[]).await;
+
+        // The first put may create the object. The second must then be rejected.
         for _ in 0..2 {
             if !self.send_put(&name, &frames, PutMode::Create).await? {
                 self.status.has_passed_probe.set(true);
@@ -257,8 +264,7 @@ impl Client {
         }
     }
 
-    /// Writes an object, and succeeds only if it then has these bytes. A rejection does not tell: it may be caused by an
-    /// earlier attempt whose response was lost, or by a concurrent put that later fails.
+    /// Writes an object, and succeeds only if the object then has these bytes.
     pub(crate) async fn write(
         &self,
         name: &str,
@@ -268,17 +274,17 @@ impl Client {
         if self.put(name, frames, mode).await? {
             return Ok(());
         }
-        let conflict = || {
-            self.report(RemoteError::Conflict {
-                object: name.to_owned(),
-            })
-        };
-        // One frame at a time, so that a piece is not in memory twice. The last frame is marked as such.
+
+        // A rejected put does not say whose object is there. It may be from an earlier attempt whose response was lost, or
+        // from a concurrent put that later fails, so read it back. Comparing one frame at a time keeps a piece from being in
+        // memory twice, and is enough because the last frame is marked as such.
         let mut position = 0;
         for frame in frames {
             let end = position + frame.len() as u64;
             if self.get(name, position..end).await?.as_ref() != Some(frame) {
-                return Err(conflict());
+                return Err(self.report(RemoteError::Conflict {
+                    object: name.to_owned(),
+                }));
             }
             position = end;
         }
@@ -357,6 +363,7 @@ pub(crate) fn total_bytes(frames: &[Bytes]) -> u64 {
 pub(crate) struct Listing<'a> {
     client: &'a Client,
     directory: &'a str,
+    /// The position from which the next page continues.
     after: Option<String>,
     pages: u32,
     is_done: bool,
@@ -375,6 +382,7 @@ impl Listing<'_> {
             }));
         }
         self.pages += 1;
+
         let send = || {
             self.client
                 .config
@@ -385,6 +393,7 @@ impl Listing<'_> {
             .client
             .request(Counter::RemoteListRequests, self.directory, None, send)
             .await?;
+
         self.is_done = page.next.is_none();
         self.after = page.next;
         Ok(Some(

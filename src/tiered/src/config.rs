@@ -5,6 +5,9 @@ use std::sync::Arc;
 use tailwater_encryption::MasterKeys;
 use tailwater_shards::object_store::ObjectStore;
 
+/// The highest age at which the active segment of a diskless partition is rolled.
+const DISKLESS_ROLL_MS_MAX: u64 = 600_000;
+
 /// The bucket of a broker, and the sizes and intervals with which it is used. All may change between restarts, except
 /// that a cluster's objects are either all encrypted or all unencrypted.
 #[derive(Debug, Clone)]
@@ -67,9 +70,10 @@ impl RemoteConfig {
         }
     }
 
-    /// Returns [`Self::roll_ms`] for a diskless partition: at most ten minutes, because a takeover replays the rest.
+    /// Returns [`Self::roll_ms`] for a diskless partition. It is at most ten minutes, because a
+    /// takeover must replay all records that are not in a segment yet.
     pub fn diskless_roll_ms(&self) -> u64 {
-        self.roll_ms.min(600_000)
+        self.roll_ms.min(DISKLESS_ROLL_MS_MAX)
     }
 
     /// Returns the most bytes that wait for a shard's journal. They are in addition to [`Self::memory_bytes`].

@@ -16,7 +16,8 @@ use tailwater_shards::{random_secret, yield_now};
 
 use crate::RemoteError;
 
-/// The contents of each frame but an object's last. Ranged reads download whole chunks.
+/// The size of the contents in each frame except an object's last. Ranged reads download whole
+/// chunks.
 pub const CHUNK_BYTES: usize = 256 << 10;
 
 const MAGIC: [u8; 4] = *b"TWOB";
@@ -26,6 +27,10 @@ const PRERELEASE_VERSION: u8 = 1;
 pub(crate) const HEADER_BYTES: usize = 8;
 const SALT_BYTES: usize = 32;
 const CRC_BYTES: usize = 4;
+
+/// The values of the header's cipher byte.
+const UNENCRYPTED: u8 = 0;
+const ENCRYPTED: u8 = 1;
 
 type Salt = [u8; SALT_BYTES];
 
@@ -44,12 +49,12 @@ pub(crate) fn stored_bytes(content_bytes: u64, is_encrypted: bool) -> u64 {
     content_bytes + content_bytes.div_ceil(CHUNK_BYTES as u64) * overhead_bytes(is_encrypted) as u64
 }
 
+/// Returns the CRC-32C of an unencrypted chunk and of its place in its object.
 fn checksum(name: &str, number: u64, is_last: bool, chunk: &[u8]) -> [u8; CRC_BYTES] {
-    let parts: [&[u8]; 3] = [&number.to_le_bytes(), &[u8::from(is_last)], chunk];
-    parts
-        .into_iter()
-        .fold(crc32c(name.as_bytes()), crc32c_append)
-        .to_le_bytes()
+    let mut crc = crc32c(name.as_bytes());
+    crc = crc32c_append(crc, &number.to_le_bytes());
+    crc = crc32c_append(crc, &[u8::from(is_last)]);
+    crc32c_append(crc, chunk).to_le_bytes()
 }
 
 /// The encoder of one object. It draws its own salt and numbers the chunks itself, so no nonce is used twice.
@@ -74,7 +79,11 @@ impl Sealer {
 
     /// Starts a frame in an empty buffer. The caller then appends the chunk.
     pub(crate) fn begin_frame(&self, mut frame: BytesMut) -> BytesMut {
-        let cipher = u8::from(self.cipher.is_some());
+        let cipher = if self.cipher.is_some() {
+            ENCRYPTED
+        } else {
+            UNENCRYPTED
+        };
         frame.extend_from_slice(&MAGIC);
         frame.extend_from_slice(&[VERSION, cipher, !VERSION, !cipher]);
         if let Some((salt, _)) = &self.cipher {
@@ -133,6 +142,7 @@ pub(crate) fn check_header<'a>(
     if version != !not_version || cipher != !not_cipher {
         return Err(invalid());
     }
+
     if version == PRERELEASE_VERSION {
         return Err(RemoteError::PrereleaseFormat {
             object: name.to_owned(),
@@ -144,16 +154,17 @@ pub(crate) fn check_header<'a>(
             version,
         });
     }
-    match (cipher, has_key) {
-        (0, false) | (1, true) => Ok(rest),
-        (0, true) => Err(RemoteError::wrong_key(
+
+    match cipher {
+        UNENCRYPTED if has_key => Err(RemoteError::wrong_key(
             name,
             "it is not encrypted, but --encryption-key is set",
         )),
-        (1, false) => Err(RemoteError::wrong_key(
+        ENCRYPTED if !has_key => Err(RemoteError::wrong_key(
             name,
             "it is encrypted; set --encryption-key",
         )),
+        UNENCRYPTED | ENCRYPTED => Ok(rest),
         _ => Err(invalid()),
     }
 }
@@ -177,20 +188,19 @@ impl Frames<'_> {
         output: &mut Vec<u8>,
     ) -> Result<(), RemoteError> {
         let name = self.name;
+        let frame_bytes_max = CHUNK_BYTES + overhead_bytes(key.is_some());
         let mut cipher: Option<(Salt, ObjectCipher)> = None;
         let mut stored = self.stored;
         let mut number = self.first_chunk;
         loop {
             let corrupt =
                 move |problem| RemoteError::corrupt(name, format!("chunk {number} {problem}"));
-            let (frame, rest) = stored.split_at(
-                stored
-                    .len()
-                    .min(CHUNK_BYTES + overhead_bytes(key.is_some())),
-            );
+            let (frame, rest) = stored.split_at(stored.len().min(frame_bytes_max));
             let is_last = self.reaches_end && rest.is_empty();
             let body = check_header(name, frame, key.is_some())?;
+
             if let Some(key) = key {
+                // Decrypt in place at the end of `output`. All frames of an object must have the same salt.
                 let (salt, sealed) = body
                     .split_first_chunk()
                     .ok_or_else(|| corrupt("is truncated"))?;
@@ -212,11 +222,12 @@ impl Frames<'_> {
                 }
                 output.extend_from_slice(chunk);
             }
+
             if rest.is_empty() {
                 return Ok(());
             }
             stored = rest;
-            number = number + 1;
+            number += 1;
             yield_now().await;
         }
     }

@@ -53,7 +53,8 @@ pub enum RemoteError {
         /// The other writer's object.
         object: String,
     },
-    /// An object needs a master key that is not configured, or is unencrypted although one is.
+    /// An object needs a master key that is not configured, or is unencrypted although a master key
+    /// is configured.
     #[error("cannot read object {object}: {detail}")]
     WrongKey {
         /// The object's name.
@@ -165,7 +166,8 @@ pub(crate) enum FormatError {
 
 /// Fails with `problem` unless `condition` holds.
 pub(crate) fn ensure(condition: bool, problem: &'static str) -> Result<(), FormatError> {
-    condition
-        .then_some(())
-        .ok_or(FormatError::Inconsistent(problem))
+    if !condition {
+        return Err(FormatError::Inconsistent(problem));
+    }
+    Ok(())
 }

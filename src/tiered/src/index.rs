@@ -31,7 +31,8 @@ pub struct IndexEntry {
 pub struct SegmentIndex {
     /// The first batch, and then about one batch per chunk, in order.
     pub entries: Vec<IndexEntry>,
-    /// All aborted transactions that overlap the segment, including those whose marker is in a later one.
+    /// All aborted transactions that overlap the segment, including those whose marker is in a
+    /// later segment.
     pub aborted: Vec<AbortedTransaction>,
 }
 
@@ -45,6 +46,7 @@ impl SegmentIndex {
             writer.u64(entry.position);
             writer.i64(entry.max_timestamp_before);
         }
+
         writer.count(self.aborted.len());
         for step in self.aborted.chunks(TRANSACTIONS_PER_STEP) {
             for transaction in step {
@@ -57,12 +59,12 @@ impl SegmentIndex {
         writer.into_vec()
     }
 
+    /// Decodes the index of `segment`, and checks that its entries are ordered and inside the
+    /// segment.
     pub(crate) async fn decode(bytes: &[u8], segment: &RemoteSegment) -> Result<Self, FormatError> {
         let mut reader = Reader::new(bytes);
-        ensure(
-            reader.clone().count(ENTRY_BYTES)? <= ENTRIES_MAX,
-            "too many entries",
-        )?;
+        let entry_count = reader.clone().count(ENTRY_BYTES)?;
+        ensure(entry_count <= ENTRIES_MAX, "too many entries")?;
         let entries = decode_list(&mut reader, ENTRY_BYTES, |reader| {
             let entry = IndexEntry {
                 offset: reader.i64()?,
@@ -74,19 +76,19 @@ impl SegmentIndex {
             ensure(is_inside, "an entry is outside the segment")?;
             Ok(entry)
         })?;
-        ensure(
-            entries
-                .first()
-                .map_or(segment.bytes, |first| first.position)
-                == 0,
-            "the first batch has no entry",
-        )?;
+
+        // Only an empty segment has no entry at position 0.
+        let first_position = entries
+            .first()
+            .map_or(segment.bytes, |first| first.position);
+        ensure(first_position == 0, "the first batch has no entry")?;
         let is_sorted = entries.is_sorted_by(|a, b| {
             a.offset < b.offset
                 && a.position < b.position
                 && a.max_timestamp_before <= b.max_timestamp_before
         });
         ensure(is_sorted, "the entries are out of order")?;
+
         let count = reader.count(ENTRY_BYTES)?;
         let mut aborted = Vec::with_capacity(count);
         for _ in 0..count {
@@ -104,7 +106,8 @@ impl SegmentIndex {
     }
 }
 
-/// The selection of index entries from a segment's batches.
+/// Selects the index entries from a segment's batches: one for each `interval_bytes` of the
+/// segment.
 pub(crate) struct IndexBuilder {
     pub(crate) entries: Vec<IndexEntry>,
     interval_bytes: u64,
@@ -118,7 +121,7 @@ impl IndexBuilder {
         }
     }
 
-    /// Keeps the entry of a batch if that is the first to start in its interval.
+    /// Keeps the entry of a batch if the batch is the first to start in its interval.
     pub(crate) fn add(&mut self, entry: IndexEntry) {
         let interval = |entry: &IndexEntry| entry.position / self.interval_bytes;
         if self.entries.last().map(interval) == Some(interval(&entry)) {

@@ -1,4 +1,9 @@
-//! Topic keys, which the bucket stores wrapped by the master key. The nil topic ID names the key of cluster objects.
+//! Topic keys, which the bucket stores wrapped by the master key. The nil topic ID names the key of
+//! cluster objects.
+//!
+//! A topic gets a random key before its first object is written, and each shard caches the
+//! unwrapped keys in a [`KeyCache`]. Rotating the master key only rewraps these small key objects,
+//! and leaves the records as they are.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,8 +21,10 @@ use crate::{RemoteError, envelope};
 const CACHED_KEYS_MAX: usize = 16_384;
 const KEY_OBJECT_BYTES_MAX: u64 = 4096;
 
-/// One shard's unwrapped topic keys. Entries do not expire, but can be outdated if the bucket was emptied or appeared
-/// empty for a while, so a writer must [confirm](Self::confirm) its key before anything depends on it.
+/// One shard's unwrapped topic keys.
+///
+/// Entries do not expire, but can be outdated if the bucket was emptied or appeared empty for a
+/// while. A writer must therefore [confirm](Self::confirm) its key before anything depends on it.
 #[derive(Default)]
 pub(crate) struct KeyCache {
     keys: RefCell<BTreeMap<Uuid, DataKey>>,
@@ -50,6 +57,7 @@ impl KeyCache {
             return Ok(None);
         };
         let key = unwrap(client, master, &name, &wrapped)?;
+
         let mut keys = self.keys.borrow_mut();
         if keys.len() >= CACHED_KEYS_MAX && !keys.contains_key(&topic) {
             keys.pop_last();
@@ -73,30 +81,40 @@ impl KeyCache {
         Ok(key)
     }
 
-    /// Like [`Self::require`], but creates the key before a topic's first object. Of concurrent creators, one wins.
+    /// Like [`Self::require`], but creates the key if the topic has no objects yet. If several
+    /// writers do so concurrently, all get the key that was stored first.
     pub(crate) async fn find_or_create(
         &self,
         client: &Client,
         topic: Uuid,
     ) -> Result<Option<DataKey>, RemoteError> {
-        match (self.find(client, topic).await?, &client.config.keys) {
-            (None, Some(master)) => Box::pin(create(client, master, topic)).await?,
-            (key, _) => return Ok(key),
+        let Some(master) = &client.config.keys else {
+            return self.find(client, topic).await;
+        };
+        if let Some(key) = self.find(client, topic).await? {
+            return Ok(Some(key));
         }
+
+        Box::pin(create(client, master, topic)).await?;
         self.require(client, topic).await
     }
 
-    /// Checks that the bucket holds `key`, so that what it encrypts is still readable after a restart. Writes it back if
-    /// its object is gone, because this may be the last copy. Does nothing without encryption.
+    /// Checks that the bucket holds `key`, so that whatever it encrypts is still readable after a
+    /// restart. Writes the key back if its object is gone, because this may be the last copy. Does
+    /// nothing without encryption.
     pub(crate) async fn confirm(
         &self,
         client: &Client,
         topic: Uuid,
         key: Option<&DataKey>,
     ) -> Result<(), RemoteError> {
-        let (Some(master), Some(key)) = (&client.config.keys, key) else {
+        let Some(master) = &client.config.keys else {
             return Ok(());
         };
+        let Some(key) = key else {
+            return Ok(());
+        };
+
         let name = client.names.key(topic);
         match self.load(client, topic).await? {
             Some(stored) if check_value(&stored) == check_value(key) => Ok(()),
@@ -126,7 +144,8 @@ fn check_value(key: &DataKey) -> [u8; TAG_BYTES] {
     ObjectCipher::new(key, &[0; 32], "").seal(0, true, &mut [])
 }
 
-/// Creates a key, unless the topic has objects. Their key may still be recovered, and a topic cannot have two.
+/// Creates a topic's key, unless the topic already has objects. The key of those objects may still
+/// be recovered, and a topic cannot have two keys.
 async fn create(client: &Client, master: &MasterKeys, topic: Uuid) -> Result<(), RemoteError> {
     let directory = if topic.is_nil() {
         client.names.cluster_object("metadata")
@@ -139,11 +158,13 @@ async fn create(client: &Client, master: &MasterKeys, topic: Uuid) -> Result<(),
             return Ok(());
         }
     }
+
     let name = client.names.key(topic);
     let frames = wrap(master, &name, &DataKey::from_bytes(random_secret())).await;
     client.put(&name, &frames, PutMode::Create).await.map(drop)
 }
 
+/// Loads a key object, without unwrapping it.
 async fn load_wrapped(client: &Client, name: &str) -> Result<Option<Bytes>, RemoteError> {
     let Some(stored) = client.get(name, 0..KEY_OBJECT_BYTES_MAX).await? else {
         return Ok(None);
@@ -187,15 +208,18 @@ pub(crate) async fn rotate(client: &Client, master: &MasterKeys) -> Result<u64, 
         is_empty &= names.is_empty();
         for name in names {
             match rewrap(client, master, &name).await {
-                Ok(was_rewrapped) => rewrapped += u64::from(was_rewrapped),
+                Ok(true) => rewrapped += 1,
+                Ok(false) => {}
                 Err(error @ (RemoteError::Corrupt { .. } | RemoteError::WrongKey { .. })) => {
-                    unreadable = Some(error)
+                    unreadable = Some(error);
                 }
                 Err(error) => return Err(error),
             }
         }
     }
-    // Some servers return an empty listing while they shut down. Success would let the operator discard the old key.
+
+    // Distrust an empty listing if the cluster's own key exists. Some servers return empty listings while they shut down,
+    // and a successful rotation would let the operator discard the old master key.
     if is_empty
         && load_wrapped(client, &client.names.key(Uuid::nil()))
             .await?
@@ -207,15 +231,22 @@ pub(crate) async fn rotate(client: &Client, master: &MasterKeys) -> Result<u64, 
             detail,
         }));
     }
-    unreadable.map_or(Ok(rewrapped), Err)
+
+    match unreadable {
+        Some(error) => Err(error),
+        None => Ok(rewrapped),
+    }
 }
 
+/// Wraps one key with the current master key. Returns false if the key is gone or is wrapped with
+/// it already.
 async fn rewrap(client: &Client, master: &MasterKeys, name: &str) -> Result<bool, RemoteError> {
     let wrapped = load_wrapped(client, name).await?;
     let Some(wrapped) = wrapped.filter(|wrapped| !master.is_current(wrapped)) else {
         return Ok(false);
     };
-    let frames = wrap(master, name, &unwrap(client, master, name, &wrapped)?).await;
+    let key = unwrap(client, master, name, &wrapped)?;
+    let frames = wrap(master, name, &key).await;
     client.write(name, &frames, PutMode::Overwrite).await?;
     Ok(true)
 }

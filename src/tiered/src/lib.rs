@@ -34,6 +34,23 @@
 //! # }).unwrap();
 //! ```
 //!
+//! # Restoring from the bucket
+//!
+//! The bucket alone describes each partition, so a restore needs no local state. For a partition whose latest manifest is
+//! number 7:
+//!
+//! ```text
+//!   offset   100              900          1000           1040
+//!            | pages          | segments   | journals     |
+//!            ^ log start                   ^ end offset   ^ last committed record (diskless only)
+//! ```
+//!
+//! 1. [`Bucket::load_manifest`] lists the manifests and loads number 7.
+//! 2. [`ManifestWriter::fence`] writes number 8, after which the old leader can no longer commit a manifest.
+//! 3. Offsets 100 to 999 can stay in the bucket. To copy them, [`Bucket::segments`] finds each segment and a
+//!    [`SegmentReader`] downloads it.
+//! 4. For a diskless partition, a [`JournalReader`] fences the old leader's journal and reads offsets 1000 to 1039.
+//!
 //! # Invariants
 //!
 //! - Every object that a partition's latest manifest references exists.

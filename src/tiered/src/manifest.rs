@@ -1,4 +1,15 @@
 //! Manifests and their pages, and the encoding of both.
+//!
+//! A manifest is rewritten with every commit, so it lists only the newest segments itself. Older
+//! segments move into immutable *pages*, of which the manifest keeps only the totals:
+//!
+//! ```text
+//!   manifest   | page ref | page ref | segment | segment | journal refs
+//!                   |          |
+//!   pages      256 segments   256 segments
+//! ```
+//!
+//! Together they cover the offsets from the log start to the end offset, without gaps.
 
 use tailwater_codec::disk::{Reader, U62_END, Writer};
 use tailwater_record::NO_TIMESTAMP;
@@ -11,6 +22,10 @@ const SEGMENT_ENTRY_BYTES: usize = 72;
 const PAGE_ENTRY_BYTES: usize = 64;
 const EPOCH_ENTRY_BYTES: usize = 12;
 const ABORTED_ENTRY_BYTES: usize = 24;
+
+/// The values of the kind byte, without its flags.
+const KIND_TIERED: u8 = 0;
+const KIND_SNAPSHOT: u8 = 1;
 /// The bit of the kind byte that says that [`Manifest::aborted`] follows the segments.
 const HAS_ABORTED: u8 = 0x80;
 /// The bit of the kind byte that says that [`Manifest::journals`] comes last.
@@ -21,9 +36,9 @@ const PIECES_MAX: u64 = 1 << 20;
 /// The purpose of a partition's remote segments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ManifestKind {
-    /// They are the older part of a tiered log, and may be its only copy.
+    /// The segments are the older part of a tiered log, and may be its only copy.
     Tiered,
-    /// They are a backup of a compacted log.
+    /// The segments are a backup of a compacted log.
     Snapshot,
 }
 
@@ -74,7 +89,8 @@ pub struct PageRef {
 pub struct Manifest {
     /// The version, from 1.
     pub number: u64,
-    /// The number of the manifest with which this one's writer fenced its predecessors.
+    /// The number of the first manifest of this manifest's writer, with which that writer fenced
+    /// its predecessors.
     pub session: u64,
     /// A random value of the writer, so that two writers never produce the same bytes.
     pub nonce: u64,
@@ -90,8 +106,8 @@ pub struct Manifest {
     pub pages: Vec<PageRef>,
     /// The segments after the pages. Empty only if there are no pages.
     pub segments: Vec<RemoteSegment>,
-    /// Transactions that were aborted after their upload, because their markers were lost. Readers add them to those in
-    /// the segments' indexes.
+    /// Transactions that were aborted after their upload, because their markers were lost. Readers
+    /// add them to the aborted transactions in the segments' indexes.
     pub aborted: Vec<AbortedTransaction>,
     /// The journals that continue the segments of a diskless partition, oldest first. Only the last can be open.
     pub journals: Vec<JournalRef>,
@@ -146,39 +162,64 @@ impl Manifest {
     pub(crate) fn validate(&self) -> Result<(), FormatError> {
         ensure((1..=self.number).contains(&self.session), "invalid session")?;
         ensure(is_offset(self.log_start), "invalid log start offset")?;
+
+        // The pages and segments must form one contiguous range that begins with the log start offset.
         ensure(
             self.pages.is_empty() || !self.segments.is_empty(),
             "the last segment is in a page",
         )?;
-        self.segments.iter().try_for_each(RemoteSegment::validate)?;
+        for segment in &self.segments {
+            segment.validate()?;
+        }
         check_contiguous(self.totals())?;
         ensure(
             self.bytes() < U62_END && self.segment_count() < U62_END,
             "the totals are too large",
         )?;
-        let first = self.totals().next();
+        if let Some(first) = self.totals().next() {
+            let contains_start = (first.base_offset..first.end_offset).contains(&self.log_start);
+            ensure(
+                contains_start,
+                "the log start offset is outside the first segment",
+            )?;
+        }
+
+        // Each journal must end after its predecessor. An open journal has no end, so only the last can be open.
+        let mut previous_end = self.end_offset();
+        for journal in &self.journals {
+            let end = journal.end_offset.unwrap_or(i64::MAX);
+            ensure(
+                previous_end < end,
+                "the journals do not continue the segments",
+            )?;
+            previous_end = end;
+        }
+
+        let are_epochs_sorted =
+            self.epochs
+                .is_sorted_by(|(epoch, start), (next_epoch, next_start)| {
+                    epoch < next_epoch && start <= next_start
+                });
+        let are_starts_valid = self.epochs.iter().all(|(_, start)| is_offset(*start));
         ensure(
-            first.is_none_or(|first| {
-                (first.base_offset..first.end_offset).contains(&self.log_start)
-            }),
-            "the log start offset is outside the first segment",
-        )?;
-        let ends = self
-            .journals
-            .iter()
-            .map(|entry| entry.end_offset.unwrap_or(i64::MAX));
-        ensure(
-            [self.end_offset()]
-                .into_iter()
-                .chain(ends)
-                .is_sorted_by(|a, b| a < b),
-            "the journals do not continue the segments",
-        )?;
-        ensure(
-            self.epochs.is_sorted_by(|a, b| a.0 < b.0 && a.1 <= b.1)
-                && self.epochs.iter().all(|(_, start)| is_offset(*start)),
+            are_epochs_sorted && are_starts_valid,
             "invalid leader epochs",
         )
+    }
+
+    /// Returns the byte that holds the kind, and the flags that say which optional lists are present.
+    fn kind_byte(&self) -> u8 {
+        let mut byte = match self.kind {
+            ManifestKind::Tiered => KIND_TIERED,
+            ManifestKind::Snapshot => KIND_SNAPSHOT,
+        };
+        if !self.aborted.is_empty() {
+            byte |= HAS_ABORTED;
+        }
+        if !self.journals.is_empty() {
+            byte |= HAS_JOURNALS;
+        }
+        byte
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -187,24 +228,22 @@ impl Manifest {
         writer.u64(self.session);
         writer.u64(self.nonce);
         writer.i32(self.leader_epoch);
-        let flags = u8::from(!self.aborted.is_empty()) * HAS_ABORTED
-            + u8::from(!self.journals.is_empty()) * HAS_JOURNALS;
-        writer.u8(flags
-            | match self.kind {
-                ManifestKind::Tiered => 0,
-                ManifestKind::Snapshot => 1,
-            });
+        writer.u8(self.kind_byte());
         writer.i64(self.log_start);
         writer.i64(self.max_producer_id);
         writer.i64(self.written_ms);
+
         writer.count(self.epochs.len());
         for (epoch, start_offset) in &self.epochs {
             writer.i32(*epoch);
             writer.i64(*start_offset);
         }
         writer.count(self.pages.len());
-        self.pages.iter().for_each(|page| page.encode(&mut writer));
+        for page in &self.pages {
+            page.encode(&mut writer);
+        }
         writer.raw(&encode_page(&self.segments));
+
         if !self.aborted.is_empty() {
             writer.count(self.aborted.len());
             for transaction in &self.aborted {
@@ -215,9 +254,9 @@ impl Manifest {
         }
         if !self.journals.is_empty() {
             writer.count(self.journals.len());
-            self.journals
-                .iter()
-                .for_each(|entry| entry.encode(&mut writer));
+            for journal in &self.journals {
+                journal.encode(&mut writer);
+            }
         }
         writer.into_vec()
     }
@@ -230,14 +269,15 @@ impl Manifest {
         let nonce = reader.u64()?;
         let leader_epoch = reader.i32()?;
         let kind = reader.u8()?;
+
         let manifest = Self {
             number: stored_number,
             session,
             nonce,
             leader_epoch,
             kind: match kind & !(HAS_ABORTED | HAS_JOURNALS) {
-                0 => ManifestKind::Tiered,
-                1 => ManifestKind::Snapshot,
+                KIND_TIERED => ManifestKind::Tiered,
+                KIND_SNAPSHOT => ManifestKind::Snapshot,
                 _ => return Err(FormatError::Inconsistent("unknown manifest kind")),
             },
             log_start: reader.i64()?,
@@ -248,22 +288,19 @@ impl Manifest {
             })?,
             pages: decode_list(&mut reader, PAGE_ENTRY_BYTES, PageRef::decode)?,
             segments: decode_list(&mut reader, SEGMENT_ENTRY_BYTES, RemoteSegment::decode)?,
-            aborted: match kind & HAS_ABORTED {
-                0 => Vec::new(),
-                _ => decode_list(&mut reader, ABORTED_ENTRY_BYTES, |reader| {
-                    Ok(AbortedTransaction {
-                        producer_id: reader.i64()?,
-                        first_offset: reader.i64()?,
-                        last_offset: reader.i64()?,
-                    })
-                })?,
+            aborted: if kind & HAS_ABORTED == 0 {
+                Vec::new()
+            } else {
+                decode_list(&mut reader, ABORTED_ENTRY_BYTES, decode_aborted)?
             },
-            journals: match kind & HAS_JOURNALS {
-                0 => Vec::new(),
-                _ => decode_list(&mut reader, JournalRef::ENCODED_BYTES, JournalRef::decode)?,
+            journals: if kind & HAS_JOURNALS == 0 {
+                Vec::new()
+            } else {
+                decode_list(&mut reader, JournalRef::ENCODED_BYTES, JournalRef::decode)?
             },
         };
         reader.finish()?;
+
         ensure(
             manifest.number == number,
             "the number differs from the name",
@@ -274,6 +311,7 @@ impl Manifest {
 }
 
 impl RemoteSegment {
+    /// Returns the totals that a page with only this segment would have.
     fn totals(&self) -> PageRef {
         PageRef {
             id: self.id,
@@ -363,9 +401,9 @@ impl PageRef {
 pub(crate) fn encode_page(segments: &[RemoteSegment]) -> Vec<u8> {
     let mut writer = Writer::default();
     writer.count(segments.len());
-    segments
-        .iter()
-        .for_each(|segment| segment.encode(&mut writer));
+    for segment in segments {
+        segment.encode(&mut writer);
+    }
     writer.into_vec()
 }
 
@@ -374,8 +412,12 @@ pub(crate) fn decode_page(bytes: &[u8], page: &PageRef) -> Result<Vec<RemoteSegm
     let mut reader = Reader::new(bytes);
     let mut segments = decode_list(&mut reader, SEGMENT_ENTRY_BYTES, RemoteSegment::decode)?;
     reader.finish()?;
-    segments.iter().try_for_each(RemoteSegment::validate)?;
+    for segment in &segments {
+        segment.validate()?;
+    }
     check_contiguous(segments.iter().map(RemoteSegment::totals))?;
+
+    // The reference may have been narrowed since the page was written.
     segments.retain(|segment| (page.base_offset..page.end_offset).contains(&segment.base_offset));
     ensure(
         PageRef::of(page.id, &segments) == Some(*page),
@@ -391,6 +433,15 @@ fn decode_id(reader: &mut Reader<'_>) -> Result<ObjectId, FormatError> {
     })
 }
 
+fn decode_aborted(reader: &mut Reader<'_>) -> Result<AbortedTransaction, FormatError> {
+    Ok(AbortedTransaction {
+        producer_id: reader.i64()?,
+        first_offset: reader.i64()?,
+        last_offset: reader.i64()?,
+    })
+}
+
+/// Decodes a count and that many entries, each of which takes at least `entry_bytes`.
 pub(crate) fn decode_list<T>(
     reader: &mut Reader<'_>,
     entry_bytes: usize,

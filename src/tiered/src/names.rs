@@ -1,4 +1,12 @@
 //! Object names. Numbers are zero-padded, so that names sort in numeric order.
+//!
+//! ```text
+//!   CLUSTER_ID/keys/TOPIC_ID
+//!   CLUSTER_ID/topics/TOPIC_ID/PARTITION/
+//!       manifests/NUMBER
+//!       pages/OBJECT_ID
+//!       segments/BASE_OFFSET-OBJECT_ID/{0.log, 1.log, ..., index, producers}
+//! ```
 
 use std::fmt;
 
@@ -6,6 +14,9 @@ use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
 use crate::RemoteSegment;
+
+/// The width to which manifest numbers are padded.
+const NUMBER_DIGITS: usize = 20;
 
 /// The identifier of a segment or page within its partition. It is never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -77,7 +88,7 @@ impl PartitionNames {
     }
 
     pub(crate) fn manifest(&self, number: u64) -> String {
-        format!("{}/{number:020}", self.manifests())
+        format!("{}/{number:0NUMBER_DIGITS$}", self.manifests())
     }
 
     pub(crate) fn page(&self, id: ObjectId) -> String {
@@ -114,12 +125,13 @@ impl PartitionNames {
     pub(crate) fn parse(&self, name: &str) -> Option<PartitionObject> {
         let relative = name.strip_prefix(&self.directory)?.strip_prefix('/')?;
         match relative.split_once('/')? {
-            ("manifests", number) if number.len() == 20 => {
+            ("manifests", number) if number.len() == NUMBER_DIGITS => {
                 number.parse().ok().map(PartitionObject::Manifest)
             }
             ("pages", id) => ObjectId::parse(id).map(PartitionObject::Data),
             ("segments", rest) => {
-                let (_base_offset, id) = rest.split_once('/')?.0.split_once('-')?;
+                let (segment, _object) = rest.split_once('/')?;
+                let (_base_offset, id) = segment.split_once('-')?;
                 ObjectId::parse(id).map(PartitionObject::Data)
             }
             _ => None,

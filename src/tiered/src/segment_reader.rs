@@ -7,6 +7,9 @@ use tailwater_storage::TopicPartition;
 
 use crate::{Bucket, CHUNK_BYTES, RemoteError, RemoteSegment};
 
+/// The number of checked bytes that count as one unit of a [`YieldBudget`].
+const BYTES_PER_WORK_UNIT: usize = 4096;
+
 /// A reader of a segment's batches that checks their CRCs and offsets. It buffers one download and one partial batch.
 #[derive(Debug)]
 pub struct SegmentReader {
@@ -34,8 +37,8 @@ impl SegmentReader {
         }
     }
 
-    /// Returns the header of the segment's last batch that starts below offset `end`, if any. Reads only from the index
-    /// entry before it.
+    /// Returns the header of the segment's last batch that starts below offset `end`, if there is
+    /// one. Reading begins at the last index entry below `end`.
     ///
     /// # Errors
     /// If a download fails, or the index or a batch is corrupt.
@@ -49,6 +52,7 @@ impl SegmentReader {
         let Some(entry) = entries.into_iter().rfind(|entry| entry.offset < end) else {
             return Ok(None);
         };
+
         let mut reader = Self::new(bucket, tp, segment);
         let mut last = None;
         reader.position = entry.position;
@@ -56,10 +60,9 @@ impl SegmentReader {
             && let Some(bytes) = reader.next().await?
         {
             let headers = batches(&bytes).flatten().map(|batch| batch.header);
-            last = headers
-                .take_while(|header| header.base_offset < end)
-                .last()
-                .or(last);
+            if let Some(header) = headers.take_while(|header| header.base_offset < end).last() {
+                last = Some(header);
+            }
         }
         Ok(last)
     }
@@ -74,6 +77,7 @@ impl SegmentReader {
             if !batches.is_empty() {
                 return Ok(Some(batches));
             }
+
             if self.position == self.segment.bytes {
                 return if self.buffer.is_empty() {
                     Ok(None)
@@ -81,6 +85,8 @@ impl SegmentReader {
                     Err(self.corrupt(0, "it is incomplete"))
                 };
             }
+
+            // Download the next range, and copy it into the buffer in steps.
             let range =
                 self.position..self.position + self.bucket.config().read_bytes.max(1) as u64;
             let bytes = Box::pin(self.bucket.read_range(self.tp, &self.segment, range)).await?;
@@ -104,6 +110,7 @@ impl SegmentReader {
             let Some(batch) = self.buffer.get(at..at + header.total_bytes()) else {
                 break;
             };
+
             if !crc_is_valid_in_steps(batch, yield_now).await {
                 return Err(self.corrupt(at, "it fails its CRC"));
             }
@@ -113,10 +120,12 @@ impl SegmentReader {
             {
                 return Err(self.corrupt(at, "its offsets are out of order"));
             }
-            at = at + batch.len();
+
+            at += batch.len();
             next_offset = header.next_offset();
-            budget.spend(1 + batch.len() / 4096).await;
+            budget.spend(1 + batch.len() / BYTES_PER_WORK_UNIT).await;
         }
+
         self.next_offset = next_offset;
         Ok(if at == 0 {
             Bytes::new()

@@ -12,7 +12,9 @@ pub struct SegmentCursor {
     bucket: Bucket,
     tp: TopicPartition,
     manifest: Rc<Manifest>,
+    /// The offset after the last segment that was returned.
     offset: i64,
+    /// The remaining segments of the current page.
     loaded: std::vec::IntoIter<RemoteSegment>,
 }
 
@@ -23,16 +25,18 @@ impl SegmentCursor {
     /// If a page cannot be loaded. The call can be retried.
     pub async fn next(&mut self) -> Result<Option<RemoteSegment>, RemoteError> {
         if self.loaded.len() == 0 {
-            self.loaded = self
+            let segments = self
                 .bucket
                 .page_from(self.tp, &self.manifest, self.offset)
-                .await?
-                .into_iter();
+                .await?;
+            self.loaded = segments.into_iter();
         }
-        Ok(self
-            .loaded
-            .next()
-            .inspect(|segment| self.offset = segment.end_offset))
+
+        let next = self.loaded.next();
+        if let Some(segment) = &next {
+            self.offset = segment.end_offset;
+        }
+        Ok(next)
     }
 }
 
@@ -77,6 +81,9 @@ impl Bucket {
         if expired_before_ms.is_none() && excess_bytes == 0 {
             return Ok(start);
         }
+
+        // Moves `start` past a page or a segment if retention allows that, and returns whether it
+        // did.
         let mut try_drop = |bytes: u64, newest_ms: i64, end_offset: i64| {
             let is_dropped = expired_before_ms.is_some_and(|limit| newest_ms < limit)
                 || bytes.max(1) <= excess_bytes;
@@ -86,13 +93,14 @@ impl Bucket {
             }
             is_dropped
         };
+
         for page in &manifest.pages {
-            if !try_drop(page.bytes, page.newest_ms, page.end_offset) {
-                let segments = self.load_page(tp, page).await?;
-                if !segments
-                    .iter()
-                    .all(|segment| try_drop(segment.bytes, segment.newest_ms, segment.end_offset))
-                {
+            if try_drop(page.bytes, page.newest_ms, page.end_offset) {
+                continue;
+            }
+            // The page cannot be dropped whole, but some of its segments may be.
+            for segment in self.load_page(tp, page).await? {
+                if !try_drop(segment.bytes, segment.newest_ms, segment.end_offset) {
                     return Ok(start);
                 }
             }
@@ -105,7 +113,8 @@ impl Bucket {
         Ok(start)
     }
 
-    /// Returns the first segment that ends after `offset`, and those that follow it in the same object.
+    /// Returns the first segment that ends after `offset`, and the segments that follow it in the
+    /// same page or manifest.
     async fn page_from(
         &self,
         tp: TopicPartition,

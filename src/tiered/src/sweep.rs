@@ -1,4 +1,8 @@
 //! The detection and deletion of a partition's orphaned objects.
+//!
+//! An orphan is an object that the latest manifest does not reference, such as a part of an upload
+//! that was never committed, or an object whose deletion failed. [`sweep`] lists the partition's
+//! directory and deletes them.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -10,7 +14,8 @@ use tailwater_storage::TopicPartition;
 use crate::names::PartitionObject;
 use crate::{Bucket, Manifest, ObjectId, RemoteError};
 
-/// The manifests that a partition keeps, so that a reader rarely finds the one that it has just listed deleted.
+/// The number of manifests that a partition keeps, so that a manifest is rarely deleted just after
+/// a reader has listed it.
 const MANIFESTS_KEPT: u64 = 3;
 
 /// Returns whether manifest `number` can be deleted once manifest `latest` is committed.
@@ -25,7 +30,8 @@ pub(crate) struct References {
 }
 
 impl References {
-    /// Loads all of a manifest's pages. If one is unreadable, nothing is known to be an orphan.
+    /// Loads all of a manifest's pages. Fails if a page is unreadable, because no object is then
+    /// known to be an orphan.
     pub(crate) async fn load(
         bucket: &Bucket,
         tp: TopicPartition,
@@ -50,9 +56,11 @@ impl References {
     }
 }
 
-/// Deletes the orphans of the sessions up to that of `manifest`, which must be its session's last so far.
+/// Deletes the orphans of `manifest`'s session and of earlier sessions, and returns their number.
+/// `manifest` must be the last that its session has committed.
 ///
-/// This is safe even for a fenced writer: later manifests derive from this one, and add only objects of later sessions.
+/// This is safe even for a fenced writer: later manifests derive from this one, and add only
+/// objects of later sessions.
 pub(crate) async fn sweep(
     bucket: &Bucket,
     tp: TopicPartition,
@@ -66,6 +74,7 @@ pub(crate) async fn sweep(
         Some(object) => references.is_orphan(object),
         None => false,
     };
+
     let mut listing = bucket.client().list(&names.directory);
     let mut deleted = 0;
     while let Some(listed) = listing.next_page().await? {

@@ -1,7 +1,18 @@
 //! The upload of one segment.
 //!
-//! Record bytes are copied once, into frames that are sealed in place and handed to the store. The task yields after
-//! each frame. A full piece is put by a task of its own while the caller reads the next.
+//! The caller passes batches to [`SegmentUpload::append`], and then calls
+//! [`SegmentUpload::finish`]. The record bytes are cut into *pieces*, each of which becomes one
+//! object, regardless of batch boundaries:
+//!
+//! ```text
+//!   batches   | batch | batch    | batch | batch      |
+//!   pieces    | 0.log                 | 1.log         |
+//!   frames    | chunk | chunk | chunk | chunk | chunk |
+//! ```
+//!
+//! Record bytes are copied once, into frames that are sealed in place and handed to the store. The
+//! task yields after each frame. A full piece is put by a task of its own while the caller reads
+//! the next.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -33,7 +44,8 @@ pub(crate) struct UploadMemory {
     /// uploads cannot deadlock.
     pieces: Semaphore,
     piece_bytes: usize,
-    /// The pool of the running uploads. A buffer is allocated only when it is empty, so the permits bound it too.
+    /// The pool that the running uploads share. A buffer is allocated only when the pool is empty,
+    /// so the permits bound its size too.
     pool: RefCell<Weak<FramePool>>,
 }
 
@@ -49,6 +61,7 @@ impl UploadMemory {
         }
     }
 
+    /// Returns the pool of the running uploads, or a new pool if there are none.
     fn pool(&self) -> Rc<FramePool> {
         let pool = self.pool.borrow().upgrade().unwrap_or_default();
         self.pool.replace(Rc::downgrade(&pool));
@@ -73,8 +86,10 @@ pub struct SegmentUpload {
     /// The totals of the batches appended so far.
     segment: RemoteSegment,
     index: IndexBuilder,
+    /// The piece that is being filled.
     piece: Option<Piece>,
     started_pieces: u64,
+    /// The puts of full pieces that are in flight, oldest first.
     puts: VecDeque<Task<Result<(), RemoteError>>>,
     pool: Rc<FramePool>,
     /// False during an append, and so also after one that failed or was cancelled.
@@ -140,6 +155,8 @@ impl SegmentUpload {
                 "the segment cannot end at offset {end_offset}"
             )));
         }
+
+        // Store the last piece, the index and the producer state concurrently.
         self.put_piece();
         let entries = std::mem::take(&mut self.index.entries);
         let index = SegmentIndex { entries, aborted }.encode().await;
@@ -156,11 +173,13 @@ impl SegmentUpload {
             )
         };
         try_join(put(&index_name, &index), put(&producers_name, &producers)).await?;
+
         if mutant::is(Mutant::ManifestBeforeObjects) {
             self.puts.drain(..).for_each(Task::detach);
         }
         self.wait_for_puts(0).await?;
-        // The last upload frees the pool in steps, because unmapping it at once would stall the shard.
+
+        // The last running upload frees the pool one buffer at a time, because unmapping it at once would stall the shard.
         while Rc::strong_count(&self.pool) == 1 && self.pool.borrow_mut().pop().is_some() {
             yield_now().await;
         }
@@ -171,6 +190,8 @@ impl SegmentUpload {
         })
     }
 
+    /// Marks the upload as unusable until the operation completes. Fails if an earlier operation
+    /// did not complete.
     fn begin_operation(&mut self) -> Result<(), RemoteError> {
         if std::mem::take(&mut self.is_usable) {
             Ok(())
@@ -183,6 +204,7 @@ impl SegmentUpload {
 
     /// Adds the batches to the totals and the index. A header may span slices.
     async fn index_batches(&mut self, slices: &[Bytes]) -> Result<(), RemoteError> {
+        // The header that is being collected, and the bytes of the previous batch's body that are yet to be skipped.
         let mut header = [0; HEADER_BYTES];
         let mut header_len = 0;
         let mut body_left = 0;
@@ -190,11 +212,15 @@ impl SegmentUpload {
         for slice in slices {
             let mut rest = &slice[..];
             while rest.len() > body_left {
-                rest = &rest[std::mem::take(&mut body_left)..];
+                rest = &rest[body_left..];
+                body_left = 0;
+
+                // Collect as much of the next header as this slice has.
                 let len = rest.len().min(HEADER_BYTES - header_len);
                 header[header_len..][..len].copy_from_slice(&rest[..len]);
-                header_len = header_len + len;
+                header_len += len;
                 rest = &rest[len..];
+
                 if header_len == HEADER_BYTES {
                     let parsed = BatchHeader::parse(&header).map_err(RemoteError::invalid)?;
                     self.index_batch(&parsed)?;
@@ -205,6 +231,7 @@ impl SegmentUpload {
             }
             body_left -= rest.len();
         }
+
         if header_len + body_left > 0 {
             return Err(RemoteError::invalid("the last batch is incomplete"));
         }
@@ -220,6 +247,7 @@ impl SegmentUpload {
                 segment.end_offset
             )));
         }
+
         self.index.add(IndexEntry {
             offset,
             position: segment.bytes,
@@ -240,18 +268,24 @@ impl SegmentUpload {
                 Some(piece) => piece,
                 None => Box::pin(self.begin_piece()).await?,
             };
+
+            // If the frame is full, seal it. More bytes follow, so it is not the piece's last.
             let in_chunk = piece.content_bytes % CHUNK_BYTES;
             if in_chunk == 0 && piece.content_bytes > 0 {
                 piece.sealer.end_frame(piece.frame, false);
                 yield_now().await;
                 piece.frame = piece.sealer.begin_frame(self.frame_buffer());
             }
+
             let room = (CHUNK_BYTES - in_chunk).min(piece_bytes - piece.content_bytes);
             let (copied, rest) = bytes.split_at(room.min(bytes.len()));
             piece.frame.extend_from_slice(copied);
             piece.content_bytes += copied.len();
             bytes = rest;
-            if self.piece.insert(piece).content_bytes == piece_bytes {
+
+            let is_full = piece.content_bytes == piece_bytes;
+            self.piece = Some(piece);
+            if is_full {
                 self.put_piece();
                 yield_now().await;
             }
@@ -259,6 +293,7 @@ impl SegmentUpload {
         Ok(())
     }
 
+    /// Returns an empty buffer with room for one frame.
     fn frame_buffer(&self) -> BytesMut {
         let capacity =
             CHUNK_BYTES.min(self.segment.piece_bytes as usize) + envelope::overhead_bytes(true);
@@ -268,10 +303,13 @@ impl SegmentUpload {
             .unwrap_or_else(|| BytesMut::with_capacity(capacity))
     }
 
+    /// Starts the next piece, once this upload may have another put in flight and the shard has the
+    /// memory.
     async fn begin_piece(&mut self) -> Result<Piece, RemoteError> {
         self.wait_for_puts(CONCURRENT_PUTS - 1).await?;
         let key = self.bucket.write_key(self.tp.topic).await?;
         let permit = self.bucket.upload_memory().pieces.acquire(1).await;
+
         let name = self
             .bucket
             .names(self.tp)
@@ -299,17 +337,18 @@ impl SegmentUpload {
         };
         sealer.end_frame(frame, true);
         let (name, frames) = sealer.finish();
+
         let bucket = self.bucket.clone();
         let pool = self.pool.clone();
         self.puts.push_back(spawn("remote put", async move {
             let result = bucket.client().write(&name, &frames, PutMode::Create).await;
-            // The store may still hold the frames of a request that timed out.
-            for mut buffer in frames
-                .into_iter()
-                .filter_map(|frame| frame.try_into_mut().ok())
-            {
-                buffer.clear();
-                pool.borrow_mut().push(buffer);
+
+            // Return the buffers to the pool, except any that the store still holds for a request that timed out.
+            for frame in frames {
+                if let Ok(mut buffer) = frame.try_into_mut() {
+                    buffer.clear();
+                    pool.borrow_mut().push(buffer);
+                }
             }
             drop(permit);
             result

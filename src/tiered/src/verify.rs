@@ -1,4 +1,9 @@
 //! The consistency check of a cluster's objects. It only reads, and tolerates concurrent writers.
+//!
+//! [`Bucket::verify`] loads each partition's latest manifest, downloads everything that it
+//! references, and compares the batches with the index and the manifest. A running leader may
+//! delete objects meanwhile, so a missing object counts as a problem only if the latest manifest
+//! still references it.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -20,6 +25,7 @@ use crate::{
 const LISTED_MAX: usize = 10_000;
 const CONCURRENT_SEGMENTS: usize = 8;
 const CONCURRENT_LISTINGS: usize = 16;
+/// The most times that a partition's journals are read, if its manifest keeps changing.
 const JOURNAL_ATTEMPTS_MAX: usize = 5;
 
 /// The result of [`Bucket::verify`].
@@ -51,7 +57,8 @@ pub struct BucketReport {
 }
 
 impl BucketReport {
-    /// Records an error that is about an object. Returns any other, because it makes the check incomplete.
+    /// Records an error that is about an object. Any other error is returned, because it makes the
+    /// check incomplete.
     fn add_problem(&mut self, error: RemoteError) -> Result<(), RemoteError> {
         use RemoteError::{Corrupt, Missing, UnsupportedVersion, WrongKey};
         if !matches!(
@@ -60,7 +67,8 @@ impl BucketReport {
         ) {
             return Err(error);
         }
-        // One unreadable key or page fails several checks.
+
+        // Record each problem once, since one unreadable key or page fails several checks.
         if !self.problems.contains(&error) {
             self.problem_count += 1;
             if self.problems.len() < LISTED_MAX {
@@ -100,7 +108,8 @@ impl BucketReport {
 }
 
 impl Bucket {
-    /// Returns those of a topic's first `count` partitions that have no manifest, in order. Takes one listing for each.
+    /// Returns the partitions among a topic's first `count` that have no manifest, in order. Takes
+    /// one listing for each.
     ///
     /// # Errors
     /// Fails if a listing does.
@@ -135,10 +144,12 @@ impl Bucket {
         let mut report = BucketReport::default();
         for name in self.list_cluster_objects("metadata").await? {
             match self.get_cluster_object(&format!("metadata/{name}")).await {
-                Ok(backup) => report.metadata_backups += u64::from(backup.is_some()),
+                Ok(Some(_)) => report.metadata_backups += 1,
+                Ok(None) => {}
                 Err(error) => report.add_problem(error)?,
             }
         }
+
         for topic in self.topics().await? {
             let mut found = verify_topic(self, topic).await?;
             if found.problem_count > 0 && is_deleted(topic).await {
@@ -164,18 +175,20 @@ fn verify_topic(
                 report: &mut report,
                 journaled: &mut journaled,
             };
-            check
-                .run()
-                .await
-                .or_else(|error| report.add_problem(error))?;
+            if let Err(error) = check.run().await {
+                report.add_problem(error)?;
+            }
         }
+
+        // Check the journals of all partitions together, because they share objects.
         check_journals(bucket, journaled, &mut report).await?;
         Ok(report)
     })
 }
 
-/// Reads the batches that continue the segments of `partitions`. A running leader deletes journal objects that a new
-/// manifest covers, so a failed read is repeated if there is one.
+/// Reads the batches that continue the segments of `partitions`. If a read fails and the partition
+/// has a newer manifest, the read is repeated, because a running leader deletes the journal objects
+/// that a new manifest covers.
 async fn check_journals(
     bucket: &Bucket,
     mut partitions: Vec<TopicPartition>,
@@ -183,6 +196,8 @@ async fn check_journals(
 ) -> Result<(), RemoteError> {
     let mut counts = BTreeMap::new();
     for attempt in 1..=JOURNAL_ATTEMPTS_MAX {
+        // Load the latest manifests, and forget the batches that an earlier attempt counted. This empties `partitions`,
+        // which then collects the partitions to retry.
         let mut manifests = BTreeMap::new();
         for tp in std::mem::take(&mut partitions) {
             counts.remove(&tp);
@@ -194,6 +209,7 @@ async fn check_journals(
         for (tp, manifest) in &manifests {
             report.raise_end_offset(*tp, manifest.end_offset());
         }
+
         let mut reader = JournalReader::new(bucket, JournalAccess::Stored, manifests.clone());
         while let Some((tp, read)) = reader.next().await {
             match read {
@@ -214,16 +230,20 @@ async fn check_journals(
             }
         }
     }
+
     report.journal_batches += counts.values().sum::<u64>();
     Ok(())
 }
 
+/// Returns a report that has all of a topic's objects as orphans.
 async fn list_as_orphans(bucket: &Bucket, topic: Uuid) -> Result<BucketReport, RemoteError> {
     let mut report = BucketReport::default();
     let directory = bucket.client().names.topic(topic);
     let mut listing = bucket.client().list(&directory);
     while let Some(names) = listing.next_page().await? {
-        names.into_iter().for_each(|name| report.add_orphan(name));
+        for name in names {
+            report.add_orphan(name);
+        }
     }
     Ok(report)
 }
@@ -244,19 +264,23 @@ impl PartitionCheck<'_> {
         let Some(manifest) = manifest else {
             return Ok(());
         };
+
         self.report.partitions += 1;
         self.report.raise_end_offset(self.tp, manifest.end_offset());
         if !manifest.journals.is_empty() {
             self.journaled.push(self.tp);
         }
+
         for page in &manifest.pages {
             match self.bucket.load_page(self.tp, page).await {
                 Ok(segments) => self.check_segments(&segments).await?,
                 Err(error) => {
+                    // The error counts only if the latest manifest still has this page.
                     let latest = self.bucket.load_manifest(self.tp).await?;
-                    if latest
-                        .is_some_and(|latest| latest.pages.iter().any(|other| other.id == page.id))
-                    {
+                    let has_page = |manifest: Rc<Manifest>| {
+                        manifest.pages.iter().any(|other| other.id == page.id)
+                    };
+                    if latest.is_some_and(has_page) {
                         self.report.add_problem(error)?;
                     }
                 }
@@ -265,17 +289,18 @@ impl PartitionCheck<'_> {
         self.check_segments(&manifest.segments).await
     }
 
-    /// Lists the orphans. An object of a session that has no manifest shows that the latest manifests were lost.
+    /// Lists the partition's orphans, and checks that its latest manifests have not been lost.
     async fn find_orphans(&mut self, manifest: Option<&Rc<Manifest>>) -> Result<(), RemoteError> {
         let references = match manifest {
             None => None,
             Some(manifest) => match References::load(self.bucket, self.tp, manifest).await {
                 Ok(references) => Some(references),
-                // The check of that page decides whether this is a problem.
+                // A page is unreadable. The check of that page decides whether this is a problem.
                 Err(RemoteError::Missing { .. } | RemoteError::Corrupt { .. }) => None,
                 Err(error) => return Err(error),
             },
         };
+
         let names = self.bucket.names(self.tp);
         let mut listing = self.bucket.client().list(&names.directory);
         let mut last_session = 0;
@@ -285,20 +310,20 @@ impl PartitionCheck<'_> {
                 if let Some(PartitionObject::Data(id)) = object {
                     last_session = last_session.max(id.session);
                 }
-                if object.is_none_or(|object| {
-                    references.as_ref().is_some_and(|all| all.is_orphan(object))
-                }) {
+                let is_orphan = match object {
+                    None => true,
+                    Some(object) => references.as_ref().is_some_and(|all| all.is_orphan(object)),
+                };
+                if is_orphan {
                     self.report.add_orphan(name);
                 }
             }
         }
-        if last_session
-            > self
-                .bucket
-                .latest_manifest_number(self.tp)
-                .await?
-                .unwrap_or(0)
-        {
+
+        // A session begins by writing the manifest with its own number. An object of a session above the latest manifest
+        // therefore shows that manifests were lost.
+        let latest_number = self.bucket.latest_manifest_number(self.tp).await?;
+        if last_session > latest_number.unwrap_or(0) {
             self.report
                 .add_problem(self.bucket.missing(&names.manifest(last_session)))?;
         }
@@ -310,6 +335,7 @@ impl PartitionCheck<'_> {
         let tp = self.tp;
         let checks = stream::iter(segments).map(|segment| check_segment(bucket, tp, segment));
         let results: Vec<_> = checks.buffered(CONCURRENT_SEGMENTS).collect().await;
+
         for (segment, result) in segments.iter().zip(results) {
             match result {
                 Ok(batches) => {
@@ -332,6 +358,7 @@ impl PartitionCheck<'_> {
         if segment.end_offset <= latest.log_start {
             return Ok(true);
         }
+
         match self
             .bucket
             .find_segment(self.tp, &latest, segment.base_offset)
@@ -352,6 +379,7 @@ async fn check_segment(
     tp: TopicPartition,
     segment: &RemoteSegment,
 ) -> Result<u64, RemoteError> {
+    // The producer state is only downloaded, which verifies its envelope.
     bucket.producers(tp, segment).await?;
     let mut entries = bucket
         .load_index(tp, segment)
@@ -359,6 +387,8 @@ async fn check_segment(
         .entries
         .into_iter()
         .peekable();
+
+    // Read the batches, and consume each index entry that matches one. An entry that is left over is wrong.
     let mut reader = SegmentReader::new(bucket, tp, segment);
     let mut count = 0;
     let mut position = 0;
@@ -377,6 +407,7 @@ async fn check_segment(
             max_producer_id = max_producer_id.max(header.producer_id);
         }
     }
+
     let names = bucket.names(tp);
     if let Some(entry) = entries.next() {
         return Err(bucket.corrupt(
@@ -384,7 +415,7 @@ async fn check_segment(
             format!("the entry for offset {} matches no batch", entry.offset),
         ));
     }
-    if (max_timestamp, max_producer_id) != (segment.max_timestamp, segment.max_producer_id) {
+    if max_timestamp != segment.max_timestamp || max_producer_id != segment.max_producer_id {
         return Err(bucket.corrupt(
             &names.segment(segment),
             "its largest timestamp or producer ID differs from the manifest's",

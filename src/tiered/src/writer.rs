@@ -1,4 +1,20 @@
 //! The single writer of a partition's manifests.
+//!
+//! Manifests are numbered, and each is written with a create-only put, so of two writers only one
+//! can write a given number. A new leader takes over by writing the next number, which begins its
+//! *session*:
+//!
+//! ```text
+//!   manifest   5   6         7
+//!   leader A   ok  conflict        A is fenced, because B wrote 6 first
+//!   leader B       ok        ok    session 6
+//! ```
+//!
+//! Old manifests are deleted, so a put can also succeed under a number that has been used before.
+//! [`publish`] therefore lists the manifests after each put.
+//!
+//! A commit writes new objects first, then the manifest, and deletes dropped objects last. A crash
+//! at any point leaves orphans at worst.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -25,7 +41,8 @@ pub struct ManifestEdit {
     pub log_start: i64,
     /// If set, existing segments that end above this offset are dropped.
     pub cut_from: Option<i64>,
-    /// New segments, which this writer began after its last sweep. They must continue the remaining ones.
+    /// New segments, which this writer began after its last sweep. They must continue the segments
+    /// that remain.
     pub append: Vec<RemoteSegment>,
     /// The new value of [`Manifest::epochs`].
     pub epochs: Vec<(i32, i64)>,
@@ -37,7 +54,8 @@ struct Dropped {
     segments: Vec<RemoteSegment>,
     /// Pages that are dropped with all their segments.
     pages: Vec<PageRef>,
-    /// Pages whose segments are now elsewhere.
+    /// Pages of which only the page object is dropped. Their segments are listed in `segments` or
+    /// in the manifest.
     page_objects: Vec<ObjectId>,
 }
 
@@ -60,8 +78,8 @@ pub struct ManifestWriter {
 }
 
 impl ManifestWriter {
-    /// Starts a session by writing the successor of `latest`, after which no earlier writer can commit. If `latest` is
-    /// of another kind, its segments are dropped and left to the next sweep.
+    /// Starts a session by writing the successor of `latest`, after which no earlier writer can
+    /// commit. If `latest` is of another kind, its segments are dropped and left to the next sweep.
     ///
     /// # Errors
     /// [`RemoteError::Conflict`] if `latest` has a higher leader epoch, or is no longer the latest.
@@ -76,6 +94,7 @@ impl ManifestWriter {
         if let Some(newer) = latest.filter(|latest| latest.leader_epoch > leader_epoch) {
             return Err(conflict(bucket, tp, newer.number));
         }
+
         let number = latest.map_or(1, |latest| latest.number + 1);
         let kept = latest.filter(|latest| latest.kind == kind);
         let manifest = Rc::new(Manifest {
@@ -93,6 +112,7 @@ impl ManifestWriter {
             max_producer_id: latest.map_or(NO_PRODUCER_ID, |latest| latest.max_producer_id),
             written_ms: wall_clock_ms(),
         });
+
         let key = bucket.write_key(tp.topic).await?;
         Box::pin(publish(bucket, tp, &manifest, key.as_ref())).await?;
         Ok(Self {
@@ -138,6 +158,8 @@ impl ManifestWriter {
     /// a gap. After any error the writer is unusable.
     pub async fn commit(&mut self, edit: ManifestEdit) -> Result<(), RemoteError> {
         self.check_usable()?;
+
+        // The writer stays unusable if this call fails or is cancelled, because the manifest may have been written.
         self.is_usable = false;
         let (next, dropped) = Box::pin(self.prepare(edit)).await?;
         if mutant::is(Mutant::ObjectsDeletedBeforeManifest) {
@@ -146,7 +168,8 @@ impl ManifestWriter {
         Box::pin(publish(&self.bucket, self.tp, &next, self.key.as_ref())).await?;
         self.manifest = Rc::new(next);
         self.is_usable = true;
-        // The failure is already logged, and does not undo the commit.
+
+        // Ignore a failed delete. It is already logged, and does not undo the commit.
         let _ = Box::pin(self.delete(&dropped)).await;
         Ok(())
     }
@@ -184,6 +207,7 @@ impl ManifestWriter {
     ) -> Result<(), RemoteError> {
         self.check_usable()?;
         self.is_usable = false;
+
         let mut next = Manifest {
             number: self.manifest.number + 1,
             written_ms: wall_clock_ms(),
@@ -191,6 +215,7 @@ impl ManifestWriter {
         };
         change(&mut next);
         next.validate().map_err(RemoteError::invalid)?;
+
         Box::pin(publish(&self.bucket, self.tp, &next, self.key.as_ref())).await?;
         self.manifest = Rc::new(next);
         self.is_usable = true;
@@ -241,7 +266,8 @@ impl ManifestWriter {
             && (self.swept_ids..self.used_ids.get()).contains(&index)
     }
 
-    /// Builds the next manifest, and writes its new pages.
+    /// Builds the next manifest, and writes its new pages. Also returns the entries that the
+    /// manifest no longer has.
     async fn prepare(&self, edit: ManifestEdit) -> Result<(Manifest, Dropped), RemoteError> {
         let mut next = Manifest::clone(&self.manifest);
         let mut dropped = self
@@ -253,11 +279,15 @@ impl ManifestWriter {
         if next.segments.is_empty() || edit.log_start > next.log_start {
             next.log_start = edit.log_start;
         }
+
+        // Limit the aborted transactions to the offsets that remain.
         let kept = next.log_start..next.end_offset();
         next.aborted.retain_mut(|transaction| {
             transaction.last_offset = transaction.last_offset.min(kept.end - 1);
             transaction.last_offset >= transaction.first_offset.max(kept.start)
         });
+
+        // Append the new segments, except those that are already below the log start offset.
         for segment in edit.append {
             if !self.is_unswept(segment.id) {
                 return Err(RemoteError::invalid(format!(
@@ -272,6 +302,8 @@ impl ManifestWriter {
                 dropped.segments.push(segment);
             }
         }
+
+        // Drop the journals whose records are now all in segments.
         let end_offset = next.end_offset();
         next.journals.retain(|entry| entry.reaches(end_offset));
         next.validate().map_err(RemoteError::invalid)?;
@@ -279,8 +311,9 @@ impl ManifestWriter {
         Ok((next, dropped))
     }
 
-    /// Drops the segments that end at or below `start`, or above `end`. Loads only the pages at those two offsets. A
-    /// missing or corrupt page at `start` is kept whole.
+    /// Drops the segments that end at or below `start`, or above `end`. Only the pages that contain
+    /// those two offsets are loaded. If the page at `start` is missing or corrupt, it is kept
+    /// whole.
     async fn trim(
         &self,
         manifest: &mut Manifest,
@@ -296,8 +329,10 @@ impl ManifestWriter {
             } else if start <= page.base_offset.max(manifest.log_start) && page.end_offset <= end {
                 manifest.pages.push(page);
             } else {
+                // Only a part of the page remains, so load it and narrow its reference.
                 let mut segments = match self.bucket.load_page(self.tp, &page).await {
-                    // Failing would block all later commits, and so all uploads. Readers skip what is below the start.
+                    // Keep a damaged page, because failing would block all later commits and so all uploads. Readers skip what is
+                    // below the log start offset.
                     Err(RemoteError::Missing { .. } | RemoteError::Corrupt { .. })
                         if page.end_offset <= end =>
                     {
@@ -313,9 +348,13 @@ impl ManifestWriter {
                 }
             }
         }
+
         dropped
             .segments
             .extend(manifest.segments.extract_if(.., is_dropped));
+
+        // The last segment must be in the manifest itself, so move the last page back in if
+        // necessary.
         if manifest.segments.is_empty()
             && let Some(last) = manifest.pages.pop()
         {
@@ -325,7 +364,8 @@ impl ManifestWriter {
         Ok(dropped)
     }
 
-    /// Moves the oldest of the manifest's own segments into full pages, and leaves at least one.
+    /// Moves the oldest of the manifest's own segments into full pages, leaving at least one
+    /// segment in the manifest.
     async fn spill(&self, manifest: &mut Manifest) -> Result<(), RemoteError> {
         let page_segments = self.bucket.config().page_segments.max(1);
         let spilled = manifest.segments.len().saturating_sub(1) / page_segments * page_segments;
@@ -344,11 +384,13 @@ impl ManifestWriter {
                 .await?;
             manifest.pages.extend(PageRef::of(id, segments));
         }
+
         manifest.segments.drain(..spilled);
         manifest.segments.shrink_to_fit();
         Ok(())
     }
 
+    /// Deletes the objects of the entries that a commit has dropped.
     async fn delete(&self, dropped: &Dropped) -> Result<(), RemoteError> {
         let client = self.bucket.client();
         let names = self.bucket.names(self.tp);
@@ -361,6 +403,7 @@ impl ManifestWriter {
                 .delete_all(objects.chain([names.page(page.id)]))
                 .await?;
         }
+
         let objects = dropped
             .segments
             .iter()
@@ -392,14 +435,18 @@ async fn publish(
             mode,
         )
         .await?;
-    // The put also succeeds if a later writer has used this number and already deleted it.
+
+    // Check that this manifest is the latest. The put also succeeds if a later writer has used this number and already
+    // deleted it.
     let numbers = bucket.manifest_numbers(tp).await?;
     let latest = numbers.last().copied().unwrap_or(0);
     let latest = mutant::mutate(Mutant::ManifestNotConfirmed, latest, |_| manifest.number);
     if latest < manifest.number {
         return Err(bucket.missing(&name));
     }
-    // This includes our own manifest if it reused a number. The next commit retries a failed delete.
+
+    // Delete the obsolete manifests, which include the new one if it reused a number. The next commit retries a failed
+    // delete.
     let obsolete = numbers
         .into_iter()
         .filter(|number| sweep::is_obsolete(*number, latest));
@@ -407,6 +454,7 @@ async fn publish(
         .client()
         .delete_all(obsolete.map(|number| names.manifest(number)))
         .await;
+
     if latest > manifest.number {
         return Err(conflict(bucket, tp, latest));
     }

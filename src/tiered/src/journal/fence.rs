@@ -16,6 +16,7 @@ use crate::error::FormatError;
 use crate::manifest::decode_list;
 use crate::{Bucket, RemoteError};
 
+/// The encoded size of a partition and its session.
 const ENTRY_BYTES: usize = 28;
 /// The most times that a leader tries another number because other leaders were faster.
 const CONFLICTS_MAX: u32 = 32;
@@ -37,6 +38,7 @@ impl Fences {
             let Some(bytes) = retry(&name, || bucket.get_cluster_object(&name)).await? else {
                 return Ok(());
             };
+
             for (tp, session) in decode(&bytes).map_err(|error| bucket.corrupt(&name, error))? {
                 let mut sessions = self.sessions.borrow_mut();
                 let last = sessions.entry(tp).or_default();
@@ -46,6 +48,7 @@ impl Fences {
         }
     }
 
+    /// Returns whether a fence that has been read covers this session of the partition.
     pub(super) fn contains(&self, tp: TopicPartition, session: u64) -> bool {
         self.sessions.borrow().get(&tp) >= Some(&session)
     }
@@ -70,7 +73,8 @@ pub(super) async fn store(
     let mut conflicts = 0;
     loop {
         match retry(&directory, put_next).await {
-            // The other put may yet fail, so only a listing can tell the next number.
+            // Another leader has used this number. Its put may yet fail, so only a new listing can
+            // tell the next number.
             Err(RemoteError::Conflict { .. }) if conflicts < CONFLICTS_MAX => pause().await,
             result => return result,
         }

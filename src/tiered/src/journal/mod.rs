@@ -1,15 +1,34 @@
-//! Journals: the objects that hold the newest batches of diskless partitions. See docs/decisions/diskless.md.
+//! Journals: the objects that hold the newest batches of diskless partitions. See
+//! docs/decisions/diskless.md.
 //!
-//! Each shard writes one [`Journal`]. Its objects are numbered, and each has one *section* for every partition with new
-//! batches. A manifest's [`JournalRef`]s say which sections continue its segments.
+//! Each shard writes one [`Journal`]. Its objects are numbered, and each has one *section* for
+//! every partition with new batches. A manifest's [`JournalRef`]s say which sections continue its
+//! segments.
+//!
+//! # Taking over
+//!
+//! A new leader, or a restore, must find every batch that the old leader has committed or will
+//! commit. Each side writes first and reads second, so at least one of them sees the other's write:
+//!
+//! ```text
+//!   old leader                          new leader
+//!   1. puts object 7                    a. stores a fence
+//!   2. looks for new fences             b. lists the journal's objects
+//!   3. commits object 7 if unfenced     c. reads them, and closes the entry in the manifest
+//! ```
+//!
+//! If step 2 finds no fence, step 1 was complete before step a, so the listing includes object 7.
+//! Otherwise object 7 is never acknowledged, and it does not matter whether the new leader reads
+//! it.
 //!
 //! # Invariants
 //!
 //! - A section is written only after a committed manifest names its journal and session.
-//! - A section is committed only if it and all earlier ones are stored, and a get that began after each of those puts
-//!   found no fence for its session.
+//! - A section is committed only if it and all earlier sections are stored, and a get that began
+//!   after each of those puts found no fence for its session.
 //! - A new leader stores its fence before it lists the journal.
-//! - An object is deleted only if no latest manifest needs one of its sections. A fence is never deleted.
+//! - An object is deleted only if no latest manifest needs one of its sections. A fence is never
+//!   deleted.
 
 mod fence;
 mod object;
@@ -34,6 +53,9 @@ const ATTEMPTS_MAX: u32 = 6;
 /// The mean pause between two attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
+/// The encoded end offset of an entry that is still open.
+const OPEN_END_OFFSET: i64 = -1;
+
 /// The batches that one leader has written to a journal. They continue the previous entry, or the segments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JournalRef {
@@ -51,14 +73,14 @@ impl JournalRef {
     pub(crate) fn encode(&self, writer: &mut Writer) {
         writer.uuid(self.id);
         writer.u64(self.session);
-        writer.i64(self.end_offset.unwrap_or(-1));
+        writer.i64(self.end_offset.unwrap_or(OPEN_END_OFFSET));
     }
 
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, FormatError> {
         Ok(Self {
             id: reader.uuid()?,
             session: reader.u62()?,
-            end_offset: Some(reader.i64()?).filter(|end| *end != -1),
+            end_offset: Some(reader.i64()?).filter(|end| *end != OPEN_END_OFFSET),
         })
     }
 

@@ -24,9 +24,11 @@ use crate::error::{FormatError, ensure};
 use crate::manifest::decode_list;
 use crate::{Bucket, RemoteError, envelope};
 
+/// The position of the index, which follows its size.
 const INDEX_START: u64 = 4;
 const ENTRY_BYTES: usize = 60;
-/// More than the index of a full object whose sections each have one empty batch.
+/// The largest index that is accepted. It exceeds the index of a full object whose sections each
+/// have one empty batch.
 const INDEX_BYTES_MAX: u64 = 16 << 20;
 /// The size of an object's first get. It covers the index of 1,000 partitions, and all of a small object.
 const HEAD_BYTES: u64 = 64 << 10;
@@ -38,7 +40,8 @@ pub(super) struct Section {
     /// See [`JournalRef::session`](super::JournalRef::session).
     pub(super) session: u64,
     pub(super) offsets: Range<i64>,
-    /// An offset below which the partition was committed. It tells a lost object from one that was never stored.
+    /// An offset below which the partition's records had been committed when this section was
+    /// written. It lets a reader tell a lost object from one that was never stored.
     pub(super) committed_end: i64,
     /// The position in the object. Only its length is stored.
     pub(super) stored: Range<u64>,
@@ -52,7 +55,8 @@ impl Section {
         format!("{object}#{}/{}/{session}", tp.topic, tp.partition)
     }
 
-    /// Checks the offsets of the section's batches, and returns the position of the first that ends above `offset`.
+    /// Checks the offsets of the section's batches, and returns the position of the first batch
+    /// that ends above `offset`.
     fn position_of(&self, contents: &[u8], offset: i64) -> Result<usize, FormatError> {
         let mut position = 0;
         let mut next = self.offsets.start;
@@ -96,6 +100,7 @@ impl<'a> ObjectBuilder<'a> {
         }
     }
 
+    /// Seals one partition's batches, and adds them with their index entry.
     pub(super) async fn add(&mut self, section: &Section, key: Option<&DataKey>, batches: &[u8]) {
         let frames = envelope::seal(&section.envelope_name(self.name), key, batches).await;
         self.index.uuid(section.tp.topic);
@@ -108,7 +113,7 @@ impl<'a> ObjectBuilder<'a> {
         self.frames.extend(frames);
     }
 
-    /// Returns the parts of the object.
+    /// Returns the parts of the object, in order: the index size, the index and the sections.
     pub(super) async fn finish(self, cluster_key: Option<&DataKey>) -> Vec<Bytes> {
         let index = envelope::seal(self.name, cluster_key, self.index.as_slice()).await;
         let size = u32::try_from(total_bytes(&index)).expect("an object's size is limited");
@@ -144,6 +149,8 @@ impl StoredObject {
         if !(1..=INDEX_BYTES_MAX).contains(&size) {
             return Err(bucket.corrupt(&name, "invalid index size"));
         }
+
+        // The head usually contains the whole index. Otherwise `download` gets the rest.
         let mut object = Self {
             downloaded: head,
             ..Self::with_index(name, Rc::default())
@@ -153,6 +160,7 @@ impl StoredObject {
             Err(RemoteError::Missing { .. }) => return Ok(None),
             result => result?,
         };
+
         let index = open(bucket, Uuid::nil(), &object.name, &stored).await?;
         let sections = decode_index(&index, range.end);
         let sections = sections.map_err(|error| bucket.corrupt(&object.name, error))?;
@@ -179,6 +187,7 @@ impl StoredObject {
             .ok_or_else(|| bucket.corrupt(&self.name, "it is truncated"))
     }
 
+    /// Returns a range of the object if it has been downloaded.
     fn slice(&self, range: &Range<u64>) -> Option<Bytes> {
         let start = range.start.checked_sub(self.downloaded_start)? as usize;
         let end = (range.end - self.downloaded_start) as usize;
@@ -195,11 +204,14 @@ impl StoredObject {
         let stored = self.download(bucket, section.stored.clone()).await?;
         let name = section.envelope_name(&self.name);
         let contents = open(bucket, section.tp.topic, &name, &stored).await?;
-        let position = section.position_of(&contents, offset);
-        Ok(contents.slice(position.map_err(|error| bucket.corrupt(&name, error))?..))
+        let position = section
+            .position_of(&contents, offset)
+            .map_err(|error| bucket.corrupt(&name, error))?;
+        Ok(contents.slice(position..))
     }
 }
 
+/// Verifies an envelope with the key of `topic`, and returns its contents.
 async fn open(
     bucket: &Bucket,
     topic: Uuid,
@@ -224,6 +236,8 @@ fn decode_index(bytes: &[u8], mut position: u64) -> Result<Vec<Section>, FormatE
         })
     })?;
     reader.finish()?;
+
+    // The index stores only each section's length. Turn the lengths into positions.
     for section in &mut sections {
         section.stored = position..position + section.stored.end;
         position = section.stored.end;

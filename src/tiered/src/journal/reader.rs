@@ -1,4 +1,18 @@
 //! Reads the batches that follow the segments of many partitions, with one pass over each journal.
+//!
+//! Each partition has a [`Cursor`] that walks through the *entries* ([`JournalRef`]s) of its
+//! manifest. [`JournalReader::next`] picks a journal that is some partition's current entry, and
+//! runs a [`Scan`] over it for all partitions that are waiting for it:
+//!
+//! 1. `list` lists the journal's objects, after fencing its writer if the access mode asks for
+//!    that.
+//! 2. `read_some` loads their indexes, downloads the wanted sections, and returns the batches that
+//!    continue each cursor.
+//! 3. `finish` checks that no committed record is missing, and moves each cursor to its next entry.
+//!
+//! Objects are put concurrently, so a crash can leave a gap. Sections after a gap are skipped. The
+//! gap is a loss only if the entry is closed above it, or a later section says that the missing
+//! offsets were committed.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -23,26 +37,32 @@ const CONCURRENT_INDEXES: usize = 64;
 const DOWNLOAD_BYTES_MAX: usize = 32 << 20;
 /// The most index entries in a [`JournalCache`], about 70 MB. It is emptied at the limit.
 const CACHED_SECTIONS_MAX: usize = 1 << 20;
+/// The memory of a cached object's name and map node, as a number of index entries.
+const OBJECT_OVERHEAD_SECTIONS: usize = 3;
 
 /// The way in which a [`JournalReader`] treats an open entry, whose writer may still be running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JournalAccess {
-    /// Fences the writer first, and so finds all that it will ever commit. The caller must have
-    /// [fenced the manifest](crate::ManifestWriter::fence).
+    /// Fences the writer first, and so finds everything that the writer will ever commit. The
+    /// caller must have [fenced the manifest](crate::ManifestWriter::fence).
     Fence,
     /// Reads what is stored, some of which a takeover in progress may discard.
     Stored,
-    /// Reads only what no takeover can discard, and so nothing of an entry that is fenced but not closed yet.
+    /// Reads only what no takeover can discard. An entry that is fenced but not closed yet is
+    /// therefore skipped.
     Committed,
 }
 
-/// Indexes and fences, which never change, for a caller that reads the same journals repeatedly. Clones share them.
+/// A cache of indexes and fences, which never change, for a caller that reads the same journals
+/// repeatedly. Clones share the cache.
 #[derive(Clone, Default)]
 pub struct JournalCache(Rc<CacheContents>);
 
 #[derive(Default)]
 struct CacheContents {
+    /// The index of each object, by name.
     indexes: RefCell<BTreeMap<String, Rc<[Section]>>>,
+    /// The size of `indexes`, in index entries.
     sections: Cell<usize>,
     fences: RefCell<BTreeMap<Uuid, Rc<Fences>>>,
 }
@@ -50,11 +70,13 @@ struct CacheContents {
 impl JournalCache {
     fn insert(&self, object: &StoredObject) {
         let cache = &self.0;
-        // The name and the map's node take about as much memory as three entries.
-        cache.sections.update(|sum| sum + object.sections.len() + 3);
+        cache
+            .sections
+            .update(|sum| sum + object.sections.len() + OBJECT_OVERHEAD_SECTIONS);
         let name = object.name.clone();
         let sections = Rc::clone(&object.sections);
         cache.indexes.borrow_mut().insert(name, sections);
+
         if cache.sections.get() > CACHED_SECTIONS_MAX {
             cache.indexes.take();
             cache.fences.take();
@@ -70,9 +92,10 @@ struct Cursor {
     entries: VecDeque<JournalRef>,
     /// The offset after the batches that have been read.
     offset: i64,
-    /// The error of an unreadable index, unless a later section has shown that the object had none of this partition.
+    /// The error of an unreadable index, whose object may have held batches of this partition. It
+    /// is cleared when a later section continues at `offset`, which shows that nothing was missed.
     suspected_loss: Option<RemoteError>,
-    /// The offset below which the sections so far say that records were committed.
+    /// The highest [`Section::committed_end`] so far: the offset up to which records must exist.
     committed_end: i64,
 }
 
@@ -94,7 +117,7 @@ struct Scan {
     partitions: BTreeSet<TopicPartition>,
     /// The next objects, or the errors of their indexes.
     indexed: VecDeque<Result<StoredObject, RemoteError>>,
-    /// The numbers of the objects after those.
+    /// The numbers of the objects whose indexes have not been loaded yet.
     listed: VecDeque<u64>,
 }
 
@@ -105,6 +128,7 @@ pub struct JournalReader {
     cache: Option<JournalCache>,
     cursors: BTreeMap<TopicPartition, Cursor>,
     scan: Option<Scan>,
+    /// The results that are ready to be returned.
     output: VecDeque<(TopicPartition, Result<Bytes, RemoteError>)>,
 }
 
@@ -122,7 +146,9 @@ impl JournalReader {
             committed_end: 0,
             manifest,
         };
-        let cursors = partitions.into_iter().map(|(tp, it)| (tp, cursor(it)));
+        let cursors = partitions
+            .into_iter()
+            .map(|(tp, manifest)| (tp, cursor(manifest)));
         Self {
             bucket: bucket.clone(),
             access,
@@ -148,13 +174,15 @@ impl JournalReader {
         }
     }
 
-    /// Returns the next whole batches of some partition, or `None` at the end of all. A partition's batches are
-    /// contiguous, and its first can begin below the log start offset. Not cancellation safe.
+    /// Returns the next whole batches of some partition, or `None` once all partitions have ended.
+    /// A partition's batches are contiguous, and its first batch can begin below the log start
+    /// offset. Not cancellation safe.
     ///
-    /// An error ends only its partition. [`RemoteError::Missing`] means that committed records are lost, provided that
-    /// the manifest is still the latest.
+    /// An error ends only its own partition. [`RemoteError::Missing`] means that committed records
+    /// are lost, provided that the manifest is still the latest.
     pub async fn next(&mut self) -> Option<(TopicPartition, Result<Bytes, RemoteError>)> {
         while self.output.is_empty() {
+            // Continue the current scan, or begin the next.
             let (scan, result) = match self.scan.take() {
                 Some(mut scan) => {
                     let result = Box::pin(self.read_some(&mut scan)).await;
@@ -166,8 +194,13 @@ impl JournalReader {
                     (scan, result)
                 }
             };
+
             match result {
-                Err(error) => (scan.partitions.iter()).for_each(|tp| self.fail(*tp, error.clone())),
+                Err(error) => {
+                    for tp in &scan.partitions {
+                        self.fail(*tp, error.clone());
+                    }
+                }
                 Ok(()) if scan.indexed.is_empty() && scan.listed.is_empty() => self.finish(&scan),
                 Ok(()) => self.scan = Some(scan),
             }
@@ -180,24 +213,32 @@ impl JournalReader {
         let Some(cursor) = self.cursors.get(&tp) else {
             return Vec::new();
         };
+
         let mut start = cursor.manifest.end_offset();
         let mut entries = cursor.manifest.journals.clone();
         entries.retain_mut(|entry| {
             let end = entry.end_offset.unwrap_or(i64::MAX).min(cursor.offset);
             entry.end_offset = Some(end);
-            end > std::mem::replace(&mut start, end)
+            let has_records = end > start;
+            start = end;
+            has_records
         });
         entries
     }
 
-    /// Begins with the partition that has the most entries left, so that it can share later passes with the others.
+    /// Chooses the next journal to scan, or returns `None` if all partitions have ended. The partition with the most entries
+    /// left goes first, so that it can share later passes with the others.
     fn next_scan(&self) -> Option<Scan> {
-        let current = |cursor: &Cursor| cursor.entries.front().map(|entry| entry.id);
-        let id = current(self.cursors.values().max_by_key(|it| it.entries.len())?)?;
+        let current_journal = |cursor: &Cursor| cursor.entries.front().map(|entry| entry.id);
+        let furthest_behind = self
+            .cursors
+            .values()
+            .max_by_key(|cursor| cursor.entries.len())?;
+        let id = current_journal(furthest_behind)?;
         let sharing = self
             .cursors
             .iter()
-            .filter(|(_, it)| current(it) == Some(id));
+            .filter(|(_, cursor)| current_journal(cursor) == Some(id));
         Some(Scan {
             id,
             partitions: sharing.map(|(tp, _)| *tp).collect(),
@@ -206,22 +247,31 @@ impl JournalReader {
         })
     }
 
+    /// Lists the objects of a scan's journal, and deals with the entries that are still open as the access mode requires.
     async fn list(&mut self, scan: &mut Scan) -> Result<(), RemoteError> {
         let bucket = &self.bucket;
         let id = scan.id;
-        let open = Vec::from_iter(scan.partitions.iter().filter_map(|tp| {
-            let entry = self.cursors[tp].entries.front()?;
-            entry.end_offset.is_none().then_some((*tp, entry.session))
-        }));
+        let mut open = Vec::new();
+        for tp in &scan.partitions {
+            if let Some(entry) = self.cursors[tp].entries.front()
+                && entry.end_offset.is_none()
+            {
+                open.push((*tp, entry.session));
+            }
+        }
+
         let mut listing = match self.access {
             JournalAccess::Fence if !open.is_empty() => fence_and_list(bucket, id, &open).await?,
             _ => JournalListing::load(bucket, id).await?,
         };
         if self.access == JournalAccess::Fence && open.is_empty() && listing.fences.is_empty() {
-            // A closed journal has a fence. A new one tells a lost journal from an incomplete listing.
+            // A journal with closed entries must have a fence, so either the journal is lost or the listing is incomplete.
+            // Store an empty fence and list again to find out which.
             listing = fence_and_list(bucket, id, &[]).await?;
         }
         scan.listed = listing.objects.into();
+
+        // Skip the open entries that have been fenced, because the takeover may discard some of their batches.
         if self.access == JournalAccess::Committed && !open.is_empty() {
             let cache = self.cache.clone().unwrap_or_default();
             let fences = Rc::clone(cache.0.fences.borrow_mut().entry(id).or_default());
@@ -242,10 +292,12 @@ impl JournalReader {
                 .listed
                 .drain(..CONCURRENT_INDEXES.min(scan.listed.len()));
             let loaded = join_all(numbers.map(|number| self.load_index(scan.id, number))).await;
-            // A sweep has deleted the objects that are gone.
+            // Skip the objects that are gone. A sweep has deleted them since the listing.
             scan.indexed
                 .extend(loaded.into_iter().filter_map(Result::transpose));
         }
+
+        // Take objects until the sections that are wanted from them fill the memory for one round.
         let bytes_max = DOWNLOAD_BYTES_MAX.min(self.bucket.config().memory_bytes / 8) as u64;
         let mut objects = Vec::new();
         let mut bytes = 0;
@@ -255,11 +307,12 @@ impl JournalReader {
             let range = object
                 .as_ref()
                 .ok()
-                .and_then(|it| self.wanted_range(scan, it));
+                .and_then(|object| self.wanted_range(scan, object));
             bytes += range.as_ref().map_or(0, |range| range.end - range.start);
             objects.push((object, range));
             yield_if_due().await;
         }
+
         let bucket = &self.bucket;
         let downloads = objects.iter_mut().map(|(object, range)| async move {
             let result = match (object, range.take()) {
@@ -267,16 +320,15 @@ impl JournalReader {
                 (Ok(_), None) => Ok(()),
                 (Err(error), _) => Err(error.clone()),
             };
-            // Damage is reported below, to the partitions that it affects.
-            result.or_else(|error| {
-                if error.is_damage() {
-                    Ok(())
-                } else {
-                    Err(error)
-                }
-            })
+            match result {
+                // Damage is reported below, only to the partitions that it affects.
+                Err(error) if error.is_damage() => Ok(()),
+                result => result,
+            }
         });
         try_join_all(downloads).await?;
+
+        // Read the objects in order. An object with an unreadable index may have held batches of any partition.
         for (object, _) in objects {
             match object {
                 Ok(object) => self.read_object(scan, object).await,
@@ -290,14 +342,19 @@ impl JournalReader {
         Ok(())
     }
 
+    /// Returns an object's index from the cache or the bucket, or `None` if the object does not
+    /// exist.
     async fn load_index(&self, id: Uuid, number: u64) -> Result<Option<StoredObject>, RemoteError> {
         let name = object_name(&self.bucket, id, number);
         let cache = self.cache.as_ref();
-        if let Some(index) = cache.and_then(|it| it.0.indexes.borrow().get(&name).cloned()) {
+        if let Some(index) = cache.and_then(|cache| cache.0.indexes.borrow().get(&name).cloned()) {
             return Ok(Some(StoredObject::with_index(name, index)));
         }
+
         let object = StoredObject::load(&self.bucket, name).await?;
-        if let Some((cache, object)) = cache.zip(object.as_ref()) {
+        if let Some(cache) = cache
+            && let Some(object) = &object
+        {
             cache.insert(object);
         }
         Ok(object)
@@ -309,22 +366,30 @@ impl JournalReader {
 
     /// Returns the smallest range of an object that has all wanted sections.
     fn wanted_range(&self, scan: &Scan, object: &StoredObject) -> Option<Range<u64>> {
-        let mut wanted = object.sections.iter().filter(|it| self.wants(scan, it));
+        let mut wanted = object
+            .sections
+            .iter()
+            .filter(|section| self.wants(scan, section));
         let first = wanted.next()?;
-        Some(first.stored.start..wanted.next_back().unwrap_or(first).stored.end)
+        let last = wanted.next_back().unwrap_or(first);
+        Some(first.stored.start..last.stored.end)
     }
 
+    /// Adds the batches of each wanted section to the output, if they continue their partition.
     async fn read_object(&mut self, scan: &Scan, mut object: StoredObject) {
         for section in Rc::clone(&object.sections).iter() {
             if !self.wants(scan, section) {
                 continue;
             }
+
+            // A section after a gap is skipped, but still says how much had been committed.
             let cursor = self.cursor(section.tp);
             cursor.committed_end = cursor.committed_end.max(section.committed_end);
             let offset = cursor.offset;
             if section.offsets.start > offset {
                 continue;
             }
+
             match object.read(&self.bucket, section, offset).await {
                 Ok(batches) => {
                     let cursor = self.cursor(section.tp);
@@ -338,17 +403,23 @@ impl JournalReader {
         }
     }
 
-    /// Moves the partitions to their next entry, unless the current one lacks records that were or may be committed.
+    /// Ends a scan by moving its partitions to their next entry. A partition fails instead if its current entry lacks records
+    /// that were, or may have been, committed.
     fn finish(&mut self, scan: &Scan) {
         for tp in &scan.partitions {
             let cursor = self.cursor(*tp);
-            let (Some(entry), offset) = (cursor.entries.front().copied(), cursor.offset) else {
+            let Some(entry) = cursor.entries.front().copied() else {
                 continue;
             };
-            let suspected_loss = cursor.suspected_loss.take();
-            if let Some(error) = suspected_loss.filter(|_| entry.reaches(offset)) {
+
+            // A closed entry must have been read to its end, and an open entry as far as it is known to be committed.
+            let offset = cursor.offset;
+            let required_end = entry.end_offset.unwrap_or(cursor.committed_end);
+            if let Some(error) = cursor.suspected_loss.take()
+                && entry.reaches(offset)
+            {
                 self.fail(*tp, error);
-            } else if offset < entry.end_offset.unwrap_or(cursor.committed_end) {
+            } else if offset < required_end {
                 let object = format!("journals/{}/data/* with offset {offset} of {tp}", scan.id);
                 self.fail(*tp, self.bucket.missing(&object));
             } else {
@@ -357,8 +428,10 @@ impl JournalReader {
         }
     }
 
+    /// Ends a partition with an error, unless it has ended already.
     fn fail(&mut self, tp: TopicPartition, error: RemoteError) {
-        if !std::mem::take(&mut self.cursor(tp).entries).is_empty() {
+        let unread_entries = std::mem::take(&mut self.cursor(tp).entries);
+        if !unread_entries.is_empty() {
             self.output.push_back((tp, Err(error)));
         }
     }
@@ -370,7 +443,8 @@ impl JournalReader {
     }
 }
 
-/// Returns a listing with every object in which the writer can commit batches of `sessions`.
+/// Fences `sessions`, and returns a listing with every object in which the writer can still commit
+/// their batches.
 async fn fence_and_list(
     bucket: &Bucket,
     id: Uuid,
@@ -380,9 +454,12 @@ async fn fence_and_list(
         let listing = JournalListing::load(bucket, id).await;
         return fence::store(bucket, id, sessions).await.and(listing);
     }
+
     let number = fence::store(bucket, id, sessions).await?;
     let listing = JournalListing::load(bucket, id).await?;
-    // Some servers end a listing early while they shut down. The fences sort last.
+
+    // Check that the listing is complete, because some servers end it early while they shut down. The fences sort last,
+    // so the new fence must be in it.
     if !listing.fences.contains(&number) {
         return Err(bucket.client().report(RemoteError::Unavailable {
             object: format!("journals/{id}"),

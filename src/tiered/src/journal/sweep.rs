@@ -1,4 +1,8 @@
 //! Deletes the journal objects that no manifest needs.
+//!
+//! An object has sections of many partitions. [`Bucket::sweep_journal`] reads each object's index,
+//! and deletes the object once the latest manifests of all those partitions can do without their
+//! sections.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +32,8 @@ enum References {
 }
 
 impl References {
-    /// Once this is false, it is false for all later manifests: they never reopen or extend an entry.
+    /// Returns whether a section must be kept. Once the result is false, it is false for all later
+    /// manifests too, because they never reopen or extend an entry.
     fn needs(&self, section: &Section) -> bool {
         let Self::Manifest {
             number,
@@ -38,12 +43,17 @@ impl References {
         else {
             return matches!(self, Self::Unknown);
         };
+
+        // Keep the section if the manifest predates its entry, which can only happen after a faulty listing.
+        if *number <= section.session {
+            return true;
+        }
+
+        let is_in_segments = section.offsets.end <= *end_offset;
         let names_section = |entry: &JournalRef| {
             entry.session == section.session && entry.reaches(section.offsets.start)
         };
-        // A manifest from before the section's entry can only come from a faulty listing.
-        *number <= section.session
-            || section.offsets.end > *end_offset && journals.iter().any(names_section)
+        !is_in_segments && journals.iter().any(names_section)
     }
 }
 
@@ -54,16 +64,19 @@ impl Bucket {
         self.client().list_directories(&directory).await
     }
 
-    /// Deletes a journal's objects all of whose batches are in segments, deleted or void, and returns the number of
-    /// objects that remain. Any node may do so at any time. Takes one get per object, and loads each partition's manifest.
+    /// Deletes each of a journal's objects whose batches are all in segments, deleted or void.
+    /// Returns the number of objects that remain. Any node may call this at any time. It takes one
+    /// get per object, and loads each partition's manifest.
     ///
-    /// `is_deleted` is asked about the topic of a partition without a manifest. Whatever cannot be read is kept.
+    /// `is_deleted` is asked about the topic of a partition that has no manifest. Whatever cannot
+    /// be read is kept.
     pub async fn sweep_journal(
         &self,
         id: Uuid,
         is_deleted: impl AsyncFn(Uuid) -> bool,
     ) -> Result<usize, RemoteError> {
-        // Manifests are loaded after this listing, so they know the sessions of all its sections.
+        // List the objects before loading any manifest, so that the manifests know the sessions of
+        // all their sections.
         let listed = JournalListing::load(self, id).await?.objects;
         let mut references = BTreeMap::<TopicPartition, References>::new();
         let mut remaining = listed.len();
@@ -76,14 +89,17 @@ impl Bucket {
                     Err(error) if !error.is_damage() => return Err(error),
                     Ok(None) | Err(_) => continue,
                 };
+
+                // Load the manifests of the partitions that appear for the first time.
                 let tps = object.sections.iter().map(|section| section.tp);
                 let new: BTreeSet<_> = tps.filter(|tp| !references.contains_key(tp)).collect();
                 let loads = stream::iter(new).map(|tp| self.load_references(tp, &is_deleted));
                 references.extend(loads.buffered(CONCURRENT_GETS).collect::<Vec<_>>().await);
+
                 let mut needs = object
                     .sections
                     .iter()
-                    .map(|it| references[&it.tp].needs(it));
+                    .map(|section| references[&section.tp].needs(section));
                 let is_needed = if mutant::is(Mutant::JournalSweptForOnePartition) {
                     needs.all(|is_needed| is_needed)
                 } else {
@@ -94,6 +110,7 @@ impl Bucket {
                 }
                 yield_if_due().await;
             }
+
             let count = garbage.len();
             self.client().delete_all(garbage).await?;
             count_many(Counter::DisklessJournalDeletes, count as u64);

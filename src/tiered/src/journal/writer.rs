@@ -1,4 +1,10 @@
 //! The writer of one shard's journal.
+//!
+//! Each leader of a diskless partition has a [`JournalStream`], and its appends go into the last
+//! object of the shard's queue. [`Journal::run`] takes an object from the queue when it is full or
+//! when the interval has passed, puts it, and then looks for new fences. Several objects are in
+//! flight at once, but they are committed in order, which raises the committed end offset of each
+//! stream that is not fenced.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -31,8 +37,12 @@ const PUTS_MAX: usize = 8;
 /// The time after which an object that is not stored makes the journal count as stalled.
 const STALL_TIME: Duration = Duration::from_secs(10);
 
-/// A partition and a session.
-type StreamId = (TopicPartition, u64);
+/// The identity of a stream: one leader's session on one partition.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct StreamId {
+    tp: TopicPartition,
+    session: u64,
+}
 
 /// The batches of one stream in an object that has not been stored.
 struct PendingSection {
@@ -41,6 +51,7 @@ struct PendingSection {
     batches: Vec<u8>,
 }
 
+/// An object that has not been stored yet.
 #[derive(Default)]
 struct PendingObject {
     sections: BTreeMap<StreamId, PendingSection>,
@@ -98,7 +109,8 @@ impl Journal {
         self.bucket.config().journal_bytes_max()
     }
 
-    /// Returns whether the bucket has failed to store an object for ten seconds. The journal keeps trying.
+    /// Returns whether the bucket has failed to store some object for ten seconds. The journal
+    /// keeps trying.
     pub fn is_stalled(&self) -> bool {
         self.stalled_objects.get() > 0
     }
@@ -130,9 +142,13 @@ impl Journal {
         });
         let committed = writer.set_journals(journals).await;
         mutant::mutate(Mutant::JournalUsedWithoutManifest, committed, |_| Ok(()))?;
+
         let stream = Rc::new(JournalStream {
             journal: Rc::clone(self),
-            id: (writer.tp(), session),
+            id: StreamId {
+                tp: writer.tp(),
+                session,
+            },
             key: writer.key().cloned(),
             end_offset: Cell::new(end_offset),
             committed_end: Cell::new(end_offset),
@@ -146,10 +162,15 @@ impl Journal {
     /// Stores the appended batches, and commits them in order. Never returns.
     pub async fn run(&self) {
         let interval = Duration::from_millis(self.bucket.config().journal_interval_ms);
+
+        // An endless sequence of objects. The state is the time at which the next object is due,
+        // even if it is not full.
         let objects = stream::unfold(now(), |due| async move {
             let object = self.next_object(due).await;
             Some((object, now() + interval))
         });
+
+        // `buffered` runs the puts concurrently, but yields their objects in order.
         let puts = objects
             .zip(stream::iter(0..))
             .map(|(object, number)| self.store_watched(object, number));
@@ -161,7 +182,8 @@ impl Journal {
         }
     }
 
-    /// Waits until an object is full, or has batches at or after the time `due`.
+    /// Waits for the next object to store: one that is full, or any object once the time `due` has
+    /// come.
     async fn next_object(&self, due: Instant) -> PendingObject {
         loop {
             let is_due = now() >= due;
@@ -169,6 +191,7 @@ impl Journal {
             if let Some(object) = self.queue.borrow_mut().pop_front_if(is_ready) {
                 return object;
             }
+
             let changed = self.queue_changed.notified();
             if is_due {
                 changed.await
@@ -186,16 +209,23 @@ impl Journal {
     async fn store_watched(&self, mut object: PendingObject, number: u64) -> PendingObject {
         let mut storing = Box::pin(self.store(&mut object, number));
         if timeout(STALL_TIME, &mut storing).await.is_err() {
-            if self.stalled_objects.replace(self.stalled_objects.get() + 1) == 0 {
+            let was_stalled = self.is_stalled();
+            self.stalled_objects.update(|objects| objects + 1);
+            if !was_stalled {
                 tracing::warn!(journal = %self.id, "the journal is stalled; diskless topics reject records until the bucket responds");
+                // Collect the streams first, so that no callback runs while the map is borrowed.
                 let streams =
                     Vec::from_iter(self.streams.borrow().values().filter_map(Weak::upgrade));
-                streams.iter().for_each(|stream| (stream.on_change)());
+                for stream in &streams {
+                    (stream.on_change)();
+                }
             }
+
             (&mut storing).await;
             self.stalled_objects.update(|objects| objects - 1);
         }
         drop(storing);
+
         if mutant::is(Mutant::JournalCommittedOutOfOrder) {
             self.commit(&object);
         }
@@ -216,11 +246,13 @@ impl Journal {
         }
         let key = until_ok(|| bucket.write_key(Uuid::nil())).await;
         let frames = builder.finish(key.as_ref()).await;
+
+        // The fences must be read after the put has completed. See the parent module for why.
         let read_fences = || until_ok(|| self.fences.refresh(bucket, self.id));
         if mutant::is(Mutant::FencesReadBeforePut) {
             read_fences().await;
         }
-        // Every attempt has the same bytes, and no other process uses this name.
+        // Overwriting is safe, because every attempt has the same bytes and no other process uses this name.
         let put = || bucket.client().put(&name, &frames, PutMode::Overwrite);
         until_ok(|| retry(&name, put)).await;
         count(Counter::DisklessJournalPuts);
@@ -230,6 +262,8 @@ impl Journal {
         }
     }
 
+    /// Raises the committed end offset of each unfenced stream in a stored object, and notifies all
+    /// of its streams.
     fn commit(&self, object: &PendingObject) {
         for (id, pending) in &object.sections {
             let Some(stream) = self.streams.borrow().get(id).and_then(Weak::upgrade) else {
@@ -258,6 +292,7 @@ pub struct JournalStream {
     journal: Rc<Journal>,
     id: StreamId,
     key: Option<DataKey>,
+    /// The offset after the last appended batch.
     end_offset: Cell<i64>,
     committed_end: Cell<i64>,
     on_change: Box<dyn Fn()>,
@@ -273,7 +308,7 @@ impl JournalStream {
     pub fn entry(&self) -> JournalRef {
         JournalRef {
             id: self.journal.id,
-            session: self.id.1,
+            session: self.id.session,
             end_offset: None,
         }
     }
@@ -285,7 +320,7 @@ impl JournalStream {
 
     /// Returns whether another leader has taken over. The stream then commits nothing more.
     pub fn is_fenced(&self) -> bool {
-        self.journal.fences.contains(self.id.0, self.id.1)
+        self.journal.fences.contains(self.id.tp, self.id.session)
     }
 
     /// Queues a copy of a batch that the log has appended at `offsets`, in `leader_epoch`.
@@ -295,8 +330,10 @@ impl JournalStream {
     pub fn append(&self, batch: &[u8], offsets: Range<i64>, leader_epoch: i32) {
         let previous_end = self.end_offset.replace(offsets.end);
         assert_eq!(previous_end, offsets.start, "a stream has no gaps");
+
+        // Continue the last object in the queue, or begin a new one if it is full.
         let journal = &self.journal;
-        let (tp, session) = self.id;
+        let StreamId { tp, session } = self.id;
         let mut queue = journal.queue.borrow_mut();
         let open = queue.pop_back_if(|last| !journal.is_full(last));
         let mut object = open.unwrap_or_default();
@@ -316,13 +353,17 @@ impl JournalStream {
             });
         pending.section.offsets.end = offsets.end;
         pending.section.committed_end = self.committed_end();
+
+        // Copy the batch, and give the copy its offset and leader epoch.
         let position = pending.batches.len();
         pending.batches.extend_from_slice(batch);
         set_base_offset(&mut pending.batches[position..], offsets.start);
         set_leader_epoch(&mut pending.batches[position..], leader_epoch);
         object.bytes += batch.len();
         journal.pending_bytes.update(|bytes| bytes + batch.len());
-        if object.bytes == batch.len() || journal.is_full(&object) {
+
+        let is_new_object = object.bytes == batch.len();
+        if is_new_object || journal.is_full(&object) {
             journal.queue_changed.notify_one();
         }
         queue.push_back(object);

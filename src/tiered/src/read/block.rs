@@ -5,12 +5,13 @@ use std::ops::Range;
 use bytes::Bytes;
 use tailwater_record::{BatchHeader, HEADER_BYTES};
 use tailwater_shards::{DmaBuf, YieldBudget, yield_now};
-use tailwater_storage::{AbortedTransaction, Read};
+use tailwater_storage::AbortedTransaction;
 
 use super::{ReadLimits, RemoteRead};
 
-/// The size of a block's buffers. A response keeps the buffers at its ends alive and is charged for them, so they are
-/// small, and are of a kind that [`tailwater_shards::allocation_of`] knows.
+/// The size of a block's buffers. They are small because a response keeps the whole buffers at its
+/// ends alive and is charged for them. They are also of a kind that
+/// [`tailwater_shards::allocation_of`] knows.
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// The end of a batch.
@@ -22,7 +23,7 @@ struct BatchEnd {
 
 /// The batches between two index entries of a segment, with the aborted transactions that overlap them.
 pub(super) struct Block {
-    /// All but the last have `BUFFER_BYTES`.
+    /// The batches' bytes. Every buffer except the last has [`BUFFER_BYTES`].
     buffers: Vec<Bytes>,
     batches: Vec<BatchEnd>,
     aborted: Vec<AbortedTransaction>,
@@ -48,6 +49,8 @@ impl Block {
             batches: Vec::new(),
             aborted,
         };
+
+        // Find where each batch ends.
         let mut position = 0;
         let mut next_offset = 0;
         let mut work = YieldBudget::default();
@@ -60,7 +63,7 @@ impl Block {
                 ));
             }
             check(&header)?;
-            position = position + header.total_bytes();
+            position += header.total_bytes();
             next_offset = header.next_offset();
             block.batches.push(BatchEnd {
                 next_offset,
@@ -109,26 +112,31 @@ impl Block {
     ) -> bool {
         let start = self.start_of(batches.start);
         let ends = &self.batches[batches];
-        let Read {
-            bytes, next: from, ..
-        } = out.read;
-        let bytes_left = limits.bytes_max.saturating_sub(bytes);
+        let bytes_before = out.read.bytes;
+        let from = out.read.next;
+
+        // Count the batches that fit. The first batch of a read may exceed the limit (KIP-74).
+        let bytes_left = limits.bytes_max.saturating_sub(bytes_before);
         let mut count = ends.partition_point(|end| end.position - start <= bytes_left);
-        if count == 0 && bytes == 0 {
-            match ends[0].position - start {
-                first if first <= limits.first_batch_bytes_max => count = 1,
-                first => out.read.oversized_batch_bytes = first,
+        if count == 0 && bytes_before == 0 {
+            let first_batch_bytes = ends[0].position - start;
+            if first_batch_bytes <= limits.first_batch_bytes_max {
+                count = 1;
+            } else {
+                out.read.oversized_batch_bytes = first_batch_bytes;
             }
         }
         let Some(last) = ends[..count].last() else {
             return false;
         };
+
         out.read.slices.extend(self.slices(start..last.position));
         out.read.bytes += last.position - start;
         out.read.next = last.next_offset;
         if limits.wants_aborted {
-            // A transaction that began in an earlier block of the same read has been added already.
-            let first_offsets = if bytes == 0 { i64::MIN } else { from }..last.next_offset;
+            // Skip the transactions that began in an earlier block of the same read, which have been added already.
+            let lowest_first_offset = if bytes_before == 0 { i64::MIN } else { from };
+            let first_offsets = lowest_first_offset..last.next_offset;
             out.aborted.extend(self.aborted.iter().filter(|aborted| {
                 first_offsets.contains(&aborted.first_offset) && aborted.last_offset >= from
             }));
@@ -136,6 +144,7 @@ impl Block {
         count == ends.len()
     }
 
+    /// Returns the position of a batch. For the number of batches, returns the block's size.
     fn start_of(&self, batch: usize) -> usize {
         self.batches[..batch].last().map_or(0, |end| end.position)
     }
@@ -153,6 +162,7 @@ impl Block {
         header.map_err(|error| error.to_string())
     }
 
+    /// Returns the parts of the buffers that make up `positions`, without copying.
     fn slices(&self, positions: Range<usize>) -> impl Iterator<Item = Bytes> {
         let Range { start, end } = positions;
         (start / BUFFER_BYTES..end.div_ceil(BUFFER_BYTES)).map(move |index| {

@@ -1,10 +1,20 @@
-//! The blocks that a shard has downloaded or is downloading, and the policy that divides memory between their readers.
+//! The blocks that a shard has downloaded or is downloading, and the policy that divides memory
+//! between their readers.
 //!
-//! A plain LRU cache would thrash when readers outnumber its blocks: each download would evict a block before its reader
-//! comes back for it. Here a block stays until it has been read or its reader has gone, and new downloads wait.
+//! A plain LRU cache would thrash when readers outnumber its blocks: each download would evict a
+//! block before its reader comes back for it. Here a block stays until it has been read or its
+//! reader has gone, and new downloads wait.
+//!
+//! Each entry tracks how far its reader has come ([`Usage`]), which decides when it may be evicted:
+//!
+//! ```text
+//!   Ahead -> Awaited -> Reading    after UNREAD_HOLD without a fetch, or at the age HOLD_MAX
+//!   Finished                       after FINISHED_HOLD
+//!   Passed                         at once
+//! ```
 
 use std::collections::BTreeMap;
-use std::ops::{Bound, Range};
+use std::ops::{Bound, Range, RangeInclusive};
 use std::time::Duration;
 
 use tailwater_shards::Instant;
@@ -13,7 +23,8 @@ use super::block::Block;
 
 /// The time after its last use for which an unread block is kept while other readers wait for memory.
 pub(super) const UNREAD_HOLD: Duration = Duration::from_secs(2);
-/// The same for a block that was read to its end. A fetch may discard what it has read, and read it again.
+/// The time for which a block that was read to its end is kept, because a fetch may discard what it
+/// has read and read it again.
 const FINISHED_HOLD: Duration = Duration::from_millis(200);
 /// The age from which a block is evicted even if it is in use, so that slow readers cannot block others indefinitely.
 const HOLD_MAX: Duration = Duration::from_secs(30);
@@ -22,8 +33,13 @@ const READER_IDLE: Duration = Duration::from_secs(10);
 /// The most blocks in memory, which bounds the scans below. Smaller blocks are charged as this fraction of the memory.
 const BLOCKS_MAX: usize = 512;
 
-/// A [`RemoteLog`](super::RemoteLog)'s ID and a block's end offset.
-pub(super) type BlockKey = (u64, i64);
+/// The key of a block in the cache.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct BlockKey {
+    /// The ID of the [`RemoteLog`](super::RemoteLog).
+    log: u64,
+    end_offset: i64,
+}
 
 /// The progress of a block's most recent reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,15 +77,22 @@ impl Entry {
         self.block.is_some() && (self.usage == Usage::Passed || self.used_at + READER_IDLE <= now)
     }
 
-    /// Returns whether the block may be evicted for a reader that last fetched at `requested_at`. The current time would
-    /// be wrong here: while a consumer pauses, its queued downloads would evict its completed ones.
+    /// Returns whether the block may be evicted for a reader that last fetched at `requested_at`.
+    ///
+    /// The holds are measured up to that time and not up to `now`. Otherwise, while a consumer pauses, its queued downloads
+    /// would evict its completed ones.
     fn yields_to(&self, requested_at: Instant, now: Instant) -> bool {
-        self.block.is_some()
-            && match self.usage {
-                Usage::Passed => true,
-                Usage::Finished if self.used_at + FINISHED_HOLD <= now => true,
-                _ => (self.used_at + UNREAD_HOLD).min(self.loaded_at + HOLD_MAX) <= requested_at,
+        if self.block.is_none() {
+            return false;
+        }
+        match self.usage {
+            Usage::Passed => true,
+            Usage::Finished if self.used_at + FINISHED_HOLD <= now => true,
+            _ => {
+                let held_until = (self.used_at + UNREAD_HOLD).min(self.loaded_at + HOLD_MAX);
+                held_until <= requested_at
             }
+        }
     }
 }
 
@@ -94,7 +117,7 @@ impl BlockCache {
     /// Returns the entry that contains `offset`, and its end offset.
     pub(super) fn find(&mut self, log: u64, offset: i64) -> Option<(i64, &mut Entry)> {
         let (key, entry) = self.entries.range_mut(ending_after(log, offset)).next()?;
-        (entry.start_offset <= offset).then_some((key.1, entry))
+        (entry.start_offset <= offset).then_some((key.end_offset, entry))
     }
 
     /// Returns the entry of a download in progress.
@@ -106,13 +129,11 @@ impl BlockCache {
 
     /// Returns the largest range around `offset` that has no entry, or `None` if `offset` has one.
     pub(super) fn vacancy(&self, log: u64, offset: i64) -> Option<Range<i64>> {
-        let before = self
-            .entries
-            .range((log, i64::MIN)..=(log, offset))
-            .next_back();
+        let before = self.entries.range(ending_by(log, offset)).next_back();
         let after = self.entries.range(ending_after(log, offset)).next();
+        let start = before.map_or(0, |(key, _)| key.end_offset);
         let end = after.map_or(i64::MAX, |(_, entry)| entry.start_offset);
-        (offset < end).then(|| before.map_or(0, |(key, _)| key.1)..end)
+        (offset < end).then_some(start..end)
     }
 
     /// Adds an entry without memory for `offsets`, which must be [vacant](Self::vacancy).
@@ -133,9 +154,13 @@ impl BlockCache {
             charged_bytes: 0,
             read_ahead_blocks,
         };
-        let replaced = self.entries.insert((log, offsets.end), entry);
+        let key = BlockKey {
+            log,
+            end_offset: offsets.end,
+        };
+        let replaced = self.entries.insert(key, entry);
         assert!(replaced.is_none(), "blocks do not overlap");
-        (log, offsets.end)
+        key
     }
 
     /// Stores a downloaded block. Its batch table is charged only now, and the next reservation makes room for it.
@@ -148,18 +173,15 @@ impl BlockCache {
     }
 
     pub(super) fn remove(&mut self, key: BlockKey) {
-        self.charged_bytes -= self
-            .entries
-            .remove(&key)
-            .map_or(0, |entry| entry.charged_bytes);
+        if let Some(entry) = self.entries.remove(&key) {
+            self.charged_bytes -= entry.charged_bytes;
+        }
     }
 
-    /// Releases the finished blocks right before `offset`, from which a fetch reads. Returns whether there were any.
+    /// Marks the finished blocks directly before `offset` as passed, because a fetch now reads from there. Returns whether
+    /// there were any.
     pub(super) fn pass(&mut self, log: u64, offset: i64) -> bool {
-        let before = self
-            .entries
-            .range_mut((log, i64::MIN)..=(log, offset))
-            .rev();
+        let before = self.entries.range_mut(ending_by(log, offset)).rev();
         let mut has_passed = false;
         for (_, entry) in before.take_while(|(_, entry)| entry.usage == Usage::Finished) {
             entry.usage = Usage::Passed;
@@ -179,7 +201,8 @@ impl BlockCache {
         self.read_ahead_bytes_max() / readers.max(1)
     }
 
-    /// Reserves memory for a block that a fetch needs. A block that is larger than the cache needs an empty cache.
+    /// Reserves memory for a block that a fetch needs, and returns whether there was enough. A
+    /// block that is larger than the cache needs an empty cache.
     pub(super) fn reserve(&mut self, key: BlockKey, bytes: usize, now: Instant) -> bool {
         let requested_at = self.loading(key).used_at;
         self.reserve_within(key, bytes, self.bytes_max, |entry| {
@@ -194,11 +217,13 @@ impl BlockCache {
         })
     }
 
+    /// Returns the memory that read-ahead may fill. The last quarter is left for new readers.
     fn read_ahead_bytes_max(&self) -> usize {
         self.bytes_max - self.bytes_max / 4
     }
 
-    /// Reserves `bytes` if they and the blocks that are not evictable fit in `limit`.
+    /// Reserves `bytes` if they and the blocks that are not evictable fit in `limit`, and evicts
+    /// blocks as necessary.
     fn reserve_within(
         &mut self,
         key: BlockKey,
@@ -218,6 +243,8 @@ impl BlockCache {
         if needed > limit {
             return false;
         }
+
+        // Evict only as much as is needed: passed blocks first, and then the least recently used.
         self.charge(key, bytes);
         candidates.sort_unstable();
         for (_, _, key) in candidates {
@@ -229,6 +256,7 @@ impl BlockCache {
         true
     }
 
+    /// Returns the memory that is charged for a block of this size.
     fn charge_for(&self, bytes: usize) -> usize {
         bytes.clamp(self.bytes_max.div_ceil(BLOCKS_MAX), self.bytes_max)
     }
@@ -240,9 +268,14 @@ impl BlockCache {
     }
 }
 
+/// Returns the range of the keys of a log's blocks that end at or before `offset`.
+fn ending_by(log: u64, offset: i64) -> RangeInclusive<BlockKey> {
+    let key = |end_offset| BlockKey { log, end_offset };
+    key(i64::MIN)..=key(offset)
+}
+
+/// Returns the range of the keys of a log's blocks that end after `offset`.
 fn ending_after(log: u64, offset: i64) -> (Bound<BlockKey>, Bound<BlockKey>) {
-    (
-        Bound::Excluded((log, offset)),
-        Bound::Included((log, i64::MAX)),
-    )
+    let key = |end_offset| BlockKey { log, end_offset };
+    (Bound::Excluded(key(offset)), Bound::Included(key(i64::MAX)))
 }

@@ -1,4 +1,8 @@
 //! Maps an offset or a timestamp to a byte range of a remote segment, and downloads such ranges.
+//!
+//! The search goes from the manifest through a page to a segment ([`Catalog::find_segment`]), and
+//! then through the segment's index to a [`BlockLocation`]. Manifests, pages and indexes are
+//! cached.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -30,26 +34,31 @@ impl BlockLocation {
         upto: i64,
         bytes_max: usize,
     ) -> Self {
+        // The block starts at the last index entry at or before `offset`.
         let entries = &index.entries;
         let (before, after) =
             entries.split_at(entries.partition_point(|entry| entry.offset <= offset));
-        let (start_offset, start) = before.last().map_or((segment.base_offset, 0), |entry| {
-            (entry.offset, entry.position)
-        });
+        let (start_offset, start) = match before.last() {
+            Some(entry) => (entry.offset, entry.position),
+            None => (segment.base_offset, 0),
+        };
+
+        // It ends at one of the later entries: the last that fits in `bytes_max`, or the first that reaches `upto`,
+        // whichever comes first. An index past the last entry stands for the end of the segment.
         let end_max = start + bytes_max as u64;
-        let fitting = if segment.bytes <= end_max {
+        let last_fitting = if segment.bytes <= end_max {
             after.len()
         } else {
             after
                 .partition_point(|entry| entry.position <= end_max)
                 .saturating_sub(1)
         };
-        let needed = after.partition_point(|entry| entry.offset < upto);
-        let (end_offset, end) = after
-            .get(fitting.min(needed))
-            .map_or((segment.end_offset, segment.bytes), |entry| {
-                (entry.offset, entry.position)
-            });
+        let first_sufficient = after.partition_point(|entry| entry.offset < upto);
+        let (end_offset, end) = match after.get(last_fitting.min(first_sufficient)) {
+            Some(entry) => (entry.offset, entry.position),
+            None => (segment.end_offset, segment.bytes),
+        };
+
         let aborted = index.aborted.iter().copied();
         let aborted = aborted.filter(|aborted| {
             aborted.first_offset < end_offset && aborted.last_offset >= start_offset
@@ -67,11 +76,19 @@ impl BlockLocation {
     }
 }
 
+/// The key of a cached manifest. It changes whenever the log learns of a new manifest or finds the cached one stale.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ManifestKey {
+    log_id: u64,
+    /// The number of the last manifest that the log has seen.
+    known_number: u64,
+    reloads: u64,
+}
+
 /// The bucket, with caches of the objects that describe segments.
 pub(super) struct Catalog {
     pub(super) bucket: Bucket,
-    /// By log ID, the manifest number that the log knew, and its reload count.
-    manifests: ObjectCache<(u64, u64, u64), Manifest>,
+    manifests: ObjectCache<ManifestKey, Manifest>,
     pages: ObjectCache<(TopicPartition, PageRef), Vec<RemoteSegment>>,
     indexes: ObjectCache<(TopicPartition, RemoteSegment), SegmentIndex>,
 }
@@ -93,6 +110,8 @@ impl Catalog {
         }
     }
 
+    /// Returns a log's manifest. It is loaded by number if the log knows the latest number, which
+    /// saves a listing.
     async fn manifest(&self, log: &RemoteLog) -> Result<Rc<Manifest>, RemoteError> {
         let bucket = self.bucket.clone();
         let tp = log.tp;
@@ -107,9 +126,13 @@ impl Catalog {
                 object: format!("manifest of {tp}"),
             })
         };
-        self.manifests
-            .get((log.id, state.manifest, log.reloads.get()), load)
-            .await
+
+        let key = ManifestKey {
+            log_id: log.id,
+            known_number: state.manifest,
+            reloads: log.reloads.get(),
+        };
+        self.manifests.get(key, load).await
     }
 
     /// Returns the segment that contains `offset`.
@@ -137,6 +160,7 @@ impl Catalog {
         if offsets.end > manifest.end_offset().min(log.owner.state().end_offset) {
             return Err(missing_offset(log, offsets.end - 1));
         }
+
         let matches = |base, end, max_timestamp| {
             base < offsets.end && end > offsets.start && max_timestamp >= timestamp
         };
@@ -149,6 +173,9 @@ impl Catalog {
                 )
             })
         };
+
+        // A page's totals only say that it may have a match, so continue with the next page if it
+        // has none.
         for &page in &manifest.pages {
             if matches(page.base_offset, page.end_offset, page.max_timestamp) {
                 let bucket = self.bucket.clone();
@@ -190,21 +217,27 @@ impl Catalog {
             offsets,
             mut aborted,
         } = location;
+
+        // Add the transactions that were aborted after the segment's upload, which only the
+        // manifest has.
         for late in &self.manifest(log).await?.aborted {
             let overlaps = late.first_offset < offsets.end && late.last_offset >= offsets.start;
             if overlaps
-                && aborted
+                && !aborted
                     .iter()
-                    .all(|known| known.first_offset != late.first_offset)
+                    .any(|known| known.first_offset == late.first_offset)
             {
                 aborted.push(*late);
             }
         }
+
         let data = if positions.end <= head.len() as u64 {
             head.slice(positions.start as usize..positions.end as usize)
         } else {
             self.bucket.read_range(log.tp, &segment, positions).await?
         };
+
+        // A batch with another leader epoch than the local log expects is from a different history.
         let check = |header: &BatchHeader| {
             let offset = header.last_offset();
             let epoch = header.partition_leader_epoch;

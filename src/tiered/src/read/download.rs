@@ -1,4 +1,8 @@
 //! The background tasks that fill the block cache. They outlive the fetches that start them.
+//!
+//! [`handle_miss`] loads the one block that a fetch is waiting for, and queues for memory if
+//! necessary. [`start_read_ahead`] loads the blocks after the one that is being read, but only
+//! while memory is free. Its [`Window`] doubles for as long as the reader continues.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -29,7 +33,8 @@ pub(super) struct Miss {
     error: Option<RemoteError>,
 }
 
-/// Starts to load the block that contains `offset`, unless that is in progress. Returns an unreported failure.
+/// Starts to load the block that contains `offset`, unless that is in progress. If the load has
+/// failed, returns its error to the first caller.
 pub(super) fn handle_miss(
     reader: &Rc<RemoteReader>,
     log: &Rc<RemoteLog>,
@@ -59,7 +64,8 @@ pub(super) fn start_read_ahead(
     {
         let downloader = Downloader::new(reader, log);
         let task = async move {
-            // The fetch that reaches a failed block repeats the download and gets the error.
+            // Ignore a failure. The fetch that reaches the missing block repeats the download and
+            // gets the error.
             let _ = downloader.read_ahead(offsets, blocks).await;
             drop(permit);
         };
@@ -74,6 +80,13 @@ struct Downloader {
     log: Rc<RemoteLog>,
 }
 
+/// The sizes that apply to each reader at present. Both shrink as readers are added.
+struct ReaderSizes {
+    block_bytes: usize,
+    /// One reader's share of the memory.
+    share_bytes: usize,
+}
+
 impl Downloader {
     fn new(reader: &Rc<RemoteReader>, log: &Rc<RemoteLog>) -> Self {
         Self {
@@ -82,6 +95,7 @@ impl Downloader {
         }
     }
 
+    /// Loads the block for a cache miss, and then wakes the log's fetches.
     async fn serve_miss(self, offset: i64) {
         let misses = &self.reader.misses;
         let log = &self.log;
@@ -89,12 +103,14 @@ impl Downloader {
             .retry_if_stale(async || self.load_at(offset).await)
             .await
         {
+            // Report the error to one fetch. The miss stays registered during the pause, so that no fetch starts a retry.
             misses
                 .borrow_mut()
                 .insert((log.id, offset), Miss { error: Some(error) });
             log.owner.wake_fetches();
             sleep(log.next_backoff()).await;
         }
+
         misses.borrow_mut().remove(&(log.id, offset));
         log.owner.wake_fetches();
     }
@@ -107,33 +123,36 @@ impl Downloader {
         let search = reader.searches.acquire(1).await;
         let segment = catalog.segment_at(&self.log, offset).await?;
         // The first block is small, because a fetch waits for it.
-        let bytes_max = self.sizes().0.min(reader.block_bytes_max / 4);
-        // The start of a segment can be downloaded without its index, which saves a round trip.
+        let bytes_max = self.sizes().block_bytes.min(reader.block_bytes_max / 4);
+
+        // Load the index. The start of a segment can be downloaded at the same time, which saves a round trip.
         let is_at_start =
             offset == segment.base_offset && segment.bytes > 0 && !catalog.has_index(tp, segment);
-        let early_download = reader
-            .early_downloads
-            .try_acquire(1)
-            .filter(|_| is_at_start);
+        let early_download = if is_at_start {
+            reader.early_downloads.try_acquire(1)
+        } else {
+            None
+        };
         let head = async {
-            match early_download {
-                Some(_) => {
-                    catalog
-                        .bucket
-                        .read_range(tp, &segment, 0..segment.bytes.min(bytes_max as u64))
-                        .await
-                }
-                None => Ok(Bytes::new()),
+            if early_download.is_none() {
+                return Ok(Bytes::new());
             }
+            let range = 0..segment.bytes.min(bytes_max as u64);
+            catalog.bucket.read_range(tp, &segment, range).await
         };
         let (index, head) = join(catalog.index(tp, segment), head).await;
         let index = index?;
         let head = head?;
+
+        // Release the index and the search permit before waiting for memory.
         let location = self.locate_vacant(segment, &index, offset..i64::MAX, bytes_max);
-        drop((index, search));
+        drop(index);
+        drop(search);
         let Some(location) = location else {
             return Ok(());
         };
+
+        // Add the entry before it has memory, so that later fetches find it and keep it alive.
         let offsets = location.offsets.clone();
         let key = reader.blocks.borrow_mut().insert(
             self.log.id,
@@ -149,7 +168,8 @@ impl Downloader {
         self.download(key, location, head).await
     }
 
-    /// Reserves memory for a block. Returns false if there is none and no fetch has asked for the block for a while.
+    /// Waits until memory is reserved for a block. Gives up and returns false if no fetch has asked
+    /// for the block for a while.
     async fn wait_for_memory(&self, key: BlockKey, bytes: usize) -> bool {
         let reader = &self.reader;
         let _first_in_queue = reader.memory_queue.acquire(1).await;
@@ -158,7 +178,8 @@ impl Downloader {
             if reader.blocks.borrow_mut().loading(key).used_at.elapsed() >= UNREAD_HOLD {
                 return false;
             }
-            if !std::mem::replace(&mut has_waited, true) {
+            if !has_waited {
+                has_waited = true;
                 count(Counter::RemoteFetchMemoryWaits);
             }
             let _ = timeout(MEMORY_RETRY_INTERVAL, reader.memory_released.notified()).await;
@@ -166,7 +187,8 @@ impl Downloader {
         true
     }
 
-    /// Fills a cache entry that has memory, or removes it.
+    /// Downloads the block of a cache entry that has memory. Removes the entry if the download
+    /// fails.
     async fn download(
         &self,
         key: BlockKey,
@@ -179,31 +201,38 @@ impl Downloader {
             .catalog
             .load_block(&self.log, location, head)
             .await;
+
         let mut blocks = self.reader.blocks.borrow_mut();
         if blocks.loading(key).usage == Usage::Awaited {
             self.log.owner.wake_fetches();
         }
-        if result.is_err() {
-            blocks.remove(key);
-            self.reader.memory_released.notify_all();
+        match result {
+            Ok(block) => {
+                blocks.fill(key, block, now());
+                Ok(())
+            }
+            Err(error) => {
+                blocks.remove(key);
+                self.reader.memory_released.notify_all();
+                Err(error)
+            }
         }
-        blocks.fill(key, result?, now());
-        Ok(())
     }
 
-    /// Returns the block size and one reader's share of the memory, in bytes. Both shrink as readers are added.
-    fn sizes(&self) -> (usize, usize) {
+    /// Divides the memory between the current readers. A share holds three blocks, within the limits on the block size.
+    fn sizes(&self) -> ReaderSizes {
         let reader = &self.reader;
-        let bytes_max = self.reader.block_bytes_max;
-        let share = reader
-            .blocks
-            .borrow()
-            .reader_share(reader.misses.borrow().len(), now());
-        ((share / 3).clamp(bytes_max / 8, bytes_max), share)
+        let waiting_readers = reader.misses.borrow().len();
+        let share_bytes = reader.blocks.borrow().reader_share(waiting_readers, now());
+        let bytes_max = reader.block_bytes_max;
+        ReaderSizes {
+            block_bytes: (share_bytes / 3).clamp(bytes_max / 8, bytes_max),
+            share_bytes,
+        }
     }
 
-    /// Locates a block at the start of `offsets` that overlaps no cached one. Returns `None` if that offset is cached
-    /// or is no longer remote.
+    /// Locates a block at the start of `offsets` that overlaps no cached block. Returns `None` if
+    /// that offset is cached or is no longer remote.
     fn locate_vacant(
         &self,
         segment: RemoteSegment,
@@ -225,19 +254,26 @@ impl Downloader {
         (offsets.start < upto).then_some(location)
     }
 
+    /// Starts the downloads of up to `blocks` blocks from the start of `offsets`, within the
+    /// reader's share of the memory.
     async fn read_ahead(&self, offsets: Range<i64>, blocks: usize) -> Result<(), RemoteError> {
         let catalog = &self.reader.catalog;
-        let (block_bytes, share) = self.sizes();
+        let ReaderSizes {
+            block_bytes,
+            share_bytes,
+        } = self.sizes();
         let mut window = Window {
             offsets,
             // The block that is being read takes a part of the share.
-            bytes_left: share.saturating_sub(block_bytes),
+            bytes_left: share_bytes.saturating_sub(block_bytes),
             blocks_left: blocks,
             block_bytes,
             next_blocks: READ_AHEAD_BLOCKS_MAX.min(blocks * 2),
         };
         self.skip_cached(&mut window);
-        // Load the indexes of all segments in the window at once, or small segments would take a round trip each.
+
+        // Load the indexes of all segments in the window at once, or small segments would take a round trip each. Without
+        // an index, the bytes that remain in a segment can only be estimated from its offsets.
         let mut indexes = FuturesOrdered::new();
         let mut estimate = window.clone();
         while estimate.has_room() {
@@ -252,6 +288,7 @@ impl Downloader {
             );
             indexes.push_back(async move { (segment, catalog.index(self.log.tp, segment).await) });
         }
+
         while let Some((segment, index)) = indexes.next().await {
             if !self.read_ahead_in(segment, &*index?, &mut window) {
                 break;
@@ -268,13 +305,17 @@ impl Downloader {
         window: &mut Window,
     ) -> bool {
         loop {
+            // Stop if a fetch is waiting for memory, because it has priority. Each round also skips the block that the
+            // previous round has added.
             self.skip_cached(window);
-            if !window.has_room() || self.reader.memory_queue.available() == 0 {
+            let is_fetch_waiting = self.reader.memory_queue.available() == 0;
+            if !window.has_room() || is_fetch_waiting {
                 return false;
             }
             if window.offsets.start >= segment.end_offset {
                 return true;
             }
+
             let Some(location) =
                 self.locate_vacant(segment, index, window.offsets.clone(), window.block_bytes)
             else {
@@ -292,6 +333,7 @@ impl Downloader {
                 blocks.remove(key);
                 return false;
             }
+
             let this = self.clone();
             let task = async move { this.download(key, location, Bytes::new()).await };
             spawn("remote read-ahead", Box::pin(task)).detach();
@@ -329,6 +371,7 @@ impl Window {
         !self.offsets.is_empty() && self.blocks_left > 0 && self.bytes_left >= self.block_bytes
     }
 
+    /// Moves the window's start to `offset`, past one block of `bytes`.
     fn advance(&mut self, offset: i64, bytes: usize) {
         self.offsets.start = offset;
         self.bytes_left = self.bytes_left.saturating_sub(bytes);

@@ -42,7 +42,8 @@ impl RemoteReader {
             if let Some(hit) = self.find_record(log, offsets.clone(), bound).await? {
                 return Ok(Some(hit));
             }
-            // The record with that timestamp has been deleted, or is not in `offsets`.
+            // No record has the timestamp `bound`, because that record has been deleted or is not
+            // in `offsets`. Find the largest timestamp that remains.
             let largest = self.largest_timestamp(log, offsets.clone()).await?;
             self.find_record(log, offsets.clone(), largest).await
         })
@@ -65,6 +66,7 @@ impl RemoteReader {
         })
     }
 
+    /// Runs a search within the shard's limit on lookups, and repeats it if the manifest was stale.
     fn look_up<'a, T: 'a>(
         &'a self,
         log: &'a RemoteLog,
@@ -76,6 +78,7 @@ impl RemoteReader {
         })
     }
 
+    /// Finds the first record in `offsets` whose timestamp is at least `timestamp`.
     async fn find_record(
         &self,
         log: &RemoteLog,
@@ -85,6 +88,7 @@ impl RemoteReader {
         let from = offsets.start;
         let mut scan = BatchScan::new(self, log, offsets);
         while let Some((header, slices)) = scan.next(timestamp).await? {
+            // The batch may have to be decompressed, so search it off the shard.
             let search = move || {
                 let limits = Limits::default();
                 let workspace = &mut Workspace::default();
@@ -103,6 +107,7 @@ impl RemoteReader {
                     object: format!("batch at offset {} of {}", header.base_offset, log.tp),
                     detail: error.to_string(),
                 })?;
+
             if let Some(found) = found {
                 let leader_epoch = header.partition_leader_epoch;
                 return Ok(Some(TimestampHit {
@@ -115,7 +120,8 @@ impl RemoteReader {
         Ok(None)
     }
 
-    /// Returns the largest timestamp in `offsets`, or 0. Scans only the segments that are partly outside.
+    /// Returns the largest timestamp in `offsets`, or 0. Only the segments that are partly outside
+    /// `offsets` are scanned, because the manifest has the largest timestamp of a whole segment.
     async fn largest_timestamp(
         &self,
         log: &RemoteLog,
@@ -156,7 +162,9 @@ async fn largest_from(header: BatchHeader, slices: Vec<Bytes>, from: i64) -> i64
     if header.base_offset >= from {
         return header.max_timestamp;
     }
-    // Only the batch at the log start offset needs this binary search over timestamps.
+
+    // The batch begins before `from`, which only happens at the log start offset. Search for the highest timestamp for
+    // which a record from `from` on still matches.
     offload(move || {
         let batch = slices.concat();
         let workspace = &mut Workspace::default();
@@ -217,6 +225,8 @@ impl<'a> BatchScan<'a> {
                     return Ok(Some((header, block.batch(batch))));
                 }
             }
+
+            // The block is exhausted, so load the next.
             if self.block.take().is_some() {
                 self.grow_blocks();
             }
@@ -226,6 +236,7 @@ impl<'a> BatchScan<'a> {
         }
     }
 
+    /// Doubles the block size, unless too many other scans on the shard are using large blocks.
     fn grow_blocks(&mut self) {
         if self.long_scan.is_none() {
             self.long_scan = self.reader.long_scans.try_acquire(1);
@@ -245,6 +256,8 @@ impl<'a> BatchScan<'a> {
         else {
             return Ok(false);
         };
+
+        // Start at the last index entry before which all timestamps are too low.
         let index = catalog.index(self.log.tp, segment).await?;
         let earlier = index
             .entries
@@ -256,6 +269,7 @@ impl<'a> BatchScan<'a> {
         if from >= offsets.end {
             return Ok(false);
         }
+
         let location = BlockLocation::new(segment, &index, from, offsets.end, self.block_bytes);
         self.offsets.start = location.offsets.end;
         let block = catalog.load_block(self.log, location, Bytes::new()).await?;

@@ -71,12 +71,14 @@ pub struct RemoteReader {
     /// Held by the download that is next to get memory, so that downloads get it in FIFO order.
     memory_queue: Semaphore,
     memory_released: Notify,
+    // These semaphores enforce the limits at the top of this file.
     searches: Semaphore,
     downloads: Semaphore,
     early_downloads: Semaphore,
     read_aheads: Semaphore,
     lookups: Semaphore,
     long_scans: Semaphore,
+    /// The ID of the most recently opened [`RemoteLog`].
     last_log_id: Cell<u64>,
 }
 
@@ -109,8 +111,9 @@ impl RemoteReader {
         Rc::new(RemoteLog::new(self.last_log_id.get(), tp, owner))
     }
 
-    /// Reads whole batches from the start of `offsets`, as far as they are in memory. Returns `None` if none is; the
-    /// log's owner is [woken](RemoteLogOwner::wake_fetches) when the read should be repeated. The caller has
+    /// Reads whole batches from the start of `offsets`, as far as they are in memory. Returns
+    /// `None` if no batch is in memory. The log's owner is then
+    /// [woken](RemoteLogOwner::wake_fetches) when the read should be repeated. The caller must have
     /// [skipped known gaps](RemoteLog::skip_gaps).
     ///
     /// # Errors
@@ -124,9 +127,14 @@ impl RemoteReader {
     ) -> Option<Result<RemoteRead, RemoteError>> {
         let mut blocks = self.blocks.borrow_mut();
         let now = now();
+
+        // The reader has moved on from the blocks before this offset, so their memory can be
+        // reused.
         if blocks.pass(log.id, offsets.start) {
             self.memory_released.notify_all();
         }
+
+        // Read from consecutive cached blocks until one is missing or the limits are reached.
         let mut out = RemoteRead::default();
         let mut at = offsets.start;
         let mut has_batches = false;
@@ -137,15 +145,19 @@ impl RemoteReader {
         {
             entry.used_at = now;
             let Some(block) = &entry.block else {
+                // The block is still being downloaded. If the read begins in it, the download must wake the fetch.
                 if at == offsets.start {
                     entry.usage = Usage::Awaited;
                     return None;
                 }
                 break;
             };
+
             let batches = block.batches_in(at..end.min(offsets.end));
             has_batches |= !batches.is_empty();
             let is_finished = batches.is_empty() || block.read_into(batches, limits, &mut out);
+
+            // The first read from a block starts the read-ahead after it.
             if !matches!(entry.usage, Usage::Reading | Usage::Finished) {
                 read_ahead = Some((end..offsets.end, entry.read_ahead_blocks));
             }
@@ -157,6 +169,7 @@ impl RemoteReader {
             at = end;
         }
         drop(blocks);
+
         if let Some((offsets, count)) = read_ahead {
             download::start_read_ahead(self, log, offsets, count);
         }
@@ -164,6 +177,9 @@ impl RemoteReader {
             count_many(Counter::RemoteFetchBytes, out.read.bytes as u64);
             return Some(Ok(out));
         }
+
+        // The blocks had no batch in the range, because compaction has removed those offsets.
+        // Remember the gap, so that the repeated fetch starts after it.
         if at > offsets.start {
             log.record_gap(offsets.start..at.min(offsets.end));
             log.owner.wake_fetches();

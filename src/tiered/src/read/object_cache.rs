@@ -15,6 +15,7 @@ const LOADS_MAX: u64 = 32;
 /// The estimated memory of an entry without its value, in bytes.
 const ENTRY_BYTES: usize = 512;
 
+/// A download that any number of readers can await. It keeps its result.
 type Load<V> = Shared<LocalBoxFuture<'static, Result<Rc<V>, RemoteError>>>;
 
 struct Entry<V> {
@@ -23,10 +24,17 @@ struct Entry<V> {
     last_use: u64,
 }
 
+/// A loaded entry's place in the order of use.
+struct Loaded<K> {
+    key: K,
+    bytes: usize,
+}
+
 struct State<K, V> {
     entries: BTreeMap<K, Entry<V>>,
-    /// The keys and sizes of the loaded entries, least recently used first.
-    by_use: BTreeMap<u64, (K, usize)>,
+    /// The loaded entries, least recently used first.
+    by_use: BTreeMap<u64, Loaded<K>>,
+    /// A counter that gives each use its key in `by_use`.
     uses: u64,
     bytes: usize,
     bytes_max: usize,
@@ -60,7 +68,8 @@ impl<K: Copy + Ord + 'static, V: 'static> ObjectCache<K, V> {
         self.state.borrow().entries.contains_key(&key)
     }
 
-    /// Returns the cached value, or runs `load`. A load continues if its caller times out, and serves the retry.
+    /// Returns the cached value, or runs `load`. A load continues if its caller times out, so that
+    /// it serves the caller's retry.
     pub(super) async fn get(
         &self,
         key: K,
@@ -71,11 +80,15 @@ impl<K: Copy + Ord + 'static, V: 'static> ObjectCache<K, V> {
         } else {
             Some(self.loads.acquire(1).await)
         };
+
+        // Another reader may have started the load during the wait for a permit.
         let cached = self.state.borrow_mut().touch(key);
         if let Some(value) = cached {
             drop(permit);
             return value.await;
         }
+
+        // Run the load in a task of its own, and let later readers share it.
         let state = Rc::downgrade(&self.state);
         let bytes_of = self.bytes_of;
         let value = async move {
@@ -100,6 +113,7 @@ impl<K: Copy + Ord + 'static, V: 'static> ObjectCache<K, V> {
 }
 
 impl<K: Copy + Ord, V> State<K, V> {
+    /// Returns the value of an entry, and makes the entry the most recently used if it is loaded.
     fn touch(&mut self, key: K) -> Option<Load<V>> {
         let entry = self.entries.get_mut(&key)?;
         if let Some(loaded) = self.by_use.remove(&entry.last_use) {
@@ -116,18 +130,22 @@ impl<K: Copy + Ord, V> State<K, V> {
             self.entries.remove(&key);
             return;
         };
+
+        // Make room before the new entry joins `by_use`, so that it is never evicted itself.
         self.bytes += bytes;
         while self.bytes > self.bytes_max
-            && let Some((_, (oldest, bytes))) = self.by_use.pop_first()
+            && let Some((_, oldest)) = self.by_use.pop_first()
         {
-            self.entries.remove(&oldest);
-            self.bytes -= bytes;
+            self.entries.remove(&oldest.key);
+            self.bytes -= oldest.bytes;
         }
+
         self.uses += 1;
-        self.by_use.insert(self.uses, (key, bytes));
-        self.entries
+        self.by_use.insert(self.uses, Loaded { key, bytes });
+        let entry = self
+            .entries
             .get_mut(&key)
-            .expect("a loading entry is not evicted")
-            .last_use = self.uses;
+            .expect("a loading entry is not evicted");
+        entry.last_use = self.uses;
     }
 }

@@ -21,7 +21,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub struct RemoteLogState {
     /// The number of the last manifest that the log has seen.
     pub manifest: u64,
-    /// Whether that is expected to be the latest manifest, which saves a listing.
+    /// Whether `manifest` is expected to be the latest manifest, which saves a listing.
     pub is_latest: bool,
     /// The offset below which remote records are known to belong to this log.
     pub end_offset: i64,
@@ -49,7 +49,7 @@ pub struct RemoteLog {
     pub(super) owner: Box<dyn RemoteLogOwner>,
     /// The number of times that the manifest was found to be stale.
     pub(super) reloads: Cell<u64>,
-    /// The value of [`RemoteLogState::manifest`] at the last of those times.
+    /// The value of [`RemoteLogState::manifest`] when the manifest was last found to be stale.
     pub(super) stale_manifest: Cell<Option<u64>>,
     /// Offset ranges without records, left by compaction. They outlive the blocks in which they were found, so that a
     /// reader never needs two blocks at once.
@@ -72,7 +72,7 @@ impl RemoteLog {
         }
     }
 
-    /// Returns the first offset from `offset` on that is not known to be without a record.
+    /// Returns the first offset from `offset` on that is not in a known gap.
     pub fn skip_gaps(&self, mut offset: i64) -> i64 {
         let gaps = self.gaps.borrow();
         while let Some(gap) = gaps.iter().find(|gap| gap.contains(&offset)) {
@@ -81,6 +81,8 @@ impl RemoteLog {
         offset
     }
 
+    /// Remembers a range of offsets without records. It extends an adjacent gap, or else may
+    /// replace the oldest.
     pub(super) fn record_gap(&self, gap: Range<i64>) {
         let mut gaps = self.gaps.borrow_mut();
         if let Some(before) = gaps.iter_mut().find(|before| before.end == gap.start) {
@@ -100,11 +102,13 @@ impl RemoteLog {
         let reloads = self.reloads.get();
         let mut result = read().await;
         if let Err(RemoteError::Missing { .. } | RemoteError::Corrupt { .. }) = result {
-            // Concurrent readers share one reload.
+            // A new reload count makes the catalog load the latest manifest. Concurrent readers
+            // arrive at the same count, and so share one reload.
             self.reloads.update(|current| current.max(reloads + 1));
             self.stale_manifest.set(Some(self.owner.state().manifest));
             result = read().await;
         }
+
         match &result {
             Ok(_) => self.backoff.set(BACKOFF_MIN),
             Err(error) => self.report(error),
