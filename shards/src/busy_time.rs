@@ -33,7 +33,7 @@ pub struct BusyTime {
 
 impl std::fmt::Debug for BusyTime {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Work").finish_non_exhaustive()
+        f.debug_struct("BusyTime").finish_non_exhaustive()
     }
 }
 

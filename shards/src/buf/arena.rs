@@ -155,7 +155,7 @@ impl fmt::Debug for Arena {
 
 impl fmt::Debug for ArenaSlice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Packed")
+        f.debug_struct("ArenaSlice")
             .field("len", &self.bytes.len())
             .field("is_first", &self.is_first)
             .finish()

@@ -212,7 +212,7 @@ impl Shard {
         // Free the buffers that other threads have dropped, whenever enough of them have
         // accumulated.
         let free_list = Arc::clone(&self.inner.free_list);
-        self.spawn("home", async move {
+        self.spawn("remote frees", async move {
             loop {
                 std::future::poll_fn(|cx| free_list.poll_due(cx)).await;
                 free_list.free();

@@ -60,7 +60,7 @@ impl<Q: Send + 'static, A: Send + 'static> UnattachedMesh<Q, A> {
 
 impl<Q, A> fmt::Debug for UnattachedMesh<Q, A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MeshEnds")
+        f.debug_struct("UnattachedMesh")
             .field("shard", &self.me)
             .finish_non_exhaustive()
     }

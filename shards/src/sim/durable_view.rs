@@ -28,7 +28,7 @@ impl DurableView {
 
 impl std::fmt::Debug for DurableView {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SureDisk").finish_non_exhaustive()
+        f.debug_struct("DurableView").finish_non_exhaustive()
     }
 }
 

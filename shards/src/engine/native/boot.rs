@@ -196,7 +196,7 @@ impl Shard {
         // Free the buffers that other threads have dropped, whenever enough of them have
         // accumulated.
         let free_list = Arc::clone(self.free_list());
-        self.spawn("home", None, async move {
+        self.spawn("remote frees", None, async move {
             loop {
                 std::future::poll_fn(|cx| free_list.poll_due(cx)).await;
                 free_list.free();

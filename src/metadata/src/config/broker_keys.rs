@@ -30,7 +30,7 @@ pub(super) struct BrokerKey {
 }
 
 /// Defines a read-only broker key.
-pub(super) const fn of(key: Key) -> BrokerKey {
+pub(super) const fn read_only(key: Key) -> BrokerKey {
     BrokerKey {
         key,
         dynamic: false,
@@ -40,7 +40,7 @@ pub(super) const fn of(key: Key) -> BrokerKey {
 
 /// Defines a broker key that can be changed at run time.
 pub(super) const fn dynamic(key: Key) -> BrokerKey {
-    let mut key = of(key);
+    let mut key = read_only(key);
     key.dynamic = true;
     key
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::BrokerSettings;
-use super::broker_keys::{BrokerKey, dynamic, of};
+use super::broker_keys::{BrokerKey, dynamic, read_only};
 use super::key::{ANY, INT, Key, LONG, STRING, at_least};
 
 const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
@@ -19,28 +19,28 @@ pub(super) const REPLICA_FETCH_KEYS: &[BrokerKey] = &[
         "leader.replication.throttled.rate",
         "Bytes per second that this broker sends to followers outside the ISR, for partitions listed in leader.replication.throttled.replicas.",
     ),
-    of(Key::works(
+    read_only(Key::works(
         "replica.fetch.max.bytes",
         INT,
         "1048576",
         at_least(0),
         "Record bytes that a follower requests per partition in one fetch. A larger batch is still replicated.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "replica.fetch.response.max.bytes",
         INT,
         "10485760",
         at_least(0),
         "Record bytes that a follower requests in one fetch, if its memory allows. A larger batch is still replicated.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "replica.fetch.wait.max.ms",
         INT,
         "500",
         ANY,
         "Milliseconds for which a leader holds a follower's fetch while there are no new records.",
     )),
-    of(Key::works_null(
+    read_only(Key::works_null(
         "replica.selector.class",
         STRING,
         ANY,

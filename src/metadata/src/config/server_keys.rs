@@ -3,255 +3,255 @@
 //!
 //! Names, types, defaults and valid values follow Apache Kafka 4.3.0 (Apache License 2.0).
 
-use super::broker_keys::{BrokerKey, dynamic, of};
+use super::broker_keys::{BrokerKey, dynamic, read_only};
 use super::key::*;
 
 /// The general broker keys, sorted by name.
 pub(super) const SERVER_KEYS: &[BrokerKey] = &[
-    of(Key::works_null(
+    read_only(Key::works_null(
         "advertised.listeners",
         LIST,
         ANY,
         "Host and port that Metadata and FindCoordinator responses give clients, per listener, as NAME://HOST:PORT. Set it when clients cannot reach the bind address, as behind NAT or in a container.",
     )),
-    of(Key::only_default_null(
+    read_only(Key::only_default_null(
         "alter.config.policy.class.name",
         CLASS,
         ANY,
         "Java policy classes cannot run in Tailwater, and ignoring one would allow changes that it forbids.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "auto.create.topics.enable",
         BOOLEAN,
         "true",
         ANY,
         "Whether a Metadata request for an unknown topic creates it, if the client allows that.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "broker.heartbeat.interval.ms",
         INT,
         "100",
         ANY,
         "In a cluster, the milliseconds between the heartbeats that this broker sends to the active controller.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "broker.id",
         INT,
         "-1",
         ANY,
         "Older name of node.id, used when node.id is not set.",
     )),
-    of(Key::works_null(
+    read_only(Key::works_null(
         "broker.rack",
         STRING,
         ANY,
         "Rack name reported to clients in Metadata and DescribeCluster. In a cluster, the replicas of each partition are spread over racks.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "broker.session.timeout.ms",
         INT,
         "1000",
         ANY,
         "In a cluster, the milliseconds without a heartbeat after which this node, while it is the active controller, fences a broker and moves its leaderships.",
     )),
-    of(Key::only_default_null(
+    read_only(Key::only_default_null(
         "client.quota.callback.class",
         CLASS,
         ANY,
         "Java quota callbacks cannot run in Tailwater, and ignoring one would leave its clients unthrottled.",
     )),
-    of(Key::only_default(
+    read_only(Key::only_default(
         "config.providers",
         LIST,
         "",
         ANY,
         "Kafka's file, directory and environment providers are resolved while the configuration is loaded, and are not listed here.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "connections.max.idle.ms",
         LONG,
         "600000",
         ANY,
         "A connection is closed after this many milliseconds of inactivity. A negative value disables the timeout.",
     )),
-    of(Key::works_null(
+    read_only(Key::works_null(
         "controller.listener.names",
         LIST,
         ANY,
         "Entries of <code>listeners</code> that are meant for a KRaft controller. Tailwater does not bind them, because the controller is built in.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "controller.quorum.election.timeout.ms",
         INT,
         "150",
         at_least(0),
         "In a cluster, the shortest time in milliseconds that a voter waits for the active controller before it starts an election.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "controller.quorum.voters",
         LIST,
         "",
         ANY,
         "The voters of a new cluster, as ID@HOST:PORT. Several voters mean the same as --voters. A single voter must be this node, which then runs standalone.",
     )),
-    of(Key::only_default_null(
+    read_only(Key::only_default_null(
         "create.topic.policy.class.name",
         CLASS,
         ANY,
         "Java policy classes cannot run in Tailwater, and ignoring one would allow topics that it forbids.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "delete.topic.enable",
         BOOLEAN,
         "true",
         ANY,
         "If false, DeleteTopics fails with TOPIC_DELETION_DISABLED.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "fetch.max.bytes",
         INT,
         "57671680",
         at_least(1024),
         "Caps the record bytes in one Fetch response, whatever the client requests. The first batch is returned even if it is larger.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "listener.security.protocol.map",
         STRING,
         "SASL_SSL:SASL_SSL,PLAINTEXT:PLAINTEXT,SSL:SSL,SASL_PLAINTEXT:SASL_PLAINTEXT",
         ANY,
         "Maps each name in <code>listeners</code> to PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL, as NAME:PROTOCOL pairs.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "listeners",
         LIST,
         "PLAINTEXT://:9092",
         ANY,
         "Addresses that Tailwater binds for Kafka clients, as NAME://HOST:PORT separated by commas. The name selects TLS and SASL through <code>listener.security.protocol.map</code>.",
     )),
-    of(Key::only_default(
+    read_only(Key::only_default(
         "log.cleaner.enable",
         BOOLEAN,
         "true",
         ANY,
         "Topics with cleanup.policy=compact are always compacted.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "log.dir",
         LIST,
         "/tmp/kafka-logs",
         ANY,
         "Older name of log.dirs, used when log.dirs is not set.",
     )),
-    of(Key::works_null(
+    read_only(Key::works_null(
         "log.dirs",
         LIST,
         ANY,
         "Path of the data directory, which holds the WAL, segments and metadata. Tailwater uses a single directory.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "log.retention.check.interval.ms",
         LONG,
         "300000",
         at_least(1),
         "Milliseconds between each shard's scans for segments that exceed retention.ms or retention.bytes.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "log.retention.hours",
         INT,
         "168",
         ANY,
         "Default of retention.ms, in hours. Applies if neither log.retention.ms nor log.retention.minutes is set.",
     )),
-    of(Key::works_null(
+    read_only(Key::works_null(
         "log.retention.minutes",
         INT,
         ANY,
         "Default of retention.ms, in minutes. Applies if log.retention.ms is not set.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "log.roll.hours",
         INT,
         "168",
         at_least(1),
         "Default of segment.ms, in hours. Applies if log.roll.ms is not set.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "log.scrub.bytes.per.second",
         LONG,
         "1048576",
         at_least(0),
         "Tailwater only. The rate at which each shard reads its segments in the background to find damage. 0 disables this.",
     )),
-    of(Key::no_effect(
+    read_only(Key::no_effect(
         "log.roll.jitter.hours",
         INT,
         "0",
         at_least(0),
         "Has no effect: segments roll without jitter.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "max.connection.creation.rate",
         INT,
         "2147483647",
         at_least(0),
         "Connections accepted per second, over all listeners. Connections above the rate are delayed, not rejected.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "max.connections",
         INT,
         "2147483647",
         at_least(0),
         "Limit on open client connections, counted over all listeners and shards. It cannot be set per listener.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "max.connections.per.ip",
         INT,
         "2147483647",
         at_least(0),
         "Limit on open connections from one IP address. Further connections from that address are closed at once.",
     )),
-    of(Key::only_default(
+    read_only(Key::only_default(
         "max.connections.per.ip.overrides",
         STRING,
         "",
         ANY,
         "Limits for individual addresses are not supported; max.connections.per.ip applies to all of them.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "max.incremental.fetch.session.cache.slots",
         INT,
         "1000",
         at_least(0),
         "How many fetch sessions (KIP-227) are cached, split between the shards. A client that gets no session sends full Fetch requests.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "max.request.partition.size.limit",
         INT,
         "2000",
         at_least(1),
         "Page size limit of DescribeTopicPartitions, in partitions. The client continues with the returned cursor.",
     )),
-    of(Key::works_null(
+    read_only(Key::works_null(
         "node.id",
         INT,
         at_least(0),
         "Broker ID that this node reports to clients. It is recorded in the data directory.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "num.partitions",
         INT,
         "1",
         at_least(1),
         "Partition count of auto-created topics, and of topics for which CreateTopics gives no count.",
     )),
-    of(Key::only_default(
+    read_only(Key::only_default(
         "principal.builder.class",
         CLASS,
         "org.apache.kafka.common.security.authenticator.DefaultKafkaPrincipalBuilder",
         ANY,
         "Java principal builders cannot run in Tailwater, and ignoring one would admit clients that it rejects.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "process.roles",
         LIST,
         "broker,controller",
@@ -272,21 +272,21 @@ pub(super) const SERVER_KEYS: &[BrokerKey] = &[
         at_least(1),
         "A ListOffsets lookup that needs tiered storage fails with REQUEST_TIMED_OUT after this many milliseconds, or after the request's timeout if that is shorter.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "remote.log.manager.task.interval.ms",
         LONG,
         "30000",
         at_least(1),
         "Milliseconds between checks for segments to upload to or delete from remote storage. Same as remote-task-interval.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "remote.log.storage.system.enable",
         BOOLEAN,
         "false",
         ANY,
         "Whether topics can use tiered storage. --remote-storage sets it.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "replica.lag.time.max.ms",
         LONG,
         "30000",
@@ -310,14 +310,14 @@ pub(super) const SERVER_KEYS: &[BrokerKey] = &[
             "Tailwater only. For Tailwater's own tests of rolling upgrades. The node supports a level of tailwater.metadata.version that no release has. A data directory that has used that level cannot be opened without this key, and must never be opened by another version.",
         ))
     },
-    of(Key::no_effect(
+    read_only(Key::no_effect(
         "security.inter.broker.protocol",
         STRING,
         "PLAINTEXT",
         Check::OneOf(&["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"]),
         "Has no effect: nodes use the cluster listener, whose security follows the client listeners'.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "socket.request.max.bytes",
         INT,
         "104857600",

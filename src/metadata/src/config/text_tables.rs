@@ -5,7 +5,7 @@
 //! A line that starts with `= ` gives the description of the rows below it, and a line that starts
 //! with `#` is a comment.
 
-use super::broker_keys::{BrokerKey, of};
+use super::broker_keys::{BrokerKey, read_only};
 use super::key::*;
 
 /// Returns the keys of all tables. The tables are compiled in, so a malformed line panics and fails
@@ -46,7 +46,7 @@ fn row(line: &'static str, description: &'static str) -> BrokerKey {
         default => Some(default),
     };
 
-    let mut key = of(key);
+    let mut key = read_only(key);
     for word in columns {
         match word {
             "dynamic" => key.dynamic = true,

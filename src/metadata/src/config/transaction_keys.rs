@@ -2,26 +2,26 @@
 //!
 //! Names, types, defaults and valid values follow Apache Kafka 4.3.0 (Apache License 2.0).
 
-use super::broker_keys::{BrokerKey, of};
+use super::broker_keys::{BrokerKey, read_only};
 use super::key::*;
 
 /// The transaction keys, sorted by name.
 pub(super) const TRANSACTION_KEYS: &[BrokerKey] = &[
-    of(Key::works(
+    read_only(Key::works(
         "transaction.max.timeout.ms",
         INT,
         "900000",
         at_least(1),
         "InitProducerId fails with INVALID_TRANSACTION_TIMEOUT if the producer's transaction.timeout.ms is above this. It limits how long an abandoned transaction can block read_committed consumers.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "transaction.remove.expired.transaction.cleanup.interval.ms",
         INT,
         "3600000",
         at_least(1),
         "Milliseconds between a transaction coordinator's scans for expired transactional IDs.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "transaction.state.log.num.partitions",
         INT,
         "50",
@@ -29,7 +29,7 @@ pub(super) const TRANSACTION_KEYS: &[BrokerKey] = &[
         between(1, 10_000),
         "Partition count with which __transaction_state is created. Each partition has one transaction coordinator. An existing topic is not changed.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "transaction.state.log.segment.bytes",
         INT,
         "104857600",
@@ -37,14 +37,14 @@ pub(super) const TRANSACTION_KEYS: &[BrokerKey] = &[
         at_least(1_048_576),
         "The segment.bytes with which __transaction_state is created.",
     )),
-    of(Key::only_default(
+    read_only(Key::only_default(
         "transaction.two.phase.commit.enable",
         BOOLEAN,
         "false",
         ANY,
         "Two-phase commit with an external coordinator (KIP-939) is not supported.",
     )),
-    of(Key::works(
+    read_only(Key::works(
         "transactional.id.expiration.ms",
         INT,
         "604800000",
