@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{Either, FutureExt, select};
+use tailwater_backoff::Backoff;
 use tailwater_client::Address;
 use tailwater_metadata::{ControllerCall, ControllerRequest, ControllerResponse, MetadataError};
 use tailwater_raft::{Member, MemberId};
@@ -19,9 +20,8 @@ use crate::quorum::Quorum;
 use crate::rpc::{self, ControllerOutcome, PeerRequest, PeerResponse, RequestBody};
 use crate::{PeerConnection, PeerConnector, PeerError};
 
-/// The first pause between attempts. It doubles up to [`BACKOFF_MAX`], and an election ends it early.
-const BACKOFF_MIN: Duration = Duration::from_millis(5);
-const BACKOFF_MAX: Duration = Duration::from_millis(100);
+/// The pause between attempts. An election ends it early.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(100));
 /// The most idle connections that are kept.
 const IDLE_CONNECTIONS_MAX: usize = 4;
 
@@ -79,7 +79,7 @@ impl ControllerClient {
 
         let deadline = now() + limit;
         let attempts = async {
-            let mut backoff = BACKOFF_MIN;
+            let mut backoff = RETRY_BACKOFF;
             loop {
                 match self.attempt(&request, deadline - now().min(deadline)).await {
                     ControllerOutcome::Done {
@@ -96,8 +96,7 @@ impl ControllerClient {
                 }
 
                 // Pause before the next attempt, unless an election brings news.
-                let _ = timeout(backoff, self.quorum.raft.changed()).await;
-                backoff = (backoff * 2).min(BACKOFF_MAX);
+                let _ = timeout(backoff.next_delay(), self.quorum.raft.changed()).await;
             }
         };
 

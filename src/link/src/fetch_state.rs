@@ -15,8 +15,8 @@ use tailwater_partition::Truncation;
 use tailwater_shards::{Instant, now, wall_clock_ms};
 use uuid::Uuid;
 
-use crate::backoff::Backoff;
 use crate::error::LinkError;
+use crate::failure::FetchFailure;
 use crate::tombstones::TombstoneClock;
 
 /// If the source has not responded for longer than this, the elapsed time is reported as lag.
@@ -78,7 +78,7 @@ struct FetchStateInner {
     leader: Option<Leader>,
     /// Whether a fetcher holds the [`Claim`].
     is_claimed: bool,
-    backoff: Option<Backoff>,
+    failure: Option<FetchFailure>,
     /// The source's latest offsets, and when the fetch that returned them was sent.
     last_response: Option<(SourceOffsets, Instant)>,
     /// The maximum timestamp of the last mirrored batch.
@@ -164,9 +164,9 @@ impl MirrorFetchState {
             state.verified_leader = None;
         }
         if std::mem::replace(&mut state.leader, leader) != leader
-            && let Some(backoff) = &mut state.backoff
+            && let Some(failure) = &mut state.failure
         {
-            backoff.cancel_backoff(now());
+            failure.cancel_backoff(now());
         }
     }
 
@@ -174,9 +174,9 @@ impl MirrorFetchState {
     pub(crate) fn position(&self) -> Option<Position> {
         let state = self.state.borrow();
         let is_backing_off = state
-            .backoff
+            .failure
             .as_ref()
-            .is_some_and(|backoff| now() < backoff.until);
+            .is_some_and(|failure| now() < failure.until);
         let is_held = self
             .replica
             .topic()
@@ -266,9 +266,9 @@ impl MirrorFetchState {
     pub(crate) fn has_failed_with(&self, problem: &LinkError) -> bool {
         self.state
             .borrow()
-            .backoff
+            .failure
             .as_ref()
-            .is_some_and(|backoff| backoff.problem == *problem)
+            .is_some_and(|failure| failure.problem == *problem)
     }
 
     /// Records a response to the fetch sent at `requested_at`. `ends` is `None` if the source's offsets are unchanged.
@@ -294,21 +294,23 @@ impl MirrorFetchState {
     }
 
     pub(crate) fn succeed(&self) {
-        self.state.borrow_mut().backoff = None;
+        self.state.borrow_mut().failure = None;
     }
 
     /// Records an error and excludes the partition from fetches for a backoff period.
     pub(crate) fn fail(&self, problem: LinkError) {
         let mut state = self.state.borrow_mut();
-        let before = state.backoff.take();
+        let before = state.failure.take();
 
         // A gap that the source returns twice is real, so accept gaps from now on.
         let is_repeated = before.as_ref().is_some_and(|had| had.problem == problem);
         state.has_gaps |= is_repeated && matches!(problem, LinkError::Gap { .. });
 
-        let backoff = state.backoff.insert(Backoff::after(before, problem, now()));
-        if backoff.should_log && self.replica.follows() {
-            let problem = &backoff.problem;
+        let failure = state
+            .failure
+            .insert(FetchFailure::after(before, problem, now()));
+        if failure.should_log && self.replica.follows() {
+            let problem = &failure.problem;
             tracing::warn!(topic = %self.topic, partition = self.index(), error = %problem, "link: cannot mirror partition");
         }
     }
@@ -319,8 +321,8 @@ impl MirrorFetchState {
         let index = self.index();
         if state.leader.is_none() {
             report.add_problem(&self.topic, index, LinkError::NoLeader);
-        } else if let Some(backoff) = &state.backoff {
-            report.add_problem(&self.topic, index, &backoff.problem);
+        } else if let Some(failure) = &state.failure {
+            report.add_problem(&self.topic, index, &failure.problem);
         }
 
         let Some((source, requested_at)) = state.last_response else {

@@ -22,8 +22,9 @@
 //!   a topic only if every source broker confirms its deletion.
 
 mod acl_scope;
-mod backoff;
+
 mod error;
+mod failure;
 mod fetch_state;
 mod fetcher;
 mod metadata_sync;

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tailwater_backoff::Backoff;
 use tailwater_broker::link::LinkReport;
 use tailwater_client::kafka_protocol::messages::ApiKey;
 use tailwater_client::{Client, Cluster, ConfigEntry, Error, OffsetQuery, Topic};
@@ -50,7 +51,7 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
     let is_stale = &link.shared.routes_are_stale;
     let mut client = CachedClient::default();
     let mut source = None::<Arc<Source>>;
-    let mut pause = TICK;
+    let mut backoff = Backoff::new(2 * TICK, PAUSED_INTERVAL);
     let mut unreversed = BTreeMap::new();
     loop {
         rounds.start();
@@ -96,9 +97,11 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
         }
         // Back off exponentially during an outage, and while fetchers keep reporting stale metadata.
         let has_failed = report.problem.is_some();
-        pause = if has_failed || were_routes_stale {
-            (pause * 2).min(refresh)
+        backoff.set_max(refresh);
+        let pause = if has_failed || were_routes_stale {
+            backoff.next_delay()
         } else {
+            backoff.reset();
             TICK
         };
 

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tailwater_backoff::Backoff;
 use tailwater_coordinator::Record;
 use tailwater_partition::Partition;
 use tailwater_record::{EndTxnMarker, Limits, RecordStream, Workspace, batches};
@@ -22,24 +23,22 @@ use crate::broker::BrokerShard;
 const READ_BYTES: usize = 256 * 1024;
 /// The time spent replaying records between yields.
 const SLICE: Duration = Duration::from_micros(300);
-/// The initial backoff after a failed load. It doubles with each failure.
-const RETRY_MIN: Duration = Duration::from_secs(1);
-/// The maximum backoff after a failed load.
-const RETRY_MAX: Duration = Duration::from_secs(60);
+/// The delay after a failed load.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// Loads the coordinator and activates it. Retries until that succeeds or the coordinator is closed.
 pub(crate) async fn load<M: CoordinatorKind>(
     broker: Rc<BrokerShard>,
     runtime: Rc<CoordinatorRuntime<M>>,
 ) {
-    let mut wait = RETRY_MIN;
+    let mut backoff = RETRY_BACKOFF;
     while runtime.is_loading() && !broker.is_stopping() {
         match read(&broker, &runtime).await {
             Ok((machine, read)) => {
                 if runtime.is_loading() && !runtime.serve(machine, read, &*broker.image()) {
                     // Loading succeeded, but the records that the coordinator writes on activation could not be
                     // appended. Back off before loading again.
-                    sleep(wait).await;
+                    sleep(backoff.peek()).await;
                     continue;
                 }
                 Coordinators::after_step(&broker, &runtime, true);
@@ -56,8 +55,7 @@ pub(crate) async fn load<M: CoordinatorKind>(
                     "failed to load coordinator state; retrying"
                 );
                 runtime.note_failed_load();
-                sleep(wait).await;
-                wait = (wait * 2).min(RETRY_MAX);
+                sleep(backoff.next_delay()).await;
             }
         }
     }

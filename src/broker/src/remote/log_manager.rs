@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use futures_util::{StreamExt, stream};
+use tailwater_backoff::Backoff;
 use tailwater_partition::{
     FollowerTiering, LeaderTiering, Partition, PartitionError, PartitionQueue, TieringError,
 };
@@ -129,7 +130,7 @@ impl RemoteLogManager {
     /// Runs a partition's steps until it is closed.
     async fn run_partition(self: Rc<Self>, mut task: TieringTask) {
         let partition = Rc::clone(&task.partition);
-        let mut backoff_intervals = 0;
+        let mut backoff = self.new_backoff();
         let tp = partition.tp();
         while !self.broker.is_stopping()
             && self
@@ -159,17 +160,17 @@ impl RemoteLogManager {
                 Ok(_) => partition.set_remote_conflicted(self.broker.is_remote_halted()),
             }
 
-            backoff_intervals = if has_failed {
-                (backoff_intervals * 2).clamp(1, BACKOFF_INTERVALS_MAX)
+            // Jitter a retry, because a bucket's failure hits all partitions together.
+            let delay = if has_failed {
+                backoff.next_delay_with_jitter(0.5..1.0, random_u64() as u8)
             } else {
-                0
+                backoff.reset();
+                self.interval
             };
 
             // After an upload, continue at once, because more segments may be waiting.
             if !matches!(result, Ok(true)) {
-                partition
-                    .wait_until_tiering_is_due(self.delay(backoff_intervals))
-                    .await;
+                partition.wait_until_tiering_is_due(delay).await;
             }
         }
 
@@ -198,16 +199,13 @@ impl RemoteLogManager {
         }
     }
 
-    /// Returns the time until a partition's next step. Retries are jittered, because all partitions fail together.
-    fn delay(&self, backoff_intervals: u32) -> Duration {
-        if backoff_intervals == 0 {
-            return self.interval;
-        }
-        let delay = self
+    /// Returns the backoff for a partition whose steps fail.
+    fn new_backoff(&self) -> Backoff {
+        let max = self
             .interval
-            .saturating_mul(backoff_intervals)
-            .min(BACKOFF_MAX.max(self.interval));
-        delay / 100 * (50 + (random_u64() % 51) as u32)
+            .saturating_mul(BACKOFF_INTERVALS_MAX)
+            .min(BACKOFF_MAX);
+        Backoff::new(self.interval, max.max(self.interval))
     }
 
     /// Does what is due for a partition, with at most one upload. Returns whether there was an upload.

@@ -10,10 +10,11 @@ use std::rc::Rc;
 use tailwater_metadata::cluster_request::{AlterPartitionRequest, IsrChange};
 use tailwater_metadata::{MetadataError, PartitionState};
 use tailwater_partition::Partition;
+use tailwater_shards::sleep;
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Counter, count, count_many};
 
-use super::{Backoff, REQUEST_PARTITIONS_MAX};
+use super::{CONTROLLER_BACKOFF, REQUEST_PARTITIONS_MAX};
 use crate::BrokerError;
 use crate::broker::BrokerShard;
 
@@ -21,7 +22,7 @@ use crate::broker::BrokerShard;
 pub(super) async fn run(broker: Rc<BrokerShard>) {
     let queue = &broker.replica_manager.context.isr_proposals;
     let limit = Semaphore::new(1);
-    let mut backoff = Backoff::default();
+    let mut backoff = CONTROLLER_BACKOFF;
     loop {
         // Take the queued partitions that still have a proposal.
         let proposal = |tp| {
@@ -56,7 +57,11 @@ pub(super) async fn run(broker: Rc<BrokerShard>) {
         for partition in &partitions {
             queue.push(partition.tp());
         }
-        backoff.after_request(!partitions.is_empty()).await;
+        if partitions.is_empty() {
+            backoff.reset();
+        } else {
+            sleep(backoff.next_delay()).await;
+        }
     }
 }
 

@@ -10,10 +10,11 @@ use std::time::Duration;
 use tailwater_metadata::cluster_request::ReportLostReplicasRequest;
 use tailwater_metadata::{NO_LEADER, PartitionState};
 use tailwater_shards::sleep;
+use tailwater_shards::sleep;
 use tailwater_shards::sync::Semaphore;
 use tailwater_storage::TopicPartition;
 
-use super::{Backoff, REQUEST_PARTITIONS_MAX};
+use super::{CONTROLLER_BACKOFF, REQUEST_PARTITIONS_MAX};
 use crate::broker::BrokerShard;
 
 /// The pause after each report. It limits the rate of elections when unclean elections alternate
@@ -62,7 +63,7 @@ pub(super) async fn run(broker: Rc<BrokerShard>) {
     let manager = &broker.replica_manager;
     let queue = &manager.context.offline;
     let limit = Semaphore::new(1);
-    let mut backoff = Backoff::default();
+    let mut backoff = CONTROLLER_BACKOFF;
     loop {
         let mut tps = queue.take(REQUEST_PARTITIONS_MAX).await;
         tps.retain(|tp| needs_report(&broker, *tp));
@@ -95,7 +96,11 @@ pub(super) async fn run(broker: Rc<BrokerShard>) {
             broker.reconcile_all(tps);
         }
 
-        backoff.after_request(result.is_err()).await;
+        if result.is_ok() {
+            backoff.reset();
+        } else {
+            sleep(backoff.next_delay()).await;
+        }
         sleep(REPORT_INTERVAL_MIN).await;
     }
 }

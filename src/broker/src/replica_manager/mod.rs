@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use tailwater_backoff::Backoff;
 use tailwater_partition::{Partition, PartitionQueue, ReplicaContext};
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{Instant, Task, YieldBudget, sleep, spawn};
@@ -37,8 +38,8 @@ pub(crate) use assignment::LogDrops;
 /// The most partitions in one request to the controller.
 const REQUEST_PARTITIONS_MAX: usize = 2000;
 /// The limits on the delay before a failed request to the controller is repeated.
-const BACKOFF_MIN: Duration = Duration::from_millis(10);
-const BACKOFF_MAX: Duration = Duration::from_millis(500);
+const CONTROLLER_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 
 /// The replication state of one shard.
 pub(crate) struct ReplicaManager {
@@ -137,21 +138,5 @@ async fn run_deferred_leaders(broker: Rc<BrokerShard>) {
     loop {
         queue.take(usize::MAX).await;
         broker.update_coordinators(&[]);
-    }
-}
-
-/// An exponential back-off between requests to the controller.
-#[derive(Default)]
-struct Backoff(Duration);
-
-impl Backoff {
-    /// Sleeps if the last request has failed, and otherwise resets the delay.
-    async fn after_request(&mut self, has_failed: bool) {
-        if has_failed {
-            self.0 = (self.0 * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
-            sleep(self.0).await;
-        } else {
-            self.0 = Duration::ZERO;
-        }
     }
 }

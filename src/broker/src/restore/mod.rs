@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
+use tailwater_backoff::Backoff;
 use tailwater_metadata::config::STORAGE_MODE_CONFIG;
 use tailwater_metadata::{
     MetadataImage, MetadataRecord, MetadataState, OFFSETS_TOPIC, PRODUCER_IDS_PER_GENERATION, Topic,
@@ -57,8 +58,8 @@ const REPEATED_GENERATION_MARGIN: i32 = 100;
 const GENERATION_MAX: i32 = (i64::MAX / PRODUCER_IDS_PER_GENERATION / 2) as i32;
 /// The most attempts at a step that fails with a transient error or races with the old cluster.
 const ATTEMPTS_MAX: u32 = 6;
-/// The pause before the second attempt. It doubles with each further one.
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
+/// The pause between those attempts. Their number limits it.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::MAX);
 
 /// The parameters of a [`restore`].
 #[derive(Clone, Debug)]
@@ -333,13 +334,14 @@ async fn retry<T>(
     mut step: impl AsyncFnMut() -> Result<T, RestoreError>,
 ) -> Result<T, RestoreError> {
     use RemoteError::{Conflict, Missing, Unavailable};
-    for attempt in 0..ATTEMPTS_MAX - 1 {
+    let mut backoff = RETRY_BACKOFF;
+    for _ in 1..ATTEMPTS_MAX {
         match Box::pin(step()).await {
             Err(
                 RestoreError::ConcurrentWriter
                 | RestoreError::Remote(Unavailable { .. } | Conflict { .. } | Missing { .. }),
             ) => {
-                sleep(BACKOFF_MIN * (1 << attempt)).await;
+                sleep(backoff.next_delay()).await;
             }
             other => return other,
         }

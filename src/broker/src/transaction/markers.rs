@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use tailwater_backoff::Backoff;
 use tailwater_metadata::{MetadataImage, Topic, error_code as code};
 use tailwater_record::TxnMarker;
 use tailwater_shards::mutant::{self, Mutant};
@@ -26,10 +27,8 @@ use crate::broker::BrokerShard;
 use crate::code_of;
 use crate::coordinator::{CoordinatorRuntime, Coordinators};
 
-/// The initial backoff after a failed marker write. It doubles with each failure.
-const RETRY_MIN: Duration = Duration::from_millis(5);
-/// The maximum backoff after a failed marker write.
-const RETRY_MAX: Duration = Duration::from_secs(1);
+/// The delay after a failed marker write.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(1));
 
 /// A partition that needs a marker.
 struct Unwritten {
@@ -107,10 +106,9 @@ pub(super) fn write_markers(
         remaining.extend(to_retry(&broker, early, early_results.iter().map(code_of)));
 
         // Retry until every partition has its marker.
-        let mut backoff = RETRY_MIN;
+        let mut backoff = RETRY_BACKOFF;
         while !remaining.is_empty() {
-            sleep(backoff).await;
-            backoff = (backoff * 2).min(RETRY_MAX);
+            sleep(backoff.next_delay()).await;
             if is_obsolete() {
                 return;
             }
@@ -120,8 +118,7 @@ pub(super) fn write_markers(
 
         // Tell the coordinator that the transaction is complete, once it can write that record.
         while !is_obsolete() && runtime.is_write_blocked() {
-            sleep(backoff).await;
-            backoff = (backoff * 2).min(RETRY_MAX);
+            sleep(backoff.next_delay()).await;
         }
         if !is_obsolete() {
             let step_ok = runtime.step(|machine, context| machine.ended(context, &request.id));

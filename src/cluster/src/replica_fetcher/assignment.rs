@@ -136,7 +136,7 @@ impl Assignment {
             return;
         }
 
-        let delay = replica.backoff.next_delay();
+        let delay = replica.backoff.borrow_mut().next_delay();
         if let Some(suppressed) = self.log_limiter.admit(error, delay, at) {
             let partition = replica.partition.name();
             let leader = self.id.leader_id;

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use tailwater_backoff::Backoff;
 use tailwater_client::code_name;
 use tailwater_metadata::error_code;
 use tailwater_partition::{PartitionError, TieringError};
@@ -11,6 +12,8 @@ use tailwater_shards::Instant;
 /// The first delay after an error. It is short because the usual cause is that one side gets new metadata a little later.
 const BACKOFF_MIN: Duration = Duration::from_millis(5);
 const BACKOFF_MAX: Duration = Duration::from_millis(640);
+/// The delay after an error of a whole fetch, or of one partition.
+pub(super) const FETCH_BACKOFF: Backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
 
 /// The shortest time between two log messages of one fetcher.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -77,23 +80,6 @@ impl FetchError {
     }
 }
 
-/// A delay that doubles with each consecutive error.
-#[derive(Default)]
-pub(super) struct Backoff(Cell<Duration>);
-
-impl Backoff {
-    /// Returns the delay after another error.
-    pub(super) fn next_delay(&self) -> Duration {
-        self.0
-            .update(|last| (last * 2).clamp(BACKOFF_MIN, BACKOFF_MAX));
-        self.0.get()
-    }
-
-    pub(super) fn reset(&self) {
-        self.0.take();
-    }
-}
-
 /// Decides which errors of a fetcher are logged.
 #[derive(Default)]
 pub(super) struct LogLimiter {
@@ -125,15 +111,6 @@ impl LogLimiter {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn backoff_doubles_from_five_milliseconds_up_to_its_limit() {
-        let backoff = Backoff::default();
-        let delays_ms: Vec<_> = (0..9).map(|_| backoff.next_delay().as_millis()).collect();
-        assert_eq!(delays_ms, [5, 10, 20, 40, 80, 160, 320, 640, 640]);
-        backoff.reset();
-        assert_eq!(backoff.next_delay(), BACKOFF_MIN);
-    }
 
     #[test]
     fn logs_transient_errors_only_if_they_persist_and_all_errors_at_a_limited_rate() {

@@ -9,6 +9,7 @@
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
+use tailwater_backoff::Backoff;
 use tailwater_metadata::config::BrokerSettings;
 
 use futures_util::future::{Either, FutureExt, select};
@@ -23,7 +24,7 @@ use tailwater_wire::fetch::RECORD_BYTES_MAX;
 use super::Shared;
 use super::assignment::Assignment;
 use super::connection::{LeaderConnection, ResponseLimits};
-use super::error::{Backoff, FetchError};
+use super::error::{FETCH_BACKOFF, FetchError};
 use super::pipeline::{self, Pipeline, Positions};
 use super::replica::{Replica, ReplicaState};
 use super::response::{Action, action_for, pipelined_action_for};
@@ -81,7 +82,7 @@ impl Fetcher {
             session: FetchSession::new(),
             connection: None,
             response_memory: None,
-            backoff: Backoff::default(),
+            backoff: FETCH_BACKOFF,
             repeat_at: now() + REPEAT_INTERVAL,
             throttled_until: None,
         }
@@ -478,7 +479,7 @@ impl Fetcher {
     }
 
     /// Logs a failed round, and waits before the next one unless the partitions change.
-    async fn back_off(&self, error: &FetchError) {
+    async fn back_off(&mut self, error: &FetchError) {
         let assignment = &self.assignment;
         let delay = self.backoff.next_delay();
         if let Some(suppressed) = assignment.log_limiter.admit(error, delay, now()) {
@@ -548,7 +549,7 @@ impl Fetcher {
                 replica
                     .append(&self.shared.broker, leader, &records, &batches, spent_bytes)
                     .await?;
-                replica.backoff.reset();
+                replica.backoff.borrow_mut().reset();
                 return Ok(());
             }
             Action::Diverged { epoch, end_offset } => {

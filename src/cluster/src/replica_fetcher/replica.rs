@@ -1,10 +1,11 @@
 //! A replica that a fetcher follows in one leader epoch, and the changes that responses make to its log.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::ready;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use tailwater_backoff::Backoff;
 use tailwater_broker::Broker;
 use tailwater_partition::{Partition, PartitionError, Truncation};
 use tailwater_record::{BatchHeader, BatchRange};
@@ -12,7 +13,7 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, count, count_many, is_yield_due, yield_now};
 
 use super::Shared;
-use super::error::{Backoff, FetchError};
+use super::error::{FETCH_BACKOFF, FetchError};
 use super::response::{LeaderOffsets, verify_crc};
 use super::session::Position;
 
@@ -37,7 +38,7 @@ pub(super) struct Replica {
     pub(super) partition: Rc<Partition>,
     pub(super) leader_epoch: i32,
     pub(super) state: Cell<ReplicaState>,
-    pub(super) backoff: Backoff,
+    pub(super) backoff: RefCell<Backoff>,
     /// The offsets in the last response, if it confirmed that the log does not diverge.
     leader: Cell<Option<LeaderOffsets>>,
 }
@@ -48,7 +49,7 @@ impl Replica {
             partition,
             leader_epoch,
             state: Cell::new(ReplicaState::Active),
-            backoff: Backoff::default(),
+            backoff: RefCell::new(FETCH_BACKOFF),
             leader: Cell::new(None),
         }
     }

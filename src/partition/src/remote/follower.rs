@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tailwater_backoff::Backoff;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Instant, now, wall_clock_ms};
 use tailwater_storage::RemoteSummary;
@@ -11,14 +12,15 @@ use super::{TieringError, TieringMode, summary_of};
 use crate::Partition;
 
 /// The longest wait between two reads of the manifest that free nothing, in task intervals.
-const WAIT_INTERVALS_MAX: u64 = 16;
+const WAIT_INTERVALS_MAX: u32 = 16;
 
 /// The tiering state of a follower. It never writes to the bucket, and reads the manifest only when it has something to
 /// delete.
 #[derive(Default)]
 pub struct FollowerTiering {
     next_check: Option<Instant>,
-    wait_intervals: u64,
+    /// Present while reads of the manifest free nothing.
+    backoff: Option<Backoff>,
 }
 
 impl FollowerTiering {
@@ -50,16 +52,17 @@ impl FollowerTiering {
 
         let before = offsets();
         Box::pin(follow_manifest(partition, bucket)).await?;
-        self.wait_intervals = if offsets() == before {
-            (self.wait_intervals * 2).clamp(1, WAIT_INTERVALS_MAX)
+
+        // Read the manifest less and less often while that frees nothing.
+        let wait = if offsets() == before {
+            let interval = Duration::from_millis(bucket.config().task_interval_ms);
+            let first = Backoff::new(interval, interval.saturating_mul(WAIT_INTERVALS_MAX));
+            self.backoff.get_or_insert(first).next_delay()
         } else {
-            0
+            self.backoff = None;
+            Duration::ZERO
         };
-        let wait_ms = bucket
-            .config()
-            .task_interval_ms
-            .saturating_mul(self.wait_intervals);
-        self.next_check = Some(now() + Duration::from_millis(wait_ms));
+        self.next_check = Some(now() + wait);
         Ok(())
     }
 }

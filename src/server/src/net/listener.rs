@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use tailwater_backoff::Backoff;
 use tailwater_shards::{Accepted, Listener, now, sleep, yield_now};
 
 use crate::constants::{ACCEPT_BACKOFF_MAX, ACCEPT_BACKOFF_MIN, ACCEPTING_MAX};
@@ -10,7 +11,7 @@ use crate::constants::{ACCEPT_BACKOFF_MAX, ACCEPT_BACKOFF_MIN, ACCEPTING_MAX};
 /// Accepts connections forever, passing each to `take` before accepting the next. Yields periodically, so that a
 /// connection flood cannot starve the shard's other tasks or its I/O polling.
 pub(crate) async fn accept(listener: Listener, take: impl AsyncFn(Accepted, SocketAddr)) {
-    let mut pause = ACCEPT_BACKOFF_MIN;
+    let mut backoff = Backoff::new(ACCEPT_BACKOFF_MIN, ACCEPT_BACKOFF_MAX);
     let mut began = now();
     loop {
         if now() - began >= ACCEPTING_MAX {
@@ -19,7 +20,7 @@ pub(crate) async fn accept(listener: Listener, take: impl AsyncFn(Accepted, Sock
         }
         match listener.accept().await {
             Ok(accepted) => {
-                pause = ACCEPT_BACKOFF_MIN;
+                backoff.reset();
                 match accepted.peer_addr() {
                     Ok(peer) => take(accepted, peer).await,
                     Err(error) => {
@@ -28,16 +29,12 @@ pub(crate) async fn accept(listener: Listener, take: impl AsyncFn(Accepted, Sock
                 }
             }
             Err(error) => {
+                let pause = backoff.next_delay();
                 tracing::warn!(%error, backoff = ?pause, "accept failed; retrying");
                 sleep(pause).await;
-                pause = longer(pause);
             }
         }
     }
-}
-
-fn longer(pause: Duration) -> Duration {
-    (pause * 2).min(ACCEPT_BACKOFF_MAX)
 }
 
 #[cfg(test)]
@@ -90,14 +87,5 @@ mod tests {
         });
         simulation.run_until_done(&flood);
         assert!(polls.get() >= 20, "{} polls", polls.get());
-    }
-
-    #[test]
-    fn the_pause_after_a_failed_accept_is_bounded() {
-        let mut pause = ACCEPT_BACKOFF_MIN;
-        for _ in 0..100 {
-            pause = longer(pause);
-        }
-        assert_eq!(pause, ACCEPT_BACKOFF_MAX);
     }
 }

@@ -9,6 +9,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 
+use tailwater_backoff::Backoff;
 use tailwater_shards::{Accepted, Counter, Listener, ShardId, count, sleep, spawn, timeout};
 use tailwater_wire::cluster_rpc::{PREAMBLE_BYTES, parse_preamble};
 
@@ -54,14 +55,13 @@ pub(crate) async fn accept_peers(
 async fn read_preamble(accepted: &Accepted) -> io::Result<ShardId> {
     let mut bytes = [0; PREAMBLE_BYTES];
     let mut arrived = 0;
-    let mut pause = PREAMBLE_PAUSE_MIN;
+    let mut backoff = Backoff::new(PREAMBLE_PAUSE_MIN, PREAMBLE_PAUSE_MAX);
     while arrived < PREAMBLE_BYTES {
         match accepted.try_read(&mut bytes[arrived..]) {
             Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
             Ok(count) => arrived += count,
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                sleep(pause).await;
-                pause = (pause * 2).min(PREAMBLE_PAUSE_MAX);
+                sleep(backoff.next_delay()).await;
             }
             Err(error) => return Err(error),
         }

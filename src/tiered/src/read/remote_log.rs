@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
+use tailwater_backoff::Backoff;
 use tailwater_shards::{Counter, Instant, count, now};
 use tailwater_storage::TopicPartition;
 
@@ -12,8 +13,8 @@ use crate::RemoteError;
 
 /// The most offset gaps that are remembered. A reader needs only the one that it is crossing.
 const GAPS_MAX: usize = 64;
-const BACKOFF_MIN: Duration = Duration::from_millis(250);
-const BACKOFF_MAX: Duration = Duration::from_secs(4);
+/// The delay before a failed download is retried.
+const DOWNLOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(4));
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The locally recorded state of a log's remote part.
@@ -54,7 +55,7 @@ pub struct RemoteLog {
     /// Offset ranges without records, left by compaction. They outlive the blocks in which they were found, so that a
     /// reader never needs two blocks at once.
     gaps: RefCell<VecDeque<Range<i64>>>,
-    backoff: Cell<Duration>,
+    backoff: RefCell<Backoff>,
     warned_at: Cell<Option<Instant>>,
 }
 
@@ -67,7 +68,7 @@ impl RemoteLog {
             reloads: Cell::new(0),
             stale_manifest: Cell::new(None),
             gaps: RefCell::default(),
-            backoff: Cell::new(BACKOFF_MIN),
+            backoff: RefCell::new(DOWNLOAD_BACKOFF),
             warned_at: Cell::new(None),
         }
     }
@@ -110,7 +111,7 @@ impl RemoteLog {
         }
 
         match &result {
-            Ok(_) => self.backoff.set(BACKOFF_MIN),
+            Ok(_) => self.backoff.borrow_mut().reset(),
             Err(error) => self.report(error),
         }
         result
@@ -130,7 +131,6 @@ impl RemoteLog {
 
     /// Returns the delay before a failed download is retried, and doubles it.
     pub(super) fn next_backoff(&self) -> Duration {
-        self.backoff
-            .replace(BACKOFF_MAX.min(self.backoff.get() * 2))
+        self.backoff.borrow_mut().next_delay()
     }
 }

@@ -2,54 +2,61 @@
 
 use std::time::Duration;
 
+use tailwater_backoff::Backoff;
 use tailwater_shards::Instant;
 
 use crate::error::LinkError;
 
-/// The initial and maximum backoff. It doubles with each consecutive error.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// The pause after an error.
+const FETCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
-pub(crate) struct Backoff {
+/// The state of a partition whose last fetch has failed.
+pub(crate) struct FetchFailure {
     /// The most recent error.
     pub(crate) problem: LinkError,
     /// Whether the error should be logged.
     pub(crate) should_log: bool,
-    /// When the backoff ends.
+    /// When the partition may be fetched again.
     pub(crate) until: Instant,
-    pause: Duration,
+    backoff: Backoff,
     /// Whether an error code from the source has been logged. Further ones are suppressed until a fetch succeeds.
     error_code_logged: bool,
 }
 
-impl Backoff {
-    /// Returns the backoff state after another error. `before` is the previous backoff state, or `None` if this is the
-    /// first error since a successful fetch.
+impl FetchFailure {
+    /// Returns the state after another error. `before` is the previous state, or `None` if this is the first error
+    /// since a successful fetch.
     pub(crate) fn after(before: Option<Self>, problem: LinkError, now: Instant) -> Self {
         let before = before.as_ref();
-        let pause = before.map_or(BACKOFF_MIN, |before| (before.pause * 2).min(BACKOFF_MAX));
+        let mut backoff = before.map_or(FETCH_BACKOFF, |before| before.backoff);
+        let pause = backoff.next_delay();
+
         let mut error_code_logged = before.is_some_and(|before| before.error_code_logged);
-        let should_log = match problem {
+        let should_log = if matches!(problem, LinkError::Source(_)) {
             // The fetcher logs a connection error once for all of its partitions.
-            LinkError::Source(_) => false,
+            false
+        } else if problem.indicates_stale_metadata() {
             // Leader changes are routine, so log an error code only after it has persisted for several seconds.
-            _ if problem.indicates_stale_metadata() => {
-                pause == BACKOFF_MAX && !std::mem::replace(&mut error_code_logged, true)
-            }
-            _ => before.is_none_or(|before| before.problem != problem),
+            let is_due = pause == backoff.max() && !error_code_logged;
+            error_code_logged |= is_due;
+            is_due
+        } else {
+            before.is_none_or(|before| before.problem != problem)
         };
+
         Self {
             problem,
             should_log,
             until: now + pause,
-            pause,
+            backoff,
             error_code_logged,
         }
     }
 
-    /// Allows an immediate fetch and resets the backoff to its minimum.
+    /// Allows an immediate fetch, and continues as if this were the first error.
     pub(crate) fn cancel_backoff(&mut self, now: Instant) {
-        self.pause = BACKOFF_MIN;
+        self.backoff.reset();
+        self.backoff.next_delay();
         self.until = now;
     }
 }
@@ -63,8 +70,8 @@ mod tests {
         let mut before = None;
         let is_reported = |count: &usize| {
             let problem = problems[count % problems.len()].clone();
-            let backoff = Backoff::after(before.take(), problem, Instant::from_nanos(0));
-            before.insert(backoff).should_log
+            let failure = FetchFailure::after(before.take(), problem, Instant::from_nanos(0));
+            before.insert(failure).should_log
         };
         (1..20).filter(is_reported).collect()
     }
