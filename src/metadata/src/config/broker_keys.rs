@@ -82,7 +82,7 @@ pub(super) fn broker_keys() -> impl Iterator<Item = &'static BrokerKey> {
 pub(super) fn broker_key(name: &str) -> Option<&'static BrokerKey> {
     static PLUGIN_KEY: BrokerKey = BrokerKey {
         listed: false,
-        ..of(Key::no_effect("", STRING, "", ANY, ""))
+        ..read_only(Key::no_effect("", STRING, "", ANY, ""))
     };
     const PLUGINS: [&str; 3] = ["rsm.config.", "rlmm.config.", "metrics.context."];
 

@@ -302,7 +302,7 @@ pub(super) const SERVER_KEYS: &[BrokerKey] = &[
     )),
     BrokerKey {
         listed: false,
-        ..of(Key::works(
+        ..read_only(Key::works(
             crate::cluster::TEST_LEVEL_CONFIG,
             BOOLEAN,
             "false",
