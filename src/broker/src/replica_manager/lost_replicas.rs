@@ -10,7 +10,6 @@ use std::time::Duration;
 use tailwater_metadata::cluster_request::ReportLostReplicasRequest;
 use tailwater_metadata::{NO_LEADER, PartitionState};
 use tailwater_shards::sleep;
-use tailwater_shards::sleep;
 use tailwater_shards::sync::Semaphore;
 use tailwater_storage::TopicPartition;
 

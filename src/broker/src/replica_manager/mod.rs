@@ -26,7 +26,7 @@ use std::time::Duration;
 use tailwater_backoff::Backoff;
 use tailwater_partition::{Partition, PartitionQueue, ReplicaContext};
 use tailwater_shards::sync::Notify;
-use tailwater_shards::{Instant, Task, YieldBudget, sleep, spawn};
+use tailwater_shards::{Instant, Task, YieldBudget, spawn};
 use tailwater_storage::TopicPartition;
 
 use crate::broker::BrokerShard;
