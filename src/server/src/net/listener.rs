@@ -1,7 +1,6 @@
 //! The accept loop of one listener.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use tailwater_backoff::Backoff;
 use tailwater_shards::{Accepted, Listener, now, sleep, yield_now};
