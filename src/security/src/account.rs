@@ -30,12 +30,17 @@ impl Decoy {
     /// Derives a decoy from the name and the cluster's secret. `shape` gives its iteration count and salt format.
     pub fn new(mechanism: Scram, name: &str, secret: &[u8], shape: &Shape) -> Self {
         const LETTERS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
+
+        // Extend the salt with HMACs until it is long enough. The result depends only on the name
+        // and the secret.
         let mut salt = Vec::new();
         while salt.len() < shape.salt_bytes {
             let more = [name.as_bytes(), &salt].concat();
             salt.extend_from_slice(mechanism.hmac(secret, &more).as_ref());
         }
         salt.truncate(shape.salt_bytes);
+
+        // Imitate the format of the real salts, if they consist of letters and digits.
         if shape.has_letters {
             for byte in &mut salt {
                 let letter = LETTERS.get(usize::from(*byte) % LETTERS.len());
@@ -57,6 +62,8 @@ impl Account {
                 let matches = credential.is_of(mechanism, password);
                 matches.then(|| principal.clone())
             }
+            // Derive a key and discard it, so that an unknown name takes as long as a wrong
+            // password.
             Self::Unknown(Decoy { salt, iterations }) => {
                 black_box(Credential::with_salt(
                     mechanism,

@@ -168,6 +168,8 @@ pub enum Filter<T> {
 
 /// The wire code of `ANY` in filters.
 const ANY: i8 = 1;
+/// The wire code of the pattern type `MATCH` in filters.
+const MATCH: i8 = 2;
 
 impl<T: Numbered + PartialEq> Filter<T> {
     /// Parses a wire code. Returns `None` for a code that Kafka does not define.
@@ -178,7 +180,7 @@ impl<T: Numbered + PartialEq> Filter<T> {
         }
     }
 
-    fn holds(self, value: T) -> bool {
+    fn matches(self, value: T) -> bool {
         match self {
             Self::Any => true,
             Self::One(expected) => expected == value,
@@ -202,7 +204,7 @@ impl PatternFilter {
     pub fn from_code(code: i8) -> Option<Self> {
         match code {
             ANY => Some(Self::Any),
-            2 => Some(Self::Match),
+            MATCH => Some(Self::Match),
             code => NamePattern::from_code(code).map(Self::One),
         }
     }
@@ -230,18 +232,19 @@ pub struct AclFilter {
 impl AclFilter {
     /// Returns whether the filter selects `acl`.
     pub fn matches(&self, acl: &Acl) -> bool {
-        let is = |expected: &Option<Arc<str>>, value: &Arc<str>| {
+        let is_unset_or_equal = |expected: &Option<Arc<str>>, value: &Arc<str>| {
             expected.as_ref().is_none_or(|expected| expected == value)
         };
-        self.resource.holds(acl.resource)
-            && self.names(acl)
-            && is(&self.principal, &acl.principal)
-            && is(&self.host, &acl.host)
-            && self.operation.holds(acl.operation)
-            && self.permission.holds(acl.permission)
+        self.resource.matches(acl.resource)
+            && self.matches_name(acl)
+            && is_unset_or_equal(&self.principal, &acl.principal)
+            && is_unset_or_equal(&self.host, &acl.host)
+            && self.operation.matches(acl.operation)
+            && self.permission.matches(acl.permission)
     }
 
-    fn names(&self, acl: &Acl) -> bool {
+    /// Returns whether the ACL matches the filter's pattern type and resource name.
+    fn matches_name(&self, acl: &Acl) -> bool {
         let Some(name) = &self.name else {
             return match self.pattern {
                 PatternFilter::Any | PatternFilter::Match => true,

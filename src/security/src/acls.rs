@@ -1,8 +1,13 @@
-//! The ACL table and authorization against it. The semantics are those of Kafka's StandardAuthorizer, but the table is
-//! indexed by principal first.
+//! The ACL table and authorization against it. The semantics are those of Kafka's
+//! StandardAuthorizer, but the table is indexed by principal first:
 //!
-//! The table is a persistent data structure: an update shares nearly all of the old table, so it is about as fast with
-//! 100,000 ACLs as with ten. A decision takes a few lookups for each of the requester's principal names.
+//! ```text
+//!   principal -> resource type -> pattern type -> resource name -> rules (host, operation, permission)
+//! ```
+//!
+//! [`Acls::decide`] takes a few lookups for each of the requester's principal names. The table is a
+//! persistent data structure: an update shares nearly all of the old table, so it is about as fast
+//! with 100,000 ACLs as with ten.
 //!
 //! Invariant: one matching DENY overrides any number of ALLOWs.
 
@@ -45,9 +50,14 @@ impl<T> Default for ByResource<T> {
     }
 }
 
+/// Returns the indexes of a resource type and a pattern type in [`ByResource`].
 fn indexes(resource: ResourceType, pattern: NamePattern) -> (usize, usize) {
-    let of_resource = ResourceType::ALL.iter().position(|one| *one == resource);
-    let of_pattern = NamePattern::ALL.iter().position(|one| *one == pattern);
+    let of_resource = ResourceType::ALL
+        .iter()
+        .position(|listed| *listed == resource);
+    let of_pattern = NamePattern::ALL
+        .iter()
+        .position(|listed| *listed == pattern);
     (
         of_resource.expect("ALL lists every variant"),
         of_pattern.expect("ALL lists every variant"),
@@ -66,10 +76,18 @@ impl<T> ByResource<T> {
     }
 
     /// Returns the values that apply to the named resource: those of its literal name, of `*`, and of each prefix.
-    fn holding<'a>(&'a self, resource: ResourceType, name: &'a str) -> impl Iterator<Item = &'a T> {
-        let any = self.of(resource, NamePattern::Literal).get(ANY_NAME);
-        self.naming(resource, name)
-            .chain(any.filter(|_| name != ANY_NAME))
+    fn applying_to<'a>(
+        &'a self,
+        resource: ResourceType,
+        name: &'a str,
+    ) -> impl Iterator<Item = &'a T> {
+        // If the name is `*` itself, `naming` already includes the wildcard's value.
+        let wildcard = if name == ANY_NAME {
+            None
+        } else {
+            self.of(resource, NamePattern::Literal).get(ANY_NAME)
+        };
+        self.naming(resource, name).chain(wildcard)
     }
 
     /// Returns the values of the resource's literal name and of each prefix.
@@ -83,11 +101,22 @@ impl<T> ByResource<T> {
     }
 }
 
-/// An iterator over the values whose keys are prefixes of `name`, longest first. It visits at most one non-matching key
-/// for each position at which keys diverge from `name`.
+/// An iterator over the values whose keys are prefixes of `name`, longest first.
+///
+/// It walks backwards through the sorted keys. After a key that is not a prefix, it jumps to the
+/// part that the key and `name` have in common, because no key in between can be a prefix. With the
+/// name `orders` and the keys `o`, `oa`, `ord`, `orda` and `ordb`:
+///
+/// ```text
+///   last key <= orders   ordb   not a prefix; continue at ord, skipping orda
+///   last key <= ord      ord    a prefix
+///   last key <  ord      oa     not a prefix; continue at o
+///   last key <= o        o      a prefix
+/// ```
 struct Prefixes<'a, T> {
     map: &'a Map<Arc<str>, T>,
     name: &'a str,
+    /// The upper bound of the keys that remain to be searched, or `None` at the end.
     upto: Option<Bound<&'a str>>,
 }
 
@@ -101,6 +130,7 @@ impl<'a, T> Iterator for Prefixes<'a, T> {
                 self.upto = None;
                 return None;
             };
+
             let common = common_bytes(found, self.name);
             let (prefix, _) = self.name.split_at(common);
             if common == found.len() {
@@ -156,7 +186,7 @@ pub(crate) struct Requester {
 
 impl Rule {
     fn is_from(&self, host: IpAddr) -> bool {
-        // An IPv6 address can be written in many ways.
+        // Compare parsed addresses, because an IPv6 address can be written in many ways.
         &*self.host == ANY_NAME || self.host.parse() == Ok(host)
     }
 
@@ -165,6 +195,7 @@ impl Rule {
     fn permission_for(&self, operation: Operation) -> Option<Permission> {
         use Operation::{All, Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write};
         let implied = match operation {
+            // A DENY implies nothing.
             _ if self.permission == Permission::Deny => false,
             Describe => matches!(self.operation, Read | Write | Delete | Alter),
             DescribeConfigs => self.operation == AlterConfigs,
@@ -199,7 +230,10 @@ impl Acls {
         if self.contains(acl) {
             return;
         }
+
         self.change(acl, |rules| rules.push(rule(acl)));
+
+        // Update the counts that are derived from the table.
         let named = self.named.of_mut(acl.resource, acl.pattern);
         let count = named.get(&acl.name).copied().unwrap_or(0);
         named.insert_mut(Arc::clone(&acl.name), count + 1);
@@ -212,8 +246,11 @@ impl Acls {
         if !self.contains(acl) {
             return;
         }
+
         let removed = rule(acl);
         self.change(acl, |rules| rules.retain(|rule| *rule != removed));
+
+        // Update the counts that are derived from the table.
         let named = self.named.of_mut(acl.resource, acl.pattern);
         match named.get(&acl.name).copied().unwrap_or(0) {
             0 | 1 => {
@@ -225,6 +262,7 @@ impl Acls {
         self.count -= 1;
     }
 
+    /// Adds `change` to the counts of the ACL's host, unless the host is `*` or not an address.
     fn count_host(&mut self, acl: &Acl, change: isize) {
         let Ok(host) = acl.host.parse::<IpAddr>() else {
             return;
@@ -238,6 +276,7 @@ impl Acls {
 
     /// Iterates over the host addresses that a principal's ACLs name.
     pub(crate) fn hosts_of(&self, principal: &Arc<str>) -> impl Iterator<Item = IpAddr> {
+        // The keys are sorted by principal and then address, and 0.0.0.0 is the lowest address.
         let first = (Arc::clone(principal), IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let entries = self.principal_hosts.range(first..);
         entries.map_while(move |((name, host), _)| (name == principal).then_some(*host))
@@ -248,11 +287,15 @@ impl Acls {
         self.topic_hosts.contains_key(&host)
     }
 
+    /// Applies `change` to the rules for the ACL's principal and resource. Removes the entries that
+    /// this leaves empty.
     fn change(&mut self, acl: &Acl, change: impl FnOnce(&mut Vec<Rule>)) {
+        // Copy the principal's maps, which shares their contents with the old table.
         let by_resource = self.of_principals.get(&acl.principal);
         let mut by_resource = by_resource.map_or_else(ByResource::default, |by_resource| {
             ByResource::clone(by_resource)
         });
+
         let named = by_resource.of_mut(acl.resource, acl.pattern);
         let mut rules = named
             .get(&acl.name)
@@ -263,12 +306,13 @@ impl Acls {
         } else {
             named.insert_mut(Arc::clone(&acl.name), Arc::from(rules))
         }
-        let is_left = by_resource
+
+        let has_rules = by_resource
             .0
             .iter()
             .flatten()
             .any(|names| !names.is_empty());
-        if is_left {
+        if has_rules {
             self.of_principals
                 .insert_mut(Arc::clone(&acl.principal), Arc::new(by_resource))
         } else {
@@ -280,35 +324,20 @@ impl Acls {
     pub fn iter(&self) -> impl Iterator<Item = Acl> {
         self.of_principals
             .iter()
-            .flat_map(|(principal, by_resource)| {
-                let resources = ResourceType::ALL.iter().copied();
-                let kinds = resources.flat_map(|resource| {
-                    NamePattern::ALL
-                        .iter()
-                        .map(move |pattern| (resource, *pattern))
-                });
-                kinds.flat_map(move |(resource, pattern)| {
-                    by_resource
-                        .of(resource, pattern)
-                        .iter()
-                        .flat_map(move |(name, rules)| {
-                            rules.iter().map(move |rule| Acl {
-                                resource,
-                                pattern,
-                                name: Arc::clone(name),
-                                principal: Arc::clone(principal),
-                                host: Arc::clone(&rule.host),
-                                operation: rule.operation,
-                                permission: rule.permission,
-                            })
-                        })
-                })
-            })
+            .flat_map(|(principal, by_resource)| acls_of(principal, by_resource))
     }
 
     /// Returns the ACLs that match the filter.
     pub fn matching(&self, filter: &AclFilter) -> Vec<Acl> {
         self.iter().filter(|acl| filter.matches(acl)).collect()
+    }
+
+    /// Iterates over the rules of each principal name that applies to the requester.
+    fn rules_of(&self, requester: &Requester) -> impl Iterator<Item = &PrincipalRules> {
+        requester
+            .names
+            .iter()
+            .filter_map(|name| self.of_principals.get(name))
     }
 
     /// Returns whether an ACL for a resource other than `*` allows the operation. Ignores the ACLs that deny it.
@@ -319,9 +348,7 @@ impl Acls {
         resource: ResourceType,
         name: &str,
     ) -> bool {
-        let names = requester.names.iter();
-        names
-            .filter_map(|name| self.of_principals.get(name))
+        self.rules_of(requester)
             .flat_map(|by_resource| by_resource.naming(resource, name))
             .flat_map(|rules| rules.iter())
             .filter(|rule| rule.is_from(requester.host))
@@ -336,12 +363,12 @@ impl Acls {
         resource: ResourceType,
         name: &str,
     ) -> AclDecision {
-        let by_resource = requester
-            .names
-            .iter()
-            .filter_map(|name| self.of_principals.get(name));
-        let rules = by_resource.flat_map(|by_resource| by_resource.holding(resource, name));
-        let rules = rules.flat_map(|rules| rules.iter());
+        let rules = self
+            .rules_of(requester)
+            .flat_map(|by_resource| by_resource.applying_to(resource, name))
+            .flat_map(|rules| rules.iter());
+
+        // Look at every rule, because a later DENY overrides an ALLOW.
         let mut allowed = false;
         for rule in rules.filter(|rule| rule.is_from(requester.host)) {
             match rule.permission_for(operation) {
@@ -350,10 +377,15 @@ impl Acls {
                 None => {}
             }
         }
-        match allowed {
-            true => AclDecision::Allowed,
-            false if self.named.holding(resource, name).next().is_none() => AclDecision::NoAclFound,
-            false => AclDecision::Denied,
+        if allowed {
+            return AclDecision::Allowed;
+        }
+
+        // No rule applies to this requester. The result depends on whether any principal has an ACL for the resource.
+        if self.named.applying_to(resource, name).next().is_none() {
+            AclDecision::NoAclFound
+        } else {
+            AclDecision::Denied
         }
     }
 
@@ -365,42 +397,66 @@ impl Acls {
         operation: Operation,
         resource: ResourceType,
     ) -> bool {
-        let applicable = || {
-            requester
-                .names
-                .iter()
-                .filter_map(|name| self.of_principals.get(name))
-        };
         let has_permission = |rules: &Arc<[Rule]>, expected| {
             let mut rules = rules.iter().filter(|rule| rule.is_from(requester.host));
             rules.any(|rule| rule.permission_for(operation) == Some(expected))
         };
+
+        // Returns whether a DENY covers every resource that an ALLOW with this pattern type and name matches.
         let is_denied = |pattern, name: &Arc<str>| {
-            applicable().any(|by_resource| match pattern {
+            self.rules_of(requester).any(|by_resource| match pattern {
                 NamePattern::Literal => {
-                    let mut holding = by_resource.holding(resource, name);
-                    holding.any(|rules| has_permission(rules, Permission::Deny))
+                    let mut covering = by_resource.applying_to(resource, name);
+                    covering.any(|rules| has_permission(rules, Permission::Deny))
                 }
+                // A literal name cannot cover a prefix. Only `*` and the same or a shorter prefix can.
                 NamePattern::Prefixed => {
-                    let any = by_resource.of(resource, NamePattern::Literal).get(ANY_NAME);
+                    let wildcard = by_resource.of(resource, NamePattern::Literal).get(ANY_NAME);
                     let map = by_resource.of(resource, NamePattern::Prefixed);
                     let upto = Some(Bound::Included(&**name));
-                    let mut holding = any.into_iter().chain(Prefixes { map, name, upto });
-                    holding.any(|rules| has_permission(rules, Permission::Deny))
+                    let mut covering = wildcard.into_iter().chain(Prefixes { map, name, upto });
+                    covering.any(|rules| has_permission(rules, Permission::Deny))
                 }
             })
         };
-        NamePattern::ALL.iter().any(|pattern| {
-            applicable().any(|by_resource| {
-                let mut named = by_resource.of(resource, *pattern).iter();
-                named.any(|(name, rules)| {
-                    has_permission(rules, Permission::Allow) && !is_denied(*pattern, name)
-                })
-            })
-        })
+
+        for pattern in NamePattern::ALL {
+            for by_resource in self.rules_of(requester) {
+                for (name, rules) in by_resource.of(resource, *pattern) {
+                    if has_permission(rules, Permission::Allow) && !is_denied(*pattern, name) {
+                        return true;
+                    }
+                }
+            }
+        }
+        false
     }
 }
 
+/// Iterates over one principal's ACLs, ordered by resource type, pattern type and resource name.
+fn acls_of(principal: &Arc<str>, by_resource: &PrincipalRules) -> impl Iterator<Item = Acl> {
+    let kinds = ResourceType::ALL.iter().flat_map(|resource| {
+        NamePattern::ALL
+            .iter()
+            .map(move |pattern| (*resource, *pattern))
+    });
+    kinds.flat_map(move |(resource, pattern)| {
+        let by_name = by_resource.of(resource, pattern).iter();
+        by_name.flat_map(move |(name, rules)| {
+            rules.iter().map(move |rule| Acl {
+                resource,
+                pattern,
+                name: Arc::clone(name),
+                principal: Arc::clone(principal),
+                host: Arc::clone(&rule.host),
+                operation: rule.operation,
+                permission: rule.permission,
+            })
+        })
+    })
+}
+
+/// Adds `change` to a count, and removes the key when its count reaches zero.
 fn add_to_count<K: Ord>(counts: &mut Map<K, usize>, key: K, change: isize) {
     let count = counts.get(&key).copied().unwrap_or(0);
     match count.saturating_add_signed(change) {
@@ -447,7 +503,9 @@ mod tests {
 
     fn acls(all: &[Acl]) -> Acls {
         let mut acls = Acls::default();
-        all.iter().for_each(|acl| acls.insert(acl));
+        for acl in all {
+            acls.insert(acl);
+        }
         acls
     }
 
@@ -549,7 +607,9 @@ mod tests {
             permission: Filter::Any,
         };
         assert_eq!(acls.matching(&filter), [all[2].clone()]);
-        all.iter().for_each(|acl| acls.remove(acl));
+        for acl in &all {
+            acls.remove(acl);
+        }
         acls.remove(&all[0]);
         assert!(acls.is_empty() && acls.iter().next().is_none());
         let decision = acls.decide(&requester("User:a"), Read, ResourceType::Topic, "t");

@@ -55,13 +55,18 @@ impl<'a> Element<'a> {
     /// Formats an object identifier in dotted decimal notation.
     pub(crate) fn dotted_oid(self) -> Option<String> {
         let mut arcs = Vec::new();
+
+        // Each arc is a base-128 number, in which every byte but the last has its high bit set.
         for digits in self.content_of(OID)?.split_inclusive(|byte| *byte < 0x80) {
+            // Reject a leading zero digit and a truncated arc.
             if digits.first() == Some(&0x80) || *digits.last()? >= 0x80 {
                 return None;
             }
             let append =
                 |arc: u128, digit: &u8| Some(arc.checked_mul(128)? | u128::from(digit & 0x7f));
             let arc = digits.iter().try_fold(0, append)?;
+
+            // The first number encodes two arcs, as 40 times the first plus the second.
             if arcs.is_empty() {
                 let root = (arc / 40).min(2);
                 arcs.extend([root.to_string(), (arc - root * 40).to_string()]);
@@ -83,6 +88,9 @@ pub(crate) fn encode(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let content = parts.concat();
     let digits = content.len().to_be_bytes().into_iter();
     let digits: Vec<u8> = digits.skip_while(|digit| *digit == 0).collect();
+
+    // A length below 128 takes one byte. A longer one is preceded by its number of bytes, with the
+    // high bit set.
     let mut encoded = vec![tag];
     match digits[..] {
         [] => encoded.push(0),

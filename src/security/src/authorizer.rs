@@ -1,4 +1,14 @@
-//! Authorizes one connection's requests, and caches the decisions until the ACLs or the authorizer settings change.
+//! Authorizes one connection's requests, and caches the decisions until the ACLs or the authorizer
+//! settings change.
+//!
+//! [`CachingAuthorizer::is_allowed`] allows a super user everything. For any other principal, all
+//! of the following must hold:
+//!
+//! 1. If the principal is an edge site's user, the operation is one that a site may be granted.
+//! 2. The ACLs allow the operation from the connection's address, and from the forwarded address if
+//!    there is one. If the resource has no ACLs, `allow.everyone.if.no.acl.found` decides.
+//! 3. A change to a resource of the services is not allowed merely by a wildcard ACL, unless the
+//!    principal may also alter the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
@@ -20,10 +30,12 @@ const CACHE_BYTES_MAX: usize = 16 * 1024;
 /// The name of the cluster resource.
 pub const CLUSTER_NAME: &str = "kafka-cluster";
 
-/// The topics whose records the services trust. Whoever can change them can act as other users, so an ACL on `topic:*`
-/// allows that only to a principal that may also create ACLs. Kafka has no such exception.
+/// The topics whose records the services trust. Whoever can change these topics can act as other
+/// users, so an ACL on `topic:*` allows changes only to a principal that may also create ACLs.
+/// Kafka has no such exception.
 const SERVICE_TOPICS: [&str; 3] = ["_schemas", "_tailwater_jobs", "_tailwater_mqtt"];
-/// Whoever can use this ID can fence the registry's writes, so the same applies to `transactional-id:*`.
+/// The schema registry's transactional ID. Whoever can use it can fence the registry's writes, so
+/// `transactional-id:*` is restricted like `topic:*`.
 const REGISTRY_TRANSACTIONAL_ID: &str = "tailwater-registry-_schemas";
 /// The prefix of the MQTT gateways' transactional IDs, which are protected likewise.
 const MQTT_TRANSACTIONAL_PREFIX: &str = "tailwater-mqtt.";
@@ -32,6 +44,7 @@ const FLEET_PREFIX: &str = "_tailwater_fleet_";
 
 /// Returns whether a resource belongs to the services. That includes the topics whose names collide with theirs.
 pub fn belongs_to_services(resource: ResourceType, name: &str) -> bool {
+    // Kafka treats `.` and `_` as colliding in topic names, so compare with `_` for both.
     let unified = || {
         name.bytes()
             .map(|byte| if byte == b'.' { b'_' } else { byte })
@@ -39,7 +52,9 @@ pub fn belongs_to_services(resource: ResourceType, name: &str) -> bool {
     let is_of_fleet = unified().take(FLEET_PREFIX.len()).eq(FLEET_PREFIX.bytes());
     match resource {
         ResourceType::Topic | ResourceType::TransactionalId if is_of_fleet => true,
-        ResourceType::Topic => SERVICE_TOPICS.iter().any(|it| unified().eq(it.bytes())),
+        ResourceType::Topic => SERVICE_TOPICS
+            .iter()
+            .any(|topic| unified().eq(topic.bytes())),
         ResourceType::TransactionalId => {
             name == REGISTRY_TRANSACTIONAL_ID || name.starts_with(MQTT_TRANSACTIONAL_PREFIX)
         }
@@ -72,6 +87,7 @@ pub struct CachingAuthorizer {
     cached_bytes: usize,
 }
 
+/// A cached decision.
 #[derive(Debug)]
 struct Decision {
     hash: u64,
@@ -105,7 +121,7 @@ impl CachingAuthorizer {
         self.version = None;
     }
 
-    /// Allows from now on only what the principal may also do from `client`.
+    /// Restricts all later decisions to what the principal may also do from the address `client`.
     pub fn forward_for(&mut self, client: IpAddr) {
         self.forwarded = Some(Requester {
             names: Vec::new(),
@@ -121,10 +137,17 @@ impl CachingAuthorizer {
         (rules, acls): (&Rules, &Acls),
     ) -> T {
         self.refresh(version, rules);
-        let names = self.requester.names.iter().filter(|_| !self.is_super);
-        names.flat_map(|name| acls.hosts_of(name)).collect()
+        // No ACL applies to a super user.
+        let names = if self.is_super {
+            &[][..]
+        } else {
+            &self.requester.names
+        };
+        names.iter().flat_map(|name| acls.hosts_of(name)).collect()
     }
 
+    /// Returns the identities that must all be allowed: the connection's own, and the forwarded one
+    /// if there is one.
     fn requesters(&self) -> impl Iterator<Item = &Requester> {
         std::iter::once(&self.requester).chain(&self.forwarded)
     }
@@ -148,20 +171,26 @@ impl CachingAuthorizer {
         if self.is_super {
             return true;
         }
+
+        // Use the cached decision if there is one.
         let hash = hash(operation, resource, name);
-        let is_it = |decision: &Decision| {
+        let is_same_request = |decision: &Decision| {
             decision.operation == operation
                 && decision.resource == resource
                 && *decision.name == *name
         };
-        if let Some(decision) = self.decisions.find(hash, is_it) {
+        if let Some(decision) = self.decisions.find(hash, is_same_request) {
             return decision.is_allowed;
         }
+
+        // An edge site's user is limited to what a site may be granted, whatever the ACLs say.
         let site = site_of_user(self.principal.name());
-        let is_allowed = site.is_none_or(|it| is_grantable(it, operation, resource, name))
+        let is_allowed = site.is_none_or(|site| is_grantable(site, operation, resource, name))
             && self
                 .requesters()
-                .all(|it| Self::decide(it, (rules, acls), operation, resource, name));
+                .all(|requester| Self::decide(requester, (rules, acls), operation, resource, name));
+
+        // Cache the decision. A full cache is cleared first.
         if self.cached_bytes + name.len() > CACHE_BYTES_MAX {
             self.clear_cache();
         }
@@ -178,6 +207,7 @@ impl CachingAuthorizer {
         is_allowed
     }
 
+    /// Decides for one requester, without the cache.
     fn decide(
         requester: &Requester,
         (rules, acls): (&Rules, &Acls),
@@ -188,7 +218,9 @@ impl CachingAuthorizer {
         use Operation::{Alter, AlterConfigs, Create, Delete, Write};
         let affects_services = matches!(operation, Create | Write | Delete | Alter | AlterConfigs)
             && belongs_to_services(resource, name);
+
         match acls.decide(requester, operation, resource, name) {
+            // A wildcard ACL is not enough here, unless the requester may also create ACLs.
             AclDecision::Allowed if affects_services => {
                 acls.allows_by_name(requester, operation, resource, name)
                     || Self::decide(
@@ -218,7 +250,7 @@ impl CachingAuthorizer {
         self.is_super
             || self
                 .requesters()
-                .all(|it| acls.decide_for_any(it, operation, resource))
+                .all(|requester| acls.decide_for_any(requester, operation, resource))
             || self.is_allowed(version, (rules, acls), operation, resource, "hardcode")
     }
 
@@ -234,39 +266,46 @@ impl CachingAuthorizer {
         if self.is_super {
             return None;
         }
-        let hosts = BTreeSet::from_iter(self.requesters().map(|it| {
-            if acls.has_topic_host(it.host) {
-                it.host.to_string()
+
+        // A host that no topic ACL names cannot affect a decision, so all such hosts count as the
+        // same.
+        let hosts = BTreeSet::from_iter(self.requesters().map(|requester| {
+            if acls.has_topic_host(requester.host) {
+                requester.host.to_string()
             } else {
                 String::new()
             }
         }));
+
+        // Prefix each part with its length, so that different lists cannot have the same concatenation.
         let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
-        for part in self
-            .requester
-            .names
-            .iter()
-            .map(|name| &**name)
-            .chain(hosts.iter().map(String::as_str))
-        {
+        let names = self.requester.names.iter().map(|name| &**name);
+        for part in names.chain(hosts.iter().map(String::as_str)) {
             digest.update(&(part.len() as u64).to_be_bytes());
             digest.update(part.as_bytes());
         }
+
+        // Format the first 128 bits in hexadecimal.
         let digest = digest.finish();
         let half = digest.as_ref().iter().take(16);
         let number = half.fold(0_u128, |number, byte| number << 8 | u128::from(*byte));
         Some(Arc::from(format!("{number:032x}")))
     }
 
+    /// Clears the cache and recomputes the principal's names and super user status, if `version`
+    /// has changed.
     fn refresh(&mut self, version: u64, rules: &Rules) {
         if self.version == Some(version) {
             return;
         }
         self.version = Some(version);
         self.clear_cache();
+
+        // An edge site's user is never a super user.
         let own = Arc::clone(self.principal.full());
         self.is_super =
             rules.super_users.contains(&*own) && site_of_user(self.principal.name()).is_none();
+
         self.requester.names = vec![own, Arc::from(format!("User:{ANY_NAME}"))];
         self.requester
             .names

@@ -25,7 +25,9 @@ pub fn push_escaped(out: &mut String, c: char) {
 /// Returns the text as one line without unsafe characters.
 pub fn one_line(text: &str) -> String {
     let mut line = String::with_capacity(text.len());
-    text.chars().for_each(|c| push_escaped(&mut line, c));
+    for character in text.chars() {
+        push_escaped(&mut line, character);
+    }
     line
 }
 

@@ -38,11 +38,13 @@ pub fn keys(url: &str, trust: Option<&Keystore>) -> Result<Vec<u8>, String> {
         let bytes = std::fs::read(path);
         return bytes.map_err(|error| format!("cannot read {path}: {error}"));
     }
+
     let failed = |error: ureq::Error| match error {
         // This error's own message repeats the URL, which may contain credentials.
         ureq::Error::BadUri(_) => format!("{} is not a valid URL", redact_url(url)),
         error => format!("cannot fetch {}: {error}", redact_url(url)),
     };
+
     let is_https = url.to_ascii_lowercase().starts_with("https:");
     let mut response = agent(PROVIDER_MAX, true, trust)?
         .get(url)
@@ -57,9 +59,10 @@ pub fn keys(url: &str, trust: Option<&Keystore>) -> Result<Vec<u8>, String> {
 
 /// Removes the parts of a URL that may hold a secret: the user information and the query.
 pub fn redact_url(url: &str) -> String {
-    let (scheme, rest) = url.split_at(url.find("://").map_or(0, |at| at + 3));
-    let rest = rest.split(['?', '#']).next().unwrap_or_default();
-    format!("{scheme}{}", rest.rsplit('@').next().unwrap_or_default())
+    let (scheme, rest) = url.split_at(url.find("://").map_or(0, |at| at + "://".len()));
+    let without_query = rest.split(['?', '#']).next().unwrap_or_default();
+    let without_user = without_query.rsplit('@').next().unwrap_or_default();
+    format!("{scheme}{without_user}")
 }
 
 /// Sends a GET request to a broker's admin API at `HOST:PORT` or `https://HOST:PORT`. Returns the status code and the
@@ -84,6 +87,7 @@ pub fn get(
     if let Some(Secret(token)) = token {
         request = request.header("Authorization", format!("Bearer {token}"));
     }
+
     let mut response = request.call().map_err(|error| error.to_string())?;
     let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX);
     let text = body.read_to_string().map_err(|error| error.to_string())?;
@@ -120,6 +124,7 @@ impl JsonClient {
                 "expected an http:// or https:// URL without credentials or a query".to_owned(),
             );
         }
+
         let mut parsed = HeaderMap::new();
         for (number, Secret(line)) in (1..).zip(headers) {
             let header = line.split_once(':').and_then(|(name, value)| {
@@ -128,11 +133,14 @@ impl JsonClient {
             });
             let (name, mut value) = header
                 .ok_or_else(|| format!("header {number} is not of the form `Name: value`"))?;
+
+            // Keep the value out of `Debug` output.
             value.set_sensitive(true);
             parsed
                 .try_append(name, value)
                 .map_err(|_| "too many headers")?;
         }
+
         Ok(Self {
             agent: agent(timeout, false, trust)?,
             base_url: base_url.trim_end_matches('/').to_owned(),
@@ -149,6 +157,7 @@ impl JsonClient {
         for (name, value) in &self.headers {
             request = request.header(name, value);
         }
+
         let request = request.content_type("application/json").config();
         let sent = request.max_redirects(0).build().send(json);
         let mut response = sent.map_err(|error| error.to_string())?;

@@ -1,7 +1,10 @@
 //! Keystores and truststores: PEM, PKCS#12 and JKS files, and PEM text from a configuration.
 //!
-//! No error contains input other than a file name or an algorithm's OID. The errors of parsing libraries are
-//! dropped for that reason: some quote their input.
+//! [`Keystore::entries`] detects the format and parses the store. Private keys stay encrypted until
+//! [`Keystore::private_key`] is called.
+//!
+//! No error contains input other than a file name or an algorithm's OID. The errors of parsing
+//! libraries are dropped for that reason: some quote their input.
 
 mod jks;
 mod pem;
@@ -96,6 +99,7 @@ impl Keystore {
         let Self::File(path, _) = self else {
             return "the inline PEM value".to_owned();
         };
+
         let name = path.display().to_string();
         // Base64-encoded DER or PEM starts with one of these prefixes.
         let is_base64 = name.len() >= 64
@@ -132,6 +136,8 @@ impl Keystore {
             Self::Text(Secret(text)) => return Ok(text.clone().into_bytes()),
             Self::File(path, _) => path,
         };
+
+        // Read one byte more than the limit, to detect a larger file.
         let mut bytes = Vec::new();
         let read = std::fs::File::open(path)
             .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
@@ -170,12 +176,14 @@ impl Keystore {
             StoredKey::Jks(encrypted) => jks::decrypt_key(encrypted, password),
             StoredKey::TraditionalPem => Err(StoreError::UnsupportedKeyEncryption),
         };
+
         let key = match (key_password, self.password()) {
-            // keytool ignores -keypass when it writes PKCS#12, so the store password is tried too.
+            // Also try the store password, because keytool ignores -keypass when it writes PKCS#12.
             (Some(Secret(password)), Some(fallback)) => {
                 decrypt(password).or_else(|_| decrypt(fallback))
             }
             (Some(Secret(password)), None) => decrypt(password),
+            // No key password is set, so a failure means that the key needs one.
             (None, password) => {
                 decrypt(password.unwrap_or_default()).map_err(|error| match error {
                     StoreError::KeyPasswordWrong => StoreError::KeyPasswordMissing,
@@ -197,6 +205,7 @@ impl Keystore {
             keys.into_iter()
                 .filter_map(|entry| entry.chain.into_iter().next()),
         );
+
         if certificates.is_empty() {
             return Err(format!(
                 "there is no certificate in {} that is marked as trusted; use the CA's PEM file as the truststore, \
@@ -207,6 +216,7 @@ impl Keystore {
         Ok(certificates)
     }
 
+    /// Returns the message for an error, with the command that converts the store where that helps.
     fn describe(&self, error: &StoreError) -> String {
         let name = self.name();
         let file = if self.path().is_some() {
@@ -217,6 +227,7 @@ impl Keystore {
         let keytool = format!(
             "`keytool -importkeystore -srckeystore {file} -destkeystore converted.p12 -deststoretype PKCS12`"
         );
+
         match error {
             StoreError::MalformedPem => format!(
                 "{name} is malformed PEM: a block needs a BEGIN marker, Base64 data and a matching END marker"

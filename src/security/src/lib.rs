@@ -72,7 +72,7 @@ pub fn from_base64(text: &str) -> Option<Vec<u8>> {
 }
 
 /// Compares two secrets in constant time.
-pub fn same_secret(one: &[u8], other: &[u8]) -> bool {
+pub fn same_secret(secret: &[u8], other: &[u8]) -> bool {
     use subtle::ConstantTimeEq as _;
-    one.ct_eq(other).into()
+    secret.ct_eq(other).into()
 }

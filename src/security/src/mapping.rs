@@ -18,10 +18,13 @@ const LINE_TERMINATORS: [char; 5] = ['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}
 #[derive(Clone, Debug)]
 pub struct Mapping(Vec<Rule>);
 
+/// One mapping rule.
 #[derive(Clone, Debug)]
 enum Rule {
     /// The distinguished name itself.
     Default,
+    /// The distinguished name with each match of `pattern` replaced, if `pattern` matches the whole
+    /// name.
     Replace {
         pattern: Pattern,
         replacement: Replacement,
@@ -29,6 +32,7 @@ enum Rule {
     },
 }
 
+/// The case conversion that a rule's `L` or `U` suffix selects.
 #[derive(Clone, Copy, Debug)]
 enum Case {
     Unchanged,
@@ -66,6 +70,7 @@ impl Mapping {
     pub fn name_of(&self, distinguished: &str) -> Option<String> {
         let is_matchable =
             distinguished.len() <= NAME_BYTES_MAX && !distinguished.contains(LINE_TERMINATORS);
+
         for rule in &self.0 {
             let name = match rule {
                 Rule::Default => distinguished.to_owned(),
@@ -84,7 +89,8 @@ impl Mapping {
                     }
                 }
             };
-            return Some(name).filter(|name| !name.is_empty());
+            // The first rule that matches decides, even if its result is unusable.
+            return if name.is_empty() { None } else { Some(name) };
         }
         None
     }
@@ -107,6 +113,7 @@ impl Rule {
             Some(("U", rest)) => (Case::Upper, rest),
             _ => (Case::Unchanged, rest),
         };
+
         let pattern = Pattern::compile(pattern)?;
         let replacement = Replacement::parse(replacement, pattern.group_names())?;
         Ok((

@@ -16,6 +16,8 @@ pub struct Bearer {
 pub fn parse_bearer(message: &[u8]) -> Option<Bearer> {
     let message = std::str::from_utf8(message).ok()?;
     let (header, pairs) = message.split_once(SEPARATOR)?;
+
+    // The header may name an authorization identity, in which `,` and `=` are escaped.
     let authzid = header.strip_prefix("n,")?.strip_suffix(',')?;
     let authzid = match authzid {
         "" => None,
@@ -26,15 +28,24 @@ pub fn parse_bearer(message: &[u8]) -> Option<Bearer> {
                 .replace("=3D", "="),
         ),
     };
+
+    // Only the `auth` pair is used. Extensions are ignored.
     let pairs = pairs.strip_suffix(SEPARATOR)?;
     let auth = pairs
         .split(SEPARATOR)
         .find_map(|pair| pair.strip_prefix("auth="))?;
     let (scheme, token) = auth.split_once(' ')?;
     let token = token.trim_start();
-    let is_letter = |letter: char| letter.is_ascii_alphanumeric() || "-_~+/.=".contains(letter);
-    let is_one = scheme.eq_ignore_ascii_case("bearer") && !token.is_empty();
-    (is_one && token.chars().all(is_letter)).then(|| Bearer {
+
+    let is_token_char =
+        |character: char| character.is_ascii_alphanumeric() || "-_~+/.=".contains(character);
+    if !scheme.eq_ignore_ascii_case("bearer")
+        || token.is_empty()
+        || !token.chars().all(is_token_char)
+    {
+        return None;
+    }
+    Some(Bearer {
         authzid,
         token: token.to_owned(),
     })

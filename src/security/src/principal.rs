@@ -64,16 +64,14 @@ impl Principal {
 
 /// Returns the principal's roles, as `Role:NAME`. `roles` maps each role to its members.
 pub fn roles_of(principal: &Principal, roles: &BTreeMap<String, Vec<String>>) -> Vec<Arc<str>> {
-    let is_one = |member: &String| {
+    let includes_principal = |member: &String| {
         **member == *principal.full || principal.groups.iter().any(|group| **member == **group)
     };
-    let has = |(name, members): (&String, &Vec<String>)| {
-        members
-            .iter()
-            .any(is_one)
-            .then(|| Arc::from(format!("Role:{name}")))
-    };
-    roles.iter().filter_map(has).collect()
+    roles
+        .iter()
+        .filter(|(_, members)| members.iter().any(includes_principal))
+        .map(|(name, _)| Arc::from(format!("Role:{name}")))
+        .collect()
 }
 
 #[cfg(test)]

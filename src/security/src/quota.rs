@@ -1,7 +1,12 @@
 //! Quota usage, accounted across all shards.
 //!
-//! Each entity has one [`Bucket`], an atomic counter that all shards update, so a client gains no extra quota by
-//! connecting to several shards. The cost is one compare-and-swap per request, and only for clients that have a quota.
+//! Each entity has one [`Bucket`], an atomic counter that all shards update, so a client gains no
+//! extra quota by connecting to several shards. The cost is one compare-and-swap per request, and
+//! only for clients that have a quota.
+//!
+//! A bucket stores usage as time. At a quota of 1 MB/s, a request of 3 MB adds 3 s of *debt*, which
+//! shrinks as the clock advances. The client is throttled by the part of the debt that exceeds the
+//! quota window: with a window of 1 s, by 2 s.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,15 +39,21 @@ impl Bucket {
     /// Records `used` units against a quota of `rate` units per second. Returns the throttle time: as in Kafka, the
     /// usage beyond the window's allowance divided by the rate.
     pub fn take(&self, used: f64, rate: f64, window: Duration, now_ns: u64) -> Duration {
-        let cost = (used / rate * 1e9).clamp(0.0, COST_NS_MAX) as u64;
-        let window = u64::try_from(window.as_nanos()).unwrap_or(u64::MAX);
-        let take = |paid_at: u64| Some(paid_at.max(now_ns).saturating_add(cost));
-        let relaxed = Ordering::Relaxed;
-        let order = Ordering::Relaxed;
-        let before = self.paid_at_ns.fetch_update(relaxed, order, take);
-        let paid_at = before.unwrap_or_else(|paid_at| paid_at).max(now_ns);
-        let paid_at = paid_at.saturating_add(cost);
-        Duration::from_nanos(paid_at.saturating_sub(now_ns).saturating_sub(window))
+        let cost_ns = (used / rate * 1e9).clamp(0.0, COST_NS_MAX) as u64;
+        let window_ns = u64::try_from(window.as_nanos()).unwrap_or(u64::MAX);
+
+        // Add the cost to the debt. Starting no earlier than now keeps an idle client from saving up credit.
+        let add_cost = |paid_at_ns: u64| paid_at_ns.max(now_ns).saturating_add(cost_ns);
+        let updated =
+            self.paid_at_ns
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |paid_at_ns| {
+                    Some(add_cost(paid_at_ns))
+                });
+
+        // `fetch_update` returns the previous value, so compute the stored value again.
+        let (Ok(previous_ns) | Err(previous_ns)) = updated;
+        let debt_ns = add_cost(previous_ns).saturating_sub(now_ns);
+        Duration::from_nanos(debt_ns.saturating_sub(window_ns))
     }
 
     /// Multiplies the time needed to pay off the recorded usage by `factor`.
@@ -91,6 +102,9 @@ impl Buckets {
             }
             return Arc::clone(&kept.bucket);
         }
+
+        // Make room for a new bucket. A bucket is in use while a connection holds a reference to
+        // it.
         if all.len() >= STALE_MAX {
             let is_used = |kept: &BucketEntry| Arc::strong_count(&kept.bucket) > 1;
             all.retain(|_, kept| is_used(kept) || kept.bucket.is_in_debt(now_ns));
@@ -98,6 +112,7 @@ impl Buckets {
                 all.retain(|_, kept| is_used(kept));
             }
         }
+
         let bucket = Arc::default();
         let kept = all
             .entry((key, entity.clone()))

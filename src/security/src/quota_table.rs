@@ -118,9 +118,10 @@ impl QuotaTable {
         if self.is_empty() {
             return None;
         }
+
+        // Try the entities in Kafka's order of precedence. Each is a user and a client ID.
         let own = |name: &str| Some(EntityName::One(Arc::from(name)));
         let default = || Some(EntityName::Default);
-        // Kafka's order of precedence.
         let candidates = [
             (own(user), own(client)),
             (own(user), default()),
@@ -132,6 +133,8 @@ impl QuotaTable {
             (None, default()),
         ];
         candidates.into_iter().find_map(|(of_user, of_client)| {
+            // A default quota applies to each name separately, so usage is accounted to the actual
+            // names.
             let sharing = Entity {
                 user: of_user.as_ref().and_then(|_| own(user)),
                 client: of_client.as_ref().and_then(|_| own(client)),
@@ -204,9 +207,9 @@ mod tests {
             assert_eq!(found, Some((sharing, rate)));
         }
         assert_eq!(table.of_client(QuotaKey::Fetch, "a", "c"), None);
-        order
-            .into_iter()
-            .for_each(|of| table.set(of, Quotas::new()));
+        for entity in order {
+            table.set(entity, Quotas::new());
+        }
         assert!(table.is_empty());
     }
 }

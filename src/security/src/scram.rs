@@ -1,6 +1,22 @@
-//! The client and server sides of SCRAM-SHA-256 and SCRAM-SHA-512 (RFC 5802, RFC 7677), compatible with Kafka.
+//! The client and server sides of SCRAM-SHA-256 and SCRAM-SHA-512 (RFC 5802, RFC 7677), compatible
+//! with Kafka.
 //!
-//! Passwords are never stored, only a salt and two derived keys. As in Kafka, names and passwords are not normalized.
+//! [`ClientExchange`] and [`ServerExchange`] exchange four messages:
+//!
+//! ```text
+//!   client-first   n,,n=NAME,r=NONCE
+//!   server-first   r=LONGER_NONCE,s=SALT,i=ITERATIONS
+//!   client-final   c=HEADER,r=LONGER_NONCE,p=PROOF
+//!   server-final   v=SERVER_SIGNATURE
+//! ```
+//!
+//! The client derives a *client key* from the password, and the server has only that key's hash,
+//! the *stored key*. The proof is the client key XOR an HMAC of the messages so far (the *auth
+//! message*) under the stored key. The server undoes the XOR, hashes the result and compares it
+//! with the stored key.
+//!
+//! Passwords are never stored, only a salt and two derived keys. As in Kafka, names and passwords
+//! are not normalized.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -21,6 +37,9 @@ pub const ITERATIONS_MIN: i32 = 4096;
 pub const ITERATIONS_MAX: i32 = 16384;
 /// The default iteration count. Lower counts are considered weak.
 pub const ITERATIONS_DEFAULT: i32 = 8192;
+/// The most iterations that a client accepts from a server. Other brokers may allow more than [`ITERATIONS_MAX`], but a
+/// hostile broker could demand hours of work.
+const CLIENT_ITERATIONS_MAX: u32 = 1_000_000;
 
 /// A SCRAM mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,7 +64,9 @@ impl Scram {
 
     /// Returns the mechanism with this wire code.
     pub fn from_code(code: i8) -> Option<Self> {
-        Self::ALL.into_iter().find(|one| one.code() == code)
+        Self::ALL
+            .into_iter()
+            .find(|mechanism| mechanism.code() == code)
     }
 
     /// Returns the SASL mechanism name.
@@ -58,7 +79,9 @@ impl Scram {
 
     /// Parses a SASL mechanism name.
     pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|one| one.name() == name)
+        Self::ALL
+            .into_iter()
+            .find(|mechanism| mechanism.name() == name)
     }
 
     pub(crate) fn hmac(self, key: &[u8], data: &[u8]) -> hmac::Tag {
@@ -202,6 +225,8 @@ pub struct ClientFirst {
 /// Decodes the `=2C` and `=3D` escapes in a SCRAM name.
 fn unescaped(name: &str) -> Result<String, ScramError> {
     let plain = name.replace("=2C", ",").replace("=3D", "=");
+
+    // Every `=` must begin one of the two escapes.
     let escapes = name.matches("=2C").count() + name.matches("=3D").count();
     if name.matches('=').count() == escapes && !name.is_empty() {
         Ok(plain)
@@ -210,6 +235,7 @@ fn unescaped(name: &str) -> Result<String, ScramError> {
     }
 }
 
+/// Escapes `=` and `,` in a SCRAM name.
 fn escaped(name: &str) -> String {
     name.replace('=', "=3D").replace(',', "=2C")
 }
@@ -240,27 +266,33 @@ impl ClientFirst {
         let message = text(message)?;
         let rest = message.strip_prefix("n,").ok_or(ScramError::Malformed)?;
         let (authzid, bare) = rest.split_once(',').ok_or(ScramError::Malformed)?;
+
+        // Parse the attributes, skipping the reserved `m` attribute.
         let mut parts = bare.split(',');
         if bare.starts_with("m=") {
             parts.next();
         }
         let name = unescaped(attribute(&mut parts, "n")?)?;
         let nonce = attribute(&mut parts, "r")?;
-        let is_letter = |letter: char| letter.is_ascii_graphic();
-        if nonce.is_empty() || !nonce.chars().all(is_letter) {
+        let is_printable = |letter: char| letter.is_ascii_graphic();
+        if nonce.is_empty() || !nonce.chars().all(is_printable) {
             return Err(ScramError::Malformed);
         }
+
+        // A client may not act as another user, so an authorization identity must equal the name.
         if !authzid.is_empty() {
             let authzid = authzid.strip_prefix("a=").ok_or(ScramError::Malformed)?;
             if unescaped(authzid)? != name {
                 return Err(ScramError::InvalidCredentials);
             }
         }
+
+        // The remaining attributes are extensions. If `tokenauth` repeats, its last value counts.
+        let token_auth = parts
+            .filter_map(|part| part.strip_prefix("tokenauth="))
+            .next_back();
         Ok(Self {
-            by_token: parts
-                .filter_map(|part| part.strip_prefix("tokenauth="))
-                .next_back()
-                .is_some_and(|value| value.eq_ignore_ascii_case("true")),
+            by_token: token_auth.is_some_and(|value| value.eq_ignore_ascii_case("true")),
             header: format!("n,{authzid},"),
             nonce: nonce.to_owned(),
             bare: bare.to_owned(),
@@ -274,6 +306,7 @@ pub struct ServerExchange {
     mechanism: Scram,
     account: Account,
     first: ClientFirst,
+    /// The client's nonce followed by the server's.
     nonce: String,
 }
 
@@ -326,37 +359,49 @@ impl ServerExchange {
         let message = text(message)?;
         let (without_proof, proof) = message.rsplit_once(",p=").ok_or(ScramError::Malformed)?;
         let mut parts = without_proof.split(',');
-        // Kafka's Java client omits the authorization identity here.
+
+        // The message must repeat the GS2 header and the nonce. Kafka's Java client omits the authorization identity from the
+        // header. librdkafka repeats the client's part of the nonce, and Kafka accepts that.
         let header = decoded(attribute(&mut parts, "c")?)?;
         let is_header = *header == *self.first.header.as_bytes() || *header == *b"n,,";
-        // librdkafka repeats the client part of the nonce, and Kafka accepts that.
         if !is_header || !attribute(&mut parts, "r")?.ends_with(&self.nonce) {
             return Err(ScramError::InvalidCredentials);
         }
+
+        // Recover the client key from the proof. An unknown account takes the same steps, so that timing does not reveal it.
         let auth_message = format!("{},{},{without_proof}", self.first.bare, self.challenge());
-        // An unknown account takes the same steps, so that timing does not reveal it.
         let expected_key = account.stored_key(self.mechanism);
         let signature = self.mechanism.hmac(expected_key, auth_message.as_bytes());
         let mut client_key = decoded(proof)?;
         if client_key.len() != signature.as_ref().len() {
             return Err(ScramError::InvalidCredentials);
         }
-        mix(&mut client_key, signature.as_ref());
+        xor_into(&mut client_key, signature.as_ref());
+
+        // The client key must hash to the stored key. Compare in constant time, before looking at whether the account exists.
         let stored_key = self.mechanism.digest(&client_key);
         let matches = bool::from(stored_key.as_ref().ct_eq(expected_key));
-        let (true, Account::Known(principal, credential)) = (matches, account) else {
+        if !matches {
+            return Err(ScramError::InvalidCredentials);
+        }
+        let Account::Known(principal, credential) = account else {
             return Err(ScramError::InvalidCredentials);
         };
-        let proof = self
+
+        // Prove to the client that the server has its credential.
+        let server_signature = self
             .mechanism
             .hmac(&credential.server_key, auth_message.as_bytes());
-        let last = format!("v={}", BASE64.encode(proof.as_ref()));
-        Ok((principal.clone(), last))
+        let server_final = format!("v={}", BASE64.encode(server_signature.as_ref()));
+        Ok((principal.clone(), server_final))
     }
 }
 
-fn mix(into: &mut [u8], with: &[u8]) {
-    into.iter_mut().zip(with).for_each(|(a, b)| *a ^= b);
+/// XORs `mask` into `target`, byte by byte.
+fn xor_into(target: &mut [u8], mask: &[u8]) {
+    for (byte, mask_byte) in target.iter_mut().zip(mask) {
+        *byte ^= mask_byte;
+    }
 }
 
 /// Generates a random printable nonce.
@@ -384,6 +429,7 @@ pub struct ClientExchange {
     mechanism: Scram,
     password: ClientPassword,
     nonce: String,
+    /// The client-first message without its GS2 header.
     bare: String,
     /// The expected server-final message.
     expected: Option<String>,
@@ -434,11 +480,12 @@ impl ClientExchange {
         let iterations: u32 = attribute(&mut parts, "i")?
             .parse()
             .map_err(|_| ScramError::Malformed)?;
-        // Other brokers may allow more iterations than this one, but a hostile broker could demand hours of work.
-        let is_in_range = (1..=1_000_000).contains(&iterations);
+        let is_in_range = (1..=CLIENT_ITERATIONS_MAX).contains(&iterations);
         if !nonce.starts_with(&self.nonce) || !is_in_range {
             return Err(ScramError::Malformed);
         }
+
+        // Derive the keys from the password.
         let mechanism = self.mechanism;
         let salted = match &self.password {
             ClientPassword::Plain(password) => {
@@ -448,15 +495,19 @@ impl ClientExchange {
         };
         let client_key = mechanism.hmac(&salted, b"Client Key");
         let stored_key = mechanism.digest(client_key.as_ref());
-        let last = format!("c=biws,r={nonce}");
-        let auth_message = format!("{},{challenge},{last}", self.bare);
+
+        // Compute the proof. `biws` is the GS2 header `n,,` in Base64.
+        let without_proof = format!("c=biws,r={nonce}");
+        let auth_message = format!("{},{challenge},{without_proof}", self.bare);
         let signature = mechanism.hmac(stored_key.as_ref(), auth_message.as_bytes());
         let mut proof = client_key.as_ref().to_vec();
-        mix(&mut proof, signature.as_ref());
+        xor_into(&mut proof, signature.as_ref());
+
+        // Remember the signature with which the server must respond.
         let server_key = mechanism.hmac(&salted, b"Server Key");
-        let server = mechanism.hmac(server_key.as_ref(), auth_message.as_bytes());
-        self.expected = Some(format!("v={}", BASE64.encode(server.as_ref())));
-        Ok(format!("{last},p={}", BASE64.encode(proof)))
+        let server_signature = mechanism.hmac(server_key.as_ref(), auth_message.as_bytes());
+        self.expected = Some(format!("v={}", BASE64.encode(server_signature.as_ref())));
+        Ok(format!("{without_proof},p={}", BASE64.encode(proof)))
     }
 
     /// Verifies the server-final message.
@@ -464,11 +515,16 @@ impl ClientExchange {
     /// # Errors
     /// The server rejected the credentials, or its signature is wrong.
     pub fn finish(&self, message: &[u8]) -> Result<(), ScramError> {
+        // A message that starts with `e=` reports an error.
+        if message.starts_with(b"e=") {
+            return Err(ScramError::InvalidCredentials);
+        }
+
         let expected = self.expected.as_deref().unwrap_or_default();
-        match message.starts_with(b"e=") {
-            true => Err(ScramError::InvalidCredentials),
-            false if message.ct_eq(expected.as_bytes()).into() => Ok(()),
-            false => Err(ScramError::InvalidServerSignature),
+        if bool::from(message.ct_eq(expected.as_bytes())) {
+            Ok(())
+        } else {
+            Err(ScramError::InvalidServerSignature)
         }
     }
 }

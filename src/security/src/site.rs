@@ -12,10 +12,11 @@ pub const CONTROL_PREFIX: &str = "_tailwater_fleet.";
 /// Returns the name of the site, if this user has the form that enrollment generates.
 pub fn site_of_user(user: &str) -> Option<&str> {
     let (site, suffix) = user.strip_prefix(USER_PREFIX)?.split_once('.')?;
-    (suffix.len() == 8 && suffix.bytes().all(|it| it.is_ascii_hexdigit())).then_some(site)
+    (suffix.len() == 8 && suffix.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(site)
 }
 
-/// Returns whether an ACL can allow this to a site: writing its own topics, and reading any but those of other sites.
+/// Returns whether an ACL can allow an operation to a site. A site can write only its own topics,
+/// and read any topic except those of other sites.
 pub(crate) fn is_grantable(
     site: &str,
     operation: Operation,
@@ -24,11 +25,13 @@ pub(crate) fn is_grantable(
 ) -> bool {
     use Operation::{Describe, DescribeConfigs, IdempotentWrite, Read, Write};
     let after_site = |prefix: &str| name.strip_prefix(prefix)?.strip_prefix(site);
-    let is_own = |prefix: &str| after_site(prefix).is_some_and(|it| it.starts_with('.'));
+    let is_own = |prefix: &str| after_site(prefix).is_some_and(|rest| rest.starts_with('.'));
+
     match (resource, operation) {
         // These give access to the delegation tokens of other users.
         (ResourceType::User | ResourceType::DelegationToken, _) => false,
         (_, Describe | DescribeConfigs | IdempotentWrite) | (ResourceType::Group, Read) => true,
+        // Under the prefixes that sites share, a site can read only its own topics.
         (ResourceType::Topic, Read) => [DATA_PREFIX, CONTROL_PREFIX]
             .into_iter()
             .all(|prefix| !name.starts_with(prefix) || is_own(prefix)),

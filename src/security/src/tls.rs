@@ -1,5 +1,9 @@
 //! TLS configuration of listeners and clients, and the subject of a peer's certificate.
 //!
+//! [`ServerTls::load`] and [`ClientTls::load`] turn Kafka's `ssl.*` settings into rustls
+//! configurations. Both use this module's own certificate verifiers, which follow Java's rules for
+//! truststores.
+//!
 //! Errors name files and settings, and never contain keys or passwords.
 
 mod identity;
@@ -73,13 +77,16 @@ fn ring_provider(ciphers: &[String]) -> Result<Arc<CryptoProvider>, String> {
         reason = "see docs/decisions/security.md for why it is ring"
     )]
     let mut crypto = provider::default_provider();
+
     // Every client supports one of these key exchange groups. P-384 is omitted because it would let an unauthenticated
     // peer consume ten times the CPU time.
     crypto.kx_groups = vec![provider::kx_group::X25519, provider::kx_group::SECP256R1];
-    // AES-128 is the cheapest per byte.
+
+    // Prefer AES-128, which is the cheapest per byte.
     crypto
         .cipher_suites
         .sort_by_key(|suite| !java_name(suite).contains("AES_128"));
+
     if !ciphers.is_empty() {
         let known: Vec<String> = crypto.cipher_suites.iter().map(java_name).collect();
         let is_wanted = |suite: &_| ciphers.contains(&java_name(suite));
@@ -105,6 +112,7 @@ fn versions(names: &[String]) -> Result<Vec<&'static SupportedProtocolVersion>, 
             names.join(",")
         )
     };
+
     let mut versions = Vec::new();
     for name in names {
         match name.as_str() {
@@ -114,6 +122,7 @@ fn versions(names: &[String]) -> Result<Vec<&'static SupportedProtocolVersion>, 
             _ => return Err(unsupported()),
         }
     }
+
     if versions.is_empty() {
         Err(unsupported())
     } else {
@@ -135,6 +144,8 @@ impl ServerTls {
         let builder = ServerConfig::builder_with_provider(Arc::clone(&crypto))
             .with_protocol_versions(&versions(&self.versions)?)
             .map_err(incompatible_versions)?;
+
+        // Verify client certificates if the listener asks for them.
         let builder = match (self.client_auth, &self.trust) {
             (ClientAuth::None, _) => builder.with_no_client_auth(),
             (_, None) => {
@@ -148,12 +159,15 @@ impl ServerTls {
                 }))
             }
         };
+
         let identities =
             Identities::load(&self.chain, &self.key, self.key_password.as_ref(), &crypto)?;
         let mut config = builder.with_cert_resolver(Arc::new(identities));
         // Session resumption saves the expensive half of a handshake.
         config.ticketer = provider::Ticketer::new().map_err(|error| error.to_string())?;
         config.send_tls13_tickets = 1;
+
+        // Apply the listener's preference for AES-128, unless the cipher suites are configured.
         config.ignore_client_order = self.ciphers.is_empty();
         Ok(Arc::new(config))
     }
@@ -163,6 +177,7 @@ impl ServerTls {
         if self.chain.path() == Some(Path::new(file)) {
             return self.clone();
         }
+
         let password = match (&self.chain, &self.key) {
             (Keystore::File(_, password), _) | (_, Keystore::File(_, password)) => password.clone(),
             _ => None,
@@ -221,6 +236,7 @@ impl ClientTls {
             .map_err(incompatible_versions)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(self.verifier(&crypto)?));
+
         Ok(Arc::new(match &self.identity {
             None => builder.with_no_client_auth(),
             Some((chain, key)) => {
@@ -230,6 +246,7 @@ impl ClientTls {
         }))
     }
 
+    /// Builds the verifier of broker certificates.
     fn verifier(&self, crypto: &CryptoProvider) -> Result<ServerVerifier, String> {
         let trust = match &self.trust {
             _ if self.skips_verification => None,
@@ -243,6 +260,9 @@ impl ClientTls {
                 Some(trust)
             }
         };
+
+        // Accept a common name only with a configured truststore, and not with the system's public
+        // CAs.
         let hostname_check = match &self.trust {
             _ if self.skips_hostname_check => HostnameCheck::Disabled,
             Some(_) => HostnameCheck::AlternativeNamesOrCommonName,
@@ -282,19 +302,22 @@ pub fn check_handshake(
     let run = || -> Result<(), Box<dyn std::error::Error>> {
         let client = rustls::ClientConnection::new(client, host.to_owned().try_into()?)?;
         let server = rustls::ServerConnection::new(server)?;
-        let mut from = rustls::Connection::from(client);
-        let mut to = server.into();
-        while from.wants_write() {
+        let mut sender = rustls::Connection::from(client);
+        let mut receiver = rustls::Connection::from(server);
+
+        // Pass the records back and forth until one side has nothing more to send.
+        while sender.wants_write() {
             let mut records = Vec::new();
-            while from.wants_write() {
-                from.write_tls(&mut records)?;
+            while sender.wants_write() {
+                sender.write_tls(&mut records)?;
             }
-            std::mem::swap(&mut from, &mut to);
+
             let mut rest = &records[..];
             while !rest.is_empty() {
-                from.read_tls(&mut rest)?;
-                from.process_new_packets()?;
+                receiver.read_tls(&mut rest)?;
+                receiver.process_new_packets()?;
             }
+            std::mem::swap(&mut sender, &mut receiver);
         }
         Ok(())
     };

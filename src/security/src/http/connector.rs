@@ -30,13 +30,16 @@ impl<Tcp: Transport> Connector<Tcp> for TlsConnector {
             Some(tcp) if details.needs_tls() => tcp,
             other => return Ok(other.map(|tcp| Box::new(tcp) as Self::Out)),
         };
-        // A URL has brackets around an IPv6 address, and a certificate does not.
+
+        // Remove the brackets that a URL has around an IPv6 address, because a certificate has
+        // none.
         let host = details
             .uri
             .host()
             .unwrap_or_default()
             .trim_matches(['[', ']']);
         let host = ServerName::try_from(host.to_owned()).map_err(|_| Error::HostNotFound)?;
+
         let session =
             ClientConnection::new(Arc::clone(&self.0), host).map_err(std::io::Error::other)?;
         let socket = TransportAdapter::new(tcp, Arc::clone(&details.current_time));

@@ -1,7 +1,10 @@
 //! Java's JKS keystore format, and the certificates of JCEKS, which has the same layout.
 //!
-//! The `jks` crate decrypts keys. The container is parsed here, because that crate allocates by unchecked lengths,
-//! cannot skip the integrity check, and encodes only ASCII passwords correctly.
+//! A store is a magic number, a version, a count of entries, the entries, and a SHA-1 digest of the
+//! password and everything before the digest.
+//!
+//! The `jks` crate decrypts keys. The container is parsed here, because that crate allocates by
+//! unchecked lengths, cannot skip the integrity check, and encodes only ASCII passwords correctly.
 
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA1_OUTPUT_LEN, digest};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -27,6 +30,8 @@ pub(super) fn has_magic(bytes: &[u8]) -> bool {
 pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Entries, StoreError> {
     let mut reader = Reader(bytes);
     let entries = reader.entries()?;
+
+    // The digest follows the entries, and covers all bytes before it.
     let (content, _) = bytes.split_at(bytes.len() - reader.0.len());
     let stored = reader.take(SHA1_OUTPUT_LEN)?;
     if let Some(password) = password {
@@ -60,6 +65,7 @@ pub(super) fn decrypt_key(
     if oid != KEY_PROTECTOR {
         return Err(StoreError::UnsupportedJceks);
     }
+
     match ::jks::keyprotector::decrypt(&encrypted, &utf16(password), <[u8]>::to_vec) {
         Ok(key) => Ok(PrivatePkcs8KeyDer::from(key).into()),
         Err(::jks::KeyStoreError::InvalidDigest) => Err(StoreError::KeyPasswordWrong),
@@ -67,6 +73,7 @@ pub(super) fn decrypt_key(
     }
 }
 
+/// Encodes a password as big-endian UTF-16, as the format hashes it.
 fn utf16(password: &str) -> Vec<u8> {
     password.encode_utf16().flat_map(u16::to_be_bytes).collect()
 }
@@ -91,6 +98,7 @@ impl<'a> Reader<'a> {
         self.take(length as usize)
     }
 
+    /// Reads one certificate. Version 2 of the format puts the name of its type first.
     fn certificate(&mut self, version: u32) -> Result<CertificateDer<'static>, StoreError> {
         if version == 2 {
             let _certificate_type = self.sized(2)?;
@@ -98,12 +106,14 @@ impl<'a> Reader<'a> {
         Ok(self.sized(4)?.to_vec().into())
     }
 
+    /// Reads the header and all entries, up to the digest.
     fn entries(&mut self) -> Result<Entries, StoreError> {
         let _magic = self.take(4)?;
         let version = self.integer(4)?;
         if !matches!(version, 1 | 2) {
             return Err(StoreError::MalformedJks);
         }
+
         let mut entries = Entries::default();
         for _ in 0..self.integer(4)? {
             let kind = self.integer(4)?;

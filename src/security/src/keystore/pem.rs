@@ -9,19 +9,25 @@ use crate::asn1::Element;
 /// Parses certificates and private keys. Other blocks, text between blocks and `#` comments are skipped.
 pub(super) fn parse(bytes: &[u8]) -> Result<Entries, StoreError> {
     let text = String::from_utf8_lossy(bytes);
-    // If the value was joined into one line, no line break marks the end of a leading `#` comment.
+
+    // Remove the comment lines. Keep a value that was joined into one line, because no line break marks the end of a
+    // leading `#` comment in it.
     let is_joined = text.lines().nth(1).is_none();
     let lines = text
         .lines()
         .filter(|line| is_joined || !line.trim_start().starts_with('#'));
     let text = lines.collect::<Vec<_>>().join("\n");
+
     let mut entries = Entries::default();
     for block in text.split("-BEGIN").skip(1) {
         let (label, body) = split_block(block).ok_or(StoreError::MalformedPem)?;
         let plain = |key: PrivateKeyDer<'static>| StoredKey::Plain(key);
+
+        // The labels are compared without their white space.
         let key = match label.as_str() {
             "CERTIFICATE" | "X509CERTIFICATE" | "TRUSTEDCERTIFICATE" => {
-                // OpenSSL appends trust settings to a TRUSTED CERTIFICATE.
+                // Keep only the first DER element, because OpenSSL appends trust settings to a
+                // TRUSTED CERTIFICATE.
                 let der = decode(body)?;
                 let certificate = Element::first(&der).ok_or(StoreError::MalformedPem)?;
                 entries
@@ -56,7 +62,7 @@ fn split_block(block: &str) -> Option<(String, &str)> {
 fn decode(body: &str) -> Result<Vec<u8>, StoreError> {
     let lines = body.lines().filter(|line| !line.contains(':'));
     let mut base64: String = lines.flat_map(str::split_whitespace).collect();
-    // Padding is optional in Java.
+    // Add the padding, which is optional in Java.
     while !base64.len().is_multiple_of(4) {
         base64.push('=');
     }

@@ -1,8 +1,11 @@
 //! PKCS#12 keystores (RFC 7292) and encrypted PKCS#8 keys (RFC 5958).
 //!
-//! `p12-keystore` does all cryptography, but only for a whole file under one password. Java allows a separate key
-//! password, and reads a truststore without it. So the encrypted keys are taken out of the file here, and each
-//! part is passed to the library as an archive of its own.
+//! A file has a MAC and a list of *safes*. A safe is either encrypted as a whole or a plain list of
+//! *bags*, and a bag holds a certificate or a key, which may have its own encryption.
+//!
+//! `p12-keystore` does all cryptography, but only for a whole file under one password. Java allows
+//! a separate key password, and reads a truststore without it. So the encrypted keys are taken out
+//! of the file here, and each part is passed to the library as an archive of its own.
 
 use p12_keystore::error::Error;
 use p12_keystore::{CertificateBag, Pkcs12Archive};
@@ -32,26 +35,37 @@ struct Parts<'a> {
     encrypted_safes: Vec<&'a [u8]>,
     /// Unencrypted `SafeBag`s.
     plain_bags: Vec<&'a [u8]>,
-    /// Keys with their local key IDs.
-    keys: Vec<(StoredKey, Option<Vec<u8>>)>,
+    keys: Vec<LinkedKey>,
+}
+
+/// A private key, with the ID that links it to its certificate.
+struct LinkedKey {
+    key: StoredKey,
+    local_key_id: Option<Vec<u8>>,
 }
 
 /// Parses a store. Without a password, as in Java, the MAC is not checked and encrypted parts are skipped.
 pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Entries, StoreError> {
     let mut parts = split(bytes).ok_or(StoreError::MalformedPkcs12)?;
+
+    // Pass the whole file to the library, only to check its MAC.
     let mut skipped_encrypted = false;
     match Pkcs12Archive::from_pkcs12(bytes, password.unwrap_or_default()) {
         Err(Error::MacError(_)) if password.is_some() => {
             return Err(StoreError::StorePasswordWrong);
         }
+        // Without a password the MAC cannot match, and the encrypted safes cannot be read.
         Err(Error::MacError(_)) => {
-            skipped_encrypted = !std::mem::take(&mut parts.encrypted_safes).is_empty()
+            skipped_encrypted = !parts.encrypted_safes.is_empty();
+            parts.encrypted_safes.clear();
         }
         Err(error) if is_unsupported(&error) => return Err(StoreError::UnsupportedPkcs12),
         // The library checks the MAC first, so any other error is a decryption failure and can be ignored: either a key
         // has its own password, or the same part fails again below and is reported there.
         Ok(_) | Err(_) => {}
     }
+
+    // Decode everything except the encrypted keys that `split` has taken out.
     let archive = open(
         &parts.encrypted_safes,
         &parts.plain_bags,
@@ -64,14 +78,19 @@ pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Entries, Sto
     if skipped_encrypted && archive.certs.is_empty() {
         return Err(StoreError::StorePasswordMissing);
     }
+
+    // Add the keys that the library has decoded, and give each key its certificate chain.
     for bag in &archive.keys {
         let key = PrivatePkcs8KeyDer::from(bag.key.as_der().to_vec());
         let id = bag.local_key_id.as_ref().map(|id| id.as_ref().to_vec());
-        parts.keys.push((StoredKey::Plain(key.into()), id));
+        parts.keys.push(LinkedKey {
+            key: StoredKey::Plain(key.into()),
+            local_key_id: id,
+        });
     }
-    let keys = parts.keys.into_iter().map(|(key, id)| KeyEntry {
-        key,
-        chain: chain(&archive.certs, id.as_deref()),
+    let keys = parts.keys.into_iter().map(|linked| KeyEntry {
+        key: linked.key,
+        chain: chain(&archive.certs, linked.local_key_id.as_deref()),
     });
     let trusted = archive.certs.iter().filter(|bag| bag.trusted);
     Ok(Entries {
@@ -86,6 +105,8 @@ pub(super) fn decrypt_key(
     password: &str,
 ) -> Result<PrivateKeyDer<'static>, StoreError> {
     asn1::fields(encrypted).ok_or(StoreError::MalformedKey)?;
+
+    // Wrap the key in a bag, because the library decrypts only whole archives.
     let bag = encode(
         SEQUENCE,
         &[SHROUDED_KEY_BAG, &encode(EXPLICIT_0, &[encrypted])],
@@ -101,6 +122,7 @@ pub(super) fn decrypt_key(
     Ok(PrivatePkcs8KeyDer::from(bag.key.as_der().to_vec()).into())
 }
 
+/// Returns whether the library has failed because of an algorithm or format that it lacks.
 fn is_unsupported(error: &Error) -> bool {
     match error {
         // An unknown cipher or hash inside PBES2.
@@ -115,22 +137,26 @@ fn is_unsupported(error: &Error) -> bool {
     }
 }
 
+/// Separates a file into its parts, without decrypting anything. Returns `None` if it is malformed.
 fn split(bytes: &[u8]) -> Option<Parts<'_>> {
+    // The file is a sequence of a version, the list of safes, and an optional MAC.
     let pfx = asn1::fields(bytes)?;
     pfx.first()?.content_of(INTEGER)?;
+
     let mut parts = Parts::default();
     for safe in asn1::fields(data_content(*pfx.get(1)?)?)? {
         let Some(bags) = data_content(safe) else {
             parts.encrypted_safes.push(safe.encoded);
             continue;
         };
+
+        // A bag is a sequence of a type, a value, and optional attributes.
         for bag in asn1::fields(bags)? {
             let fields = bag.children(SEQUENCE)?;
             if fields.first()?.encoded == SHROUDED_KEY_BAG {
                 let key = StoredKey::Pkcs8(fields.get(1)?.content_of(EXPLICIT_0)?.to_vec());
-                parts
-                    .keys
-                    .push((key, fields.get(2).copied().and_then(local_key_id)));
+                let local_key_id = fields.get(2).copied().and_then(local_key_id);
+                parts.keys.push(LinkedKey { key, local_key_id });
             } else {
                 parts.plain_bags.push(bag.encoded);
             }
@@ -149,6 +175,7 @@ fn data_content(info: Element<'_>) -> Option<&[u8]> {
     }
 }
 
+/// Returns the local key ID among a bag's attributes.
 fn local_key_id(attributes: Element<'_>) -> Option<Vec<u8>> {
     let mut attributes = attributes.children(SET)?.into_iter();
     attributes.find_map(|attribute| match attribute.children(SEQUENCE)?[..] {
@@ -180,6 +207,8 @@ fn chain(bags: &[CertificateBag], key_id: Option<&[u8]>) -> Vec<CertificateDer<'
         .iter()
         .find(|bag| key_id.is_some() && bag.local_key_id.as_deref() == key_id);
     let mut chain: Vec<&CertificateBag> = own.into_iter().collect();
+
+    // Keep adding a certificate that has issued one in the chain and is not in the chain yet.
     while chain.len() < CHAIN_LENGTH_MAX {
         let is_missing_issuer = |bag: &&CertificateBag| {
             let issues = |link: &&CertificateBag| {

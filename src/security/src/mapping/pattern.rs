@@ -27,6 +27,8 @@ pub(super) struct Pattern {
 }
 
 impl Pattern {
+    /// Translates and compiles a Java pattern. The error says which construct is invalid or
+    /// unsupported.
     pub(super) fn compile(java: &str) -> Result<Self, String> {
         let mut translator = Translator {
             rest: java,
@@ -38,6 +40,7 @@ impl Pattern {
         if !translator.rest.is_empty() {
             return Err("the pattern has an unmatched `)`".to_owned());
         }
+
         let build = |pattern: &str| {
             let regex = RegexBuilder::new(pattern)
                 .size_limit(PROGRAM_BYTES_MAX)
@@ -73,6 +76,8 @@ impl Pattern {
             replacement.expand(&captures, &mut output);
             copied = found.end();
             start = found.end();
+
+            // Step over one character after an empty match, so that the search advances.
             if found.is_empty() {
                 let Some(next) = input[start..].chars().next() else {
                     break;
@@ -94,6 +99,14 @@ struct Length {
 impl Length {
     const ZERO: Self = Self { min: 0, max: 0 };
     const ONE: Self = Self { min: 1, max: 1 };
+
+    /// Returns the length of this subexpression followed by `next`.
+    fn followed_by(self, next: Self) -> Self {
+        Self {
+            min: self.min.saturating_add(next.min),
+            max: self.max.saturating_add(next.max),
+        }
+    }
 }
 
 /// The meaning of an escape sequence that matches one character.
@@ -103,7 +116,16 @@ enum Escape {
     Class(String),
 }
 
-/// A recursive descent parser of Java's syntax that emits the `regex` crate's.
+/// A recursive descent parser of Java's syntax that emits the `regex` crate's syntax.
+///
+/// ```text
+///   alternation = sequence { "|" sequence }
+///   sequence    = { atom [ quantifier ] }
+///   atom        = anchor | literal | escape | class | "(" alternation ")"
+/// ```
+///
+/// Each rule's method consumes its text from `rest`, appends the translation to `output`, and
+/// returns the [`Length`] of what it matches.
 struct Translator<'a> {
     rest: &'a str,
     output: String,
@@ -118,11 +140,13 @@ fn unsupported<T>(construct: &str) -> Result<T, String> {
 }
 
 impl<'a> Translator<'a> {
+    /// Consumes `prefix` if the remaining text starts with it. Returns whether it did.
     fn eat(&mut self, prefix: &str) -> bool {
-        self.rest
-            .strip_prefix(prefix)
-            .map(|rest| self.rest = rest)
-            .is_some()
+        let Some(rest) = self.rest.strip_prefix(prefix) else {
+            return false;
+        };
+        self.rest = rest;
+        true
     }
 
     fn next(&mut self) -> Result<char, String> {
@@ -151,8 +175,10 @@ impl<'a> Translator<'a> {
         while self.eat("|") {
             self.output.push('|');
             let other = self.sequence(depth)?;
-            (length.min, length.max) = (length.min.min(other.min), length.max.max(other.max));
+            length.min = length.min.min(other.min);
+            length.max = length.max.max(other.max);
         }
+
         if has_alternatives {
             // The `regex` crate optimizes `.*a|.*b` to `.*(?:a|b)`, which can select a different match than Java. An
             // extra alternative prevents that optimization.
@@ -171,16 +197,17 @@ impl<'a> Translator<'a> {
             let Some(atom) = self.atom(depth, &mut total)? else {
                 continue;
             };
-            let has_inner_groups =
-                self.group_names.len() > groups_before + usize::from(is_capturing);
-            let length = self.quantifier(atom, has_inner_groups)?;
-            total.min = total.min.saturating_add(length.min);
-            total.max = total.max.saturating_add(length.max);
+
+            // Check whether the atom contains capturing groups besides itself.
+            let own_groups = if is_capturing { 1 } else { 0 };
+            let has_inner_groups = self.group_names.len() > groups_before + own_groups;
+            total = total.followed_by(self.quantifier(atom, has_inner_groups)?);
         }
         Ok(total)
     }
 
-    /// Translates one regex atom. Returns `None` if the atom cannot take a quantifier.
+    /// Translates one regex atom. Returns `None` if the atom cannot take a quantifier, and then
+    /// adds its length to `total` itself.
     fn atom(&mut self, depth: usize, total: &mut Length) -> Result<Option<Length>, String> {
         if self.eat("^") || self.eat(r"\A") {
             self.output.push('^');
@@ -190,15 +217,18 @@ impl<'a> Translator<'a> {
             self.output.push('$');
             return Ok(None);
         }
+
+        // Everything between `\Q` and `\E` is literal.
         if self.eat(r"\Q") {
             let (quoted, rest) = self.rest.split_once(r"\E").unwrap_or((self.rest, ""));
             self.rest = rest;
             for character in quoted.chars() {
                 self.push_literal(character);
-                (total.min, total.max) = (total.min.saturating_add(1), total.max.saturating_add(1));
+                *total = total.followed_by(Length::ONE);
             }
             return Ok(None);
         }
+
         match self.next()? {
             '(' => return self.group(depth),
             '[' => self.class()?,
@@ -215,6 +245,8 @@ impl<'a> Translator<'a> {
         Ok(Some(Length::ONE))
     }
 
+    /// Translates the quantifier after an atom, if there is one. Returns the length of the two
+    /// together.
     fn quantifier(&mut self, atom: Length, has_inner_groups: bool) -> Result<Length, String> {
         let is_optional = self.eat("?");
         let (min, max) = if is_optional {
@@ -228,6 +260,7 @@ impl<'a> Translator<'a> {
         } else {
             return Ok(atom);
         };
+
         // Reject the two constructs below, for which Java's backtracking captures different text than the `regex`
         // crate.
         if !is_optional && atom.min == 0 {
@@ -236,6 +269,8 @@ impl<'a> Translator<'a> {
         if !is_optional && has_inner_groups && atom.min == atom.max {
             return unsupported("a capturing group inside a repeated group of fixed length");
         }
+
+        // Emit every quantifier in the form `{min,max}`.
         let upper = if max == usize::MAX {
             String::new()
         } else {
@@ -260,18 +295,19 @@ impl<'a> Translator<'a> {
         {
             return unsupported("lookaround or an atomic group");
         }
+
+        // Translate the opening: a named group, flags with or without a non-capturing group, or a plain capturing group.
         let outer_ignores_case = self.ignores_case;
         if self.eat("?<") {
             let name = self.until('>')?.to_owned();
             let is_valid = name.starts_with(|first: char| first.is_ascii_alphabetic())
                 && name.bytes().all(|byte| byte.is_ascii_alphanumeric());
-            if !is_valid
-                || self
-                    .group_names
-                    .iter()
-                    .flatten()
-                    .any(|other| *other == name)
-            {
+            let is_repeated = self
+                .group_names
+                .iter()
+                .flatten()
+                .any(|other| *other == name);
+            if !is_valid || is_repeated {
                 return Err(format!("the group name `{name}` is invalid or repeated"));
             }
             self.group_names.push(Some(name));
@@ -294,6 +330,8 @@ impl<'a> Translator<'a> {
             self.group_names.push(None);
             self.output.push('(');
         }
+
+        // Translate the contents. Flags that were set inside the group end with it.
         let length = self.alternation(depth + 1)?;
         self.until(')')?;
         self.output.push(')');
@@ -305,10 +343,12 @@ impl<'a> Translator<'a> {
     fn class(&mut self) -> Result<(), String> {
         let opening = if self.eat("^") { "[^" } else { "[" };
         self.output.push_str(opening);
-        // A `]` in the first position is a literal.
+        // Read a member before looking for the end, because a `]` in the first position is a
+        // literal.
         loop {
             match self.class_member()? {
                 Escape::Class(class) => self.output.push_str(&class),
+                // A `-` makes a range, unless it is the last member.
                 Escape::Literal(first) if !self.rest.starts_with("-]") && self.eat("-") => {
                     match self.class_member()? {
                         Escape::Literal(last) if first <= last => self.push_range(first, last),
@@ -348,6 +388,8 @@ impl<'a> Translator<'a> {
         Ok(Escape::Class(format!("[{negation}{members}]")))
     }
 
+    /// Parses an escape that stands for one character. `letter` is the character after the
+    /// backslash.
     fn escaped_literal(&mut self, letter: char) -> Result<char, String> {
         let digits = match letter {
             't' => return Ok('\t'),
@@ -357,18 +399,23 @@ impl<'a> Translator<'a> {
             'x' if self.eat("{") => self.until('}')?,
             'x' | 'u' => {
                 let width = if letter == 'x' { 2 } else { 4 };
-                let digits;
-                (digits, self.rest) = self.rest.split_at_checked(width).unwrap_or_default();
+                let (digits, rest) = self.rest.split_at_checked(width).unwrap_or_default();
+                self.rest = rest;
                 digits
             }
             _ if letter.is_ascii_alphanumeric() => return unsupported(&format!("`\\{letter}`")),
             _ => return Ok(letter),
         };
-        let code = u32::from_str_radix(digits, 16)
+
+        // Rust's parser accepts a leading `+`, and Java's does not.
+        let invalid = || format!("the pattern has an invalid `\\{letter}` escape");
+        if digits.starts_with('+') {
+            return Err(invalid());
+        }
+        u32::from_str_radix(digits, 16)
             .ok()
-            .filter(|_| !digits.starts_with('+'));
-        code.and_then(char::from_u32)
-            .ok_or_else(|| format!("the pattern has an invalid `\\{letter}` escape"))
+            .and_then(char::from_u32)
+            .ok_or_else(invalid)
     }
 
     /// Translates what follows `\p`: a POSIX class, which is ASCII-only, or a Unicode general category.
@@ -382,6 +429,7 @@ impl<'a> Translator<'a> {
         } else {
             self.next()?.to_string()
         };
+
         let is_in = |names: &str| names.split(' ').any(|known| known == name);
         if self.ignores_case && is_in("Lower Upper Lu Ll Lt") {
             unsupported(&format!("`\\p{{{name}}}` with `(?i)`"))
@@ -394,6 +442,7 @@ impl<'a> Translator<'a> {
         }
     }
 
+    /// Emits a character as a class, so that it needs no escaping and can have both cases.
     fn push_literal(&mut self, character: char) {
         self.output.push('[');
         self.push_range(character, character);
@@ -420,11 +469,10 @@ impl<'a> Translator<'a> {
 /// Parses `n`, `n,` or `n,m`.
 fn parse_bounds(text: &str) -> Option<(usize, usize)> {
     let number = |digits: &str| {
-        digits
-            .parse::<u16>()
-            .ok()
-            .filter(|_| !digits.starts_with('+'))
-            .map(usize::from)
+        if digits.starts_with('+') {
+            return None;
+        }
+        digits.parse::<u16>().ok().map(usize::from)
     };
     let (min, max) = match text.split_once(',') {
         None => (number(text)?, number(text)?),

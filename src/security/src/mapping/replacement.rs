@@ -17,48 +17,30 @@ impl Replacement {
     ///
     /// A replacement that would make Kafka throw when the rule matches is rejected here, at parse time.
     pub(super) fn parse(text: &str, groups: &[Option<String>]) -> Result<Self, String> {
-        let missing = |group: &str| format!("the replacement refers to the missing group {group}");
         let mut pieces = Vec::new();
         // Kafka treats a reference to a nonexistent group as literal text, but only once per replacement, and only if
         // the pattern has capturing groups.
         let mut allows_missing = !groups.is_empty();
         let mut rest = text;
         while let Some(character) = take_char(&mut rest) {
-            pieces.push(match character {
-                '\\' => {
-                    let escaped =
-                        take_char(&mut rest).ok_or("the replacement ends with a backslash")?;
-                    // If `\$` is followed by the number of a nonexistent group, Kafka escapes it a second time, which
-                    // turns it back into a group reference.
-                    if escaped == '$'
-                        && !groups.is_empty()
-                        && first_digit(rest)?.is_some_and(|digit| digit > groups.len())
-                    {
-                        return Err(missing("after `\\$`"));
-                    }
-                    Piece::Literal(escaped)
-                }
-                '$' if rest.starts_with('{') => {
-                    let (name, after) = rest[1..]
-                        .split_once('}')
-                        .ok_or("the replacement has an unclosed `${`")?;
-                    rest = after;
-                    let index = groups
-                        .iter()
-                        .position(|group| group.as_deref() == Some(name));
-                    Piece::Group(index.ok_or_else(|| missing(name))? + 1)
-                }
-                '$' => match first_digit(rest)?
-                    .ok_or("a literal `$` in the replacement must be written `\\$`")?
-                {
-                    digit if digit <= groups.len() => {
+            let piece = match character {
+                '\\' => take_escaped(&mut rest, groups.len())?,
+                '$' if rest.starts_with('{') => take_named_group(&mut rest, groups)?,
+                '$' => {
+                    let digit = first_digit(rest)?
+                        .ok_or("a literal `$` in the replacement must be written `\\$`")?;
+                    if digit <= groups.len() {
                         Piece::Group(take_group_number(&mut rest, groups.len()))
+                    } else if allows_missing {
+                        allows_missing = false;
+                        Piece::Literal('$')
+                    } else {
+                        return Err(missing_group(&digit.to_string()));
                     }
-                    _ if std::mem::take(&mut allows_missing) => Piece::Literal('$'),
-                    digit => return Err(missing(&digit.to_string())),
-                },
+                }
                 other => Piece::Literal(other),
-            });
+            };
+            pieces.push(piece);
         }
         Ok(Self(pieces))
     }
@@ -74,6 +56,39 @@ impl Replacement {
             }
         }
     }
+}
+
+fn missing_group(group: &str) -> String {
+    format!("the replacement refers to the missing group {group}")
+}
+
+/// Consumes the character after a backslash.
+fn take_escaped(rest: &mut &str, group_count: usize) -> Result<Piece, String> {
+    let escaped = take_char(rest).ok_or("the replacement ends with a backslash")?;
+    // If `\$` is followed by the number of a nonexistent group, Kafka escapes it a second time, which
+    // turns it back into a group reference.
+    if escaped == '$'
+        && group_count > 0
+        && first_digit(rest)?.is_some_and(|digit| digit > group_count)
+    {
+        return Err(missing_group("after `\\$`"));
+    }
+    Ok(Piece::Literal(escaped))
+}
+
+/// Consumes the `{NAME}` after a `$`.
+fn take_named_group(rest: &mut &str, groups: &[Option<String>]) -> Result<Piece, String> {
+    let (name, after) = rest[1..]
+        .split_once('}')
+        .ok_or("the replacement has an unclosed `${`")?;
+    *rest = after;
+
+    let index = groups
+        .iter()
+        .position(|group| group.as_deref() == Some(name));
+    let index = index.ok_or_else(|| missing_group(name))?;
+    // Groups are numbered from 1.
+    Ok(Piece::Group(index + 1))
 }
 
 fn take_char(rest: &mut &str) -> Option<char> {

@@ -20,7 +20,7 @@ pub(super) fn validate_signed(
     expected: &Expected,
     now_ms: i64,
 ) -> Result<Verified, InvalidToken> {
-    // Kafka compares whole seconds here.
+    // Check the validity period. Kafka compares whole seconds here.
     let seconds = |name| Ok(time_ms(claims, name)?.map(|ms| ms.div_euclid(1000)));
     let now = now_ms / 1000;
     let skew = clock_skew_ms(expected) / 1000;
@@ -32,6 +32,7 @@ pub(super) fn validate_signed(
     require(issued >= 0, "the iat claim is negative")?;
     require(expires >= issued.max(not_before), EXPIRES_BEFORE_START)?;
 
+    // Check for whom and by whom the token was issued.
     validate_audience(claims, &expected.audience)?;
     let issuer = claims.string("iss", "the iss claim is not a string")?;
     require(
@@ -41,6 +42,7 @@ pub(super) fn validate_signed(
     claims.string("sub", "the sub claim is not a string")?;
     claims.string("jti", "the jti claim is not a string")?;
 
+    // Scopes must be strings that are neither blank nor repeated.
     if let Some(scopes @ (Value::String(_) | Value::Array(_))) = claims.get(&expected.scope_claim) {
         let mut seen = BTreeSet::new();
         for scope in strings(scopes).ok_or(InvalidToken(INVALID_SCOPE))? {
@@ -48,6 +50,7 @@ pub(super) fn validate_signed(
             require(!scope.is_empty() && seen.insert(scope), INVALID_SCOPE)?;
         }
     }
+
     Ok(Verified {
         principal: principal(trim(name(claims, expected)?), claims, expected)?,
         expires_ms: expires.saturating_mul(1000),
@@ -60,6 +63,7 @@ pub(super) fn validate_unsigned(
     expected: &Expected,
     now_ms: i64,
 ) -> Result<Verified, InvalidToken> {
+    // Check the validity period.
     let skew_ms = clock_skew_ms(expected);
     let expires_ms = time_ms(claims, "exp")?.ok_or(InvalidToken("the token has no exp claim"))?;
     let issued_ms = time_ms(claims, "iat")?.unwrap_or(i64::MIN);
@@ -68,6 +72,7 @@ pub(super) fn validate_unsigned(
     require(now_ms.saturating_add(skew_ms) >= starts_ms, NOT_YET_VALID)?;
     require(expires_ms > issued_ms, EXPIRES_BEFORE_START)?;
 
+    // The token must have every required scope.
     let scopes = claims.get(&expected.scope_claim);
     let scopes = scopes.map_or(Some(Vec::new()), strings);
     let scopes = scopes.ok_or(InvalidToken(INVALID_SCOPE))?;
@@ -76,6 +81,7 @@ pub(super) fn validate_unsigned(
         expected.required_scopes.iter().all(is_granted),
         "the token lacks a scope of unsecuredValidatorRequiredScope",
     )?;
+
     Ok(Verified {
         principal: principal(name(claims, expected)?, claims, expected)?,
         expires_ms,
@@ -100,12 +106,14 @@ fn validate_audience(claims: &Fields, expected: &[String]) -> Result<(), Invalid
     )
 }
 
+/// Returns the claim that holds the user's name, which must not be blank.
 fn name<'a>(claims: &'a Fields, expected: &Expected) -> Result<&'a str, InvalidToken> {
     let name = claims.string(&expected.name_claim, "the subject is not a string")?;
     let name = name.filter(|name| !trim(name).trim().is_empty());
     name.ok_or(InvalidToken("the subject is missing or blank"))
 }
 
+/// Builds the principal, with the groups from the groups claim.
 fn principal(name: &str, claims: &Fields, expected: &Expected) -> Result<Principal, InvalidToken> {
     let mut principal = Principal::user(name).ok_or(InvalidToken("the subject is reserved"))?;
     let group = |name: &str| Arc::from(format!("Group:{name}"));
@@ -149,6 +157,11 @@ fn trim(text: &str) -> &str {
     text.trim_matches(|c| c <= ' ')
 }
 
+/// Rejects the token with `reason` unless `condition` holds.
 fn require(condition: bool, reason: &'static str) -> Result<(), InvalidToken> {
-    condition.then_some(()).ok_or(InvalidToken(reason))
+    if condition {
+        Ok(())
+    } else {
+        Err(InvalidToken(reason))
+    }
 }

@@ -1,5 +1,7 @@
 //! An identity provider's public keys (JWKS, RFC 7517), and the choice of the key for a token.
 
+use std::ops::RangeInclusive;
+
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use ring::signature::{
     self, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm,
@@ -11,6 +13,8 @@ use super::jwt::{Fields, decode_base64};
 
 /// The names of the certificate thumbprints, in a key and in a token's header.
 const THUMBPRINTS: [&str; 2] = ["x5t", "x5t#S256"];
+/// The supported sizes of an RSA modulus: 2048 to 8192 bits.
+const RSA_MODULUS_BYTES: RangeInclusive<usize> = 256..=1024;
 
 /// A supported signature algorithm (RFC 7518, RFC 8037). HMAC algorithms are unsupported, because anyone who can read
 /// the JWKS could then sign tokens.
@@ -66,15 +70,19 @@ enum PublicKey {
 }
 
 impl PublicKey {
+    /// Reads the key material of a JWK. Returns `None` if it is malformed or of an unsupported
+    /// type.
     fn parse(jwk: &Value) -> Option<Self> {
         let bytes = |name| decode_base64(text(jwk, name)?);
-        // Providers add a sign byte to integers, or drop a coordinate's leading zeros.
+        // Strip leading zeros, because providers add a sign byte to integers or drop a coordinate's
+        // leading zeros.
         let integer = |name| {
             let digits = bytes(name)?.into_iter().skip_while(|byte| *byte == 0);
             Some(digits.collect::<Vec<u8>>())
         };
         let point = |curve, coordinate_bytes: usize| {
-            // The uncompressed form of SEC 1, section 2.3.3.
+            // Build the uncompressed form of SEC 1, section 2.3.3: the byte 4, and both coordinates
+            // at full width.
             let mut point = vec![4];
             for coordinate in [integer("x")?, integer("y")?] {
                 let padding = coordinate_bytes.checked_sub(coordinate.len())?;
@@ -82,6 +90,7 @@ impl PublicKey {
             }
             Some(Self::Point(curve, point))
         };
+
         match (text(jwk, "kty")?, text(jwk, "crv")) {
             ("RSA", _) => Some(Self::Rsa(RsaPublicKeyComponents {
                 n: integer("n")?,
@@ -109,10 +118,13 @@ impl Key {
     /// Returns `None` for a key that is malformed, unsupported, or meant for another purpose.
     fn parse(jwk: &Value) -> Option<Self> {
         let operations = jwk.get("key_ops").and_then(Value::as_array);
-        let verifies = operations.is_none_or(|all| all.iter().any(|one| one == "verify"));
+        let verifies =
+            operations.is_none_or(|all| all.iter().any(|operation| operation == "verify"));
         if !verifies || text(jwk, "use").is_some_and(|purpose| purpose != "sig") {
             return None;
         }
+
+        // Use the stated thumbprints, or else compute them from the key's certificate.
         let certificate = jwk.pointer("/x5c/0").and_then(Value::as_str);
         let certificate = certificate.and_then(decode_base64);
         let thumbprint = |name, hash| match text(jwk, name) {
@@ -120,6 +132,7 @@ impl Key {
             None => Some(digest(hash, certificate.as_ref()?).as_ref().to_vec()),
         };
         let [sha1, sha256] = THUMBPRINTS;
+
         Some(Self {
             public: PublicKey::parse(jwk)?,
             id: text(jwk, "kid").map(str::to_owned),
@@ -131,6 +144,7 @@ impl Key {
         })
     }
 
+    /// Returns whether this is the type of key that `algorithm` needs.
     fn supports(&self, algorithm: Algorithm) -> bool {
         match (&self.public, algorithm) {
             (PublicKey::Rsa(_), Algorithm::Rsa(_)) => true,
@@ -146,7 +160,7 @@ impl Key {
         signature: &[u8],
     ) -> Result<(), InvalidToken> {
         let verified = match (&self.public, algorithm) {
-            (PublicKey::Rsa(key), _) if !(256..=1024).contains(&key.n.len()) => {
+            (PublicKey::Rsa(key), _) if !RSA_MODULUS_BYTES.contains(&key.n.len()) => {
                 return Err(InvalidToken("the RSA key must have 2048 to 8192 bits"));
             }
             (PublicKey::Rsa(key), Algorithm::Rsa(padding)) => {
@@ -189,9 +203,12 @@ impl KeySet {
     ) -> Result<Option<&Key>, InvalidToken> {
         let field = |name| header.string(name, "the kid, alg or x5t header is not a string");
         let id = field("kid")?;
-        let name = field("alg")?;
+        let algorithm_name = field("alg")?;
         let [sha1, sha256] = THUMBPRINTS.map(field);
         let thumbprints = [sha1?, sha256?].map(|text| text.and_then(decode_base64));
+
+        // A key must have the right type, the header's key ID if there is one, and no thumbprint
+        // that contradicts the header.
         let matches = |key: &&Key| {
             let mut pairs = key.thumbprints.iter().zip(&thumbprints);
             key.supports(algorithm)
@@ -199,8 +216,10 @@ impl KeySet {
                 && pairs.all(|(own, named)| own.is_none() || named.is_none() || own == named)
         };
         let candidates: Vec<&Key> = self.0.iter().filter(matches).collect();
+
         let is_only = candidates.len() == 1;
-        let fits = |key: &&Key| key.algorithm.is_none() || key.algorithm.as_deref() == name;
+        let fits =
+            |key: &&Key| key.algorithm.is_none() || key.algorithm.as_deref() == algorithm_name;
         Ok(candidates.into_iter().find(|key| is_only || fits(key)))
     }
 }

@@ -26,10 +26,12 @@ pub(super) struct Jwt<'a> {
 }
 
 impl<'a> Jwt<'a> {
+    /// Splits and decodes `HEADER.CLAIMS.SIGNATURE`.
     pub(super) fn parse(token: &'a str) -> Result<Self, InvalidToken> {
         if token.len() > TOKEN_BYTES_MAX {
             return Err(InvalidToken("the token is larger than 64 KiB"));
         }
+
         let (signing_input, signature) = token.rsplit_once('.').ok_or(MALFORMED)?;
         let (header, claims) = signing_input.split_once('.').ok_or(MALFORMED)?;
         Ok(Self {
@@ -49,6 +51,7 @@ impl<'a> Jwt<'a> {
             .header
             .string("cty", "the cty header is not a string")?;
         let content = content.unwrap_or_default().to_ascii_lowercase();
+
         if is_critical || is_unencoded || matches!(&*content, "jwt" | "application/jwt") {
             Err(InvalidToken(
                 "the token's crit, b64 or cty header is not supported",
@@ -67,7 +70,8 @@ impl Fields {
         let json = decode_base64(encoded)?;
         let mut parser = serde_json::Deserializer::from_slice(&json);
         let fields = parser.deserialize_map(FieldsVisitor).ok()?;
-        parser.end().ok().map(|()| fields)
+        parser.end().ok()?;
+        Some(fields)
     }
 
     /// Returns a field, unless it is absent or null.

@@ -1,7 +1,11 @@
 //! Validation of OAuth 2 bearer tokens (JWT, RFC 7519) against an identity provider's public keys.
 //!
-//! The rules are those of Kafka's `BrokerJwtValidator` and `OAuthBearerUnsecuredValidatorCallbackHandler`.
-//! `tests/clients/security oauth` compares the two brokers.
+//! [`Validator::verify`] parses the token, selects a key by the token's header, verifies the
+//! signature, and only then validates the claims.
+//!
+//! The rules are those of Kafka's `BrokerJwtValidator` and
+//! `OAuthBearerUnsecuredValidatorCallbackHandler`. `tests/clients/security oauth` compares the two
+//! brokers.
 
 mod claims;
 mod jwks;
@@ -97,21 +101,27 @@ impl Validator {
     pub fn verify(&self, token: &str, now_ms: i64) -> Result<Verified, InvalidToken> {
         let jwt = Jwt::parse(token)?;
         let algorithm = jwt.header.string("alg", "the alg header is not a string")?;
-        match (self.expected.allow_unsigned, algorithm) {
-            (true, Some("none")) if jwt.signature.is_empty() => {
-                claims::validate_unsigned(&jwt.claims, &self.expected, now_ms)
+
+        // A validator accepts either unsigned or signed tokens, never both.
+        if self.expected.allow_unsigned {
+            if algorithm != Some("none") || !jwt.signature.is_empty() {
+                return Err(InvalidToken(
+                    "the unsecured validator accepts only unsigned tokens",
+                ));
             }
-            (true, _) => Err(InvalidToken(
-                "the unsecured validator accepts only unsigned tokens",
-            )),
-            (false, None | Some("none")) => Err(InvalidToken("the token is not signed")),
-            (false, Some(algorithm)) => {
-                self.verify_signature(&jwt, Algorithm::from_name(algorithm)?)?;
-                claims::validate_signed(&jwt.claims, &self.expected, now_ms)
-            }
+            return claims::validate_unsigned(&jwt.claims, &self.expected, now_ms);
         }
+
+        let algorithm = match algorithm {
+            None | Some("none") => return Err(InvalidToken("the token is not signed")),
+            Some(name) => Algorithm::from_name(name)?,
+        };
+        self.verify_signature(&jwt, algorithm)?;
+        claims::validate_signed(&jwt.claims, &self.expected, now_ms)
     }
 
+    /// Verifies the signature with the key that the token's header selects. Records if there is no
+    /// such key.
     fn verify_signature(&self, jwt: &Jwt<'_>, algorithm: Algorithm) -> Result<(), InvalidToken> {
         jwt.reject_extensions()?;
         let keys = Arc::clone(&self.keys.read().unwrap_or_else(PoisonError::into_inner));

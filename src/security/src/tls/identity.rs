@@ -15,6 +15,17 @@ use super::parse_certificate;
 use crate::asn1::{self, BIT_STRING, EXPLICIT_1, INTEGER, OCTET_STRING, SEQUENCE, encode};
 use crate::keystore::{Keystore, Secret};
 
+// The OIDs of public key algorithms and elliptic curves.
+const RSA: &str = "1.2.840.113549.1.1.1";
+const RSASSA_PSS: &str = "1.2.840.113549.1.1.10";
+const DSA: &str = "1.2.840.10040.4.1";
+const ECDSA: &str = "1.2.840.10045.2.1";
+const ED25519: &str = "1.3.101.112";
+const ED448: &str = "1.3.101.113";
+const P256: &str = "1.2.840.10045.3.1.7";
+const P384: &str = "1.3.132.0.34";
+const P521: &str = "1.3.132.0.35";
+
 /// The usable private key entries of a keystore, at least one. Each handshake takes the first that suits the peer.
 #[derive(Debug)]
 pub(super) struct Identities(Vec<Arc<CertifiedKey>>);
@@ -28,6 +39,8 @@ impl Identities {
         crypto: &CryptoProvider,
     ) -> Result<Self, String> {
         let entries = key_store.entries()?;
+
+        // Collect the certificates for keys that have no chain of their own.
         let is_one_store = chain_store == key_store;
         let certificates = if is_one_store {
             entries.certificates
@@ -40,6 +53,8 @@ impl Identities {
         if certificates.is_empty() && !has_chain {
             return Err(format!("there is no certificate in {}", chain_store.name()));
         }
+
+        // Pair each key with its certificate. An unusable key is an error only if no key is usable.
         let mut identities = Vec::new();
         let mut first_error = None;
         for entry in &entries.keys {
@@ -61,6 +76,7 @@ impl Identities {
             return Err(first_error
                 .unwrap_or_else(|| format!("there is no private key in {}", key_store.name())));
         }
+
         // Sort CA keys last: a keystore may also hold the key of the CA that signed the other entries.
         identities.sort_by_key(|identity| {
             let leaf = identity
@@ -72,6 +88,7 @@ impl Identities {
         Ok(Self(identities))
     }
 
+    /// Returns the identities whose key can sign with one of `schemes`.
     fn supporting(&self, schemes: &[SignatureScheme]) -> impl Iterator<Item = &Arc<CertifiedKey>> {
         self.0
             .iter()
@@ -99,6 +116,8 @@ impl ResolvesClientCert for Identities {
                 .filter_map(|der| parse_certificate(der));
             chain.any(|certificate| accepted_issuers.contains(&certificate.issuer().as_raw()))
         };
+
+        // Prefer an identity from a CA that the server names.
         let preferred = self.supporting(schemes).find(has_accepted_issuer);
         preferred
             .or_else(|| self.supporting(schemes).next())
@@ -110,13 +129,17 @@ impl ResolvesClientCert for Identities {
     }
 }
 
-/// Finds the key's certificate and moves it to the front of the chain. rustls' own check rejects X.509 v1.
+/// Finds the key's certificate and moves it to the front of the chain. Returns `None` if the key is
+/// unusable or no certificate matches it. rustls' own check is not used, because it rejects X.509
+/// v1.
 fn certify(
     key: &PrivateKeyDer<'static>,
     chain: &[CertificateDer<'static>],
     crypto: &CryptoProvider,
 ) -> Option<CertifiedKey> {
     let load = |key| crypto.key_provider.load_private_key(key).ok();
+
+    // An EC key from Java does not load by itself. It is completed from each certificate in turn.
     let complete = load(key.clone_key());
     chain.iter().enumerate().find_map(|(index, der)| {
         let certificate = parse_certificate(der)?;
@@ -126,6 +149,7 @@ fn certify(
         if signer.public_key()?.as_ref() != certificate.public_key().raw {
             return None;
         }
+
         let mut chain = chain.to_vec();
         chain.get_mut(..=index)?.rotate_right(1);
         Some(CertifiedKey::new(chain, signer))
@@ -138,6 +162,7 @@ fn with_public_point(
     key: &PrivateKeyDer<'_>,
     certificate: &X509Certificate<'_>,
 ) -> Option<PrivateKeyDer<'static>> {
+    // Extract the private scalar. PKCS#8 wraps the SEC 1 structure in its third field.
     let sec1 = match key {
         PrivateKeyDer::Pkcs8(_) => asn1::fields(key.secret_der())?
             .get(2)?
@@ -146,7 +171,8 @@ fn with_public_point(
     };
     let scalar = asn1::fields(sec1)?.get(1)?.content_of(OCTET_STRING)?;
     let point: &[u8] = &certificate.public_key().subject_public_key.data;
-    // Old Java versions also drop the scalar's leading zeros.
+
+    // Encode the key again, with the point. Restore the scalar's leading zeros, which old Java versions drop.
     let padding = vec![0; (point.len() / 2).saturating_sub(scalar.len())];
     let version = encode(INTEGER, &[&[1]]);
     let scalar = encode(OCTET_STRING, &[&padding, scalar]);
@@ -177,17 +203,19 @@ fn explain_unusable(
     }
 }
 
+/// Returns a description of the certificate's key type if it is not supported.
 fn unsupported_key_type(certificate: &X509Certificate<'_>) -> Option<String> {
     let info = certificate.public_key();
     let parameters = info.algorithm.parameters.as_ref();
     let curve = parameters
         .and_then(|curve| curve.as_oid().ok())
         .map(|oid| oid.to_id_string());
+
     let kind = match (
         info.algorithm.algorithm.to_id_string().as_str(),
         curve.as_deref(),
     ) {
-        ("1.2.840.113549.1.1.1", _) => match info.parsed() {
+        (RSA, _) => match info.parsed() {
             Ok(PublicKey::RSA(key))
                 if key.try_exponent().is_ok_and(|exponent| exponent < 65537) =>
             {
@@ -200,14 +228,13 @@ fn unsupported_key_type(certificate: &X509Certificate<'_>) -> Option<String> {
             }
             _ => "malformed RSA",
         },
-        ("1.2.840.10045.2.1", Some("1.2.840.10045.3.1.7" | "1.3.132.0.34"))
-        | ("1.3.101.112", _) => return None,
-        ("1.2.840.10045.2.1", Some("1.3.132.0.35")) => "ECDSA P-521",
-        ("1.2.840.10045.2.1", Some(curve)) => return Some(format!("ECDSA on curve {curve}")),
-        ("1.2.840.10045.2.1", None) => "ECDSA with explicit curve parameters",
-        ("1.2.840.10040.4.1", _) => "DSA",
-        ("1.2.840.113549.1.1.10", _) => "RSASSA-PSS",
-        ("1.3.101.113", _) => "Ed448",
+        (ECDSA, Some(P256 | P384)) | (ED25519, _) => return None,
+        (ECDSA, Some(P521)) => "ECDSA P-521",
+        (ECDSA, Some(curve)) => return Some(format!("ECDSA on curve {curve}")),
+        (ECDSA, None) => "ECDSA with explicit curve parameters",
+        (DSA, _) => "DSA",
+        (RSASSA_PSS, _) => "RSASSA-PSS",
+        (ED448, _) => "Ed448",
         (other, _) => return Some(format!("algorithm {other}")),
     };
     Some(kind.to_owned())

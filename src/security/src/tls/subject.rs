@@ -20,6 +20,8 @@ pub fn distinguished_name(certificate: &[u8]) -> Option<String> {
     format_name(parse_certificate(certificate)?.subject().as_raw())
 }
 
+/// Formats a name's relative distinguished names (RDNs), last first. An RDN with several attributes
+/// joins them with `+`.
 fn format_name(name: &[u8]) -> Option<String> {
     let format_rdn = |rdn: Element<'_>| {
         let attributes = rdn.children(SET)?.into_iter().map(format_attribute);
@@ -29,6 +31,7 @@ fn format_name(name: &[u8]) -> Option<String> {
     Some(rdns.collect::<Option<Vec<_>>>()?.join(","))
 }
 
+/// Formats one attribute as `TYPE=VALUE`.
 fn format_attribute(attribute: Element<'_>) -> Option<String> {
     let [kind, value] = attribute.children(SEQUENCE)?[..] else {
         return None;
@@ -36,6 +39,7 @@ fn format_attribute(attribute: Element<'_>) -> Option<String> {
     let oid = kind.dotted_oid()?;
     let keyword = keyword(&oid);
     let mut formatted = format!("{}=", keyword.unwrap_or(&oid));
+
     let text: String = match (keyword, value.tag) {
         (Some(_), UTF8_STRING) => str::from_utf8(value.content).ok()?.to_owned(),
         (Some(_), PRINTABLE_STRING | TELETEX_STRING | IA5_STRING | GENERAL_STRING) => {
@@ -48,6 +52,7 @@ fn format_attribute(attribute: Element<'_>) -> Option<String> {
             let units = units.iter().copied().map(u16::from_be_bytes);
             char::decode_utf16(units).collect::<Result<_, _>>().ok()?
         }
+        // Without a keyword or a string type, the value is `#` and its encoding in hexadecimal.
         _ => {
             formatted.push('#');
             for byte in value.encoded {
@@ -60,6 +65,7 @@ fn format_attribute(attribute: Element<'_>) -> Option<String> {
     Some(formatted)
 }
 
+/// Returns RFC 2253's keyword for an attribute type.
 fn keyword(oid: &str) -> Option<&'static str> {
     Some(match oid {
         "2.5.4.3" => "CN",
@@ -75,10 +81,11 @@ fn keyword(oid: &str) -> Option<&'static str> {
     })
 }
 
+/// Appends a value, escaping its special characters and its leading and trailing padding.
 fn push_escaped(formatted: &mut String, value: &str) {
     const PADDING: [char; 2] = [' ', '\r'];
-    let unpadded = value.len() - value.trim_start_matches(PADDING).len()
-        ..value.trim_end_matches(PADDING).len();
+    let leading_bytes = value.len() - value.trim_start_matches(PADDING).len();
+    let unpadded = leading_bytes..value.trim_end_matches(PADDING).len();
     for (index, character) in value.char_indices() {
         if character == '\0' {
             formatted.push_str("\\00");

@@ -70,12 +70,15 @@ impl Trust {
                 "the certificate's RSA key has fewer than 2048 bits",
             ));
         }
+
+        // A certificate that is in the truststore itself needs no path, only a valid date.
         if self.certificates.iter().any(|trusted| trusted == der) {
             check_validity(&certificate, now)?;
             return Ok(Verified {
                 has_name_constraints: false,
             });
         }
+
         // webpki ignores the key usage extension, so check it here. In every supported handshake the peer uses its key
         // to sign.
         let key_usage = certificate
@@ -84,6 +87,9 @@ impl Trust {
         if key_usage.is_some_and(|usage| !usage.value.digital_signature()) {
             return Err(CertificateError::InvalidPurpose);
         }
+
+        // Let webpki find and validate a path. The adapters make that work for X.509 v1
+        // certificates.
         let end_entity = EndEntity::new(der);
         let adapters: Vec<_> = algorithms
             .all
@@ -111,6 +117,7 @@ impl Trust {
                 Some(&check_issuers),
             )
             .map_err(certificate_error)?;
+
         let has_name_constraints = path.anchor().name_constraints.is_some()
             || any_intermediate(&path, |ca| !matches!(ca.name_constraints(), Ok(None)));
         Ok(Verified {
@@ -138,6 +145,7 @@ fn any_intermediate(
     intermediates.any(|ca| parse_certificate(&ca.der()).is_none_or(|ca| predicate(&ca)))
 }
 
+/// Checks that `now` is within the certificate's validity period.
 fn check_validity(
     certificate: &X509Certificate<'_>,
     now: UnixTime,

@@ -16,8 +16,15 @@ use crate::asn1::{EXPLICIT_0, Element, INTEGER, SEQUENCE, encode};
 pub(super) struct EndEntity<'a> {
     /// The certificate itself, or the v3 copy of a v1 certificate.
     pub(super) der: CertificateDer<'a>,
-    /// If `der` is a v3 copy: the signed part (`TBSCertificate`) of the copy, and that of the v1 original.
-    substitution: Option<(Vec<u8>, &'a [u8])>,
+    /// The signed parts of the copy and the original, if `der` is a copy.
+    substitution: Option<Substitution<'a>>,
+}
+
+/// The signed parts (`TBSCertificate`) of a v1 certificate and of its v3 copy.
+#[derive(Debug)]
+struct Substitution<'a> {
+    copy: Vec<u8>,
+    original: &'a [u8],
 }
 
 impl<'a> EndEntity<'a> {
@@ -28,6 +35,7 @@ impl<'a> EndEntity<'a> {
         })
     }
 
+    /// Builds the v3 copy. Returns `None` if `der` is not exactly one v1 certificate.
     fn from_v1(der: &'a [u8]) -> Option<Self> {
         let certificate = Element::first(der).filter(|certificate| certificate.encoded == der)?;
         let [signed, algorithm, signature] = certificate.children(SEQUENCE)?[..] else {
@@ -38,23 +46,24 @@ impl<'a> EndEntity<'a> {
             return None;
         };
         serial.content_of(INTEGER)?;
+
+        // Prepend the version field, in which 2 means v3.
         let version = encode(EXPLICIT_0, &[&encode(INTEGER, &[&[2]])]);
         let copy = encode(SEQUENCE, &[&version, signed.content]);
         Some(Self {
             der: encode(SEQUENCE, &[&copy, algorithm.encoded, signature.encoded]).into(),
-            substitution: Some((copy, signed.encoded)),
+            substitution: Some(Substitution {
+                copy,
+                original: signed.encoded,
+            }),
         })
     }
 
     /// Wraps a signature algorithm for the validation of this certificate's path.
     pub(super) fn adapt(&self, inner: &'static dyn SignatureVerificationAlgorithm) -> Adapter<'_> {
-        let substitution = self
-            .substitution
-            .as_ref()
-            .map(|(copy, original)| (&copy[..], *original));
         Adapter {
             inner,
-            substitution,
+            substitution: self.substitution.as_ref(),
         }
     }
 }
@@ -64,7 +73,7 @@ impl<'a> EndEntity<'a> {
 #[derive(Debug)]
 pub(super) struct Adapter<'a> {
     inner: &'static dyn SignatureVerificationAlgorithm,
-    substitution: Option<(&'a [u8], &'a [u8])>,
+    substitution: Option<&'a Substitution<'a>>,
 }
 
 impl SignatureVerificationAlgorithm for Adapter<'_> {
@@ -75,7 +84,7 @@ impl SignatureVerificationAlgorithm for Adapter<'_> {
         signature: &[u8],
     ) -> Result<(), InvalidSignature> {
         let message = match self.substitution {
-            Some((copy, original)) if message == copy => original,
+            Some(substitution) if message == substitution.copy => substitution.original,
             _ => message,
         };
         self.inner.verify_signature(public_key, message, signature)

@@ -118,15 +118,18 @@ impl ServerCertVerifier for ServerVerifier {
             now,
             &self.algorithms,
         )?;
-        let is_accepted = match self.hostname_check {
-            HostnameCheck::Disabled => true,
-            HostnameCheck::AlternativeNames => false,
+
+        // Check the host name. The common name does not count below a CA with name constraints, because webpki has applied
+        // those only to the subject alternative names.
+        let needs_alternative_name = match self.hostname_check {
+            HostnameCheck::Disabled => false,
+            HostnameCheck::AlternativeNames => true,
             HostnameCheck::AlternativeNamesOrCommonName => {
-                !verified.has_name_constraints
-                    && common_name_matches(certificate, host).unwrap_or(false)
+                verified.has_name_constraints
+                    || !common_name_matches(certificate, host).unwrap_or(false)
             }
         };
-        if !is_accepted {
+        if needs_alternative_name {
             verify_server_name(
                 &ParsedCertificate::try_from(&EndEntity::new(certificate).der)?,
                 host,
@@ -175,12 +178,16 @@ fn common_name_matches(certificate: &[u8], host: &ServerName<'_>) -> Option<bool
         return None;
     };
     let certificate = parse_certificate(certificate)?;
+
+    // The common name does not count if there is a DNS name, or an unparsable name that might be
+    // one.
     let alternatives = certificate.subject_alternative_name().ok()?;
     let is_dns =
         |name: &GeneralName<'_>| matches!(name, GeneralName::DNSName(_) | GeneralName::Invalid(..));
     if alternatives.is_some_and(|names| names.value.general_names.iter().any(is_dns)) {
         return None;
     }
+
     let name = certificate
         .subject()
         .iter_common_name()
@@ -188,8 +195,9 @@ fn common_name_matches(certificate: &[u8], host: &ServerName<'_>) -> Option<bool
         .as_str()
         .ok()?;
     let host = host.as_ref().trim_end_matches('.');
-    Some(match name.strip_prefix("*.") {
-        Some(domain) => host.split_once('.')?.1.eq_ignore_ascii_case(domain),
-        None => host.eq_ignore_ascii_case(name),
-    })
+    let Some(wildcard_domain) = name.strip_prefix("*.") else {
+        return Some(host.eq_ignore_ascii_case(name));
+    };
+    let (_first_label, domain) = host.split_once('.')?;
+    Some(domain.eq_ignore_ascii_case(wildcard_domain))
 }
