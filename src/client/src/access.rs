@@ -3,6 +3,7 @@
 use kafka_protocol::messages::alter_client_quotas_request::{EntityData, EntryData, OpData};
 use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
+use kafka_protocol::messages::describe_acls_response::{AclDescription, DescribeAclsResource};
 use kafka_protocol::messages::{
     AlterClientQuotasRequest, CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest,
     DescribeClientQuotasRequest, DescribeClusterRequest,
@@ -18,20 +19,16 @@ const ANY: i8 = 1;
 /// A quota entity: pairs of entity type (`user`, `client-id`, `ip`) and name. A name of `None` is the default entity.
 pub type QuotaEntity = Vec<(String, Option<String>)>;
 
-fn acl(
-    resource: (i8, i8, &str),
-    principal: &str,
-    host: &str,
-    (operation, permission): (i8, i8),
-) -> Option<Acl> {
+/// Converts an entry of a DescribeAcls response. Returns `None` if the entry has an unknown code.
+fn decode_acl(resource: &DescribeAclsResource, entry: &AclDescription) -> Option<Acl> {
     Some(Acl {
-        resource: ResourceType::from_code(resource.0)?,
-        pattern: NamePattern::from_code(resource.1)?,
-        name: resource.2.into(),
-        principal: principal.into(),
-        host: host.into(),
-        operation: Operation::from_code(operation)?,
-        permission: Permission::from_code(permission)?,
+        resource: ResourceType::from_code(resource.resource_type)?,
+        pattern: NamePattern::from_code(resource.pattern_type)?,
+        name: resource.resource_name.as_str().into(),
+        principal: entry.principal.as_str().into(),
+        host: entry.host.as_str().into(),
+        operation: Operation::from_code(entry.operation)?,
+        permission: Permission::from_code(entry.permission_type)?,
     })
 }
 
@@ -51,20 +48,19 @@ impl<R: Runtime> Client<R> {
                 .with_operation(ANY)
                 .with_permission_type(ANY)
         };
+
         let response = self.request_controller(3, request).await?;
         let error_message = response.error_message.as_deref();
         Error::check(response.error_code, error_message, || {
             "listing ACLs".to_owned()
         })?;
-        let mut all = Vec::new();
-        for of in &response.resources {
-            let resource = (of.resource_type, of.pattern_type, &*of.resource_name);
-            all.extend(of.acls.iter().filter_map(|entry| {
-                let does = (entry.operation, entry.permission_type);
-                acl(resource, &entry.principal, &entry.host, does)
-            }));
+
+        let mut acls = Vec::new();
+        for resource in &response.resources {
+            let entries = resource.acls.iter();
+            acls.extend(entries.filter_map(|entry| decode_acl(resource, entry)));
         }
-        Ok(all)
+        Ok(acls)
     }
 
     /// Returns whether the user may alter the cluster, which changing ACLs requires.
@@ -80,6 +76,8 @@ impl<R: Runtime> Client<R> {
             response.error_message.as_deref(),
             || "describing the cluster".to_owned(),
         )?;
+
+        // The authorized operations are a bit set, indexed by operation code.
         Ok(response.cluster_authorized_operations & (1 << Operation::Alter.code()) != 0)
     }
 
@@ -100,12 +98,14 @@ impl<R: Runtime> Client<R> {
         };
         let creations: Vec<_> = acls.iter().map(creation).collect();
         let request = |_| CreateAclsRequest::default().with_creations(creations.clone());
+
         let response = self.request_controller(3, request).await?;
-        response.results.iter().try_for_each(|made| {
-            Error::check(made.error_code, made.error_message.as_deref(), || {
+        for result in &response.results {
+            Error::check(result.error_code, result.error_message.as_deref(), || {
                 "changing ACLs".to_owned()
-            })
-        })
+            })?;
+        }
+        Ok(())
     }
 
     /// Deletes the ACLs that match `acls` exactly.
@@ -125,6 +125,7 @@ impl<R: Runtime> Client<R> {
         };
         let filters: Vec<_> = acls.iter().map(filter).collect();
         let request = |_| DeleteAclsRequest::default().with_filters(filters.clone());
+
         let response = self.request_controller(3, request).await?;
         let what = || "changing ACLs".to_owned();
         for filter in &response.filter_results {
@@ -147,24 +148,20 @@ impl<R: Runtime> Client<R> {
         Error::check(response.error_code, error_message, || {
             "listing quotas".to_owned()
         })?;
-        let entries = response
-            .entries
-            .unwrap_or_default()
-            .into_iter()
-            .map(|entry| {
-                let name = |name: Option<kafka_protocol::protocol::StrBytes>| {
-                    name.map(|it| it.to_string())
-                };
-                let entity = entry.entity.into_iter();
-                let entity =
-                    entity.map(|part| (part.entity_type.to_string(), name(part.entity_name)));
-                let values = entry
-                    .values
-                    .into_iter()
-                    .map(|value| (value.key.to_string(), value.value));
-                (entity.collect(), values.collect())
+
+        let mut quotas = Vec::new();
+        for entry in response.entries.unwrap_or_default() {
+            let entity = entry.entity.into_iter().map(|part| {
+                let name = part.entity_name.map(|name| name.to_string());
+                (part.entity_type.to_string(), name)
             });
-        Ok(entries.collect())
+            let values = entry
+                .values
+                .into_iter()
+                .map(|quota| (quota.key.to_string(), quota.value));
+            quotas.push((entity.collect(), values.collect()));
+        }
+        Ok(quotas)
     }
 
     /// Changes an entity's quotas. A value of `None` removes the quota.
@@ -208,11 +205,13 @@ impl<R: Runtime> Client<R> {
                 .with_entries(vec![entry.clone()])
                 .with_validate_only(only_validate)
         };
+
         let response = self.request_controller(1, request).await?;
-        response.entries.iter().try_for_each(|altered| {
+        for altered in &response.entries {
             Error::check(altered.error_code, altered.error_message.as_deref(), || {
                 "changing quotas".to_owned()
-            })
-        })
+            })?;
+        }
+        Ok(())
     }
 }

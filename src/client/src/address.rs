@@ -30,23 +30,27 @@ impl FromStr for Address {
 
     /// Parses `HOST`, `HOST:PORT`, `[IPV6]:PORT` or a bare `IPV6`.
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || {
+        let invalid = || {
             format!("invalid address `{text}`: expected HOST:PORT, for example localhost:{PORT}")
         };
+
         let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             Some((host, "")) => (host, None),
-            Some((host, port)) => (host, Some(port.strip_prefix(':').ok_or_else(wrong)?)),
+            Some((host, port)) => (host, Some(port.strip_prefix(':').ok_or_else(invalid)?)),
+            // Several colons without brackets are an IPv6 address, which then has no port.
             None if text.matches(':').count() > 1 => (text, None),
             None => match text.split_once(':') {
                 Some((host, port)) => (host, Some(port)),
                 None => (text, None),
             },
         };
+
         let is_host = |c: char| c.is_ascii_alphanumeric() || "-._:%".contains(c);
         if host.is_empty() || !host.chars().all(is_host) {
-            return Err(wrong());
+            return Err(invalid());
         }
-        let port = port.map_or(Ok(PORT), |port| port.parse().map_err(|_| wrong()))?;
+
+        let port = port.map_or(Ok(PORT), |port| port.parse().map_err(|_| invalid()))?;
         Ok(Self {
             host: host.to_owned(),
             port,

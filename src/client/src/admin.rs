@@ -24,13 +24,15 @@ use crate::client::{text, topic_name};
 use crate::retry::retry;
 use crate::{Client, Error, Runtime};
 
+/// The config resource type of a topic.
 pub(crate) const TOPIC: i8 = 2;
+/// The config resource type of a broker. The empty name stands for the defaults of all brokers.
 pub(crate) const BROKER: i8 = 4;
 
 /// The config source `DYNAMIC_TOPIC_CONFIG`.
-const OF_TOPIC: i8 = 1;
+const SOURCE_DYNAMIC_TOPIC: i8 = 1;
 /// The config source `DEFAULT_CONFIG`.
-const BUILT_IN: i8 = 5;
+const SOURCE_DEFAULT: i8 = 5;
 
 /// The specification of a topic to create.
 #[derive(Debug, Clone, Default)]
@@ -75,6 +77,8 @@ pub enum ConfigChange {
 #[must_use]
 pub fn split_config_value(mut value: &str) -> Vec<&str> {
     let mut parts = Vec::new();
+
+    // An empty value still has one part.
     while parts.is_empty() || !value.is_empty() {
         let (part, rest) = value.split_at(value.floor_char_boundary(i16::MAX as usize));
         parts.push(part);
@@ -83,6 +87,7 @@ pub fn split_config_value(mut value: &str) -> Vec<&str> {
     parts
 }
 
+/// Builds a request that applies `changes` to the resource `name`, whose resource type is `kind`.
 pub(crate) fn alter_request(
     kind: i8,
     name: &str,
@@ -90,6 +95,7 @@ pub(crate) fn alter_request(
 ) -> IncrementalAlterConfigsRequest {
     const SET: i8 = 0;
     const DELETE: i8 = 1;
+
     let changes = changes.iter().map(|change| {
         let (name, operation, value) = match change {
             ConfigChange::Set(name, value) => (name, SET, Some(text(value))),
@@ -100,6 +106,7 @@ pub(crate) fn alter_request(
             .with_config_operation(operation)
             .with_value(value)
     });
+
     let resource = AlterConfigsResource::default()
         .with_resource_type(kind)
         .with_resource_name(text(name))
@@ -107,19 +114,22 @@ pub(crate) fn alter_request(
     IncrementalAlterConfigsRequest::default().with_resources(vec![resource])
 }
 
+/// Returns the first error in `response`. `what` names the resource in the error's message.
 pub(crate) fn check_altered(
     response: &IncrementalAlterConfigsResponse,
     what: &str,
 ) -> Result<(), Error> {
-    response.responses.iter().try_for_each(|changed| {
+    for changed in &response.responses {
         Error::check(changed.error_code, changed.error_message.as_deref(), || {
             format!("changing configurations of {what}")
         })
-        .map_err(|it| {
-            it.on_topic(Operation::AlterConfigs, &changed.resource_name)
+        .map_err(|error| {
+            error
+                .on_topic(Operation::AlterConfigs, &changed.resource_name)
                 .on_group(Operation::AlterConfigs, &changed.resource_name)
-        })
-    })
+        })?;
+    }
+    Ok(())
 }
 
 impl<R: Runtime> Client<R> {
@@ -142,6 +152,7 @@ impl<R: Runtime> Client<R> {
         Ok(cluster.brokers.into_keys().collect())
     }
 
+    /// Returns the request timeout, for requests that pass a timeout to the broker.
     pub(crate) fn timeout_ms(&self) -> i32 {
         i32::try_from(self.config.request_timeout.as_millis()).unwrap_or(i32::MAX)
     }
@@ -172,13 +183,15 @@ impl<R: Runtime> Client<R> {
                 .with_timeout_ms(timeout_ms)
                 .with_validate_only(only_validate)
         };
+
         let response = self.request_controller(6, request).await?;
-        response.topics.iter().try_for_each(|made| {
-            Error::check(made.error_code, made.error_message.as_deref(), || {
+        for result in &response.topics {
+            Error::check(result.error_code, result.error_message.as_deref(), || {
                 format!("creating topic {}", topic.name)
             })
-            .map_err(|it| it.on_topic(Operation::Create, &made.name))
-        })
+            .map_err(|error| error.on_topic(Operation::Create, &result.name))?;
+        }
+        Ok(())
     }
 
     /// Deletes a topic and its data.
@@ -192,13 +205,15 @@ impl<R: Runtime> Client<R> {
                 .with_topic_names(vec![topic_name(name)])
                 .with_timeout_ms(timeout_ms)
         };
+
         let response = self.request_controller(5, request).await?;
-        response.responses.iter().try_for_each(|result| {
+        for result in &response.responses {
             Error::check(result.error_code, result.error_message.as_deref(), || {
                 format!("deleting topic {name}")
             })
-            .map_err(|it| it.on_topic(Operation::Delete, name))
-        })
+            .map_err(|error| error.on_topic(Operation::Delete, name))?;
+        }
+        Ok(())
     }
 
     /// Increases a topic's partition count to `count`.
@@ -222,13 +237,15 @@ impl<R: Runtime> Client<R> {
                 .with_timeout_ms(timeout_ms)
                 .with_validate_only(only_validate)
         };
+
         let response = self.request_controller(3, request).await?;
-        response.results.iter().try_for_each(|made| {
-            Error::check(made.error_code, made.error_message.as_deref(), || {
+        for result in &response.results {
+            Error::check(result.error_code, result.error_message.as_deref(), || {
                 format!("adding partitions to {name}")
             })
-            .map_err(|it| it.on_topic(Operation::Alter, name))
-        })
+            .map_err(|error| error.on_topic(Operation::Alter, name))?;
+        }
+        Ok(())
     }
 
     /// Returns a topic's configuration entries, sorted by key.
@@ -260,6 +277,7 @@ impl<R: Runtime> Client<R> {
         found.ok_or_else(|| self.missing_from_response(name))?
     }
 
+    /// Describes the resources `names` of the resource type `kind`. Requests only `key`, if given.
     pub(crate) async fn describe_configs(
         &mut self,
         kind: i8,
@@ -276,21 +294,23 @@ impl<R: Runtime> Client<R> {
             DescribeConfigsRequest::default().with_resources(names.iter().map(resource).collect())
         };
         let response = retry!(self, |client| client.request_any(4, request).await);
+
         let mut all = Configs::new();
         for found in response.await?.results {
             let name = found.resource_name.to_string();
             let checked = Error::check(found.error_code, found.error_message.as_deref(), || {
                 format!("describing configurations of {}", key.unwrap_or(&name))
             })
-            .map_err(|it| it.on_topic(Operation::DescribeConfigs, &name));
+            .map_err(|error| error.on_topic(Operation::DescribeConfigs, &name));
+
             let entries = found.configs.into_iter().map(|config| ConfigEntry {
                 name: config.name.to_string(),
                 value: config.value.map(|value| value.to_string()),
-                is_override: config.config_source == OF_TOPIC,
-                is_set: config.config_source != BUILT_IN,
+                is_override: config.config_source == SOURCE_DYNAMIC_TOPIC,
+                is_set: config.config_source != SOURCE_DEFAULT,
             });
             let mut entries: Vec<_> = entries.collect();
-            // Reverses `split_config_value`.
+            // Join the consecutive entries into which `split_config_value` has split a long value.
             entries.dedup_by(|next, first| {
                 let is_part = next.name == first.name;
                 if is_part && let Some(value) = &mut first.value {
@@ -298,6 +318,7 @@ impl<R: Runtime> Client<R> {
                 }
                 is_part
             });
+
             entries.sort_unstable_by(|a, b| a.name.cmp(&b.name));
             all.insert(name, checked.map(|()| entries));
         }
@@ -331,8 +352,10 @@ impl<R: Runtime> Client<R> {
         let name = broker.map(|id| id.to_string()).unwrap_or_default();
         let what = broker.map_or("all brokers".to_owned(), |id| format!("broker {id}"));
         let request = |_| alter_request(BROKER, &name, changes);
+
         retry!(self, |client| {
-            // Kafka lets only the broker itself validate its configuration.
+            // Send the request to the broker itself if it is running. In Kafka, no other broker
+            // can validate its configuration.
             let running = client.brokers().await?;
             let response = match broker.filter(|id| running.contains(id)) {
                 Some(id) => client.request_node(id, 1, request).await?,
@@ -343,7 +366,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Returns the values of those of `keys` that a running broker has.
+    /// Returns a running broker's values for `keys`. Omits the keys that have no value.
     ///
     /// # Errors
     /// Fails if the broker does not respond, or the user is not authorized.
@@ -358,11 +381,14 @@ impl<R: Runtime> Client<R> {
             .with_configuration_keys(Some(keys.iter().map(|key| text(key)).collect()));
         let request = |_| DescribeConfigsRequest::default().with_resources(vec![resource.clone()]);
         let response = retry!(self, |client| client.request_node(broker, 4, request).await);
+
         let mut values = BTreeMap::<String, String>::new();
         for found in response.await?.results {
             Error::check(found.error_code, found.error_message.as_deref(), || {
                 format!("describing configurations of broker {broker}")
             })?;
+
+            // A long value arrives as several entries with the same name.
             for entry in found.configs {
                 if let Some(part) = entry.value {
                     values
@@ -388,8 +414,13 @@ impl<R: Runtime> Client<R> {
         let mut values = BTreeMap::new();
         for topics in topics.chunks(REQUEST_TOPICS_MAX) {
             for (topic, entries) in self.describe_configs(TOPIC, topics, Some(key)).await? {
-                let entry = entries.into_iter().flatten().find(|it| it.name == key);
-                values.extend(entry.and_then(|it| Some((topic, it.value?))));
+                let entry = entries
+                    .into_iter()
+                    .flatten()
+                    .find(|entry| entry.name == key);
+                if let Some(value) = entry.and_then(|entry| entry.value) {
+                    values.insert(topic, value);
+                }
             }
         }
         Ok(values)
@@ -412,19 +443,20 @@ impl<R: Runtime> Client<R> {
                 .with_topics(vec![requested.clone()])
                 .with_timeout_ms(timeout_ms)
         };
+
         retry!(self, |client| {
             let leader = client.leader(topic, partition).await?;
             let response = client.request_node(leader, 2, request).await?;
-            let done = response.topics.iter().flat_map(|topic| &topic.partitions);
-            let mut first = -1;
-            for done in done {
-                Error::check(done.error_code, None, || {
+
+            let mut log_start_offset = -1;
+            for result in response.topics.iter().flat_map(|topic| &topic.partitions) {
+                Error::check(result.error_code, None, || {
                     format!("trimming {topic}-{partition}")
                 })
-                .map_err(|it| it.on_topic(Operation::Delete, topic))?;
-                first = done.low_watermark;
+                .map_err(|error| error.on_topic(Operation::Delete, topic))?;
+                log_start_offset = result.low_watermark;
             }
-            Ok(first)
+            Ok(log_start_offset)
         })
         .await
     }
@@ -438,8 +470,9 @@ impl<R: Runtime> Client<R> {
         let brokers = self.brokers().await?;
         let mut fullest = None;
         for node in brokers {
-            let nothing = |_| DescribeLogDirsRequest::default().with_topics(Some(Vec::new()));
-            let response = retry!(self, |client| client.request_node(node, 4, nothing).await);
+            // An empty topic list requests the directories without their partitions.
+            let request = |_| DescribeLogDirsRequest::default().with_topics(Some(Vec::new()));
+            let response = retry!(self, |client| client.request_node(node, 4, request).await);
             for dir in response.await?.results {
                 let used = 1.0 - dir.usable_bytes as f64 / dir.total_bytes as f64;
                 if dir.total_bytes > 0 && fullest.is_none_or(|(_, most)| used > most) {

@@ -27,7 +27,8 @@ impl AdminListener {
     #[must_use]
     pub fn address(&self, advertised: &Address) -> Address {
         let ip = self.bound.ip();
-        // The broker's certificate is for its advertised name.
+        // Use the advertised name if the listener is bound to all addresses. Also use it with TLS,
+        // because the broker's certificate is issued for that name.
         let host = if ip.is_unspecified() || (self.uses_tls && !ip.is_loopback()) {
             advertised.host.clone()
         } else {
@@ -39,6 +40,7 @@ impl AdminListener {
         }
     }
 
+    /// Parses the `SCHEME://ADDRESS#INSTANCE` form that `Display` writes.
     fn parse(text: &str) -> Option<Self> {
         let (scheme, rest) = text.split_once("://")?;
         let (bound, instance) = rest.split_once('#')?;

@@ -33,6 +33,7 @@ impl<R: Runtime> Client<R> {
             .with_partitions(vec![requested]);
         let request = |_| FetchRequest::default().with_topics(vec![requested.clone()]);
         let what = || format!("reading {topic}-{partition} at {offset}");
+
         retry!(self, |client| {
             let leader = client.leader(topic, partition).await?;
             let response = client.request_node(leader, 12, request).await?;
@@ -44,7 +45,7 @@ impl<R: Runtime> Client<R> {
                 .next();
             let found = found.ok_or_else(|| client.missing_from_response(topic))?;
             Error::check(found.error_code, None, what)
-                .map_err(|it| it.on_topic(Operation::Read, topic))?;
+                .map_err(|error| error.on_topic(Operation::Read, topic))?;
             Ok(found.records.unwrap_or_default())
         })
         .await

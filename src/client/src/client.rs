@@ -38,6 +38,7 @@ pub enum OffsetQuery {
 }
 
 impl OffsetQuery {
+    /// Returns the value of the `timestamp` field of a ListOffsets request.
     fn timestamp(self) -> i64 {
         match self {
             OffsetQuery::Latest | OffsetQuery::HighWatermark => -1,
@@ -63,14 +64,19 @@ pub struct Client<R: Runtime> {
     pub(crate) config: Config,
     /// The connection to the first reachable broker, used for requests that any broker can serve.
     bootstrap: Option<Connection<R::Stream>>,
+    /// The connections to leaders and coordinators, by broker ID.
     connections: BTreeMap<i32, Connection<R::Stream>>,
     connections_opened: u64,
-    /// The last address that timed out. It is tried last, because each attempt may take a whole timeout.
-    silent: Option<Address>,
+    /// The last address that timed out. It is tried last, because each attempt may take a whole
+    /// timeout.
+    timed_out_addr: Option<Address>,
+    /// The cached brokers and topics.
     cluster: Cluster,
+    /// The cached broker IDs of coordinators, by group ID or transactional ID.
     coordinators: BTreeMap<(CoordinatorKind, String), i32>,
 }
 
+/// Converts a string to its protocol type.
 pub(crate) fn text(text: &str) -> StrBytes {
     StrBytes::from_string(text.to_owned())
 }
@@ -85,6 +91,7 @@ pub fn topic_name(name: &str) -> TopicName {
     TopicName(text(name))
 }
 
+/// Builds a Metadata request for `topics`, or for all topics if `None`.
 pub(crate) fn metadata_request(
     topics: Option<&[&str]>,
     may_create: bool,
@@ -120,8 +127,8 @@ impl<R: Runtime> Client<R> {
         self.bootstrap.as_ref()?.acl_hosts.clone()
     }
 
-    /// Returns how many connections to leaders and coordinators have been opened. While that stays the same, no broker
-    /// has restarted between two of its responses.
+    /// Returns how many connections to leaders and coordinators have been opened. If the count is
+    /// the same at two responses of a broker, the broker has not restarted in between.
     pub fn connections_opened(&self) -> u64 {
         self.connections_opened
     }
@@ -134,7 +141,7 @@ impl<R: Runtime> Client<R> {
             bootstrap: None,
             connections: BTreeMap::new(),
             connections_opened: 0,
-            silent: None,
+            timed_out_addr: None,
             cluster: Cluster::default(),
             coordinators: BTreeMap::new(),
         }
@@ -142,31 +149,12 @@ impl<R: Runtime> Client<R> {
 
     /// Returns a connection to any broker, trying the bootstrap servers first and then brokers from metadata.
     pub(crate) async fn any(&mut self) -> Result<&mut Connection<R::Stream>, Error> {
+        // Discard a connection that a cancelled call has left in use.
         self.bootstrap.take_if(|connection| !connection.is_idle());
         if self.bootstrap.is_none() {
-            let mut errors = Vec::new();
-            let learned = self.cluster.brokers.values().map(|broker| &broker.addr);
-            let learned = learned.filter(|addr| !self.config.bootstrap.contains(addr));
-            let addrs = self.config.bootstrap.iter().chain(learned);
-            let mut addrs: Vec<Address> = addrs.cloned().collect();
-            addrs.sort_by_key(|addr| self.silent.as_ref() == Some(addr));
-            for addr in addrs {
-                match self.runtime.open(&addr, &self.config).await {
-                    Ok(connection) => {
-                        self.bootstrap = Some(connection);
-                        break;
-                    }
-                    Err(error) => {
-                        self.remember_timeout(&error);
-                        errors.push(error);
-                    }
-                }
-            }
-            if self.bootstrap.is_none() {
-                let none = || Error::Usage("no bootstrap servers are configured".to_owned());
-                return Err(Error::of_attempts(errors).unwrap_or_else(none));
-            }
+            self.open_bootstrap().await?;
         }
+
         let now = self.runtime.now();
         let connection = self
             .bootstrap
@@ -178,6 +166,38 @@ impl<R: Runtime> Client<R> {
         Ok(connection)
     }
 
+    /// Connects to the first reachable address, and stores the connection in `bootstrap`.
+    async fn open_bootstrap(&mut self) -> Result<(), Error> {
+        let advertised = self.cluster.brokers.values().map(|broker| &broker.addr);
+        let discovered = advertised.filter(|addr| !self.config.bootstrap.contains(addr));
+        let mut addrs: Vec<Address> = self
+            .config
+            .bootstrap
+            .iter()
+            .chain(discovered)
+            .cloned()
+            .collect();
+        // Move the address that last timed out to the end. The sort is stable.
+        addrs.sort_by_key(|addr| self.timed_out_addr.as_ref() == Some(addr));
+
+        let mut errors = Vec::new();
+        for addr in addrs {
+            match self.runtime.open(&addr, &self.config).await {
+                Ok(connection) => {
+                    self.bootstrap = Some(connection);
+                    return Ok(());
+                }
+                Err(error) => {
+                    self.remember_timeout(&error);
+                    errors.push(error);
+                }
+            }
+        }
+
+        let no_servers = || Error::Usage("no bootstrap servers are configured".to_owned());
+        Err(Error::of_attempts(errors).unwrap_or_else(no_servers))
+    }
+
     /// Returns whether the bootstrap broker supports this version of an API.
     ///
     /// # Errors
@@ -186,9 +206,11 @@ impl<R: Runtime> Client<R> {
         Ok(self.any().await?.supports_api(api_key, version))
     }
 
-    /// Returns an idle connection to broker `id`. Replaces one that a cancelled call has left in use.
+    /// Returns an idle connection to broker `id`. Replaces a connection that a cancelled call has
+    /// left in use.
     pub(crate) async fn node(&mut self, id: i32) -> Result<&mut Connection<R::Stream>, Error> {
         if !self.connections.get(&id).is_some_and(Connection::is_idle) {
+            // Refresh the list of brokers if the broker's address is not cached.
             if !self.cluster.brokers.contains_key(&id) {
                 self.metadata(Some(&[]), false).await?;
             }
@@ -197,11 +219,13 @@ impl<R: Runtime> Client<R> {
                 .brokers
                 .get(&id)
                 .ok_or(Error::UnknownBroker(id))?;
+
             let opened = self.runtime.open(&broker.addr, &self.config).await;
-            let connection = opened.map_err(|error| self.misdirected(id, error))?;
+            let connection = opened.map_err(|error| self.blame_advertised_address(id, error))?;
             self.connections.insert(id, connection);
             self.connections_opened += 1;
         }
+
         let now = self.runtime.now();
         let connection = self
             .connections
@@ -219,7 +243,7 @@ impl<R: Runtime> Client<R> {
         connection.ok_or(Error::UnknownBroker(id))
     }
 
-    /// Returns a connection to a broker that the client no longer uses itself.
+    /// Connects to broker `id` if necessary, and hands the connection over to the caller.
     pub(crate) async fn take_connection(
         &mut self,
         id: i32,
@@ -233,7 +257,9 @@ impl<R: Runtime> Client<R> {
         self.cluster.brokers.get(&id).map(|broker| &broker.addr)
     }
 
-    fn misdirected(&self, node: i32, error: Error) -> Error {
+    /// Converts a failure to connect to broker `node` into [`Error::AdvertisedUnreachable`] if the
+    /// bootstrap broker is connected. The advertised address is then the likely cause.
+    fn blame_advertised_address(&self, node: i32, error: Error) -> Error {
         match (error, &self.bootstrap) {
             (Error::Unreachable { addr, reason }, Some(bootstrap)) => {
                 Error::AdvertisedUnreachable {
@@ -249,7 +275,7 @@ impl<R: Runtime> Client<R> {
 
     fn remember_timeout(&mut self, error: &Error) {
         if let Error::TimedOut { addr, .. } = error {
-            self.silent = Some(addr.clone());
+            self.timed_out_addr = Some(addr.clone());
         }
     }
 
@@ -280,10 +306,12 @@ impl<R: Runtime> Client<R> {
             let connection = self.any().await?;
             let version = connection.version::<Q>(highest)?;
             let response = connection.call(version, &request(version)).await;
+
+            // A listener that closes the connection at the first request may require SASL.
             if let Err(Error::Broken { addr, .. }) = &response
                 && connection.is_at_first_request()
             {
-                // Boxed because it is rare, and would enlarge the future of every request.
+                // Box the check, because it is rare and would enlarge the future of every request.
                 Box::pin(self.check_sasl_not_required(addr)).await?;
             }
             response
@@ -356,11 +384,11 @@ impl<R: Runtime> Client<R> {
         highest: i16,
         request: impl Fn(i16) -> Q,
     ) -> Result<Q::Response, Error> {
-        let nothing = Duration::ZERO;
-        self.request_coordinator_with_wait(group, highest, nothing, request)
+        self.request_coordinator_with_wait(group, highest, Duration::ZERO, request)
             .await
     }
 
+    /// Returns the broker ID of the coordinator of `key`, from the cache if present.
     pub(crate) async fn find_coordinator(
         &mut self,
         kind: CoordinatorKind,
@@ -370,6 +398,7 @@ impl<R: Runtime> Client<R> {
         if let Some(node) = self.coordinators.get(&cache_key) {
             return Ok(*node);
         }
+
         let find = |_| {
             FindCoordinatorRequest::default()
                 .with_key_type(kind as i8)
@@ -383,7 +412,8 @@ impl<R: Runtime> Client<R> {
             }
         };
         Error::check(found.error_code, found.error_message.as_deref(), what)
-            .map_err(|it| it.on_group(Operation::Describe, key))?;
+            .map_err(|error| error.on_group(Operation::Describe, key))?;
+
         self.coordinators.insert(cache_key, found.node_id.0);
         Ok(found.node_id.0)
     }
@@ -394,7 +424,8 @@ impl<R: Runtime> Client<R> {
     /// Fails if no broker responds.
     pub async fn describe(&mut self, topics: Option<&[&str]>) -> Result<Cluster, Error> {
         let mut cluster = retry!(self, |client| client.metadata(topics, false).await).await?;
-        // Tailwater lists a fenced broker for a few more seconds, which must not reach a caller that wants only the brokers.
+        // Remove fenced brokers if the caller wants only the list of brokers. Tailwater keeps a
+        // fenced broker in its metadata for a few more seconds.
         if topics.is_some_and(<[_]>::is_empty) && cluster.brokers.len() > 1 {
             let fenced = Box::pin(self.fenced_brokers()).await.unwrap_or_default();
             cluster.brokers.retain(|id, _| !fenced.contains_key(id));
@@ -411,6 +442,7 @@ impl<R: Runtime> Client<R> {
         Ok(Cluster::of(self.request_node(node, 12, request).await?))
     }
 
+    /// Sends one Metadata request, and caches the brokers and the topics that have no error.
     pub(crate) async fn metadata(
         &mut self,
         topics: Option<&[&str]>,
@@ -418,6 +450,7 @@ impl<R: Runtime> Client<R> {
     ) -> Result<Cluster, Error> {
         let request = |version| metadata_request(topics, may_create, version);
         let cluster = Cluster::of(self.request_any(12, request).await?);
+
         self.cluster.brokers.clone_from(&cluster.brokers);
         let known = cluster.topics.iter().filter(|(_, topic)| topic.error == 0);
         let known = known.map(|(name, topic)| (Arc::clone(name), Arc::clone(topic)));
@@ -437,13 +470,14 @@ impl<R: Runtime> Client<R> {
         if let Some(topic) = self.cluster.topics.get(name) {
             return Ok(Arc::clone(topic));
         }
+
         let mut cluster = self.metadata(Some(&[name]), may_create).await?;
         let topic = cluster.topics.remove(name);
         let error = topic
             .as_ref()
             .map_or(UNKNOWN_TOPIC_OR_PARTITION, |topic| topic.error);
         Error::check(error, None, || format!("topic {name}"))
-            .map_err(|it| it.on_topic(Operation::Describe, name))?;
+            .map_err(|error| error.on_topic(Operation::Describe, name))?;
         Ok(topic.expect("a topic without an error code is present"))
     }
 
@@ -472,7 +506,8 @@ impl<R: Runtime> Client<R> {
             Err(Error::Broker(mut denied))
                 if denied.code == ErrorCode::TopicAuthorizationFailed.code() =>
             {
-                // The code is the same for a missing DESCRIBE permission, which a plain lookup also runs into.
+                // Find out which permission is missing. DESCRIBE and CREATE have the same error
+                // code, but a lookup without auto-creation needs only DESCRIBE.
                 let code = self.topic(name).await.err().and_then(|error| error.code());
                 if code == Some(UNKNOWN_TOPIC_OR_PARTITION) {
                     let reason =
@@ -510,11 +545,11 @@ impl<R: Runtime> Client<R> {
         requested: &[(Arc<str>, i32, OffsetQuery)],
     ) -> Result<Vec<Option<i64>>, Error> {
         let found = retry!(self, |client| client.offsets_once(requested).await).await?;
-        let of = |(topic, partition, _): &(Arc<str>, i32, OffsetQuery)| {
+        let offset_of = |(topic, partition, _): &(Arc<str>, i32, OffsetQuery)| {
             let offset = found.get(&(Arc::clone(topic), *partition)).copied();
             offset.filter(|offset| *offset >= 0)
         };
-        Ok(requested.iter().map(of).collect())
+        Ok(requested.iter().map(offset_of).collect())
     }
 
     /// Like [`Client::offsets`], but returns the end offset if no record is at or after the timestamp.
@@ -526,16 +561,23 @@ impl<R: Runtime> Client<R> {
         requested: &[(Arc<str>, i32, OffsetQuery)],
     ) -> Result<Vec<i64>, Error> {
         let found = self.offsets(requested).await?;
-        let without = requested.iter().zip(&found).filter(|(_, at)| at.is_none());
-        let ends: Vec<_> = without
-            .map(|((topic, partition, _), _)| (Arc::clone(topic), *partition, OffsetQuery::Latest))
-            .collect();
-        let mut ends = match ends.is_empty() {
-            true => Vec::new(),
-            false => self.offsets(&ends).await?,
+
+        // Look up the end of each partition that has no record at or after its timestamp.
+        let mut end_queries = Vec::new();
+        for ((topic, partition, _), offset) in requested.iter().zip(&found) {
+            if offset.is_none() {
+                end_queries.push((Arc::clone(topic), *partition, OffsetQuery::Latest));
+            }
         }
-        .into_iter();
-        let or_end = |found: Option<i64>| found.or_else(|| ends.next().flatten()).unwrap_or(0);
+        let ends = if end_queries.is_empty() {
+            Vec::new()
+        } else {
+            self.offsets(&end_queries).await?
+        };
+
+        // The ends are in the order of the gaps that they fill.
+        let mut ends = ends.into_iter();
+        let or_end = |offset: Option<i64>| offset.or_else(|| ends.next().flatten()).unwrap_or(0);
         Ok(found.into_iter().map(or_end).collect())
     }
 
@@ -544,24 +586,25 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Returns the first error of any partition.
     pub async fn bounds(&mut self, topic: &Topic) -> Result<BTreeMap<i32, (i64, i64)>, Error> {
-        let led = topic.partitions.iter();
-        let led = led.filter(|partition| partition.leader.is_some());
-        let led: Vec<i32> = led.map(|partition| partition.index).collect();
-        let at = |when| {
-            led.iter()
-                .map(move |index| (Arc::clone(&topic.name), *index, when))
-        };
-        let first = self
-            .offsets_or_end(&at(OffsetQuery::Earliest).collect::<Vec<_>>())
-            .await?;
-        let next = self
-            .offsets_or_end(&at(OffsetQuery::HighWatermark).collect::<Vec<_>>())
-            .await?;
-        Ok(led
+        let with_leader = topic
+            .partitions
             .iter()
-            .copied()
-            .zip(first.into_iter().zip(next))
-            .collect())
+            .filter(|partition| partition.leader.is_some());
+        let indexes: Vec<i32> = with_leader.map(|partition| partition.index).collect();
+        let queries = |query| -> Vec<_> {
+            indexes
+                .iter()
+                .map(|index| (Arc::clone(&topic.name), *index, query))
+                .collect()
+        };
+
+        let starts = self.offsets_or_end(&queries(OffsetQuery::Earliest)).await?;
+        let ends = self
+            .offsets_or_end(&queries(OffsetQuery::HighWatermark))
+            .await?;
+
+        let bounds = starts.into_iter().zip(ends);
+        Ok(indexes.into_iter().zip(bounds).collect())
     }
 
     /// Builds the error for a response that omits a requested item.
@@ -576,23 +619,27 @@ impl<R: Runtime> Client<R> {
         }
     }
 
+    /// Makes one attempt of [`Client::offsets`].
     async fn offsets_once(
         &mut self,
         requested: &[(Arc<str>, i32, OffsetQuery)],
     ) -> Result<BTreeMap<(Arc<str>, i32), i64>, Error> {
-        let mut of_leader: BTreeMap<_, BTreeMap<&Arc<str>, Vec<ListOffsetsPartition>>> =
+        // Group the queries by leader and isolation level, because a request has only one level.
+        let mut by_leader: BTreeMap<_, BTreeMap<&Arc<str>, Vec<ListOffsetsPartition>>> =
             BTreeMap::new();
-        for (topic, partition, when) in requested {
+        for (topic, partition, position) in requested {
             let leader = self.leader(topic, *partition).await?;
             let query = ListOffsetsPartition::default()
                 .with_partition_index(*partition)
-                .with_timestamp(when.timestamp());
-            let committed = !self.config.reads_uncommitted && *when != OffsetQuery::HighWatermark;
-            let topics = of_leader.entry((leader, committed)).or_default();
+                .with_timestamp(position.timestamp());
+            let committed =
+                !self.config.reads_uncommitted && *position != OffsetQuery::HighWatermark;
+            let topics = by_leader.entry((leader, committed)).or_default();
             topics.entry(topic).or_default().push(query);
         }
+
         let mut found = BTreeMap::new();
-        for ((leader, committed), topics) in of_leader {
+        for ((leader, committed), topics) in by_leader {
             let topics = topics.into_iter().map(|(topic, partitions)| {
                 ListOffsetsTopic::default()
                     .with_name(topic_name(topic))
@@ -605,6 +652,7 @@ impl<R: Runtime> Client<R> {
                     .with_isolation_level(i8::from(committed && version >= 2))
                     .with_topics(topics.clone())
             };
+
             for topic in self.request_node(leader, 7, request).await?.topics {
                 let name: Arc<str> = Arc::from(&*topic.name.0);
                 for partition in topic.partitions {
@@ -612,11 +660,13 @@ impl<R: Runtime> Client<R> {
                     Error::check(partition.error_code, None, || {
                         format!("listing offsets of {name}-{index}")
                     })
-                    .map_err(|it| it.on_topic(Operation::Describe, &name))?;
+                    .map_err(|error| error.on_topic(Operation::Describe, &name))?;
                     found.insert((Arc::clone(&name), index), partition.offset);
                 }
             }
         }
+
+        // Every requested partition must be in a response.
         for (topic, partition, _) in requested {
             let topic_partition = (Arc::clone(topic), *partition);
             if !found.contains_key(&topic_partition) {

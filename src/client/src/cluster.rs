@@ -98,7 +98,9 @@ impl Topic {
     /// Returns the partition with this index.
     #[must_use]
     pub fn partition(&self, index: i32) -> Option<&Partition> {
-        let found = self.partitions.binary_search_by_key(&index, |it| it.index);
+        let found = self
+            .partitions
+            .binary_search_by_key(&index, |partition| partition.index);
         self.partitions.get(found.ok()?)
     }
 }

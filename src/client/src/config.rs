@@ -27,8 +27,9 @@ pub struct Config {
     pub tls: Option<Arc<rustls::ClientConfig>>,
     /// The SASL credentials, if authentication is required.
     pub sasl: Option<SaslCredentials>,
-    /// The address of the client for which a proxy makes the requests. A Tailwater broker then allows only what the ACLs
-    /// also allow from there. See [`Client::acl_hosts`](crate::Client::acl_hosts).
+    /// The address of the client on whose behalf a proxy makes the requests. A Tailwater broker
+    /// then allows a request only if the ACLs also allow it from this address. See
+    /// [`Client::acl_hosts`](crate::Client::acl_hosts).
     pub forwarded_for: Option<IpAddr>,
 }
 

@@ -1,4 +1,9 @@
 //! A connection to one broker, with pipelined requests and in-order responses.
+//!
+//! [`Connection::open`] performs the handshake: TLS, ApiVersions and SASL. After that,
+//! [`Connection::send`] writes a request and queues its correlation ID, and [`Connection::receive`]
+//! reads the response to the oldest queued request. A frame is a 4-byte length and then that many
+//! bytes. The broker is not trusted, so the length is checked before memory is allocated.
 
 use std::collections::VecDeque;
 use std::io;
@@ -6,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use kafka_protocol::messages::api_versions_response::ApiVersion;
 use kafka_protocol::messages::{ApiKey, ApiVersionsRequest, RequestHeader};
 use kafka_protocol::protocol::{Encodable, Request, StrBytes};
 use tailwater_wire::cluster_rpc;
@@ -21,6 +27,8 @@ const STEP_BYTES: usize = 16 << 20;
 const LARGE_BYTES: usize = 1 << 20;
 /// The size limit of a response before the broker is authenticated.
 const HANDSHAKE_BYTES_MAX: usize = 1 << 20;
+/// The fraction of a SASL session's lifetime after which the client re-authenticates, as the Java client does.
+const REAUTHENTICATION_FRACTION: f64 = 0.85;
 
 /// A connection to a broker whose API versions have been negotiated.
 #[derive(Debug)]
@@ -30,10 +38,11 @@ pub struct Connection<S> {
     client_id: StrBytes,
     response_bytes_max: usize,
     request_timeout: Duration,
-    /// The broker's supported APIs as (key, minimum version, maximum version).
-    served: Vec<(i16, i16, i16)>,
+    /// The APIs that the broker supports. Empty until the ApiVersions response has arrived.
+    served: Vec<ServedApi>,
+    /// The correlation ID of the last request that was sent.
     correlation: i32,
-    /// The correlation ID of the last request that opening the connection took.
+    /// The correlation ID of the last request of the handshake.
     handshake_correlation: i32,
     /// The requests in flight, oldest first.
     sent: VecDeque<Sent>,
@@ -41,22 +50,46 @@ pub struct Connection<S> {
     is_mid_frame: bool,
     /// The buffer of the last large response, kept for reuse. At most [`STEP_BYTES`].
     spare: Bytes,
-    /// The length prefix of the next response, and how many of its bytes have arrived.
-    length_prefix: ([u8; 4], usize),
+    length_prefix: LengthPrefix,
 
-    /// The SASL credentials, and when re-authentication is due.
-    sasl: Option<(SaslCredentials, Option<Duration>)>,
+    sasl: Option<SaslSession>,
     /// The owner of the delegation token that authenticated the connection, if the broker has named one.
     pub(crate) token_owner: Option<String>,
     /// The broker's response to [`Config::forwarded_for`].
     pub(crate) acl_hosts: Option<Arc<AclHosts>>,
 }
 
+/// A request that awaits its response.
 #[derive(Debug)]
 struct Sent {
     correlation: i32,
     version: i16,
+    /// The timeout of each read of the response.
     at_most: Duration,
+}
+
+/// The versions of one API that the broker supports.
+#[derive(Debug)]
+struct ServedApi {
+    key: i16,
+    min_version: i16,
+    max_version: i16,
+}
+
+/// The length prefix of the next response, which may have arrived only in part.
+#[derive(Debug, Default, Clone, Copy)]
+struct LengthPrefix {
+    bytes: [u8; 4],
+    /// How many of `bytes` have arrived.
+    arrived: usize,
+}
+
+/// An authenticated SASL session.
+#[derive(Debug)]
+struct SaslSession {
+    credentials: SaslCredentials,
+    /// When re-authentication is due, or `None` if the session does not expire.
+    reauthenticate_at: Option<Duration>,
 }
 
 /// Encodes a request as a length-prefixed frame.
@@ -74,11 +107,14 @@ pub fn frame_of<Q: Request>(
         .with_request_api_version(version)
         .with_correlation_id(correlation)
         .with_client_id(Some(client_id.clone()));
+
+    // Encode after a placeholder for the length, and fill the length in afterwards.
     let mut frame = BytesMut::zeroed(4);
     let encoded = header
         .encode(&mut frame, Q::header_version(version))
         .and_then(|()| request.encode(&mut frame, version));
     encoded.map_err(|error| error.to_string())?;
+
     let length = i32::try_from(frame.len() - 4).map_err(|error| error.to_string())?;
     frame[..4].copy_from_slice(&length.to_be_bytes());
     Ok(frame.freeze())
@@ -99,6 +135,7 @@ impl<S: Stream> Connection<S> {
             addr: addr.clone(),
             reason: Arc::new(reason),
         })?;
+
         let stream = match &config.tls {
             None => Transport::Plain(stream),
             Some(tls) => {
@@ -111,6 +148,7 @@ impl<S: Stream> Connection<S> {
                 Transport::Tls(Box::new(opened))
             }
         };
+
         let mut connection = Self {
             stream,
             addr: addr.clone(),
@@ -119,7 +157,7 @@ impl<S: Stream> Connection<S> {
             request_timeout: config.request_timeout,
             served: Vec::new(),
             spare: Bytes::new(),
-            length_prefix: ([0; 4], 0),
+            length_prefix: LengthPrefix::default(),
             correlation: 0,
             handshake_correlation: 0,
             sent: VecDeque::new(),
@@ -128,18 +166,24 @@ impl<S: Stream> Connection<S> {
             token_owner: None,
             acl_hosts: None,
         };
-        // Every broker supports ApiVersions version 0.
+
+        // Negotiate the API versions. Every broker supports ApiVersions version 0.
         let versions = connection.call(0, &ApiVersionsRequest::default()).await;
         let versions = versions.map_err(|error| connection.classify_first_error(error))?;
-        let row = |row: &kafka_protocol::messages::api_versions_response::ApiVersion| {
-            (row.api_key, row.min_version, row.max_version)
+        let served_api = |api: &ApiVersion| ServedApi {
+            key: api.api_key,
+            min_version: api.min_version,
+            max_version: api.max_version,
         };
-        connection.served = versions.api_keys.iter().map(row).collect();
+        connection.served = versions.api_keys.iter().map(served_api).collect();
+
         if let Some(sasl) = &config.sasl {
             connection
                 .start_sasl_session(sasl.clone(), runtime.now())
                 .await?;
         }
+
+        // Tell the broker on whose behalf a proxy makes the requests.
         if let Some(client) = config.forwarded_for
             && connection.supports_api(ApiVersionsRequest::KEY, FORWARDING_VERSION)
         {
@@ -150,20 +194,25 @@ impl<S: Stream> Connection<S> {
             })?;
             connection.acl_hosts = AclHosts::from_response(&response).map(Arc::new);
         }
+
+        // The handshake is complete, so the full response size limit applies from here on.
         connection.handshake_correlation = connection.correlation;
         connection.set_response_limit(config.response_bytes_max);
         Ok(connection)
     }
 
+    /// Authenticates, and schedules the re-authentication before the session expires.
     async fn start_sasl_session(
         &mut self,
         sasl: SaslCredentials,
         now: Duration,
     ) -> Result<(), Error> {
         let lifetime = self.authenticate(&sasl).await?;
-        // Re-authenticate before the session expires, as the Java client does.
-        let due = lifetime.map(|lifetime| now + lifetime.mul_f64(0.85));
-        self.sasl = Some((sasl, due));
+        self.sasl = Some(SaslSession {
+            credentials: sasl,
+            reauthenticate_at: lifetime
+                .map(|lifetime| now + lifetime.mul_f64(REAUTHENTICATION_FRACTION)),
+        });
         Ok(())
     }
 
@@ -173,14 +222,18 @@ impl<S: Stream> Connection<S> {
     /// Fails like [`Connection::call`], or if authentication is rejected.
     pub async fn reauthenticate_if_due(&mut self, now: Duration) -> Result<(), Error> {
         let is_due = self.is_reauthentication_due(now) && self.sent.is_empty();
-        match self.sasl.as_ref().filter(|_| is_due).cloned() {
-            Some((sasl, _)) => self.start_sasl_session(sasl, now).await,
-            None => Ok(()),
+        if is_due && let Some(session) = &self.sasl {
+            let credentials = session.credentials.clone();
+            self.start_sasl_session(credentials, now).await?;
         }
+        Ok(())
     }
 
     pub(crate) fn is_reauthentication_due(&self, now: Duration) -> bool {
-        let due = self.sasl.as_ref().and_then(|(_, due)| *due);
+        let due = self
+            .sasl
+            .as_ref()
+            .and_then(|session| session.reauthenticate_at);
         due.is_some_and(|due| now >= due)
     }
 
@@ -223,10 +276,9 @@ impl<S: Stream> Connection<S> {
 
     /// Returns whether the broker supports this version of an API.
     pub fn supports_api(&self, api_key: i16, version: i16) -> bool {
-        let mut served = self.served.iter();
-        served.any(|(key, least, greatest)| {
-            *key == api_key && (*least..=*greatest).contains(&version)
-        })
+        self.served
+            .iter()
+            .any(|api| api.key == api_key && (api.min_version..=api.max_version).contains(&version))
     }
 
     /// Returns the highest version of a request that both sides support, up to `highest`.
@@ -234,12 +286,13 @@ impl<S: Stream> Connection<S> {
     /// # Errors
     /// Fails if there is no common version.
     pub fn version<Q: Request>(&self, highest: i16) -> Result<i16, Error> {
-        let row = self.served.iter().find(|(key, ..)| *key == Q::KEY);
-        let version = row.and_then(|(_, least, greatest)| {
-            let version = highest.min(*greatest).min(Q::VERSIONS.max);
-            (version >= (*least).max(Q::VERSIONS.min)).then_some(version)
-        });
-        version.ok_or_else(|| Error::Unsupported {
+        if let Some(api) = self.served.iter().find(|api| api.key == Q::KEY) {
+            let version = highest.min(api.max_version).min(Q::VERSIONS.max);
+            if version >= api.min_version.max(Q::VERSIONS.min) {
+                return Ok(version);
+            }
+        }
+        Err(Error::Unsupported {
             addr: self.addr.clone(),
             api: api_name(Q::KEY),
         })
@@ -262,11 +315,13 @@ impl<S: Stream> Connection<S> {
             let api = api_name(Q::KEY);
             Error::Usage(format!("cannot encode {api} version {version}: {reason}"))
         })?;
+
         let at_most = self.request_timeout + waits;
         self.is_mid_frame = true;
         let sent = self.stream.send(&frame, at_most).await;
         sent.map_err(|reason| self.broken(reason, at_most))?;
         self.is_mid_frame = false;
+
         self.sent.push_back(Sent {
             correlation: self.correlation,
             version,
@@ -291,10 +346,12 @@ impl<S: Stream> Connection<S> {
     /// # Errors
     /// After an error, or if the future is dropped, the connection must not be used again.
     pub async fn next_response_bytes(&mut self, at_most: Duration) -> Result<usize, Error> {
-        let (mut length, arrived) = self.length_prefix;
-        self.fill(&mut length[arrived..], at_most).await?;
-        self.length_prefix = (length, length.len());
-        Ok(u32::from_be_bytes(length) as usize)
+        let mut prefix = self.length_prefix;
+        self.fill(&mut prefix.bytes[prefix.arrived..], at_most)
+            .await?;
+        prefix.arrived = prefix.bytes.len();
+        self.length_prefix = prefix;
+        Ok(u32::from_be_bytes(prefix.bytes) as usize)
     }
 
     /// Waits until the next response begins to arrive. Unlike [`Connection::receive`], this can be cancelled, for example
@@ -303,16 +360,16 @@ impl<S: Stream> Connection<S> {
     /// # Errors
     /// After an error the connection must not be used again.
     pub async fn wait_for_response(&mut self, at_most: Duration) -> Result<(), Error> {
-        if self.length_prefix.1 == 0 {
+        if self.length_prefix.arrived == 0 {
             let received = match self
                 .stream
-                .receive(&mut self.length_prefix.0, at_most)
+                .receive(&mut self.length_prefix.bytes, at_most)
                 .await
             {
                 Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
                 received => received,
             };
-            self.length_prefix.1 = received.map_err(|reason| self.broken(reason, at_most))?;
+            self.length_prefix.arrived = received.map_err(|reason| self.broken(reason, at_most))?;
         }
         Ok(())
     }
@@ -327,11 +384,12 @@ impl<S: Stream> Connection<S> {
         self.is_mid_frame = true;
         let frame = self.frame(self.response_bytes_max, sent.at_most).await?;
         self.is_mid_frame = false;
+
         let malformed = |reason: String| Error::Malformed {
             addr: self.addr.clone(),
             reason,
         };
-        // The only place where the client decodes a response.
+        // This is the only place where the client decodes a response.
         match response::decode::<Q>(sent.version, &frame) {
             Ok((correlation_id, response)) if correlation_id == sent.correlation => Ok(response),
             Ok(_) => Err(malformed("correlation ID mismatch".to_owned())),
@@ -369,11 +427,13 @@ impl<S: Stream> Connection<S> {
                 "the ClusterRpc request has {bytes} bytes and the limit is {limit}"
             )));
         }
+
         self.correlation = self.correlation.wrapping_add(1);
         let request = cluster_rpc::encode_request(self.correlation, payload);
         let sent = self.stream.send(&request, at_most).await;
         sent.map_err(|reason| self.broken(reason, at_most))?;
         drop(request);
+
         let frame = self.frame(cluster_rpc::FRAME_BYTES_MAX, at_most).await?;
         let reason = match cluster_rpc::decode_response(&frame) {
             Ok((correlation_id, code, payload)) if correlation_id == self.correlation => {
@@ -387,6 +447,7 @@ impl<S: Stream> Connection<S> {
         Err(Error::Malformed { addr, reason })
     }
 
+    /// Converts an I/O error on this connection. `after` is the timeout that was in effect.
     fn broken(&self, reason: io::Error, after: Duration) -> Error {
         let addr = self.addr.clone();
         match reason.kind() {
@@ -398,45 +459,37 @@ impl<S: Stream> Connection<S> {
         }
     }
 
+    /// Receives the next frame, without its length prefix.
     async fn frame(&mut self, bytes_max: usize, at_most: Duration) -> Result<Bytes, Error> {
-        let (mut length, arrived) = std::mem::take(&mut self.length_prefix);
-        self.fill(&mut length[arrived..], at_most).await?;
-        let announced = usize::try_from(i32::from_be_bytes(length)).ok();
-        let announced = announced.filter(|bytes| (4..=bytes_max).contains(bytes));
-        let announced = announced.ok_or_else(|| Error::Malformed {
-            addr: self.addr.clone(),
-            reason: match length {
-                // A TLS alert record.
-                [0x15, 0x03, ..] => {
-                    "the listener requires TLS; use -X security.protocol=SSL or SASL_SSL".to_owned()
-                }
-                // Text from a server that is not a Kafka broker also looks like a large length.
-                _ if !self.served.is_empty() && i32::from_be_bytes(length) >= 4 => format!(
-                    "the response has {} bytes and the limit is {bytes_max}",
-                    i32::from_be_bytes(length)
-                ),
-                _ => format!(
-                    "invalid frame length; the response begins with {:?}",
-                    String::from_utf8_lossy(&length)
-                ),
-            },
-        })?;
+        let mut prefix = std::mem::take(&mut self.length_prefix);
+        self.fill(&mut prefix.bytes[prefix.arrived..], at_most)
+            .await?;
+        let announced = self.check_frame_length(prefix.bytes, bytes_max)?;
+
+        // Let a plaintext stream provide the buffer, if its runtime supports that.
         if let Transport::Plain(stream) = &mut self.stream {
             let received = stream.receive_owned(announced, at_most).await;
             if let Some(frame) = received.map_err(|reason| self.broken(reason, at_most))? {
                 return Ok(frame);
             }
         }
+
         let spare = std::mem::take(&mut self.spare);
         if (LARGE_BYTES..=STEP_BYTES).contains(&announced) {
-            // Reuse the buffer: fresh memory costs more than the receive itself, because the kernel zeroes each page.
-            let free = spare.try_into_mut().ok().filter(|it| it.len() >= announced);
+            // Reuse the last large buffer if nothing refers to it any more. Fresh memory costs more than the receive itself,
+            // because the kernel zeroes each page.
+            let free = spare
+                .try_into_mut()
+                .ok()
+                .filter(|buffer| buffer.len() >= announced);
             let mut buffer =
                 free.unwrap_or_else(|| BytesMut::zeroed(announced.next_multiple_of(LARGE_BYTES)));
             self.fill(&mut buffer[..announced], at_most).await?;
             self.spare = buffer.freeze();
             return Ok(self.spare.slice(..announced));
         }
+
+        // Grow the buffer as the bytes arrive, so that a false length cannot claim much memory.
         let mut frame = BytesMut::new();
         while frame.len() < announced {
             let arrived = frame.len();
@@ -446,6 +499,37 @@ impl<S: Stream> Connection<S> {
         Ok(frame.freeze())
     }
 
+    /// Decodes a length prefix. A frame has at least a correlation ID, and at most `bytes_max` bytes.
+    fn check_frame_length(&self, prefix: [u8; 4], bytes_max: usize) -> Result<usize, Error> {
+        let length = i32::from_be_bytes(prefix);
+        if let Ok(bytes) = usize::try_from(length)
+            && (4..=bytes_max).contains(&bytes)
+        {
+            return Ok(bytes);
+        }
+
+        let reason = match prefix {
+            // The peer has sent a TLS alert record.
+            [0x15, 0x03, ..] => {
+                "the listener requires TLS; use -X security.protocol=SSL or SASL_SSL".to_owned()
+            }
+            // Report a size only for a peer that has responded to ApiVersions. Text from a server that is not a Kafka
+            // broker also looks like a large length.
+            _ if !self.served.is_empty() && length >= 4 => {
+                format!("the response has {length} bytes and the limit is {bytes_max}")
+            }
+            _ => format!(
+                "invalid frame length; the response begins with {:?}",
+                String::from_utf8_lossy(&prefix)
+            ),
+        };
+        Err(Error::Malformed {
+            addr: self.addr.clone(),
+            reason,
+        })
+    }
+
+    /// Reads until `into` is full. `at_most` limits each read.
     async fn fill(&mut self, mut into: &mut [u8], at_most: Duration) -> Result<(), Error> {
         while !into.is_empty() {
             let received = match self.stream.receive(into, at_most).await {

@@ -1,4 +1,9 @@
-//! A consumer for manually assigned partitions. It sends fetches to all leaders before reading any response.
+//! A consumer for manually assigned partitions.
+//!
+//! [`Consumer::poll`] groups the partitions by leader, and sends a fetch to every leader before it
+//! reads any response, so that the brokers' waits overlap. It then decodes the responses, and
+//! advances the positions last. A partition that is unavailable does not hold up the others: it
+//! causes an error only after the client's timeout.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -60,7 +65,8 @@ pub struct Fetched {
     pub end_offset: i64,
     /// The leader epoch of the last batch that was read, which may be aborted or a transaction marker, or -1.
     pub leader_epoch: i32,
-    /// An offset from which on, up to `next_offset`, this replica's compaction has removed nothing.
+    /// The start of a range, ending at `next_offset`, from which this replica's compaction has
+    /// removed nothing.
     pub uncompacted_from: i64,
 }
 
@@ -70,9 +76,11 @@ impl Fetched {
         let mut records = self.records.into_iter().peekable();
         let mut undecodable = self.undecodable.into_iter().peekable();
         std::iter::from_fn(move || {
-            let next = records.peek().map(|it| it.offset);
-            match undecodable.next_if(|it| next.is_none_or(|next| it.offset < next)) {
-                Some(it) => Some(Err(it)),
+            let next_record_offset = records.peek().map(|record| record.offset);
+            let comes_first =
+                |failed: &Undecodable| next_record_offset.is_none_or(|next| failed.offset < next);
+            match undecodable.next_if(comes_first) {
+                Some(failed) => Some(Err(failed)),
                 None => records.next().map(Ok),
             }
         })
@@ -189,6 +197,7 @@ impl<R: Runtime> Consumer<R> {
             self.client.runtime.sleep(wait).await;
             return Ok(Vec::new());
         }
+
         let positions = &self.positions;
         let rotation = self.rotation;
         let size = self.fetch_size;
@@ -203,20 +212,15 @@ impl<R: Runtime> Consumer<R> {
             wait
         )
         .await);
-        let (partition_responses, unserved) = requested.await?;
+        let FetchOutcome {
+            partition_responses,
+            unserved,
+        } = requested.await?;
         self.rotation = self.rotation.wrapping_add(1);
-        self.unserved_since = match unserved {
-            None => None,
-            Some(error) => {
-                let now = self.client.runtime.now();
-                let since = self.unserved_since.unwrap_or(now);
-                if now >= since + self.client.config.timeout {
-                    return Err(error);
-                }
-                Some(since)
-            }
-        };
-        let mut all = Vec::new();
+        self.track_unserved(unserved)?;
+
+        // Decode each partition's records, or find its new position if the offset is out of range.
+        let mut all = Vec::<Fetched>::new();
         let mut resets = Vec::new();
         for (topic, response) in partition_responses {
             let topic_partition = (topic, response.partition_index);
@@ -224,7 +228,8 @@ impl<R: Runtime> Consumer<R> {
                 && let Some(reset) = self.reset
                 && let Some(&from) = self.positions.get(&topic_partition)
             {
-                let query = [(Arc::clone(&topic_partition.0), topic_partition.1, reset)];
+                let (topic, partition) = &topic_partition;
+                let query = [(Arc::clone(topic), *partition, reset)];
                 let found = self.client.offsets_or_end(&query).await?;
                 resets.push(OffsetReset {
                     partition: topic_partition,
@@ -233,24 +238,45 @@ impl<R: Runtime> Consumer<R> {
                 });
                 continue;
             }
+
             let fetched = self.decode(topic_partition, response).await?;
             all.extend(fetched);
         }
-        // Advance positions last: after an error in one partition, the records of the others would otherwise be
+
+        // Advance the positions last. After an error in one partition, the records of the others would otherwise be
         // skipped.
-        let read = all.iter().map(|one: &Fetched| {
-            let topic_partition = (Arc::clone(&one.topic), one.partition);
-            (topic_partition, one.next_offset)
-        });
-        let reset_to = resets.iter().map(|it| (it.partition.clone(), it.to));
-        self.positions.extend(read.chain(reset_to));
+        for fetched in &all {
+            let topic_partition = (Arc::clone(&fetched.topic), fetched.partition);
+            self.positions.insert(topic_partition, fetched.next_offset);
+        }
+        for reset in &resets {
+            self.positions.insert(reset.partition.clone(), reset.to);
+        }
         self.resets = resets;
         Ok(all)
     }
 
-    /// Returns the timestamp in Unix milliseconds of the first record at or after each offset. Partitions that return
-    /// no record within `at_most` of the last one that did are omitted. Records of open and aborted transactions count too.
-    /// Downloads about one batch per partition.
+    /// Records whether the last fetch left a partition unserved. Fails with that partition's error once this has lasted
+    /// for the client's timeout.
+    fn track_unserved(&mut self, unserved: Option<Error>) -> Result<(), Error> {
+        let Some(error) = unserved else {
+            self.unserved_since = None;
+            return Ok(());
+        };
+
+        let now = self.client.runtime.now();
+        let since = self.unserved_since.unwrap_or(now);
+        if now >= since + self.client.config.timeout {
+            return Err(error);
+        }
+        self.unserved_since = Some(since);
+        Ok(())
+    }
+
+    /// Returns the timestamp in Unix milliseconds of the first record at or after each offset.
+    /// Gives up once no partition has returned a record for `at_most`, and omits the remaining
+    /// partitions. Records of open and aborted transactions count too. Downloads about one batch
+    /// per partition.
     ///
     /// # Errors
     /// Fails like [`Consumer::poll`].
@@ -263,6 +289,8 @@ impl<R: Runtime> Consumer<R> {
         self.client.config.reads_uncommitted = true;
         self.positions.clone_from(offsets);
         self.fetch_size = TIMESTAMP_FETCH_SIZE;
+
+        // Unassign each partition when it returns its first record, and restart the deadline.
         let mut due = self.client.runtime.now() + at_most;
         let mut times = BTreeMap::new();
         while !self.positions.is_empty() && self.client.runtime.now() < due {
@@ -278,6 +306,8 @@ impl<R: Runtime> Consumer<R> {
         Ok(times)
     }
 
+    /// Decodes one partition's response. Returns `None` if the partition's position would not
+    /// advance.
     async fn decode(
         &mut self,
         topic_partition: Position,
@@ -288,10 +318,11 @@ impl<R: Runtime> Consumer<R> {
             let offset = self.positions.get(&topic_partition).copied().unwrap_or(-1);
             format!("reading {topic}-{partition} at offset {offset}")
         })
-        .map_err(|it| it.on_topic(Operation::Read, topic))?;
+        .map_err(|error| error.on_topic(Operation::Read, topic))?;
         let Some(offset) = self.positions.get(&topic_partition) else {
             return Ok(None);
         };
+
         let end_offset = if self.client.config.reads_uncommitted {
             response.high_watermark
         } else {
@@ -311,10 +342,19 @@ impl<R: Runtime> Consumer<R> {
     }
 }
 
-/// The offset and time of each partition's first storage error since it last made progress. A broker returns empty
-/// responses between its attempts to read from tiered storage, so those do not end a failure.
+/// The offset and time of each partition's first storage error since it last made progress. An
+/// empty response does not end a failure, because a broker returns empty responses between its
+/// attempts to read from tiered storage.
 #[derive(Default)]
-struct StorageErrors(BTreeMap<Position, (i64, Duration)>);
+struct StorageErrors {
+    first_errors: BTreeMap<Position, FirstStorageError>,
+}
+
+struct FirstStorageError {
+    /// The fetch offset that failed.
+    offset: i64,
+    time: Duration,
+}
 
 impl StorageErrors {
     /// Records an error, and returns for how long the partition has been failing.
@@ -327,33 +367,48 @@ impl StorageErrors {
         let Some(&offset) = positions.get(&partition) else {
             return Duration::ZERO;
         };
-        now.saturating_sub(self.0.entry(partition).or_insert((offset, now)).1)
+        let first = self
+            .first_errors
+            .entry(partition)
+            .or_insert(FirstStorageError { offset, time: now });
+        now.saturating_sub(first.time)
     }
 
+    /// Forgets the errors of partitions that have moved to another offset or are no longer assigned.
     fn retain_unmoved(&mut self, positions: &BTreeMap<Position, i64>) {
-        self.0
-            .retain(|partition, (offset, _)| positions.get(partition) == Some(offset));
+        self.first_errors
+            .retain(|partition, first| positions.get(partition) == Some(&first.offset));
     }
 
+    /// Forgets a partition's error if `response` shows that there is nothing to read at the offset that failed.
     fn clear_if_caught_up(&mut self, topic: &Arc<str>, response: &PartitionData) {
         let partition = (Arc::clone(topic), response.partition_index);
-        if self
-            .0
-            .get(&partition)
-            .is_some_and(|(offset, _)| *offset >= response.last_stable_offset)
+        if let Some(first) = self.first_errors.get(&partition)
+            && first.offset >= response.last_stable_offset
         {
-            self.0.remove(&partition);
+            self.first_errors.remove(&partition);
         }
     }
 }
 
-/// The topics to fetch, by leader ID.
-type FetchesByLeader = BTreeMap<i32, Vec<FetchTopic>>;
+/// The partitions to fetch, grouped by leader.
+struct FetchPlan {
+    /// The topics to fetch, by leader ID.
+    by_leader: BTreeMap<i32, Vec<FetchTopic>>,
+    /// The error of the first partition that has no leader. The other partitions are still fetched.
+    unserved: Option<Error>,
+}
 
-type PartitionResponse = (Arc<str>, PartitionData);
+/// The responses of all leaders to one round of fetches.
+struct FetchOutcome {
+    /// The data of each partition, with the name of its topic.
+    partition_responses: Vec<(Arc<str>, PartitionData)>,
+    /// The error of a partition that could not be fetched.
+    unserved: Option<Error>,
+}
 
-/// Sends one fetch to each leader and then reads the responses, so that the waits overlap. Returns the partition data,
-/// and an error if some partitions could not be fetched.
+/// Sends one fetch to each leader and then reads the responses, so that the waits overlap. Fails if
+/// some partition has an error and none could be fetched.
 async fn fetch<R: Runtime>(
     client: &mut Client<R>,
     positions: &BTreeMap<Position, i64>,
@@ -361,12 +416,17 @@ async fn fetch<R: Runtime>(
     rotation: usize,
     size: FetchSize,
     wait: Duration,
-) -> Result<(Vec<PartitionResponse>, Option<Error>), Error> {
-    let (requested, mut moved) = group_by_leader(client, positions, rotation, size).await?;
+) -> Result<FetchOutcome, Error> {
+    let FetchPlan {
+        by_leader,
+        mut unserved,
+    } = group_by_leader(client, positions, rotation, size).await?;
+
+    // Send all requests.
     let wait_ms = i32::try_from(wait.as_millis()).unwrap_or(i32::MAX);
     let isolation = i8::from(!client.config.reads_uncommitted);
-    let leaders: Vec<i32> = requested.keys().copied().collect();
-    for (leader, topics) in requested {
+    let leaders: Vec<i32> = by_leader.keys().copied().collect();
+    for (leader, topics) in by_leader {
         let request = FetchRequest::default()
             .with_replica_id(BrokerId(-1))
             .with_max_wait_ms(wait_ms)
@@ -379,19 +439,24 @@ async fn fetch<R: Runtime>(
         let version = connection.version::<FetchRequest>(12)?;
         connection.send(version, &request, wait).await?;
     }
+
+    // Read all responses.
     let mut partition_responses = Vec::new();
     for leader in leaders {
         let response = client.awaited(leader)?.receive::<FetchRequest>().await?;
         let checked = Error::check(response.error_code, None, || {
             format!("reading from broker {leader}")
         });
-        moved = moved.and(checked);
+        unserved = unserved.or(checked.err());
+
         for topic in response.responses {
             let name: Arc<str> = Arc::from(&*topic.topic.0);
             for partition in topic.partitions {
                 let checked = Error::check(partition.error_code, None, || {
                     format!("reading {name}-{}", partition.partition_index)
                 });
+
+                // A storage error is retried only until it has lasted for the client's timeout.
                 let is_persistent = partition.error_code == KAFKA_STORAGE_ERROR && {
                     let key = (Arc::clone(&name), partition.partition_index);
                     storage_errors.record(key, positions, client.runtime.now())
@@ -400,51 +465,58 @@ async fn fetch<R: Runtime>(
                 if checked.is_ok() {
                     storage_errors.clear_if_caught_up(&name, &partition);
                 }
+
                 match checked {
                     // The leader has changed. The position stays, so the next fetch retries the partition.
-                    Err(error) if error.is_retriable() && !is_persistent => moved = Err(error),
+                    Err(error) if error.is_retriable() && !is_persistent => unserved = Some(error),
                     _ => partition_responses.push((Arc::clone(&name), partition)),
                 }
             }
         }
     }
-    if partition_responses.is_empty() {
-        moved?;
-        return Ok((partition_responses, None));
-    }
-    let unserved = moved.err();
+
     if let Some(error) = &unserved {
+        // If nothing was fetched, let the caller's retry loop back off.
+        if partition_responses.is_empty() {
+            return Err(error.clone());
+        }
         client.invalidate(error);
     }
-    Ok((partition_responses, unserved))
+    Ok(FetchOutcome {
+        partition_responses,
+        unserved,
+    })
 }
 
-/// Groups the partitions by leader. Also returns the error of the first partition without a leader; the others are
-/// still fetched.
+/// Groups the partitions by leader.
 async fn group_by_leader<R: Runtime>(
     client: &mut Client<R>,
     positions: &BTreeMap<Position, i64>,
     rotation: usize,
     size: FetchSize,
-) -> Result<(FetchesByLeader, Result<(), Error>), Error> {
+) -> Result<FetchPlan, Error> {
+    // Start at another partition each time. A broker fills its response in request order, so the last partitions could
+    // otherwise starve.
     let first = rotation % positions.len();
     let rotated = positions.iter().cycle().skip(first).take(positions.len());
-    let mut requested = FetchesByLeader::new();
-    let mut without = Ok(());
+
+    let mut by_leader = BTreeMap::<i32, Vec<FetchTopic>>::new();
+    let mut unserved = None;
     for ((topic, partition), offset) in rotated {
         let leader = match client.leader(topic, *partition).await {
             Ok(leader) => leader,
             Err(error) if matches!(error, Error::Broker(_)) => {
-                without = without.and(Err(error));
+                unserved = unserved.or(Some(error));
                 continue;
             }
             Err(error) => return Err(error),
         };
+
         let query = FetchPartition::default()
             .with_partition(*partition)
             .with_fetch_offset(*offset)
             .with_partition_max_bytes(size.partition_bytes);
-        let topics = requested.entry(leader).or_default();
+        let topics = by_leader.entry(leader).or_default();
         match topics.last_mut() {
             Some(last) if *last.topic.0 == **topic => last.partitions.push(query),
             _ => topics.push(
@@ -454,5 +526,8 @@ async fn group_by_leader<R: Runtime>(
             ),
         }
     }
-    Ok((requested, without))
+    Ok(FetchPlan {
+        by_leader,
+        unserved,
+    })
 }

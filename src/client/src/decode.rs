@@ -1,4 +1,11 @@
-//! Decoding of fetched batches, with limits on memory and on the time for which the polling task runs.
+//! Decoding of fetched batches, with limits on memory and on the time for which the polling task
+//! runs.
+//!
+//! A [`PartitionReader`] walks through one partition's batches, skips aborted and control batches,
+//! and copies out the wanted records. [`Decoder::decode`] drives the reader within the poll's
+//! [`Allowance`]. A small batch can decompress to a huge one, so a consumer with a [`DecodeQueue`]
+//! reads only a little on the polling task, and moves the batch that exceeds this to another
+//! thread.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -40,7 +47,8 @@ pub struct DecodePermits {
     pub records: Box<dyn Send + Sync>,
 }
 
-/// A named type, because rustc cannot prove a future `Send` if it offloads a closure that captures a trait object.
+/// A wrapper for [`DecodePermits::thread`]. Without a named type, rustc cannot prove that a future
+/// is `Send` if it offloads a closure that captures a trait object.
 struct ThreadPermit {
     _permit: Box<dyn Send + Sync>,
 }
@@ -125,8 +133,12 @@ impl Decoder {
         mut reader: PartitionReader,
     ) -> Result<PartitionReader, Error> {
         let mut step = reader.read_batches(&mut self.allowance, &mut self.workspace);
-        match (step == Ok(Step::Queue), &self.queue) {
-            (true, Some(queue)) if self.permit.is_none() => {
+
+        if step == Ok(Step::Queue) {
+            if let Some(queue) = &self.queue
+                && self.permit.is_none()
+            {
+                // Decode the expensive batch on another thread, once the queue admits it.
                 let DecodePermits { thread, records } = queue.admit().await;
                 let thread = ThreadPermit { _permit: thread };
                 let mut allowance = Allowance {
@@ -139,13 +151,16 @@ impl Decoder {
                     (reader, step, allowance.memory_bytes)
                 });
                 (reader, step, self.allowance.memory_bytes) = work.await;
+
                 // The task has yielded, so it can read the small batches of the other partitions.
                 self.allowance.mode = Mode::Inline(INLINE_BYTES_MAX);
                 self.permit = Some(records);
+            } else {
+                // A poll queues only one batch. End this poll, and leave the batch for the next.
+                self.allowance.memory_bytes = 0;
             }
-            (true, _) => self.allowance.memory_bytes = 0,
-            (false, _) => {}
         }
+
         match step {
             Ok(_) => Ok(reader),
             Err(error) => Err(Error::Records {
@@ -216,8 +231,10 @@ impl PartitionReader {
 
     /// Creates a reader of the records at the ascending `offsets`.
     pub(crate) fn selecting(partition: i32, batches: Bytes, offsets: Vec<i64>) -> Self {
-        let bounds = offsets.first().zip(offsets.last());
-        let range = bounds.map_or(0..0, |(first, last)| *first..last.saturating_add(1));
+        let range = match (offsets.first(), offsets.last()) {
+            (Some(first), Some(last)) => *first..last.saturating_add(1),
+            _ => 0..0,
+        };
         Self {
             selected: Some(offsets),
             ..Self::new(partition, batches, range, Vec::new())
@@ -238,6 +255,7 @@ impl PartitionReader {
         }
     }
 
+    /// Reads batches until one of them does not end with [`Step::Continue`].
     fn read_batches(
         &mut self,
         allowance: &mut Allowance,
@@ -251,6 +269,7 @@ impl PartitionReader {
         }
     }
 
+    /// Reads the first remaining batch, and removes it from `batches` if it was read completely.
     fn read_batch(
         &mut self,
         allowance: &mut Allowance,
@@ -262,6 +281,7 @@ impl PartitionReader {
             Some(_) if self.next_offset >= self.stop_offset => return Ok(Step::Stop),
             Some(batch) => batch?,
         };
+
         let batch = self.batches.slice(range);
         let computed = computed_crc(&batch).unwrap_or_default();
         if computed != header.crc {
@@ -270,13 +290,16 @@ impl PartitionReader {
                 computed,
             });
         }
-        // Unless compaction has left gaps, the header tells which records a batch has.
+
+        // Track where compaction may have removed records: inside this batch, or just before it. Unless a batch has gaps,
+        // its header tells which offsets it has.
         let has_gaps = header.last_offset_delta.checked_add(1) != Some(header.record_count);
         if has_gaps {
             self.uncompacted_from = header.next_offset();
         } else if header.base_offset > self.next_offset {
             self.uncompacted_from = header.base_offset;
         }
+
         let is_in_range =
             header.next_offset() > self.next_offset && header.base_offset < self.stop_offset;
         if is_in_range {
@@ -285,7 +308,9 @@ impl PartitionReader {
         if is_in_range && !self.aborted.has(&header) && !header.attributes.is_control() {
             let read = self.read_records(&batch, &header, allowance, workspace);
             let step = match (read, allowance.mode) {
+                // The error may only mean that the inline limits were too small.
                 (Err(_), Mode::Inline(_)) => Step::Queue,
+                // The batch is undecodable even with the full limits. Report its remaining offsets.
                 (Err(error), Mode::Queued) if !has_gaps => {
                     self.reject_rest(&header, &error, allowance)
                 }
@@ -295,11 +320,13 @@ impl PartitionReader {
                 return Ok(step);
             }
         }
+
         self.advance_to(header.next_offset());
         self.batches.advance(batch.len());
         Ok(Step::Continue)
     }
 
+    /// Decodes the wanted records of one batch, until the batch ends or the allowance is used up.
     fn read_records(
         &mut self,
         batch: &[u8],
@@ -307,6 +334,7 @@ impl PartitionReader {
         allowance: &mut Allowance,
         workspace: &mut Workspace,
     ) -> Result<Step, RecordError> {
+        // On the polling task, decompress no more than what remains of the inline allowance.
         let mut limits = Limits::default();
         match allowance.mode {
             _ if self.is_finished(allowance) => return Ok(Step::Stop),
@@ -317,6 +345,7 @@ impl PartitionReader {
             }
             Mode::Unlimited | Mode::Queued => {}
         }
+
         let mut records = RecordStream::new(batch, header, &limits, workspace)?;
         let mut index = 0;
         while let Some(record) = records.next()? {
@@ -326,22 +355,27 @@ impl PartitionReader {
                     None => return Ok(Step::Queue),
                 }
             }
+
             let offset = header
                 .base_offset
                 .saturating_add(i64::from(record.offset_delta));
             if self.is_wanted(offset) {
-                // A header can take two bytes on the wire, but takes far more in memory.
+                // Work out the record's size in memory. A header can take two bytes on the wire, but takes far more once decoded.
                 let headers_bytes = record.headers.len().saturating_mul(size_of::<Header>());
                 let bytes = size_of::<Record>() + headers_bytes + encoded_bytes(&record);
-                let (counted, bytes_max) = match allowance.mode {
-                    Mode::Unlimited => (headers_bytes, limits.record_bytes_max),
-                    _ => (bytes, batch.len() + EXPANSION_BYTES_MAX),
+                let is_unlimited = allowance.mode == Mode::Unlimited;
+                let counted = if is_unlimited { headers_bytes } else { bytes };
+                let bytes_max = if is_unlimited {
+                    limits.record_bytes_max
+                } else {
+                    batch.len() + EXPANSION_BYTES_MAX
                 };
+
                 let timestamp = timestamp_of(header, &record);
                 if counted <= bytes_max {
                     allowance.memory_bytes = allowance.memory_bytes.saturating_sub(bytes);
                     self.records.push(to_owned(offset, timestamp, &record));
-                } else if allowance.mode == Mode::Unlimited {
+                } else if is_unlimited {
                     return Err(RecordError::RecordTooLarge {
                         index,
                         bytes: counted as u64,
@@ -352,8 +386,12 @@ impl PartitionReader {
                     self.reject(offset, timestamp, reason, allowance);
                 }
             }
+
             self.advance_to(offset.saturating_add(1));
             index += 1;
+
+            // Stop early only if records remain, so that a finished batch is removed from the
+            // reader.
             if self.is_finished(allowance) && i64::from(index) < i64::from(header.record_count) {
                 return Ok(Step::Stop);
             }
@@ -380,6 +418,7 @@ impl PartitionReader {
         Step::Continue
     }
 
+    /// Reports one record as undecodable, and charges the report to the allowance.
     fn reject(&mut self, offset: i64, timestamp: i64, reason: String, allowance: &mut Allowance) {
         let bytes = size_of::<Undecodable>() + reason.len();
         allowance.memory_bytes = allowance.memory_bytes.saturating_sub(bytes);
@@ -394,7 +433,7 @@ impl PartitionReader {
     fn is_wanted(&self, offset: i64) -> bool {
         let selected = self.selected.as_ref();
         (self.next_offset..self.stop_offset).contains(&offset)
-            && selected.is_none_or(|it| it.binary_search(&offset).is_ok())
+            && selected.is_none_or(|offsets| offsets.binary_search(&offset).is_ok())
     }
 
     fn is_finished(&self, allowance: &Allowance) -> bool {
@@ -413,7 +452,7 @@ fn encoded_bytes(record: &tailwater_record::Record<'_>) -> usize {
     let len = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
     let headers = record
         .headers
-        .map(|it| HEADER_OVERHEAD_BYTES + it.key.len() + len(it.value));
+        .map(|header| HEADER_OVERHEAD_BYTES + header.key.len() + len(header.value));
     RECORD_OVERHEAD_BYTES + len(record.key) + len(record.value) + headers.sum::<usize>()
 }
 
@@ -442,34 +481,37 @@ fn to_owned(offset: i64, timestamp: i64, record: &tailwater_record::Record<'_>) 
 /// next control batch.
 struct Aborted {
     /// Aborted transactions not yet reached, in descending order of first offset.
-    begin: Vec<AbortedTransaction>,
-    open: BTreeSet<i64>,
+    upcoming: Vec<AbortedTransaction>,
+    /// The IDs of the producers whose aborted transaction has begun and has not reached its marker.
+    open_producers: BTreeSet<i64>,
 }
 
 impl Aborted {
-    fn new(mut begin: Vec<AbortedTransaction>) -> Self {
-        begin.sort_unstable_by_key(|aborted| std::cmp::Reverse(aborted.first_offset));
+    fn new(mut upcoming: Vec<AbortedTransaction>) -> Self {
+        upcoming.sort_unstable_by_key(|aborted| std::cmp::Reverse(aborted.first_offset));
         Self {
-            begin,
-            open: BTreeSet::new(),
+            upcoming,
+            open_producers: BTreeSet::new(),
         }
     }
 
     /// Returns whether the next batch belongs to an aborted transaction.
     fn has(&mut self, header: &BatchHeader) -> bool {
-        while let Some(next) = self.begin.last() {
+        // Open the aborted transactions that begin in or before this batch.
+        while let Some(next) = self.upcoming.last() {
             if next.first_offset > header.last_offset() {
                 break;
             }
-            self.open.insert(next.producer_id.0);
-            self.begin.pop();
+            self.open_producers.insert(next.producer_id.0);
+            self.upcoming.pop();
         }
+
         if header.attributes.is_control() {
             // A control batch ends its producer's aborted transaction. For a commit marker the producer is not in
-            // `open`, so nothing is removed.
-            return self.open.remove(&header.producer_id);
+            // `open_producers`, so nothing is removed.
+            return self.open_producers.remove(&header.producer_id);
         }
-        header.attributes.is_transactional() && self.open.contains(&header.producer_id)
+        header.attributes.is_transactional() && self.open_producers.contains(&header.producer_id)
     }
 }
 

@@ -174,7 +174,7 @@ impl fmt::Display for ErrorResponse {
         write!(f, "{}: {}", self.what, code_name(self.code))?;
         match &self.message {
             Some(message) if !message.is_empty() => write!(f, " ({message})"),
-            // These come from APIs that have no error messages.
+            // Explain the codes of APIs whose responses have no error message.
             _ => f.write_str(match ErrorCode::try_from_code(self.code) {
                 Some(ErrorCode::NonEmptyGroup) => " (the group has members; stop them first)",
                 Some(ErrorCode::InconsistentGroupProtocol) => {
@@ -195,6 +195,8 @@ pub fn code_name(code: i16) -> String {
     if let ErrorCode::Unknown(code) = error {
         return format!("error {code}");
     }
+
+    // Convert the variant's name from CamelCase to UPPER_SNAKE_CASE.
     let mut name = String::new();
     for (at, letter) in format!("{error:?}").char_indices() {
         if letter.is_ascii_uppercase() && at > 0 {
@@ -225,7 +227,8 @@ impl Error {
         }
     }
 
-    /// Names the missing permission in a `TOPIC_AUTHORIZATION_FAILED`, which brokers do not. Other errors are unchanged.
+    /// Adds the missing permission to a `TOPIC_AUTHORIZATION_FAILED`, because brokers do not name
+    /// it. Other errors are unchanged.
     #[must_use]
     pub fn on_topic(self, needed: Operation, topic: &str) -> Error {
         self.explain_denial(ErrorCode::TopicAuthorizationFailed, needed, "topic", topic)
@@ -237,6 +240,8 @@ impl Error {
         self.explain_denial(ErrorCode::GroupAuthorizationFailed, needed, "group", group)
     }
 
+    /// Names the missing permission if this error has `code` and the broker's message adds nothing
+    /// to the code.
     fn explain_denial(
         mut self,
         code: ErrorCode,
@@ -244,13 +249,15 @@ impl Error {
         kind: &str,
         name: &str,
     ) -> Error {
-        let is_generic =
-            |it: &str| it.is_empty() || it.to_lowercase().contains("authorization failed");
+        let is_generic = |message: &str| {
+            message.is_empty() || message.to_lowercase().contains("authorization failed")
+        };
         if let Error::Broker(response) = &mut self
             && response.code == code.code()
             && response.message.as_deref().is_none_or(is_generic)
         {
-            // A lookup fails before the request that the user cares about.
+            // Describe is needed for a lookup that precedes the request that the user cares about.
+            // Name the permissions that imply it.
             let hint = match (needed, code) {
                 (Operation::Describe, ErrorCode::TopicAuthorizationFailed) => {
                     ", which Read and Write include"
@@ -267,7 +274,8 @@ impl Error {
 
     /// Combines the errors of consecutive connection attempts. Returns `None` if there were none.
     pub(crate) fn of_attempts(mut errors: Vec<Error>) -> Option<Error> {
-        // A rejected authentication is the same error on every broker.
+        // Drop repeated errors. A rejected authentication, for example, is the same on every
+        // broker.
         errors.dedup_by_key(|error| error.to_string());
         let last = errors.pop()?;
         Some(if errors.is_empty() {
@@ -284,7 +292,7 @@ impl Error {
     pub fn attempts(&self) -> impl Iterator<Item = &Error> {
         let (last, earlier) = match self {
             Error::AllBrokersFailed { earlier, last } => (&**last, earlier.as_slice()),
-            _ => (self, &[][..]),
+            _ => (self, [].as_slice()),
         };
         std::iter::once(last).chain(earlier.iter().rev())
     }
@@ -364,8 +372,9 @@ impl Error {
         )
     }
 
-    /// Returns whether a producer gives up on this error. It does not when a broker that it has reached before fails to
-    /// accept a connection or closes it during the handshake.
+    /// Returns whether a producer gives up on this error. A producer keeps retrying if a broker
+    /// refuses a connection or closes it during the handshake, because the producer has reached the
+    /// cluster before.
     pub(crate) fn is_permanent(&self) -> bool {
         let is_connecting = matches!(
             self.cause(),

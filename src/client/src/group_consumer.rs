@@ -1,4 +1,9 @@
 //! A group member on tokio whose session is kept alive by a background task.
+//!
+//! [`GroupConsumer`] wraps a [`Member`], which rebalances and fetches during polls. The heartbeat
+//! task has its own client, and shares only a [`Liveness`] with the consumer. From that, the task
+//! learns which membership to keep alive, and leaves the group if the application has stopped
+//! polling.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -59,6 +64,8 @@ impl Drop for Polling<'_> {
     }
 }
 
+/// Sends heartbeats until the task is aborted. Leaves the group instead if no poll has come within
+/// `max_poll_interval`.
 async fn send_heartbeats(
     mut client: Client<Tokio>,
     config: GroupConfig,
@@ -66,21 +73,27 @@ async fn send_heartbeats(
 ) {
     loop {
         sleep(config.heartbeat_interval).await;
-        let (member, is_stalled) = {
+
+        let is_stalled;
+        let member = {
             let mut liveness = lock(&liveness);
             let idle = liveness.idle_since.map(|since| Tokio.now() - since);
-            if idle > Some(config.max_poll_interval) {
-                (liveness.member.take(), true)
+            is_stalled = idle > Some(config.max_poll_interval);
+            // Taking the membership tells the next poll that the task has left the group.
+            if is_stalled {
+                liveness.member.take()
             } else {
-                (liveness.member.clone(), false)
+                liveness.member.clone()
             }
         };
+
         let sent = match member {
             Some(member) if is_stalled => member.leave(&mut client).await,
             Some(member) => member.heartbeat(&mut client).await,
             None => Ok(()),
         };
-        // The next poll sends a heartbeat of its own, and acts on a rebalance or reports an error that persists.
+        // Do not report the error. The next poll sends its own heartbeat, and then acts on a
+        // rebalance or reports an error that persists.
         if let Err(error) = sent {
             client.invalidate(&error);
         }
@@ -98,11 +111,14 @@ impl GroupConsumer {
         topics: &[Arc<str>],
     ) -> BoxFuture<'_, Result<Self, Error>> {
         Box::pin(async move {
-            // Heartbeats need connections of their own: a broker responds in order, and a fetch can wait.
+            // Give the heartbeats their own connections. A broker responds in order, so a waiting
+            // fetch would delay them.
             let mut heartbeat_client = Client::unconnected(Tokio, client.config.clone());
-            // An unresponsive coordinator must be given up while there is time to reach its successor.
+            // Give up on an unresponsive coordinator while there is still time to reach its
+            // successor.
             let timeout = &mut heartbeat_client.config.request_timeout;
             *timeout = (config.session_timeout / 3).min(*timeout);
+
             let member = Member::join_with(client, config.clone(), topics).await?;
             let liveness = Arc::new(Mutex::new(Liveness {
                 member: Some(member.group_metadata()),
@@ -151,12 +167,16 @@ impl GroupConsumer {
         self.member.consumer()
     }
 
+    /// Marks the start of a poll, maintains the membership, and passes the new membership to the
+    /// heartbeat task.
     async fn rebalance_if_due(&mut self, liveness: &Mutex<Liveness>) -> Result<(), Error> {
         let has_left = {
             let mut liveness = lock(liveness);
             liveness.idle_since = None;
             liveness.member.is_none()
         };
+
+        // Report once that the heartbeat task has left the group. The next poll rejoins.
         if has_left && self.member.forget_membership() {
             let config = self.member.config();
             return Err(Error::MaxPollIntervalExceeded {
@@ -164,6 +184,7 @@ impl GroupConsumer {
                 interval: config.max_poll_interval,
             });
         }
+
         self.member.maintain_membership().await?;
         lock(liveness).member = Some(self.member.group_metadata());
         Ok(())

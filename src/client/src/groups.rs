@@ -1,4 +1,8 @@
 //! Admin operations for consumer groups: listing, describing, deleting, and committed offsets.
+//!
+//! Each type of group has its own requests, and the caller names only the group.
+//! [`Client::describe_group`] therefore tries the types in turn, and the offset operations fall
+//! back to the share group requests if the group is not a consumer group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -120,6 +124,15 @@ impl Lag {
     }
 }
 
+/// A group's progress in one partition.
+struct Progress {
+    partition: Position,
+    /// The committed offset, or a share group's start offset.
+    committed: i64,
+    /// The number of later offsets that a share group has finished.
+    finished: i64,
+}
+
 /// Decodes the partitions of a classic-protocol member assignment. A malformed one has none.
 pub(crate) fn assigned(bytes: &Bytes) -> Vec<(Arc<str>, i32)> {
     let assignment = Assignment::decode(bytes, &mut ElementBudget::for_member());
@@ -129,9 +142,13 @@ pub(crate) fn assigned(bytes: &Bytes) -> Vec<(Arc<str>, i32)> {
         .collect()
 }
 
+/// Pairs each of `indexes` with the name of its topic.
 pub(crate) fn partitions_of(topic: &str, indexes: Vec<i32>) -> Vec<(Arc<str>, i32)> {
     let name: Arc<str> = Arc::from(topic);
-    indexes.iter().map(|at| (Arc::clone(&name), *at)).collect()
+    indexes
+        .iter()
+        .map(|index| (Arc::clone(&name), *index))
+        .collect()
 }
 
 /// Returns whether a request has failed because the group, if it exists, is not of the kind that the request is for.
@@ -170,13 +187,14 @@ impl<R: Runtime> Client<R> {
                 kind: group.group_type.to_string(),
             }));
         }
+
         all.sort_unstable();
         // Shards of one process that are advertised as separate brokers may each list every group.
         all.dedup();
         Ok(all)
     }
 
-    /// Describes a group of either protocol.
+    /// Describes a group of any type.
     ///
     /// # Errors
     /// Fails if the group does not exist.
@@ -186,22 +204,31 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
+    /// Tries each group type's request in turn, until one finds the group.
     async fn describe_any_kind(&mut self, group: &str) -> Result<Group, Error> {
-        let mut found = self.describe_newer(group).await;
-        if is_other_kind(&found) {
-            found = self.describe_classic(group).await;
+        let mut as_consumer_group = self.describe_consumer_group(group).await;
+        if is_other_kind(&as_consumer_group) {
+            as_consumer_group = self.describe_classic(group).await;
         }
-        if !is_other_kind(&found) {
-            return found;
+        if !is_other_kind(&as_consumer_group) {
+            return as_consumer_group;
         }
-        let mut other = self.describe_share_group(group).await;
-        if is_other_kind(&other) {
-            other = self.describe_streams_group(group).await;
+
+        let mut as_other = self.describe_share_group(group).await;
+        if is_other_kind(&as_other) {
+            as_other = self.describe_streams_group(group).await;
         }
-        if is_other_kind(&other) { found } else { other }
+
+        // If no type matches, return the error of the classic request, which every broker supports.
+        if is_other_kind(&as_other) {
+            as_consumer_group
+        } else {
+            as_other
+        }
     }
 
-    async fn describe_newer(&mut self, group: &str) -> Result<Group, Error> {
+    /// Describes a group that uses the consumer protocol of KIP-848.
+    async fn describe_consumer_group(&mut self, group: &str) -> Result<Group, Error> {
         let ids = vec![GroupId(text(group))];
         let request = |_| ConsumerGroupDescribeRequest::default().with_group_ids(ids.clone());
         let response = self.request_coordinator(group, 0, request).await?;
@@ -209,9 +236,11 @@ impl<R: Runtime> Client<R> {
         Error::check(found.error_code, found.error_message.as_deref(), || {
             format!("group {group}")
         })?;
+
         let members = found.members.into_iter().map(|member| {
             let topics = member.assignment.topic_partitions.into_iter();
-            let assigned = topics.flat_map(|of| partitions_of(&of.topic_name, of.partitions));
+            let assigned =
+                topics.flat_map(|topic| partitions_of(&topic.topic_name, topic.partitions));
             GroupMember {
                 id: member.member_id.to_string(),
                 client_id: member.client_id.to_string(),
@@ -239,6 +268,7 @@ impl<R: Runtime> Client<R> {
             _ => found.error_code,
         };
         Error::check(code, None, || format!("group {group}"))?;
+
         let members = found.members.into_iter().map(|member| GroupMember {
             id: member.member_id.to_string(),
             client_id: member.client_id.to_string(),
@@ -260,31 +290,35 @@ impl<R: Runtime> Client<R> {
     /// Fails if the coordinator is unreachable or returns an error.
     pub async fn committed(&mut self, group: &str) -> Result<Committed, Error> {
         let progress = self.progress(group).await?.into_iter();
-        Ok(progress.map(|(at, offset, _)| (at, offset)).collect())
+        Ok(progress
+            .map(|progress| (progress.partition, progress.committed))
+            .collect())
     }
 
-    /// Returns a group's committed or start offsets, each with the number of finished offsets above it.
-    async fn progress(&mut self, group: &str) -> Result<Vec<(crate::Position, i64, i64)>, Error> {
+    /// Returns a consumer group's committed offsets, or a share group's start offsets.
+    async fn progress(&mut self, group: &str) -> Result<Vec<Progress>, Error> {
         let commits = self.commits(group).await;
         if !is_other_kind(&commits) {
-            return Ok(commits?
-                .into_iter()
-                .map(|(at, commit)| (at, commit.offset, 0))
-                .collect());
+            let progress = commits?.into_iter().map(|(partition, commit)| Progress {
+                partition,
+                committed: commit.offset,
+                finished: 0,
+            });
+            return Ok(progress.collect());
         }
-        let offsets = Box::pin(self.share_offsets(group))
-            .await?
-            .into_iter()
-            .filter(|it| it.1.start_offset >= 0);
-        Ok(offsets
-            .map(|(at, it)| {
-                (
-                    at,
-                    it.start_offset,
-                    it.status.map_or(0, |status| status.finished),
-                )
-            })
-            .collect())
+
+        // The group may be a share group. Skip the partitions in which it has no start offset.
+        let mut progress = Vec::new();
+        for (partition, offsets) in Box::pin(self.share_offsets(group)).await? {
+            if offsets.start_offset >= 0 {
+                progress.push(Progress {
+                    partition,
+                    committed: offsets.start_offset,
+                    finished: offsets.status.map_or(0, |status| status.finished),
+                });
+            }
+        }
+        Ok(progress)
     }
 
     /// Like [`Client::committed`], but includes leader epochs and metadata.
@@ -305,7 +339,9 @@ impl<R: Runtime> Client<R> {
         partitions: &[Position],
     ) -> Result<Committed, Error> {
         let commits = self.fetch_commits(group, Some(partitions)).await?;
-        let offsets = commits.into_iter().map(|(at, commit)| (at, commit.offset));
+        let offsets = commits
+            .into_iter()
+            .map(|(partition, commit)| (partition, commit.offset));
         Ok(offsets.collect())
     }
 
@@ -326,6 +362,7 @@ impl<R: Runtime> Client<R> {
             });
             topics.collect()
         });
+
         retry!(self, |client| {
             let request = |version| {
                 OffsetFetchRequest::default()
@@ -336,12 +373,13 @@ impl<R: Runtime> Client<R> {
             let response = client.request_coordinator(group, 7, request).await?;
             let what = || format!("fetching committed offsets of group {group}");
             Error::check(response.error_code, None, what)
-                .map_err(|it| it.on_group(Operation::Describe, group))?;
+                .map_err(|error| error.on_group(Operation::Describe, group))?;
             let mut committed = BTreeMap::new();
             for topic in response.topics {
                 let name: Arc<str> = Arc::from(&*topic.name.0);
                 for partition in topic.partitions {
                     Error::check(partition.error_code, None, what)?;
+                    // An offset of -1 means that the group has not committed in this partition.
                     if partition.committed_offset >= 0 {
                         let topic_partition = (Arc::clone(&name), partition.partition_index);
                         let commit = Commit {
@@ -363,25 +401,26 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the request to the coordinator or to a partition leader fails.
     pub async fn lag(&mut self, group: &str) -> Result<BTreeMap<(Arc<str>, i32), Lag>, Error> {
-        let committed = self.progress(group).await?;
-        let partitions: Vec<_> = committed
+        let progress = self.progress(group).await?;
+        let queries: Vec<_> = progress
             .iter()
-            .map(|((topic, index), ..)| (Arc::clone(topic), *index, OffsetQuery::HighWatermark))
-            .collect();
-        let ends = self.offsets_or_end(&partitions).await?;
-        let lag = committed.into_iter().zip(ends);
-        Ok(lag
-            .map(|((at, committed, finished), end)| {
-                (
-                    at,
-                    Lag {
-                        committed,
-                        finished,
-                        end,
-                    },
-                )
+            .map(|progress| {
+                let (topic, index) = &progress.partition;
+                (Arc::clone(topic), *index, OffsetQuery::HighWatermark)
             })
-            .collect())
+            .collect();
+        let ends = self.offsets_or_end(&queries).await?;
+
+        let mut lags = BTreeMap::new();
+        for (progress, end) in progress.into_iter().zip(ends) {
+            let lag = Lag {
+                committed: progress.committed,
+                finished: progress.finished,
+                end,
+            };
+            lags.insert(progress.partition, lag);
+        }
+        Ok(lags)
     }
 
     /// Commits offsets for a group that has no members.
@@ -393,7 +432,9 @@ impl<R: Runtime> Client<R> {
             .commit_as(group, "", -1, offsets)
             .await)
         .await;
-        // Before version 9, ILLEGAL_GENERATION stands for GROUP_ID_NOT_FOUND.
+
+        // If the group is not a consumer group, set its start offsets as a share group. Before OffsetCommit version 9,
+        // ILLEGAL_GENERATION stands for GROUP_ID_NOT_FOUND.
         let code = result.as_ref().err().and_then(Error::error_code);
         if is_other_kind(&result) || code == Some(ErrorCode::IllegalGeneration) {
             Box::pin(self.reset_share_offsets(group, offsets)).await
@@ -431,13 +472,14 @@ impl<R: Runtime> Client<R> {
                 .with_member_id(text(member))
                 .with_topics(topics.clone())
         };
+
         let response = self.request_coordinator(group, 7, request).await?;
         let what = || format!("committing offsets of group {group}");
         for topic in &response.topics {
             for partition in &topic.partitions {
                 Error::check(partition.error_code, None, what)
-                    .map_err(|it| it.on_group(Operation::Read, group))
-                    .map_err(|it| it.on_topic(Operation::Read, &topic.name))?;
+                    .map_err(|error| error.on_group(Operation::Read, group))
+                    .map_err(|error| error.on_topic(Operation::Read, &topic.name))?;
             }
         }
         Ok(())
@@ -453,11 +495,11 @@ impl<R: Runtime> Client<R> {
             let request = |_| DeleteGroupsRequest::default().with_groups_names(names.clone());
             let response = client.request_coordinator(group, 2, request).await?;
             let what = || format!("deleting group {group}");
-            let mut results = response.results.iter();
-            results.try_for_each(|result| {
+            for result in &response.results {
                 Error::check(result.error_code, None, what)
-                    .map_err(|it| it.on_group(Operation::Delete, group))
-            })
+                    .map_err(|error| error.on_group(Operation::Delete, group))?;
+            }
+            Ok(())
         })
         .await
     }

@@ -18,7 +18,7 @@ const CONNECTIONS_MAX: usize = 64;
 pub struct Health {
     /// For each broker in the metadata, whether it accepted a connection at its advertised address.
     pub brokers: BTreeMap<i32, Result<(), Error>>,
-    /// The partitions that have no leader, or one that is unreachable.
+    /// The partitions that have no leader, or whose leader is unreachable.
     pub unavailable: Vec<Position>,
     /// The other partitions that have a replica out of sync. They reject writes if below `min.insync.replicas`.
     pub under_replicated: Vec<Position>,
@@ -34,12 +34,16 @@ impl Health {
             && self.under_replicated.is_empty()
     }
 
+    /// Fetches the metadata of all topics, and connects to every broker in it.
     pub(crate) async fn check(mut config: Config, timeout: Duration) -> Result<Self, Error> {
         config.connect_timeout = timeout;
         config.request_timeout = timeout;
         let cluster = Client::unconnected(Tokio, config.clone())
             .metadata(None, false)
             .await?;
+
+        // Probe the brokers concurrently. At the limit, wait for one probe before starting the
+        // next.
         let mut brokers = BTreeMap::new();
         let mut probes = FuturesUnordered::new();
         for (id, broker) in &cluster.brokers {
@@ -51,9 +55,11 @@ impl Health {
         while let Some((id, result)) = probes.next().await {
             brokers.insert(id, result);
         }
+
         Ok(Self::new(&cluster, brokers))
     }
 
+    /// Classifies the partitions, given which brokers are reachable.
     fn new(cluster: &Cluster, brokers: BTreeMap<i32, Result<(), Error>>) -> Self {
         let mut health = Self {
             brokers,
@@ -73,6 +79,7 @@ impl Health {
     }
 }
 
+/// Connects to one broker, and returns the outcome with the broker's ID.
 async fn probe(id: i32, address: Address, mut config: Config) -> (i32, Result<(), Error>) {
     config.bootstrap = vec![address];
     (id, Client::connect(Tokio, config).await.map(drop))

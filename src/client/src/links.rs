@@ -24,14 +24,18 @@ impl<R: Runtime> Client<R> {
         if !self.supports_api(LIST_CONFIG_RESOURCES, 1).await? {
             return Ok(None);
         }
+
         let request = |_| ListConfigResourcesRequest::default().with_resource_types(vec![LINK]);
         let response = retry!(self, |client| client.request_any(1, request).await).await?;
         if response.error_code == ErrorCode::UnsupportedVersion.code() {
             return Ok(None);
         }
         Error::check(response.error_code, None, || "listing links".to_owned())?;
+
         let resources = response.config_resources.iter();
-        let mut names: Vec<_> = resources.map(|it| it.resource_name.to_string()).collect();
+        let mut names: Vec<_> = resources
+            .map(|resource| resource.resource_name.to_string())
+            .collect();
         names.sort_unstable();
         Ok(Some(names))
     }
@@ -43,8 +47,8 @@ impl<R: Runtime> Client<R> {
     pub async fn link_configs(&mut self, link: &str) -> Result<LinkConfigs, Error> {
         let entries = self.config_entries(LINK, link, None).await?.into_iter();
         Ok(entries
-            .filter(|it| it.is_set)
-            .filter_map(|it| Some((it.name, it.value?)))
+            .filter(|entry| entry.is_set)
+            .filter_map(|entry| Some((entry.name, entry.value?)))
             .collect())
     }
 
@@ -68,7 +72,7 @@ impl<R: Runtime> Client<R> {
         only_validate: bool,
     ) -> Result<(), Error> {
         let request = |_| alter_request(LINK, link, changes).with_validate_only(only_validate);
-        // The broker that also describes the link, so that later calls see the change.
+        // Use the same broker that describes the link, so that later calls see the change.
         let response = self.request_any(1, request).await?;
         let result = response
             .responses
@@ -79,7 +83,8 @@ impl<R: Runtime> Client<R> {
         })
     }
 
-    /// Returns a topic's value for `key`, which may be one that brokers report only when it is requested alone.
+    /// Returns a topic's value for `key`. This also works for keys that brokers report only when
+    /// they are requested alone.
     ///
     /// # Errors
     /// Fails if the topic does not exist, or the user is not authorized.
@@ -102,13 +107,21 @@ impl<R: Runtime> Client<R> {
         const KEY: &str = "link.mirrored.by";
         const TOPICS_PER_REQUEST: usize = 500;
         let mut links = BTreeMap::new();
+
+        // A cluster without links has no mirrors.
         if !self.supports_api(LIST_CONFIG_RESOURCES, 1).await? {
             return Ok(links);
         }
+
         for names in topics.chunks(TOPICS_PER_REQUEST) {
             for (topic, entries) in self.describe_configs(TOPIC, names, Some(KEY)).await? {
-                let entry = entries.into_iter().flatten().find(|it| it.name == KEY);
-                links.extend(entry.and_then(|it| Some((topic, it.value?))));
+                let entry = entries
+                    .into_iter()
+                    .flatten()
+                    .find(|entry| entry.name == KEY);
+                if let Some(link) = entry.and_then(|entry| entry.value) {
+                    links.insert(topic, link);
+                }
             }
         }
         Ok(links)
@@ -124,7 +137,9 @@ impl<R: Runtime> Client<R> {
             .config_entries(kind, name, Some(key))
             .await?
             .into_iter();
-        Ok(entries.find(|it| it.name == key).and_then(|it| it.value))
+        Ok(entries
+            .find(|entry| entry.name == key)
+            .and_then(|entry| entry.value))
     }
 
     async fn config_entries(

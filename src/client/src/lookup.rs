@@ -38,10 +38,15 @@ impl<R: Runtime> Client<R> {
         let Some((&offset, others)) = offsets.split_first() else {
             return Ok((Vec::new(), offsets));
         };
-        let found = self.fetch_at(topic, partition, offset, READ_UNCOMMITTED);
-        let Some(found) = found.await?.filter(|it| offset < it.high_watermark) else {
+
+        let found = self
+            .fetch_at(topic, partition, offset, READ_UNCOMMITTED)
+            .await?;
+        let Some(found) = found.filter(|data| offset < data.high_watermark) else {
+            // The first offset is outside the log. The others need another call.
             return Ok((Vec::new(), others));
         };
+
         let bytes = found.records.unwrap_or_default();
         select_records(&bytes, offsets, bytes_max).map_err(|error| Error::Records {
             topic: topic.to_owned(),
@@ -67,9 +72,10 @@ impl<R: Runtime> Client<R> {
     ) -> Result<Option<Fetched>, Error> {
         let start = offsets.start;
         let found = self.fetch_at(topic, partition, start, READ_COMMITTED);
-        let Some(found) = found.await?.filter(|it| start < it.last_stable_offset) else {
+        let Some(found) = found.await?.filter(|data| start < data.last_stable_offset) else {
             return Ok(None);
         };
+
         let reader = PartitionReader::new(
             partition,
             found.records.unwrap_or_default(),
@@ -82,7 +88,7 @@ impl<R: Runtime> Client<R> {
         Ok(Some(reader.into_fetched(topic, found.last_stable_offset)))
     }
 
-    /// Returns `None` if the offset is out of range.
+    /// Fetches from `offset`, with retries. Returns `None` if the offset is out of range.
     async fn fetch_at(
         &mut self,
         topic: &str,
@@ -105,6 +111,7 @@ impl<R: Runtime> Client<R> {
                 .with_topics(vec![requested.clone()])
         };
         let what = || format!("reading {topic}-{partition} at offset {offset}");
+
         let fetched = retry!(self, |client| {
             let leader = client.leader(topic, partition).await?;
             let response = client.request_node(leader, 12, request).await?;
@@ -116,9 +123,10 @@ impl<R: Runtime> Client<R> {
                 .next();
             let found = found.ok_or_else(|| client.missing_from_response(topic))?;
             Error::check(found.error_code, None, what)
-                .map_err(|it| it.on_topic(Operation::Read, topic))?;
+                .map_err(|error| error.on_topic(Operation::Read, topic))?;
             Ok(found)
         });
+
         match fetched.await {
             Err(error) if error.error_code() == Some(ErrorCode::OffsetOutOfRange) => Ok(None),
             other => other.map(Some),

@@ -1,6 +1,10 @@
 //! A consumer group member, which reads the partitions that its group assigns to it.
 //!
-//! It uses the classic protocol, which every broker supports, and the range assignor.
+//! The member uses the classic protocol, which every broker supports, and the range assignor. All
+//! its work happens in [`Member::poll`]: it sends a heartbeat and commits if they are due, rejoins
+//! if the group is rebalancing, and then fetches. To rejoin, it sends JoinGroup, computes the
+//! assignment if the coordinator made it the group leader, and receives its own partitions from
+//! SyncGroup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -128,7 +132,8 @@ impl<R: Runtime> Member<R> {
         self.rejected_commit.as_ref()
     }
 
-    /// Waits up to `wait` for records. First sends a heartbeat, commits and rejoins, as far as these are due.
+    /// Waits up to `wait` for records. First sends a heartbeat, commits and rejoins, if these are
+    /// due.
     ///
     /// # Errors
     /// Fails like [`Consumer::poll`], or if the coordinator does not respond.
@@ -137,11 +142,15 @@ impl<R: Runtime> Member<R> {
         self.fetch(wait).await
     }
 
+    /// Sends a heartbeat, commits and rejoins, if these are due.
     pub(crate) async fn maintain_membership(&mut self) -> Result<(), Error> {
         self.rejected_commit = None;
+
         if !self.must_rejoin && self.now() >= self.last_heartbeat + self.config.heartbeat_interval {
             let is_stable =
                 self.send_heartbeat().await? && !self.has_partition_count_changed().await?;
+
+            // Commit before any rejoin, while the partitions still belong to this member.
             if self.config.auto_commit {
                 match self.commit().await {
                     Err(error) if error.requires_rejoin() => self.rejected_commit = Some(error),
@@ -150,6 +159,7 @@ impl<R: Runtime> Member<R> {
             }
             self.must_rejoin |= !is_stable;
         }
+
         if self.must_rejoin {
             self.rejoin().await
         } else {
@@ -157,6 +167,7 @@ impl<R: Runtime> Member<R> {
         }
     }
 
+    /// Polls the assigned partitions, waiting no longer than the heartbeat interval.
     pub(crate) async fn fetch(&mut self, wait: Duration) -> Result<Vec<Fetched>, Error> {
         let wait = wait.min(self.config.heartbeat_interval);
         self.consumer.poll(wait).await
@@ -177,7 +188,8 @@ impl<R: Runtime> Member<R> {
         self.consumer.assign(topic, partition, offset);
     }
 
-    /// Moves each partition back to its committed offset, or without one, to where this member started.
+    /// Moves each partition back to its committed offset. A partition without a committed offset
+    /// moves to where this member started.
     ///
     /// # Errors
     /// Fails if the coordinator does not respond.
@@ -187,13 +199,12 @@ impl<R: Runtime> Member<R> {
         self.committed = client
             .stable_offsets(&self.config.group, &partitions)
             .await?;
+
         for partition in &partitions {
-            if let Some(offset) = self
-                .committed
-                .get(partition)
-                .or(self.initial.get(partition))
-            {
-                self.consumer.assign(&partition.0, partition.1, *offset);
+            let committed = self.committed.get(partition);
+            if let Some(offset) = committed.or(self.initial.get(partition)) {
+                let (topic, index) = partition;
+                self.consumer.assign(topic, *index, *offset);
             }
         }
         Ok(())
@@ -222,6 +233,7 @@ impl<R: Runtime> Member<R> {
         if offsets.is_empty() {
             return Ok(());
         }
+
         let GroupMetadata {
             group,
             member_id,
@@ -233,6 +245,7 @@ impl<R: Runtime> Member<R> {
                 .await
         })
         .await;
+
         match &committed {
             Ok(()) => self.committed.extend(offsets.clone()),
             Err(error) => self.must_rejoin |= error.requires_rejoin(),
@@ -285,34 +298,42 @@ impl<R: Runtime> Member<R> {
             return Ok(false);
         }
         self.last_metadata_check = now;
+
         let names: Vec<&str> = self.partition_counts.keys().map(String::as_str).collect();
         let cluster = self.consumer.client().describe(Some(&names)).await?;
         let mut topics = self.partition_counts.iter();
-        Ok(topics.any(|(name, given)| {
+        Ok(topics.any(|(name, count)| {
             let topic = cluster.topics.get(&**name);
-            topic.is_some_and(|topic| topic.error == 0 && topic.partitions.len() != *given)
+            topic.is_some_and(|topic| topic.error == 0 && topic.partitions.len() != *count)
         }))
     }
 
+    /// Drops the assignment, joins the group until that succeeds, and starts at the committed
+    /// offsets.
     async fn rejoin(&mut self) -> Result<(), Error> {
         self.consumer.clear();
         self.partition_counts.clear();
+
         let mut backoff = None;
         let partitions = loop {
             match self.join_once().await {
                 Ok(partitions) => break partitions,
+                // The coordinator has removed this member, so join as a new one.
                 Err(error) if error.error_code() == Some(ErrorCode::UnknownMemberId) => {
                     self.identity.member_id.clear();
                 }
+                // Another rebalance has begun. Join again at once.
                 Err(error) if error.requires_rejoin() => {}
                 Err(error) => {
-                    // The time limit starts here, because a rebalance may take longer.
+                    // Start the time limit only at the first failure, because a rebalance may take
+                    // longer than the limit.
                     let client = self.consumer.client();
                     let backoff = backoff.get_or_insert_with(|| Backoff::new(client));
                     backoff.wait(client, error).await?;
                 }
             }
         };
+
         self.last_heartbeat = self.now();
         self.begin(&partitions).await?;
         self.must_rejoin = false;
@@ -325,22 +346,27 @@ impl<R: Runtime> Member<R> {
         self.committed = client
             .stable_offsets(&self.config.group, partitions)
             .await?;
-        let fresh: Vec<_> = partitions
+
+        // Look up the configured start of the partitions that have no committed offset.
+        let queries: Vec<_> = partitions
             .iter()
             .filter(|partition| !self.committed.contains_key(partition))
             .map(|(topic, index)| (Arc::clone(topic), *index, self.config.start))
             .collect();
-        let offsets = client.offsets_or_end(&fresh).await?;
-        let fresh = fresh.into_iter().map(|(topic, index, _)| (topic, index));
+        let starts = client.offsets_or_end(&queries).await?;
         self.initial = self.committed.clone();
-        self.initial.extend(fresh.zip(offsets));
+        for ((topic, index, _), start) in queries.into_iter().zip(starts) {
+            self.initial.insert((topic, index), start);
+        }
+
         for partition in partitions {
-            let offset = self.initial[partition];
-            self.consumer.assign(&partition.0, partition.1, offset);
+            let (topic, index) = partition;
+            self.consumer.assign(topic, *index, self.initial[partition]);
         }
         Ok(())
     }
 
+    /// Takes part in one rebalance, and returns the partitions that it assigns to this member.
     async fn join_once(&mut self) -> Result<Vec<(Arc<str>, i32)>, Error> {
         let group = self.config.group.clone();
         let session = self.config.session_timeout;
@@ -350,6 +376,9 @@ impl<R: Runtime> Member<R> {
             ..Subscription::default()
         };
         let metadata = subscription.encode(CONSUMER_PROTOCOL_VERSION);
+
+        // Send JoinGroup. A new member first receives MEMBER_ID_REQUIRED with an ID, and repeats
+        // the request with that ID (KIP-394).
         let joined = loop {
             let request = |version| {
                 let protocol = JoinGroupRequestProtocol::default()
@@ -370,9 +399,10 @@ impl<R: Runtime> Member<R> {
             let client = self.consumer.client();
             let joined = client.request_coordinator_with_wait(&group, 5, rebalance, request);
             let joined = joined.await?;
+
             if joined.error_code != MEMBER_ID_REQUIRED {
                 Error::check(joined.error_code, None, || format!("joining group {group}"))
-                    .map_err(|it| it.on_group(Operation::Read, &group))?;
+                    .map_err(|error| error.on_group(Operation::Read, &group))?;
             }
             self.identity.member_id = joined.member_id.to_string();
             if joined.error_code == 0 {
@@ -380,11 +410,15 @@ impl<R: Runtime> Member<R> {
             }
         };
         self.identity.generation = joined.generation_id;
+
+        // The group leader computes the assignments of all members.
         let assignments = if *joined.leader == *joined.member_id {
             self.assign_ranges(&joined.members).await?
         } else {
             Vec::new()
         };
+
+        // Send SyncGroup, which delivers the leader's assignments and returns this member's own.
         let id = joined.member_id;
         let generation = joined.generation_id;
         let request = |_| {
@@ -407,17 +441,21 @@ impl<R: Runtime> Member<R> {
         &mut self,
         members: &[JoinGroupResponseMember],
     ) -> Result<Vec<SyncGroupRequestAssignment>, Error> {
-        let mut requested: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+        // Collect the subscribers of each topic. A malformed subscription has no topics.
+        let mut subscribers_by_topic: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
         for member in members {
             let subscription =
                 Subscription::decode(&member.metadata, &mut ElementBudget::for_member());
             for topic in subscription.unwrap_or_default().topics {
-                let of_topic = requested.entry(topic.to_string()).or_default();
-                of_topic.insert(&member.member_id);
+                let subscribers = subscribers_by_topic.entry(topic.to_string()).or_default();
+                subscribers.insert(&member.member_id);
             }
         }
+
+        // Split each topic among its subscribers, and remember its partition count to notice added
+        // partitions.
         let mut assignments: BTreeMap<&str, NamedPartitions> = BTreeMap::new();
-        for (name, of_topic) in &requested {
+        for (name, subscribers) in &subscribers_by_topic {
             let client = self.consumer.client();
             let cluster = client.describe(Some(&[name])).await?;
             let partitions = cluster
@@ -425,7 +463,10 @@ impl<R: Runtime> Member<R> {
                 .get(&**name)
                 .map_or(0, |topic| topic.partitions.len());
             self.partition_counts.insert(name.clone(), partitions);
-            for (member, range) in of_topic.iter().zip(ranges(partitions, of_topic.len())) {
+            for (member, range) in subscribers
+                .iter()
+                .zip(ranges(partitions, subscribers.len()))
+            {
                 let partitions = range
                     .filter_map(|index| i32::try_from(index).ok())
                     .collect();
@@ -435,6 +476,8 @@ impl<R: Runtime> Member<R> {
                     .push((name.as_str().into(), partitions));
             }
         }
+
+        // Every member gets an assignment, even an empty one.
         let assignment = |member: &JoinGroupResponseMember| {
             let partitions = assignments.remove(&*member.member_id).unwrap_or_default();
             SyncGroupRequestAssignment::default()
@@ -447,13 +490,10 @@ impl<R: Runtime> Member<R> {
 
 /// Splits the partitions into one range per member. The first members each get one extra if the division is uneven.
 fn ranges(partitions: usize, members: usize) -> impl Iterator<Item = std::ops::Range<usize>> {
-    let each = partitions / members.max(1);
-    let more = partitions % members.max(1);
-    (0..members).scan(0, move |from, member| {
-        let range = *from..*from + each + usize::from(member < more);
-        *from = range.end;
-        Some(range)
-    })
+    let per_member = partitions / members.max(1);
+    let remainder = partitions % members.max(1);
+    let start_of = move |member: usize| member * per_member + member.min(remainder);
+    (0..members).map(move |member| start_of(member)..start_of(member + 1))
 }
 
 #[cfg(test)]

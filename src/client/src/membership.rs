@@ -46,6 +46,7 @@ impl GroupConfig {
         }
     }
 
+    /// Checks that heartbeats are sent more often than the session times out.
     pub(crate) fn validate(&self) -> Result<(), Error> {
         let interval = self.heartbeat_interval;
         let timeout = self.session_timeout;

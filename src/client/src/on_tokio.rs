@@ -73,7 +73,10 @@ impl Stream for TcpStream {
     }
 
     async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-        match spawn_blocking(work).await.map_err(|e| e.try_into_panic()) {
+        match spawn_blocking(work)
+            .await
+            .map_err(|error| error.try_into_panic())
+        {
             Ok(output) => output,
             Err(Ok(panic)) => resume_unwind(panic),
             // The runtime is shutting down and is about to drop this task.

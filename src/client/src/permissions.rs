@@ -33,16 +33,21 @@ impl<R: Runtime> Client<R> {
                 .with_include_topic_authorized_operations(version >= 8)
         };
         let response = retry!(self, |client| client.request_any(12, request).await).await?;
+
         let mut all = BTreeMap::new();
         for topic in response.topics {
             let name = topic.name.map_or(String::new(), |name| name.0.to_string());
             let bits = topic.topic_authorized_operations;
+
+            // A broker may omit the operations of a topic that the user may not describe. Any other
+            // omission is an error.
             if bits == OMITTED && topic.error_code != ErrorCode::TopicAuthorizationFailed.code() {
                 Error::check(topic.error_code, None, || format!("topic {name}"))?;
                 return Err(self.missing_from_response("the authorized operations"));
             }
             all.insert(name, operations(bits));
         }
+
         match topics.iter().find(|name| !all.contains_key(**name)) {
             Some(name) => Err(self.missing_from_response(name)),
             None => Ok(all),
@@ -61,6 +66,9 @@ impl<R: Runtime> Client<R> {
             Error::check(response.error_code, None, || format!("group {group}"))
         })
         .await;
+
+        // The broker authorizes before it looks up the group or the member, so their absence means
+        // that access is allowed.
         match sent.as_ref().err().and_then(Error::error_code) {
             Some(ErrorCode::GroupAuthorizationFailed) => Ok(false),
             Some(ErrorCode::UnknownMemberId | ErrorCode::GroupIdNotFound) => Ok(true),

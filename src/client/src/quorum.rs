@@ -43,7 +43,8 @@ pub struct QuorumMember {
 }
 
 impl Quorum {
-    /// Returns the member with this node ID. While a node's lost log is being replaced, that is the voter.
+    /// Returns the member with this node ID. While a node's lost log is being replaced, the node
+    /// has two entries, and this returns the voter.
     #[must_use]
     pub fn member(&self, id: i32) -> Option<&QuorumMember> {
         self.members.iter().find(|member| member.id == id)
@@ -56,13 +57,18 @@ impl Quorum {
     }
 }
 
-/// Like [`Error::check`], but accepts the code `done`, with which a repeated request finds its change already made.
+/// Like [`Error::check`], but accepts the code `already_done`, with which a repeated request finds its change already
+/// made.
 fn check_change(
-    (code, message): (i16, Option<&str>),
-    done: i16,
+    code: i16,
+    message: Option<&str>,
+    already_done: i16,
     what: impl FnOnce() -> String,
 ) -> Result<(), Error> {
-    Error::check(if code == done { 0 } else { code }, message, what)
+    if code == already_done {
+        return Ok(());
+    }
+    Error::check(code, message, what)
 }
 
 impl<R: Runtime> Client<R> {
@@ -83,7 +89,11 @@ impl<R: Runtime> Client<R> {
             response.error_message.as_deref(),
             || "describing the cluster".to_owned(),
         )?;
-        let fenced = response.brokers.into_iter().filter(|it| it.is_fenced);
+
+        let fenced = response
+            .brokers
+            .into_iter()
+            .filter(|broker| broker.is_fenced);
         let fenced = fenced.map(|broker| {
             let addr = Address::advertised(&broker.host, broker.port);
             let rack = broker.rack.map(|rack| rack.to_string());
@@ -102,11 +112,17 @@ impl<R: Runtime> Client<R> {
             .with_partitions(vec![PartitionData::default()]);
         let request = |_| DescribeQuorumRequest::default().with_topics(vec![log.clone()]);
         let response = self.request_any(2, request).await?;
+
         let what = || "describing the metadata quorum".to_owned();
         Error::check(response.error_code, response.error_message.as_deref(), what)?;
-        let log = response.topics.iter().flat_map(|it| &it.partitions).next();
+        let log = response
+            .topics
+            .iter()
+            .flat_map(|topic| &topic.partitions)
+            .next();
         let log = log.ok_or_else(|| self.missing_from_response("the metadata log"))?;
         Error::check(log.error_code, log.error_message.as_deref(), what)?;
+
         let member = |replica: &ReplicaState, is_voter| QuorumMember {
             id: replica.replica_id.0,
             directory: replica.replica_directory_id,
@@ -116,8 +132,11 @@ impl<R: Runtime> Client<R> {
                 lag.max(0)
             }),
         };
-        let voters = log.current_voters.iter().map(|it| member(it, true));
-        let observers = log.observers.iter().map(|it| member(it, false));
+        let voters = log
+            .current_voters
+            .iter()
+            .map(|replica| member(replica, true));
+        let observers = log.observers.iter().map(|replica| member(replica, false));
         Ok(Quorum {
             leader: log.leader_id.0,
             epoch: log.leader_epoch,
@@ -125,7 +144,8 @@ impl<R: Runtime> Client<R> {
         })
     }
 
-    /// Makes an observer a voter. Succeeds if it already is one. Sends no listeners, which Apache Kafka requires.
+    /// Makes an observer a voter. Succeeds if the node is already a voter. The request has no
+    /// listeners, although Apache Kafka requires them.
     ///
     /// # Errors
     /// Fails if the node does not catch up with the metadata log.
@@ -137,8 +157,8 @@ impl<R: Runtime> Client<R> {
             .with_voter_directory_id(member.directory);
         retry!(self, |client| {
             let response = client.request_any(0, |_| request.clone()).await?;
-            let outcome = (response.error_code, response.error_message.as_deref());
-            check_change(outcome, DUPLICATE_VOTER, || {
+            let message = response.error_message.as_deref();
+            check_change(response.error_code, message, DUPLICATE_VOTER, || {
                 format!("adding voter {}", member.id)
             })
         })
@@ -156,8 +176,8 @@ impl<R: Runtime> Client<R> {
             .with_voter_directory_id(member.directory);
         retry!(self, |client| {
             let response = client.request_any(0, |_| request.clone()).await?;
-            let outcome = (response.error_code, response.error_message.as_deref());
-            check_change(outcome, VOTER_NOT_FOUND, || {
+            let message = response.error_message.as_deref();
+            check_change(response.error_code, message, VOTER_NOT_FOUND, || {
                 format!("removing voter {}", member.id)
             })
         })
@@ -172,10 +192,13 @@ impl<R: Runtime> Client<R> {
         let request = |_| UnregisterBrokerRequest::default().with_broker_id(id.into());
         retry!(self, |client| {
             let response = client.request_any(0, request).await?;
-            let outcome = (response.error_code, response.error_message.as_deref());
-            check_change(outcome, BROKER_ID_NOT_REGISTERED, || {
-                format!("unregistering broker {id}")
-            })
+            let message = response.error_message.as_deref();
+            check_change(
+                response.error_code,
+                message,
+                BROKER_ID_NOT_REGISTERED,
+                || format!("unregistering broker {id}"),
+            )
         })
         .await
     }

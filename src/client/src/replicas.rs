@@ -44,9 +44,9 @@ pub struct Reassignment {
 /// The disk space and replicas of a broker.
 #[derive(Debug, Clone, Default)]
 pub struct BrokerUsage {
-    /// The size of its volumes, or 0 if it does not report that.
+    /// The total size of the broker's volumes in bytes, or 0 if the broker does not report it.
     pub total_bytes: u64,
-    /// The free space on them.
+    /// The free space on the volumes in bytes.
     pub free_bytes: u64,
     /// The size of each replica in bytes, and the client traffic that it has served, which only Tailwater reports.
     pub replicas: BTreeMap<Position, (u64, Option<PartitionTraffic>)>,
@@ -74,6 +74,7 @@ pub(crate) fn by_topic<'a, T>(
     topics.map(|(topic, items)| (topic_name(topic), items))
 }
 
+/// Groups partition indexes by topic.
 pub(crate) fn indexes_by_topic(
     partitions: &[Position],
 ) -> impl Iterator<Item = (TopicName, Vec<i32>)> {
@@ -97,6 +98,7 @@ impl<R: Runtime> Client<R> {
             })?;
             Ok(response.topics)
         });
+
         let ids = |ids: Vec<BrokerId>| ids.iter().map(|id| id.0).collect();
         let mut all = BTreeMap::new();
         for topic in topics.await? {
@@ -146,8 +148,10 @@ impl<R: Runtime> Client<R> {
         Error::check(response.error_code, message, || {
             "reassigning partitions".to_owned()
         })?;
+
         for topic in &response.responses {
             for partition in &topic.partitions {
+                // A deleted partition, or a cancellation with nothing to cancel, is not an error.
                 let code = match partition.error_code {
                     UNKNOWN_TOPIC_OR_PARTITION | NO_REASSIGNMENT_IN_PROGRESS => 0,
                     code => code,
@@ -184,9 +188,12 @@ impl<R: Runtime> Client<R> {
         Ok(ineligible)
     }
 
+    /// Sends one ElectLeaders request. Returns the number of partitions whose preferred leader is
+    /// not eligible.
     async fn elect_once(&mut self, request: &ElectLeadersRequest) -> Result<usize, Error> {
         let response = self.request_any(2, |_| request.clone()).await?;
         Error::check(response.error_code, None, || "electing leaders".to_owned())?;
+
         let mut ineligible = 0;
         for topic in &response.replica_election_results {
             for result in &topic.partition_result {
@@ -217,7 +224,9 @@ impl<R: Runtime> Client<R> {
             .describe_replicas(broker, partitions)
             .await?
             .into_iter();
-        Ok(replicas.map(|(at, it)| (at, it.partition_size)).collect())
+        Ok(replicas
+            .map(|(position, replica)| (position, replica.partition_size))
+            .collect())
     }
 
     /// Returns a broker's disk space, and its replicas of `partitions` or all its replicas.
@@ -245,8 +254,11 @@ impl<R: Runtime> Client<R> {
         Error::check(response.error_code, None, || {
             format!("describing the replicas of broker {broker}")
         })?;
+
         let bytes = |value: i64| u64::try_from(value).unwrap_or(0);
         let mut usage = BrokerUsage::default();
+
+        // The traffic figures come in the order of the partitions in the response.
         let mut traffic = PartitionTraffic::of(&response);
         for dir in response.results {
             usage.total_bytes = usage.total_bytes.saturating_add(bytes(dir.total_bytes));
@@ -254,26 +266,28 @@ impl<R: Runtime> Client<R> {
             for topic in dir.topics {
                 let name: Arc<str> = Arc::from(&*topic.name.0);
                 for partition in topic.partitions {
-                    let at = (Arc::clone(&name), partition.partition_index);
+                    let position = (Arc::clone(&name), partition.partition_index);
                     usage
                         .replicas
-                        .insert(at, (bytes(partition.partition_size), traffic.next()));
+                        .insert(position, (bytes(partition.partition_size), traffic.next()));
                 }
             }
         }
         Ok(usage)
     }
 
-    /// Returns the tiered storage status of a topic's partitions, by index. Omits those that are not tiered, and those
-    /// whose leader does not respond, denies the request or is not a Tailwater broker. Does not retry.
+    /// Returns the tiered storage status of a topic's partitions, by index. Omits a partition if it
+    /// is not tiered, or if its leader does not respond, denies the request or is not a Tailwater
+    /// broker. Does not retry.
     pub async fn remote_statuses(&mut self, topic: &Topic) -> BTreeMap<i32, RemoteStatus> {
         let mut by_leader: BTreeMap<i32, Vec<Position>> = BTreeMap::new();
         for partition in &topic.partitions {
             if let Some(leader) = partition.leader {
-                let at = (Arc::clone(&topic.name), partition.index);
-                by_leader.entry(leader).or_default().push(at);
+                let position = (Arc::clone(&topic.name), partition.index);
+                by_leader.entry(leader).or_default().push(position);
             }
         }
+
         let mut statuses = BTreeMap::new();
         for (leader, partitions) in by_leader {
             let replicas = self.describe_replicas(leader, Some(&partitions)).await;
@@ -284,6 +298,8 @@ impl<R: Runtime> Client<R> {
         statuses
     }
 
+    /// Describes a broker's replicas of `partitions`, or all its replicas, across its log
+    /// directories.
     async fn describe_replicas(
         &mut self,
         broker: i32,
@@ -295,15 +311,15 @@ impl<R: Runtime> Client<R> {
         for topic in dirs.into_iter().flat_map(|dir| dir.topics) {
             let name: Arc<str> = Arc::from(&*topic.name.0);
             for partition in topic.partitions {
-                let at = (Arc::clone(&name), partition.partition_index);
-                replicas.push((at, partition));
+                let position = (Arc::clone(&name), partition.partition_index);
+                replicas.push((position, partition));
             }
         }
         Ok(replicas)
     }
 
-    /// Returns the log end offsets of a broker's replicas, whether they lead or follow. A damaged replica has `None`,
-    /// and one with any other error is omitted. Does not retry.
+    /// Returns the log end offsets of a broker's replicas, whether they lead or follow. A damaged
+    /// replica has `None`, and a replica with any other error is omitted. Does not retry.
     ///
     /// # Errors
     /// Fails if the broker does not respond.
@@ -326,6 +342,7 @@ impl<R: Runtime> Client<R> {
             let request = ListOffsetsRequest::default()
                 .with_replica_id(BrokerId(DEBUGGING_REPLICA_ID))
                 .with_topics(topics.collect());
+
             let response = self.request_node(broker, 7, |_| request.clone()).await?;
             for topic in response.topics {
                 let name: Arc<str> = Arc::from(&*topic.name.0);

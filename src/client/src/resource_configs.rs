@@ -102,6 +102,7 @@ impl ConfigResource {
         }
     }
 
+    /// Returns the source that a value has if it is set on this resource itself.
     fn source(&self) -> ConfigSource {
         match self {
             Self::ClusterDefault => ConfigSource::ClusterDefault,
@@ -126,18 +127,22 @@ impl ConfigSource {
 }
 
 impl DescribedConfig {
+    /// Converts a response entry. `own_source` is the source of values that are set on the
+    /// described resource itself.
     fn new(entry: &DescribeConfigsResourceResult, own_source: ConfigSource) -> Self {
         let source = ConfigSource::from_code(entry.config_source);
-        // Kafka gives `log.retention.hours` the source of `log.retention.ms`. Only the synonyms say which key is set.
-        let own_value = match entry.synonyms.as_slice() {
-            [] => (source == own_source).then_some(&entry.value),
-            synonyms => synonyms
-                .iter()
-                .find(|it| {
-                    it.name == entry.name && ConfigSource::from_code(it.source) == own_source
-                })
-                .map(|it| &it.value),
+
+        // Find the value that is set on the resource itself. Use the synonyms if there are any: Kafka gives
+        // `log.retention.hours` the source of `log.retention.ms`, so only the synonyms say which key is set.
+        let own_value = if entry.synonyms.is_empty() {
+            (source == own_source).then_some(&entry.value)
+        } else {
+            let own_synonym = entry.synonyms.iter().find(|synonym| {
+                synonym.name == entry.name && ConfigSource::from_code(synonym.source) == own_source
+            });
+            own_synonym.map(|synonym| &synonym.value)
         };
+
         Self {
             value: entry.value.as_deref().map(str::to_owned),
             source,
@@ -162,7 +167,8 @@ impl<R: Runtime> Client<R> {
         let mut all = self
             .describe_resources(std::slice::from_ref(resource))
             .await?;
-        let found = all.remove(&resource.encoded().1);
+        let (_, name) = resource.encoded();
+        let found = all.remove(&name);
         found.ok_or_else(|| self.missing_from_response(&resource.to_string()))
     }
 
@@ -204,12 +210,15 @@ impl<R: Runtime> Client<R> {
                 .clone()
                 .with_include_documentation(version >= 3 && resources.len() == 1)
         };
+
+        // Only a broker itself can describe its configuration and log levels.
         let response = retry!(self, |client| match first {
             ConfigResource::Broker(id) | ConfigResource::BrokerLoggers(id) => {
                 client.request_node(*id, 4, request).await
             }
             _ => client.request_any(4, request).await,
         });
+
         let mut all = BTreeMap::new();
         for found in response.await?.results {
             let name = found.resource_name.to_string();

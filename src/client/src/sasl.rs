@@ -1,4 +1,8 @@
 //! SASL authentication over Kafka requests (KIP-43, KIP-152, KIP-368).
+//!
+//! [`Connection::authenticate`] selects the mechanism with a SaslHandshake request, and then
+//! exchanges the mechanism's messages in SaslAuthenticate requests. The last response gives the
+//! lifetime of the session.
 
 use std::time::Duration;
 
@@ -56,12 +60,21 @@ impl SaslCredentials {
     }
 }
 
+/// The broker's response to one SASL message.
+struct SaslReply {
+    /// The server's next message.
+    bytes: Vec<u8>,
+    /// The session lifetime, or `None` if it is unlimited.
+    lifetime: Option<Duration>,
+}
+
 impl<S: Stream> Connection<S> {
     /// Returns the listener's SASL mechanisms, or `None` if it does not use SASL. Must be called before any
     /// authentication, and the connection must not be used again.
     pub(crate) async fn probe_sasl_mechanisms(&mut self) -> Option<Vec<String>> {
         let version = self.version::<SaslHandshakeRequest>(1).ok()?;
-        // No listener offers the empty mechanism. One without SASL responds with ILLEGAL_SASL_STATE instead.
+        // Request the empty mechanism, which no listener offers. A listener with SASL then lists
+        // its mechanisms, and a listener without SASL responds with ILLEGAL_SASL_STATE.
         let response = self
             .call(version, &SaslHandshakeRequest::default())
             .await
@@ -86,20 +99,20 @@ impl<S: Stream> Connection<S> {
                 self.addr()
             )
         })?;
+
         match sasl {
             SaslCredentials::Plain { user, password } => {
                 let message = format!("\0{user}\0{}", password.0);
-                Ok(self.sasl_authenticate(message.into_bytes()).await?.1)
+                Ok(self.sasl_authenticate(message.into_bytes()).await?.lifetime)
             }
             SaslCredentials::OAuthBearer(token) => {
-                let (response, lifetime) = self
-                    .sasl_authenticate(client_first_bearer(&token.0).into_bytes())
-                    .await?;
-                if response.is_empty() {
-                    return Ok(lifetime);
+                let message = client_first_bearer(&token.0);
+                let reply = self.sasl_authenticate(message.into_bytes()).await?;
+                if reply.bytes.is_empty() {
+                    return Ok(reply.lifetime);
                 }
                 // The server sent an error challenge. It expects a single 0x01 byte and then fails the authentication.
-                Ok(self.sasl_authenticate(vec![1]).await?.1)
+                Ok(self.sasl_authenticate(vec![1]).await?.lifetime)
             }
             SaslCredentials::Scram {
                 mechanism,
@@ -122,15 +135,20 @@ impl<S: Stream> Connection<S> {
         }
     }
 
-    /// Runs a SCRAM exchange. `derives_key` says that computing the proof takes long.
+    /// Runs a SCRAM exchange (RFC 5802). `derives_key` says that the proof needs the slow key
+    /// derivation.
     async fn scram(
         &mut self,
         mut exchange: ClientExchange,
         derives_key: bool,
     ) -> Result<Option<Duration>, Error> {
-        let (challenge, _) = self
+        // Send the user name and nonce, and receive the salt and iteration count.
+        let challenge = self
             .sasl_authenticate(exchange.first().into_bytes())
-            .await?;
+            .await?
+            .bytes;
+
+        // Compute the proof. The broker chooses the cost of the key derivation, so that runs off this task.
         let client_final = move || (exchange.client_final(&challenge), exchange);
         let (proof, exchange) = if derives_key {
             S::offload(client_final).await
@@ -138,12 +156,13 @@ impl<S: Stream> Connection<S> {
             client_final()
         };
         let proof = proof.map_err(|reason| self.sasl_error(reason))?;
-        let (last, lifetime) = self.sasl_authenticate(proof.into_bytes()).await?;
+        let server_final = self.sasl_authenticate(proof.into_bytes()).await?;
+
         // Verify the server signature, which proves that the server also knows the credentials.
         exchange
-            .finish(&last)
+            .finish(&server_final.bytes)
             .map_err(|reason| self.sasl_error(reason))?;
-        Ok(lifetime)
+        Ok(server_final.lifetime)
     }
 
     fn sasl_error(&self, reason: impl std::fmt::Display) -> Error {
@@ -153,10 +172,8 @@ impl<S: Stream> Connection<S> {
         }
     }
 
-    async fn sasl_authenticate(
-        &mut self,
-        message: Vec<u8>,
-    ) -> Result<(Vec<u8>, Option<Duration>), Error> {
+    /// Sends one SASL message, and returns the broker's reply.
+    async fn sasl_authenticate(&mut self, message: Vec<u8>) -> Result<SaslReply, Error> {
         let request = SaslAuthenticateRequest::default().with_auth_bytes(message.into());
         let version = self.version::<SaslAuthenticateRequest>(2)?;
         let response = self.call(version, &request).await?;
@@ -164,9 +181,12 @@ impl<S: Stream> Connection<S> {
         Error::check(response.error_code, error_message, || {
             format!("authenticating to {}", self.addr())
         })?;
+
         self.token_owner = token_owner(&response).map(str::to_owned);
-        let lifetime = u64::try_from(response.session_lifetime_ms).unwrap_or(0);
-        let lifetime = (lifetime > 0).then(|| Duration::from_millis(lifetime));
-        Ok((response.auth_bytes.to_vec(), lifetime))
+        let lifetime_ms = u64::try_from(response.session_lifetime_ms).unwrap_or(0);
+        Ok(SaslReply {
+            bytes: response.auth_bytes.to_vec(),
+            lifetime: (lifetime_ms > 0).then(|| Duration::from_millis(lifetime_ms)),
+        })
     }
 }

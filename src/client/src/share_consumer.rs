@@ -1,4 +1,11 @@
 //! A member of a share group (KIP-932).
+//!
+//! Heartbeats to the group coordinator give the member its partitions. The member then has one
+//! share session, on its own connection, with each leader of those partitions. A fetch acquires
+//! records: the leader locks them for this member until the member acknowledges them or the lock
+//! expires. [`ShareConsumer::poll`] fetches from one leader at a time.
+//! [`ShareConsumer::acknowledge`] only collects the outcomes, and [`ShareConsumer::commit`] sends
+//! each to the session that holds the lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,11 +24,14 @@ use crate::{Client, Connection, Error, ErrorCode, Record, Runtime};
 
 /// The version with a strict record limit and lock renewal, from Kafka 4.2.
 const VERSION: i16 = 2;
-/// The wait for records at a single leader, and for one turn of several leaders.
+/// The time for which a fetch waits for records if there is only one leader.
 const FETCH_WAIT: Duration = Duration::from_millis(500);
+/// The total wait of one round of fetches if there are several leaders.
 const TURN_WAIT: Duration = Duration::from_millis(100);
 const FETCH_BYTES_MAX: i32 = 4 << 20;
 const DECODED_BYTES_MAX: usize = 256 << 20;
+/// The acquire mode in which a broker acquires no more than `max_records`.
+const ACQUIRE_MODE_RECORD_LIMIT: i8 = 1;
 
 /// What becomes of a delivered record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,12 +57,14 @@ pub struct ShareRecord {
     pub delivery_count: i16,
     /// The record.
     pub record: Record,
-    /// The broker that holds the lock, and the topic's ID.
-    source: (i32, Uuid),
-    /// The number of the fetch that acquired it.
+    /// The ID of the broker that holds the lock.
+    leader: i32,
+    topic_id: Uuid,
+    /// The number of the fetch that acquired the record.
     fetch: u64,
 }
 
+/// A topic ID and a partition index.
 type PartitionId = (Uuid, i32);
 /// Acknowledgement types by partition and offset.
 type Acknowledgements = BTreeMap<PartitionId, BTreeMap<i64, i8>>;
@@ -60,11 +72,21 @@ type Acknowledgements = BTreeMap<PartitionId, BTreeMap<i64, i8>>;
 /// A share session, which has its own connection.
 struct Session<R: Runtime> {
     connection: Connection<R::Stream>,
+    /// The epoch of the session's next request. Epoch 0 opens the session.
     epoch: i32,
+    /// The partitions that the broker has in the session.
     partitions: BTreeSet<PartitionId>,
-    /// The number of its first fetch, and of the last fetch before a failed acknowledgement in each partition.
+    /// The number of the session's first fetch.
     first_fetch: u64,
+    /// For each partition in which an acknowledgement has failed, the number of the last fetch before that failure.
     failed_after: BTreeMap<PartitionId, u64>,
+}
+
+impl<R: Runtime> Session<R> {
+    /// Advances the epoch, which wraps around to 1.
+    fn advance_epoch(&mut self) {
+        self.epoch = self.epoch % i32::MAX + 1;
+    }
 }
 
 /// A consumer that shares a topic's records with the other members of its group, like a worker on a queue.
@@ -86,41 +108,58 @@ struct Session<R: Runtime> {
 pub struct ShareConsumer<R: Runtime> {
     /// The approximate memory for the records of one poll, 256 MiB by default. Further acquired records are released.
     pub poll_bytes_max: usize,
-    /// Asks that this consumer's records are not archived at the delivery limit, unless the group has a dead-letter
-    /// topic. It then gets only committed records, whatever the group's isolation level.
-    /// Apache Kafka ignores this, as [`SharePollReport::is_limit_waived`] shows.
+    /// Whether to ask that this consumer's records are not archived at the delivery limit, unless
+    /// the group has a dead-letter topic. The consumer then gets only committed records, whatever
+    /// the group's isolation level. Apache Kafka ignores this, as
+    /// [`SharePollReport::is_limit_waived`] shows.
     pub waives_delivery_limit: bool,
     /// Asks the leaders not to skip deleted records before [`Self::pass_gap`]. The caller must use [`Self::poll_once`],
     /// and read [`SharePollReport::gaps`]. Apache Kafka ignores this.
     pub stops_at_gaps: bool,
+    /// The gaps that the caller has passed with [`Self::pass_gap`].
     reported_gaps: BTreeMap<PartitionId, m::ShareGap>,
     decoder: ShareDecoder,
     client: Client<R>,
     /// The next heartbeat, with the member's ID and epoch.
     heartbeat: m::ShareGroupHeartbeatRequest,
     heartbeat_due: Duration,
-    /// The leader of the last fetch, and the number of fetches since the last with records.
+    /// The leader of the last fetch.
     last_leader: i32,
+    /// The number of fetches since the last fetch that acquired records.
     empty_fetches: usize,
+    /// The number of fetches so far, which is also the number of the last fetch.
     fetches: u64,
     lock_duration: Duration,
+    /// The topic ID that was passed to [`Self::read_whole_topic`].
     whole_topic: Option<Uuid>,
     assigned: Vec<m::TopicIdPartitions>,
+    /// The topic names by topic ID.
     names: BTreeMap<Uuid, Arc<str>>,
+    /// The share sessions by leader ID. A session is removed while it is in use, so a failed or cancelled request ends it.
     sessions: BTreeMap<i32, Session<R>>,
+    /// The records that have been fetched and not yet returned.
     received: Vec<ShareRecord>,
+    /// The acknowledgements for the next commit, by leader ID.
     unsent: BTreeMap<i32, Acknowledgements>,
 }
 
+/// Converts acknowledgements to the topics of a request.
 fn topics_of(acknowledgements: Acknowledgements) -> Vec<m::AcknowledgeTopic> {
     let mut topics = BTreeMap::<_, Vec<_>>::new();
     for ((topic, partition_index), types) in acknowledgements {
+        // Consecutive offsets with the same type form one batch.
         let types = Vec::from_iter(types);
-        let runs = types.chunk_by(|a, b| (a.0 + 1, a.1) == *b);
-        let batches = runs.map(|run| m::AcknowledgementBatch {
-            first_offset: run[0].0,
-            last_offset: run[run.len() - 1].0,
-            acknowledge_types: vec![run[0].1],
+        let runs = types.chunk_by(|(offset, kind), (next_offset, next_kind)| {
+            offset + 1 == *next_offset && kind == next_kind
+        });
+        let batches = runs.map(|run| {
+            let (first_offset, kind) = run[0];
+            let (last_offset, _) = run[run.len() - 1];
+            m::AcknowledgementBatch {
+                first_offset,
+                last_offset,
+                acknowledge_types: vec![kind],
+            }
         });
         topics
             .entry(topic)
@@ -130,6 +169,7 @@ fn topics_of(acknowledgements: Acknowledgements) -> Vec<m::AcknowledgeTopic> {
                 acknowledgement_batches: batches.collect(),
             });
     }
+
     topics
         .into_iter()
         .map(|(topic_id, partitions)| m::AcknowledgeTopic {
@@ -180,9 +220,11 @@ impl<R: Runtime> ShareConsumer<R> {
         }
     }
 
-    /// Commits, and returns up to `records_max` records, or none after about `wait`. It asks the leaders in turn, and so never
-    /// acquires a record that it does not return, which would use up one of its deliveries. A leader that hangs therefore delays it
-    /// by up to the client's timeout.
+    /// Commits, and returns up to `records_max` records, or none after about `wait`.
+    ///
+    /// The consumer fetches from the leaders in turn, so that it never acquires a record that it
+    /// does not return. That would use up one of the record's deliveries. A leader that hangs
+    /// therefore delays the poll by up to the client's timeout.
     ///
     /// # Errors
     /// Like [`commit`](Self::commit), or access is denied, or no retry succeeded within the client's timeout.
@@ -196,13 +238,18 @@ impl<R: Runtime> ShareConsumer<R> {
         loop {
             self.decoder.report.clear();
             Box::pin(self.commit()).await?;
+
             match Box::pin(self.fetch(records_max, FETCH_WAIT)).await {
                 Err(error) if self.received.is_empty() => {
                     backoff.wait(&mut self.client, error).await?
                 }
+                // Nothing has arrived yet. The fetch succeeded, so the time limit for retries
+                // starts again.
                 Ok(_) if self.received.is_empty() && self.client.runtime.now() < deadline => {
                     backoff = Backoff::new(&self.client)
                 }
+                // The wait is over, or there are records. Records are returned even if another
+                // partition has failed.
                 _ => {
                     return Ok(std::mem::take(&mut self.received));
                 }
@@ -222,11 +269,14 @@ impl<R: Runtime> ShareConsumer<R> {
     ) -> Result<Vec<ShareRecord>, Error> {
         self.decoder.report.clear();
         for asked in 1_usize.. {
-            let leaders = match records_max {
-                0 => Box::pin(self.send_due_heartbeat()).await.map(|()| 0),
-                _ => Box::pin(self.fetch(records_max, wait)).await,
+            let leaders = if records_max == 0 {
+                Box::pin(self.send_due_heartbeat()).await.map(|()| 0)
+            } else {
+                Box::pin(self.fetch(records_max, wait)).await
             };
             let leaders = leaders.inspect_err(|error| self.client.invalidate(error));
+
+            // Return any records even if the fetch has also failed.
             if !self.received.is_empty() || asked >= leaders? {
                 break;
             }
@@ -272,11 +322,14 @@ impl<R: Runtime> ShareConsumer<R> {
     /// Acknowledging such a record can fail the commit of its whole partition. Right after a commit, `false` means that
     /// the record's acknowledgement has succeeded.
     pub fn is_lock_lost(&self, record: &ShareRecord) -> bool {
-        let partition = (record.source.1, record.partition);
-        self.sessions.get(&record.source.0).is_none_or(|session| {
-            let failed_after = session.failed_after.get(&partition);
-            record.fetch < session.first_fetch || failed_after.is_some_and(|it| record.fetch <= *it)
-        })
+        let Some(session) = self.sessions.get(&record.leader) else {
+            return true;
+        };
+        let is_from_earlier_session = record.fetch < session.first_fetch;
+        let failed_after = session
+            .failed_after
+            .get(&(record.topic_id, record.partition));
+        is_from_earlier_session || failed_after.is_some_and(|fetch| record.fetch <= *fetch)
     }
 
     /// Returns whether the group has given this member any partition.
@@ -286,9 +339,9 @@ impl<R: Runtime> ShareConsumer<R> {
 
     /// Adds an acknowledgement to the next commit.
     pub fn acknowledge(&mut self, record: &ShareRecord, outcome: AcknowledgeType) {
-        let partitions = self.unsent.entry(record.source.0).or_default();
+        let partitions = self.unsent.entry(record.leader).or_default();
         partitions
-            .entry((record.source.1, record.partition))
+            .entry((record.topic_id, record.partition))
             .or_default()
             .insert(record.record.offset, outcome as i8);
     }
@@ -299,6 +352,7 @@ impl<R: Runtime> ShareConsumer<R> {
     /// A lock has expired, or was lost with its connection or leader. Some of the records may then be delivered again. The consumer
     /// remains usable.
     pub async fn commit(&mut self) -> Result<(), Error> {
+        // Send to every leader, and return the first error.
         let mut result = Ok(());
         while let Some((node, acknowledgements)) = self.unsent.pop_first() {
             result = result.and(self.send_acknowledgements(node, acknowledgements).await);
@@ -312,13 +366,18 @@ impl<R: Runtime> ShareConsumer<R> {
     /// Like [`commit`](Self::commit).
     pub async fn close(mut self) -> Result<(), Error> {
         let committed = Box::pin(self.commit()).await;
+
+        // Closing the sessions' connections releases the remaining records.
         self.sessions.clear();
+
+        // An epoch of -1 leaves the group. If the heartbeat fails, the membership expires instead.
         self.heartbeat.member_epoch = -1;
-        // Otherwise the session expires.
         _ = Box::pin(self.send_heartbeat()).await;
         committed
     }
 
+    /// Converts an error code to a result that names the group, and the missing permission if
+    /// access is denied.
     fn check(&self, code: i16, message: &Option<Arc<str>>) -> Result<(), Error> {
         Error::check(code, message.as_deref(), || {
             format!("share group {}", self.heartbeat.group_id)
@@ -338,6 +397,7 @@ impl<R: Runtime> ShareConsumer<R> {
         Ok(())
     }
 
+    /// Sends a heartbeat, and applies the new epoch and assignment.
     async fn send_heartbeat(&mut self) -> Result<(), Error> {
         let request = &self.heartbeat;
         let response = self
@@ -345,25 +405,32 @@ impl<R: Runtime> ShareConsumer<R> {
             .request_coordinator(&request.group_id, 1, |_| Flexible(request.clone()))
             .await?
             .0;
-        let removed = [
-            ErrorCode::UnknownMemberId,
-            ErrorCode::FencedMemberEpoch,
-            ErrorCode::GroupIdNotFound,
-        ]
-        .map(|it| it.code());
-        if request.member_epoch <= 0 || !removed.contains(&response.error_code) {
+
+        // A member that the group has removed rejoins with its next heartbeat, so that is not an error.
+        let is_removed = request.member_epoch > 0
+            && matches!(
+                ErrorCode::try_from_code(response.error_code),
+                Some(
+                    ErrorCode::UnknownMemberId
+                        | ErrorCode::FencedMemberEpoch
+                        | ErrorCode::GroupIdNotFound
+                )
+            );
+        if !is_removed {
             self.check(response.error_code, &response.error_message)?;
         }
+
         if self.whole_topic.is_some() {
-            // An added partition need not change this member's assignment.
+            // Refresh the metadata, because an added partition need not change this member's
+            // assignment.
             self.client.clear_cache();
         }
+
         self.heartbeat.member_epoch = response.member_epoch.max(0);
         self.heartbeat_due = self.client.runtime.now()
             + Duration::from_millis(response.heartbeat_interval_ms.max(0) as u64);
-        if let Some(assignment) = response
-            .assignment
-            .filter(|it| it.topic_partitions != self.assigned)
+        if let Some(assignment) = response.assignment
+            && assignment.topic_partitions != self.assigned
         {
             self.assigned = assignment.topic_partitions;
             self.client.clear_cache();
@@ -377,23 +444,37 @@ impl<R: Runtime> ShareConsumer<R> {
         for name in self.heartbeat.subscribed_topic_names.iter().flatten() {
             let topic = self.client.topic(name).await?;
             self.names.insert(topic.id, name.clone());
+
+            // A different ID means that the topic has been recreated.
             if self.whole_topic.is_some_and(|id| id != topic.id) {
                 self.check(ErrorCode::UnknownTopicId.code(), &None)?;
             }
-            let assigned = self.assigned.iter().filter(|it| it.topic_id == topic.id);
-            let indexes: Vec<&i32> = match self.whole_topic {
-                Some(_) => topic.partitions.iter().map(|it| &it.index).collect(),
-                None => assigned.flat_map(|it| &it.partitions).collect(),
+
+            let indexes: Vec<&i32> = if self.whole_topic.is_some() {
+                topic
+                    .partitions
+                    .iter()
+                    .map(|partition| &partition.index)
+                    .collect()
+            } else {
+                let assigned = self
+                    .assigned
+                    .iter()
+                    .filter(|assigned| assigned.topic_id == topic.id);
+                assigned.flat_map(|assigned| &assigned.partitions).collect()
             };
             for index in indexes {
-                match topic.partition(*index).and_then(|it| it.leader) {
-                    Some(leader) => {
-                        _ = leaders
-                            .entry(leader)
-                            .or_default()
-                            .insert((topic.id, *index))
-                    }
-                    None => self.client.clear_cache(),
+                if let Some(leader) = topic
+                    .partition(*index)
+                    .and_then(|partition| partition.leader)
+                {
+                    leaders
+                        .entry(leader)
+                        .or_default()
+                        .insert((topic.id, *index));
+                } else {
+                    // Skip the partition, and look for its leader again at the next fetch.
+                    self.client.clear_cache();
                 }
             }
         }
@@ -404,21 +485,25 @@ impl<R: Runtime> ShareConsumer<R> {
     async fn fetch(&mut self, records_max: usize, wait_max: Duration) -> Result<usize, Error> {
         self.send_due_heartbeat().await?;
         let leaders = self.leaders().await?;
-        let Some((&node, partitions)) = leaders
-            .iter()
-            .find(|it| *it.0 > self.last_leader)
-            .or(leaders.first_key_value())
-        else {
+
+        // Take the leaders in turn, in the order of their IDs.
+        let next_leader = leaders.iter().find(|(id, _)| **id > self.last_leader);
+        let Some((&node, partitions)) = next_leader.or(leaders.first_key_value()) else {
             self.client.runtime.sleep(FETCH_WAIT).await;
             return Ok(0);
         };
         self.fetches += 1;
-        (self.last_leader, self.empty_fetches) = (node, self.empty_fetches + 1);
+        self.last_leader = node;
+        self.empty_fetches += 1;
+
+        // Waiting at one leader delays the records of the others. With several leaders, wait only after a whole round has
+        // found nothing, and then only briefly.
         let wait = match leaders.len() {
             1 => FETCH_WAIT,
             count if self.empty_fetches <= count => Duration::ZERO,
             count => TURN_WAIT / count as u32,
         };
+
         let session = self
             .send_fetch(node, partitions.clone(), records_max, wait.min(wait_max))
             .await?;
@@ -426,6 +511,8 @@ impl<R: Runtime> ShareConsumer<R> {
         Ok(leaders.len())
     }
 
+    /// Sends a ShareFetch request to `node`, opening a session if there is none. Returns the
+    /// session, which the caller passes to [`Self::receive`].
     async fn send_fetch(
         &mut self,
         node: i32,
@@ -443,11 +530,11 @@ impl<R: Runtime> ShareConsumer<R> {
                 failed_after: BTreeMap::new(),
             },
         };
-        if session
+
+        let version = session
             .connection
-            .version::<Flexible<m::ShareFetchRequest>>(VERSION)?
-            < VERSION
-        {
+            .version::<Flexible<m::ShareFetchRequest>>(VERSION)?;
+        if version < VERSION {
             return Err(Error::Usage(
                 "share groups need Kafka 4.2 or later".to_owned(),
             ));
@@ -456,6 +543,18 @@ impl<R: Runtime> ShareConsumer<R> {
             .runtime
             .reauthenticate(&mut session.connection)
             .await?;
+
+        // The request lists only the partitions that are added to the session or removed from it.
+        let added = partitions
+            .difference(&session.partitions)
+            .map(|partition| (*partition, BTreeMap::new()));
+        let forgotten = session
+            .partitions
+            .difference(&partitions)
+            .map(|&(topic_id, index)| m::TopicIdPartitions {
+                topic_id,
+                partitions: vec![index],
+            });
         let max_records = records_max.clamp(1, self.decoder.records_max) as i32;
         let request = m::ShareFetchRequest {
             group_id: Some(self.heartbeat.group_id.clone()),
@@ -466,36 +565,27 @@ impl<R: Runtime> ShareConsumer<R> {
             max_bytes: FETCH_BYTES_MAX,
             max_records,
             batch_size: max_records,
-            share_acquire_mode: 1,
+            share_acquire_mode: ACQUIRE_MODE_RECORD_LIMIT,
             is_renew_ack: false,
             waive_delivery_limit: self.waives_delivery_limit.then_some(true),
             reported_gaps: self
                 .stops_at_gaps
                 .then(|| self.reported_gaps.values().copied().collect()),
-            topics: topics_of(
-                partitions
-                    .difference(&session.partitions)
-                    .map(|it| (*it, BTreeMap::new()))
-                    .collect(),
-            ),
-            forgotten_topics_data: session
-                .partitions
-                .difference(&partitions)
-                .map(|&(topic_id, index)| m::TopicIdPartitions {
-                    topic_id,
-                    partitions: vec![index],
-                })
-                .collect(),
+            topics: topics_of(added.collect()),
+            forgotten_topics_data: forgotten.collect(),
         };
         session
             .connection
             .send(VERSION, &Flexible(request), FETCH_WAIT)
             .await?;
-        (session.partitions, session.epoch) = (partitions, session.epoch % i32::MAX + 1);
+
+        session.partitions = partitions;
+        session.advance_epoch();
         Ok(session)
     }
 
-    /// Receives a session's fetch response, and keeps the session unless that fails as a whole.
+    /// Receives a session's fetch response and decodes its records. Keeps the session unless the
+    /// whole response is an error.
     async fn receive(&mut self, node: i32, mut session: Session<R>) -> Result<(), Error> {
         let response = session
             .connection
@@ -504,26 +594,33 @@ impl<R: Runtime> ShareConsumer<R> {
             .0;
         self.check(response.error_code, &response.error_message)?;
         self.sessions.insert(node, session);
+
         self.lock_duration =
             Duration::from_millis(response.acquisition_lock_timeout_ms.max(0) as u64);
         let report = &mut self.decoder.report;
         report.is_limit_waived = response.is_delivery_limit_waived;
         report.may_skip_gaps |= response.gaps.is_none();
         report.gaps.extend(response.gaps.into_iter().flatten());
+
+        // Decode every partition even after an error, because the others' records are already
+        // acquired.
         self.decoder.batches.begin_poll(self.poll_bytes_max);
         let mut result = Ok(());
         for topic in response.responses {
             for partition in topic.partitions {
-                result = result.and(self.decode((node, topic.topic_id), partition).await);
+                result = result.and(self.decode(node, topic.topic_id, partition).await);
             }
         }
         self.decoder.end_fetch(self.received.len());
         result.inspect_err(|_| self.client.clear_cache())
     }
 
+    /// Adds one partition's acquired records to `received`, and queues acknowledgements for the
+    /// offsets without a record.
     async fn decode(
         &mut self,
-        source: (i32, Uuid),
+        leader: i32,
+        topic_id: Uuid,
         found: m::ShareFetchedPartition,
     ) -> Result<(), Error> {
         self.check(found.error_code, &found.error_message)?;
@@ -531,7 +628,8 @@ impl<R: Runtime> ShareConsumer<R> {
             return Ok(());
         }
         self.empty_fetches = 0;
-        let topic = self.names.get(&source.1).cloned().unwrap_or_default();
+
+        let topic = self.names.get(&topic_id).cloned().unwrap_or_default();
         let partition = found.partition_index;
         let decoded = self.decoder.decode::<R::Stream>(&topic, found).await?;
         for (record, delivery_count) in decoded.records {
@@ -540,20 +638,24 @@ impl<R: Runtime> ShareConsumer<R> {
                 partition,
                 delivery_count,
                 record,
-                source,
+                leader,
+                topic_id,
                 fetch: self.fetches,
             });
         }
+
         if !decoded.outcomes.is_empty() {
-            let partitions = self.unsent.entry(source.0).or_default();
+            let partitions = self.unsent.entry(leader).or_default();
             partitions
-                .entry((source.1, partition))
+                .entry((topic_id, partition))
                 .or_default()
                 .extend(decoded.outcomes);
         }
         Ok(())
     }
 
+    /// Sends a ShareAcknowledge request to `node`. Fails if the session that acquired the records
+    /// has ended.
     async fn send_acknowledgements(
         &mut self,
         node: i32,
@@ -562,6 +664,7 @@ impl<R: Runtime> ShareConsumer<R> {
         let Some(mut session) = self.sessions.remove(&node) else {
             return self.check(ErrorCode::ShareSessionNotFound.code(), &None);
         };
+
         let request = m::ShareAcknowledgeRequest {
             group_id: Some(self.heartbeat.group_id.clone()),
             member_id: Some(self.heartbeat.member_id.clone()),
@@ -569,7 +672,7 @@ impl<R: Runtime> ShareConsumer<R> {
             is_renew_ack: acknowledgements
                 .values()
                 .flat_map(BTreeMap::values)
-                .any(|it| *it == AcknowledgeType::Renew as i8),
+                .any(|kind| *kind == AcknowledgeType::Renew as i8),
             topics: topics_of(acknowledgements),
         };
         self.client
@@ -578,18 +681,28 @@ impl<R: Runtime> ShareConsumer<R> {
             .await?;
         let response = session.connection.call(VERSION, &Flexible(request)).await?;
         self.check(response.error_code, &response.error_message)?;
-        session.epoch = session.epoch % i32::MAX + 1;
+        session.advance_epoch();
+
+        // Remember the partitions that have failed, for `is_lock_lost`.
         for topic in &response.responses {
-            for failed in topic.partitions.iter().filter(|it| it.error_code != 0) {
+            for failed in topic
+                .partitions
+                .iter()
+                .filter(|partition| partition.error_code != 0)
+            {
                 let partition = (topic.topic_id, failed.partition_index);
                 session.failed_after.insert(partition, self.fetches);
             }
         }
         self.sessions.insert(node, session);
-        response
+
+        for partition in response
             .responses
             .iter()
-            .flat_map(|it| &it.partitions)
-            .try_for_each(|it| self.check(it.error_code, &it.error_message))
+            .flat_map(|topic| &topic.partitions)
+        {
+            self.check(partition.error_code, &partition.error_message)?;
+        }
+        Ok(())
     }
 }

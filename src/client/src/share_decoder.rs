@@ -29,6 +29,7 @@ pub struct SharePollReport {
 }
 
 impl SharePollReport {
+    /// Clears the lists before a poll. The flags keep their values.
     pub(crate) fn clear(&mut self) {
         self.acquired.clear();
         self.undecodable.clear();
@@ -36,6 +37,7 @@ impl SharePollReport {
     }
 }
 
+/// The result of decoding one partition's acquired offsets.
 #[derive(Default)]
 pub(crate) struct DecodedPartition {
     /// The records with their delivery counts.
@@ -44,11 +46,14 @@ pub(crate) struct DecodedPartition {
     pub(crate) outcomes: Vec<(i64, i8)>,
 }
 
+/// A share consumer's decoding state.
 pub(crate) struct ShareDecoder {
     pub(crate) batches: Decoder,
     pub(crate) report: SharePollReport,
-    /// The most records to acquire, at least 1. It shrinks when some are released unread, which costs them a delivery.
+    /// The most records to acquire, at least 1. The limit shrinks when records are released unread,
+    /// which costs each of them a delivery.
     pub(crate) records_max: usize,
+    /// Whether the current fetch has released records unread.
     has_released: bool,
 }
 
@@ -64,6 +69,7 @@ impl ShareDecoder {
 
     /// Adapts [`Self::records_max`] after a fetch of which `decoded` records were returned.
     pub(crate) fn end_fetch(&mut self, decoded: usize) {
+        // Shrink the limit to what fitted in the poll's memory, or else let it grow.
         let next = if std::mem::take(&mut self.has_released) {
             decoded
         } else {
@@ -72,6 +78,8 @@ impl ShareDecoder {
         self.records_max = next.clamp(1, ACQUIRED_MAX);
     }
 
+    /// Decodes the acquired records of one partition, and decides the acknowledgement of each
+    /// offset that yields no record.
     pub(crate) async fn decode<S: Stream>(
         &mut self,
         topic: &str,
@@ -79,22 +87,28 @@ impl ShareDecoder {
     ) -> Result<DecodedPartition, Error> {
         let partition = found.partition_index;
         let mut counts = delivery_counts(&found.acquired_records);
-        self.report
-            .acquired
-            .extend(found.acquired_records.into_iter().map(|it| (partition, it)));
+        self.report.acquired.extend(
+            found
+                .acquired_records
+                .into_iter()
+                .map(|range| (partition, range)),
+        );
+
         let batches = found.records.0.pop().unwrap_or_default();
         let reader =
             PartitionReader::selecting(partition, batches, counts.keys().copied().collect());
         let (records, undecodable, next_offset) =
             match self.batches.decode::<S>(topic, reader).await {
-                Ok(it) => (it.records, it.undecodable, it.next_offset),
+                Ok(reader) => (reader.records, reader.undecodable, reader.next_offset),
                 Err(error) if self.batches.queue.is_none() => return Err(error),
-                Err(error) => (
-                    Vec::new(),
-                    Vec::from_iter(corrupt_record(partition, &counts, &error)),
-                    i64::MIN,
-                ),
+                // With limited decoding, a corrupt batch does not fail the poll. All its offsets count as unread.
+                Err(error) => {
+                    let rejected = Vec::from_iter(corrupt_record(partition, &counts, &error));
+                    (Vec::new(), rejected, i64::MIN)
+                }
             };
+
+        // Return the decoded records, and reject the undecodable ones.
         let mut decoded = DecodedPartition::default();
         for record in records {
             let count = counts.remove(&record.offset).unwrap_or(1);
@@ -105,6 +119,8 @@ impl ShareDecoder {
             decoded.outcomes.push((record.offset, Reject as i8));
             self.report.undecodable.push(record);
         }
+
+        // Release the remaining offsets that the reader did not reach. The others have no record.
         for offset in counts.into_keys() {
             let is_unread = offset >= next_offset;
             self.has_released |= is_unread;
@@ -116,15 +132,17 @@ impl ShareDecoder {
     }
 }
 
+/// Returns the delivery count of each acquired offset, for at most [`ACQUIRED_MAX`] offsets.
 fn delivery_counts(acquired: &[AcquiredRecords]) -> BTreeMap<i64, i16> {
-    let counts = acquired.iter().flat_map(|it| {
-        (it.first_offset..=it.last_offset).map(|offset| (offset, it.delivery_count))
+    let counts = acquired.iter().flat_map(|range| {
+        (range.first_offset..=range.last_offset).map(|offset| (offset, range.delivery_count))
     });
     counts.take(ACQUIRED_MAX).collect()
 }
 
-/// Returns the record to reject for a corrupt batch. The damage may have happened in transit, and need not concern all
-/// acquired offsets, so that is only one that was redelivered alone.
+/// Returns the record to reject for a corrupt batch. A record is rejected only if it was
+/// redelivered alone, because the damage may have happened in transit, and need not concern all
+/// acquired offsets.
 fn corrupt_record(
     partition: i32,
     counts: &BTreeMap<i64, i16>,

@@ -14,6 +14,7 @@ use crate::{Client, Committed, Error, Group, GroupMember, GroupType, Position, R
 pub type ShareOffsets = BTreeMap<Position, m::SharePartitionOffsets>;
 
 impl<R: Runtime> Client<R> {
+    /// Describes a share group.
     pub(crate) async fn describe_share_group(&mut self, group: &str) -> Result<Group, Error> {
         let request = |_| {
             Flexible(m::ShareGroupDescribeRequest {
@@ -30,15 +31,16 @@ impl<R: Runtime> Client<R> {
         Error::check(found.error_code, found.error_message.as_deref(), || {
             format!("group {group}")
         })?;
-        let members = found.members.into_iter().map(|it| GroupMember {
-            id: it.member_id.to_string(),
-            client_id: it.client_id.to_string(),
-            host: it.client_host.to_string(),
-            assigned: it
+
+        let members = found.members.into_iter().map(|member| GroupMember {
+            id: member.member_id.to_string(),
+            client_id: member.client_id.to_string(),
+            host: member.client_host.to_string(),
+            assigned: member
                 .assignment
                 .topic_partitions
                 .into_iter()
-                .flat_map(|of| partitions_of(&of.topic_name, of.partitions))
+                .flat_map(|topic| partitions_of(&topic.topic_name, topic.partitions))
                 .collect(),
         });
         Ok(Group {
@@ -67,42 +69,42 @@ impl<R: Runtime> Client<R> {
         Error::check(found.error_code, found.error_message.as_deref(), || {
             format!("group {group}")
         })?;
-        let mut sources = BTreeMap::<_, Vec<_>>::new();
-        for part in found
-            .topology
-            .and_then(|it| it.subtopologies)
-            .into_iter()
-            .flatten()
-        {
-            let names = Vec::from_iter(
-                part.source_topics
-                    .iter()
-                    .chain(part.repartition_source_topics.iter().map(|it| &it.name))
-                    .map(|it| &**it),
-            );
+
+        // A task is a subtopology ID and a partition index. It reads that partition of each of the subtopology's source topics.
+        let mut sources_by_task = BTreeMap::<_, Vec<_>>::new();
+        let subtopologies = found.topology.and_then(|topology| topology.subtopologies);
+        for subtopology in subtopologies.unwrap_or_default() {
+            let repartition_topics = subtopology
+                .repartition_source_topics
+                .iter()
+                .map(|topic| &topic.name);
+            let source_topics = subtopology.source_topics.iter().chain(repartition_topics);
+            let names: Vec<&str> = source_topics.map(|name| &**name).collect();
+
             for topic in self.metadata(Some(&names), false).await?.topics.values() {
-                topic.partitions.iter().for_each(|it| {
-                    sources
-                        .entry((part.subtopology_id.clone(), it.index))
+                for partition in &topic.partitions {
+                    let task = (subtopology.subtopology_id.clone(), partition.index);
+                    sources_by_task
+                        .entry(task)
                         .or_default()
-                        .push((topic.name.clone(), it.index))
-                });
+                        .push((topic.name.clone(), partition.index));
+                }
             }
         }
-        let members = found.members.into_iter().map(|it| {
-            let tasks = it.assignment.active_tasks.iter().flat_map(|ids| {
-                ids.partitions
-                    .iter()
-                    .map(|index| (ids.subtopology_id.clone(), *index))
-            });
+
+        let members = found.members.into_iter().map(|member| {
+            let mut assigned = Vec::new();
+            for tasks in &member.assignment.active_tasks {
+                for index in &tasks.partitions {
+                    let task = (tasks.subtopology_id.clone(), *index);
+                    assigned.extend(sources_by_task.remove(&task).unwrap_or_default());
+                }
+            }
             GroupMember {
-                id: it.member_id.to_string(),
-                client_id: it.client_id.to_string(),
-                host: it.client_host.to_string(),
-                assigned: tasks
-                    .filter_map(|task| sources.remove(&task))
-                    .flatten()
-                    .collect(),
+                id: member.member_id.to_string(),
+                client_id: member.client_id.to_string(),
+                host: member.client_host.to_string(),
+                assigned,
             }
         });
         Ok(Group {
@@ -136,14 +138,18 @@ impl<R: Runtime> Client<R> {
                 .pop()
                 .unwrap_or_default();
             Error::check(found.error_code, found.error_message.as_deref(), what)?;
-            let all = found.topics.into_iter().flat_map(|topic| {
-                topic
-                    .partitions
-                    .into_iter()
-                    .map(move |it| ((topic.topic_name.clone(), it.partition_index), it))
-            });
-            all.map(|(at, it)| Error::check(it.error_code, None, what).map(|()| (at, it)))
-                .collect::<Result<ShareOffsets, _>>()
+
+            let mut offsets = ShareOffsets::new();
+            for topic in found.topics {
+                for partition in topic.partitions {
+                    Error::check(partition.error_code, None, what)?;
+                    offsets.insert(
+                        (topic.topic_name.clone(), partition.partition_index),
+                        partition,
+                    );
+                }
+            }
+            Ok(offsets)
         })
         .await
     }
@@ -157,35 +163,45 @@ impl<R: Runtime> Client<R> {
         group: &str,
         offsets: &Committed,
     ) -> Result<(), Error> {
-        let offsets = Vec::from_iter(offsets);
-        let topics = offsets
-            .chunk_by(|a, b| a.0.0 == b.0.0)
-            .map(|all| m::TopicStartOffsets {
-                topic_name: all[0].0.0.clone(),
-                partitions: all
-                    .iter()
-                    .map(|(at, offset)| m::PartitionStartOffset {
-                        partition_index: at.1,
-                        start_offset: **offset,
-                    })
-                    .collect(),
-            });
+        // The offsets are sorted by topic, so each topic's partitions are adjacent.
+        let mut topics: Vec<m::TopicStartOffsets> = Vec::new();
+        for ((topic, index), offset) in offsets {
+            let partition = m::PartitionStartOffset {
+                partition_index: *index,
+                start_offset: *offset,
+            };
+            match topics.last_mut() {
+                Some(last) if last.topic_name == *topic => last.partitions.push(partition),
+                _ => topics.push(m::TopicStartOffsets {
+                    topic_name: topic.clone(),
+                    partitions: vec![partition],
+                }),
+            }
+        }
         let request = Flexible(m::AlterShareGroupOffsetsRequest {
             group_id: group.into(),
-            topics: topics.collect(),
+            topics,
         });
+
         let what = || format!("resetting the offsets of share group {group}");
         retry!(self, |client| {
             let response = client
                 .request_coordinator(group, 0, |_| request.clone())
                 .await?;
             Error::check(response.error_code, response.error_message.as_deref(), what)
-                .map_err(|it| it.on_group(Operation::Read, group))?;
-            response
+                .map_err(|error| error.on_group(Operation::Read, group))?;
+            for partition in response
                 .responses
                 .iter()
-                .flat_map(|it| &it.partitions)
-                .try_for_each(|it| Error::check(it.error_code, it.error_message.as_deref(), what))
+                .flat_map(|topic| &topic.partitions)
+            {
+                Error::check(
+                    partition.error_code,
+                    partition.error_message.as_deref(),
+                    what,
+                )?;
+            }
+            Ok(())
         })
         .await
     }

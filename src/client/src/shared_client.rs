@@ -43,6 +43,7 @@ type Slot<T> = Mutex<Option<T>>;
 #[derive(Clone)]
 pub struct SharedClient(Arc<Clients>);
 
+/// The state that all clones of a [`SharedClient`] share.
 struct Clients {
     config: Config,
     producer: BackgroundProducer,
@@ -50,6 +51,7 @@ struct Clients {
     consumers: std::sync::Mutex<Consumers>,
 }
 
+/// The consumers that [`SharedClient::close`] must remove from their groups.
 #[derive(Default)]
 struct Consumers {
     all: Vec<Weak<Slot<GroupConsumer>>>,
@@ -71,6 +73,7 @@ impl SharedConsumer {
     }
 }
 
+/// Locks a slot. Fails with [`Error::Closed`] if the slot is empty.
 async fn lock_open<T>(slot: &Slot<T>) -> Result<MappedMutexGuard<'_, T>, Error> {
     sync::MutexGuard::try_map(slot.lock().await, Option::as_mut).map_err(|_| Error::Closed)
 }
@@ -129,7 +132,8 @@ impl SharedClient {
         group: GroupConfig,
         topics: &[Arc<str>],
     ) -> Result<SharedConsumer, Error> {
-        // Registered while locked, so that a concurrent `close` waits for the member and then removes it.
+        // Lock the slot before registering it, so that a concurrent `close` waits for the join and
+        // then removes the member.
         let slot = Arc::new(Mutex::new(None));
         let mut joining = slot.lock().await;
         {
@@ -137,9 +141,10 @@ impl SharedClient {
             if consumers.is_closed {
                 return Err(Error::Closed);
             }
-            consumers.all.retain(|it| it.strong_count() > 0);
+            consumers.all.retain(|consumer| consumer.strong_count() > 0);
             consumers.all.push(Arc::downgrade(&slot));
         }
+
         let client = Client::unconnected(Tokio, self.0.config.clone());
         *joining = Some(GroupConsumer::join(client, group, topics).await?);
         Ok(SharedConsumer(Arc::clone(&slot)))
@@ -169,6 +174,7 @@ impl SharedClient {
     /// not released within [`Config::timeout`]. Everything else is closed nevertheless, and the call may be repeated.
     pub fn close(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
+            // Reject new consumers, and make the existing ones leave their groups.
             let mut leaving = Vec::new();
             {
                 let mut consumers = self.consumers();
@@ -178,6 +184,9 @@ impl SharedClient {
                 }
             }
             let left: Result<(), Error> = join_all(leaving).await.into_iter().collect();
+
+            // Close the producer only now, because a task that had locked a consumer could still
+            // produce.
             let flushed = self.producer().close().await;
             let admin = self.take(&self.0.admin, "the admin client").await;
             flushed.and(left).and(admin.map(drop))
@@ -191,6 +200,8 @@ impl SharedClient {
         }
     }
 
+    /// Waits for a slot's lock and empties the slot. `name` describes its client in the timeout
+    /// error.
     async fn take<T>(&self, slot: &Slot<T>, name: &str) -> Result<Option<T>, Error> {
         let limit = self.0.config.timeout;
         match tokio::time::timeout(limit, slot.lock()).await {

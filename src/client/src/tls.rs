@@ -1,4 +1,8 @@
 //! TLS over any stream.
+//!
+//! rustls does no I/O itself. [`Tls::fill`] feeds it the bytes from the stream, and [`Tls::flush`]
+//! sends the records that it has produced. [`Transport`] hides from the connection whether a stream
+//! is encrypted.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::sync::Arc;
@@ -28,6 +32,7 @@ pub(crate) enum Transport<S> {
 pub(crate) struct Tls<S> {
     stream: S,
     connection: ClientConnection,
+    /// The buffer for encrypted bytes from the stream.
     received: Vec<u8>,
     /// The part of `received` that waits until the plaintext before it has been read.
     unread: std::ops::Range<usize>,
@@ -53,6 +58,7 @@ impl<S: Stream> Tls<S> {
             received: vec![0; STEP_BYTES],
             unread: 0..0,
         };
+
         while tls.connection.is_handshaking() {
             tls.flush(at_most).await?;
             if tls.connection.is_handshaking() && tls.fill(at_most).await? == 0 {
@@ -68,6 +74,7 @@ impl<S: Stream> Tls<S> {
         (self.stream, Some(self.connection))
     }
 
+    /// Sends the TLS records that rustls has produced.
     async fn flush(&mut self, at_most: Duration) -> io::Result<()> {
         let mut records = Vec::new();
         while self.connection.wants_write() {
@@ -82,14 +89,17 @@ impl<S: Stream> Tls<S> {
 
     /// Reads from the stream into the TLS state. Returns the number of bytes read, or 0 at end of stream.
     async fn fill(&mut self, at_most: Duration) -> io::Result<usize> {
+        // Read from the stream only when rustls has consumed all earlier bytes.
         if self.unread.is_empty() {
             self.unread = 0..self.stream.receive(&mut self.received, at_most).await?;
         }
         let count = self.unread.len();
+
+        // Decrypt until the bytes are used up, or rustls holds as much plaintext as it accepts.
         while !self.unread.is_empty() {
             let mut rest = self.received.get(self.unread.clone()).unwrap_or_default();
             match self.connection.read_tls(&mut rest)? {
-                // These bytes follow `close_notify`.
+                // rustls takes nothing after `close_notify`, so discard the rest.
                 0 => self.unread = 0..0,
                 taken => self.unread.start += taken,
             }
@@ -113,6 +123,8 @@ impl<S: Stream> Stream for Transport<S> {
             Self::Plain(stream) => return stream.send(bytes, at_most).await,
             Self::Tls(tls) => tls,
         };
+
+        // rustls buffers only a limited amount, so alternate between encrypting and sending.
         while !bytes.is_empty() {
             let taken = tls.connection.writer().write(bytes)?;
             bytes = bytes.get(taken..).unwrap_or_default();
@@ -128,11 +140,13 @@ impl<S: Stream> Stream for Transport<S> {
         };
         loop {
             match tls.connection.reader().read(into) {
+                // No plaintext is buffered, so read more below.
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 // Treat a missing `close_notify` as end of stream. Length-prefixed frames reveal truncation anyway.
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(0),
                 read => return read,
             }
+
             if tls.fill(at_most).await? == 0 {
                 return Ok(0);
             }

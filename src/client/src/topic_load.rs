@@ -58,7 +58,7 @@ impl TopicLoad {
     fn bytes_per_s(&self, partition: i32) -> u64 {
         self.partitions
             .get(&partition)
-            .map_or(0, |it| it.bytes_per_s())
+            .map_or(0, |traffic| traffic.bytes_per_s())
     }
 
     /// Returns a partition's share of the topic's traffic, from 0 to 1.
@@ -92,48 +92,65 @@ impl TopicLoad {
 
     /// Returns a sentence about the hot partitions and one about the partition count, or `None` if both are fine.
     pub fn advice(&self) -> Option<String> {
-        let mut hot = Vec::from_iter(
-            self.partitions
-                .keys()
-                .copied()
-                .filter(|it| self.is_hot(*it)),
-        );
+        // Name the hottest partitions.
+        let mut hot: Vec<i32> = self
+            .partitions
+            .keys()
+            .copied()
+            .filter(|partition| self.is_hot(*partition))
+            .collect();
         hot.sort_by_key(|partition| Reverse(self.bytes_per_s(*partition)));
-        let describe = |it: &i32| format!("{it} ({:.0}% of the traffic)", 100.0 * self.share(*it));
+        let describe = |partition: &i32| {
+            format!(
+                "{partition} ({:.0}% of the traffic)",
+                100.0 * self.share(*partition)
+            )
+        };
         let mut names = Vec::from_iter(hot.iter().take(PARTITIONS_MAX).map(describe));
         if hot.len() > PARTITIONS_MAX {
             names.push(format!("and {} more", hot.len() - PARTITIONS_MAX));
         }
+
         let suggested = self.suggested_partitions();
-        let count = match suggested > self.partition_count {
-            true => format!(
+        let count_advice = if suggested > self.partition_count {
+            format!(
                 "Suggested partition count: {suggested}. Adding partitions moves keys, and does not split a hot key."
-            ),
-            false if hot.is_empty() => return None,
-            false => format!("The {suggested} partitions suffice if the traffic is spread evenly."),
-        };
-        Some(if hot.is_empty() {
-            count
+            )
+        } else if hot.is_empty() {
+            return None;
         } else {
-            format!("Hot partitions: {}. {count}", names.join(", "))
-        })
+            format!("The {suggested} partitions suffice if the traffic is spread evenly.")
+        };
+
+        if hot.is_empty() {
+            return Some(count_advice);
+        }
+        Some(format!(
+            "Hot partitions: {}. {count_advice}",
+            names.join(", ")
+        ))
     }
 }
 
 impl<R: Runtime> Client<R> {
-    /// Returns a topic's traffic, summed over its in-sync replicas, or `None` if a broker does not report traffic, as
-    /// Apache Kafka does not. Does not retry.
+    /// Returns a topic's traffic, summed over its in-sync replicas. Returns `None` if a broker,
+    /// such as Apache Kafka, does not report traffic. Does not retry.
     ///
     /// # Errors
     /// Fails if a broker does not respond, or the user may not describe the cluster.
     pub async fn topic_load(&mut self, topic: &Topic) -> Result<Option<TopicLoad>, Error> {
         let mut by_broker: BTreeMap<i32, Vec<Position>> = BTreeMap::new();
-        for partition in topic.partitions.iter().filter(|it| it.leader.is_some()) {
+        for partition in topic
+            .partitions
+            .iter()
+            .filter(|partition| partition.leader.is_some())
+        {
             for broker in &partition.isr {
-                let at = (Arc::clone(&topic.name), partition.index);
-                by_broker.entry(*broker).or_default().push(at);
+                let position = (Arc::clone(&topic.name), partition.index);
+                by_broker.entry(*broker).or_default().push(position);
             }
         }
+
         let mut partitions = BTreeMap::<i32, PartitionTraffic>::new();
         for (broker, hosted) in by_broker {
             let usage = self.broker_usage_once(broker, Some(&hosted)).await?;
@@ -158,14 +175,16 @@ impl<R: Runtime> Client<R> {
         topic: &Topic,
         load: Option<&TopicLoad>,
     ) -> Result<Vec<HotKey>, Error> {
+        // Pick the busiest partitions: by traffic, and then by the number of offsets.
         let mut bounds = Vec::from_iter(self.bounds(topic).await?);
         bounds.sort_by_key(|(partition, (start, end))| {
             Reverse((
-                load.map(|it| it.bytes_per_s(*partition)),
+                load.map(|load| load.bytes_per_s(*partition)),
                 end.saturating_sub(*start),
             ))
         });
         bounds.truncate(PARTITIONS_MAX);
+
         let mut keys = Vec::new();
         for (partition, (start, end)) in bounds {
             let newest = start.max(end.saturating_sub(SAMPLE_RECORDS_MAX))..end;
@@ -174,6 +193,7 @@ impl<R: Runtime> Client<R> {
         Ok(keys)
     }
 
+    /// Counts the keys of the records in `offsets`, and returns the hot keys, most frequent first.
     async fn sample_keys(
         &mut self,
         topic: &str,
@@ -184,6 +204,7 @@ impl<R: Runtime> Client<R> {
         let mut unread = &offsets[..];
         let mut key_bytes = 0;
         let mut counts = BTreeMap::<Option<Bytes>, usize>::new();
+
         for _ in 0..SAMPLE_FETCHES_MAX {
             if unread.is_empty() || key_bytes >= SAMPLE_BYTES_MAX {
                 break;
@@ -193,12 +214,14 @@ impl<R: Runtime> Client<R> {
                 .await?;
             unread = rest;
             for record in records {
-                // A copy does not keep the whole response in memory.
+                // Copy the key, so that it does not keep the whole response in memory.
                 let key = record.key.as_deref().map(Bytes::copy_from_slice);
                 key_bytes += key.as_ref().map_or(0, Bytes::len);
                 *counts.entry(key).or_default() += 1;
             }
         }
+
+        // Keep the keys that repeat and have a large enough share of the sample.
         let sampled: usize = counts.values().sum();
         counts.retain(|_, records| *records > 1 && *records * 100 >= sampled * HOT_KEY_PERCENT_MIN);
         let hot = counts.into_iter().map(|(key, records)| HotKey {

@@ -128,6 +128,7 @@ impl<R: Runtime> Client<R> {
             Ok(found)
         })
         .await?;
+
         let mut partitions = Vec::new();
         for topic in &found.topics {
             let name: Arc<str> = Arc::from(&*topic.topic.0);
@@ -156,7 +157,8 @@ impl<R: Runtime> Client<R> {
         retry!(self, |client| {
             let response = client.request_coordinator_of_transaction(id, 4, &request);
             match response.await?.error_code {
-                // The coordinator is ending the transaction. Another attempt could fence the producer's successor.
+                // The coordinator is already ending the transaction. Do not retry, because another
+                // attempt could fence the producer's successor.
                 CONCURRENT_TRANSACTIONS => Ok(()),
                 code => Error::check(code, None, || format!("fencing transactional ID {id}")),
             }
@@ -194,6 +196,7 @@ impl<R: Runtime> Client<R> {
                 .or_default();
             topics.entry(Arc::clone(topic)).or_default().push(*index);
         }
+
         let mut all = Vec::new();
         for (leader, topics) in by_leader {
             let topics = topics.into_iter().map(|(topic, indexes)| {
@@ -201,11 +204,9 @@ impl<R: Runtime> Client<R> {
                 requested.with_partition_indexes(indexes)
             });
             let request = DescribeProducersRequest::default().with_topics(topics.collect());
-            for topic in self
-                .request_node(leader, 0, |_| request.clone())
-                .await?
-                .topics
-            {
+            let response = self.request_node(leader, 0, |_| request.clone()).await?;
+
+            for topic in response.topics {
                 let name: Arc<str> = Arc::from(&*topic.name.0);
                 for partition in topic.partitions {
                     let index = partition.partition_index;
@@ -214,15 +215,17 @@ impl<R: Runtime> Client<R> {
                         partition.error_message.as_deref(),
                         || format!("describing the producers of {name}-{index}"),
                     )?;
+
+                    // A producer without an open transaction has a start offset of -1.
                     let producers = partition.active_producers.iter();
-                    let open = producers.filter(|it| it.current_txn_start_offset >= 0);
-                    all.extend(open.map(|it| OpenTransaction {
+                    let open = producers.filter(|producer| producer.current_txn_start_offset >= 0);
+                    all.extend(open.map(|producer| OpenTransaction {
                         partition: (Arc::clone(&name), index),
-                        producer_id: it.producer_id.0,
-                        producer_epoch: i16::try_from(it.producer_epoch).unwrap_or(-1),
-                        coordinator_epoch: it.coordinator_epoch,
-                        start_offset: it.current_txn_start_offset,
-                        last_write_ms: it.last_timestamp,
+                        producer_id: producer.producer_id.0,
+                        producer_epoch: i16::try_from(producer.producer_epoch).unwrap_or(-1),
+                        coordinator_epoch: producer.coordinator_epoch,
+                        start_offset: producer.current_txn_start_offset,
+                        last_write_ms: producer.last_timestamp,
                     }));
                 }
             }
@@ -230,8 +233,10 @@ impl<R: Runtime> Client<R> {
         Ok(all)
     }
 
-    /// Writes an abort marker to one partition, bypassing the coordinator. This is safe only for a hanging
-    /// transaction: a coordinator may commit any other one in its remaining partitions. Does not retry.
+    /// Writes an abort marker to one partition, bypassing the coordinator. Does not retry.
+    ///
+    /// This is safe only for a hanging transaction. The coordinator may still commit any other
+    /// transaction in its remaining partitions.
     ///
     /// # Errors
     /// Fails if the producer's epoch has changed, or the user may not alter the cluster.
@@ -247,6 +252,7 @@ impl<R: Runtime> Client<R> {
             .with_transaction_result(false)
             .with_topics(vec![requested]);
         let request = WriteTxnMarkersRequest::default().with_markers(vec![marker]);
+
         let leader = self.leader(topic, *index).await?;
         let response = self.request_node(leader, 1, |_| request.clone()).await?;
         let topics = response.markers.iter().flat_map(|marker| &marker.topics);

@@ -4,6 +4,7 @@ use kafka_protocol::messages::alter_user_scram_credentials_request::{
     ScramCredentialDeletion, ScramCredentialUpsertion,
 };
 use kafka_protocol::messages::create_delegation_token_request::CreatableRenewers;
+use kafka_protocol::messages::describe_delegation_token_response::DescribedDelegationToken;
 use kafka_protocol::messages::describe_user_scram_credentials_request::UserName;
 use kafka_protocol::messages::describe_user_scram_credentials_response::CredentialInfo;
 use kafka_protocol::messages::{
@@ -53,9 +54,11 @@ impl<R: Runtime> Client<R> {
         Error::check(response.error_code, error_message, || {
             "listing users".to_owned()
         })?;
-        let all = response.results.into_iter().flat_map(|of| {
-            let user = of.user.to_string();
-            of.credential_infos
+
+        let all = response.results.into_iter().flat_map(|result| {
+            let user = result.user.to_string();
+            result
+                .credential_infos
                 .into_iter()
                 .map(move |info| ScramCredentialInfo {
                     user: user.clone(),
@@ -78,24 +81,29 @@ impl<R: Runtime> Client<R> {
         password: &Secret,
         mechanism: Scram,
     ) -> Result<Option<bool>, Error> {
+        // Request the credential's salt and iteration count.
         let Some(info) = self.compare_credential(user, mechanism, &[]).await? else {
             return Ok(Some(false));
         };
-        let (Some(check), ITERATIONS_MIN..=ITERATIONS_MAX) =
-            (CredentialCheck::of(&info), info.iterations)
-        else {
+        let Some(check) = CredentialCheck::of(&info) else {
             return Ok(None);
         };
+        // The broker chooses the cost of the key derivation, so limit it.
+        if !(ITERATIONS_MIN..=ITERATIONS_MAX).contains(&info.iterations) {
+            return Ok(None);
+        }
+
+        // Derive the stored key from the password, and have the broker compare it with its own.
         let candidate = Credential::with_salt(mechanism, &password.0, check.salt, info.iterations);
         let info = self
             .compare_credential(user, mechanism, &candidate.stored_key)
             .await?;
-        Ok(info
-            .as_ref()
-            .and_then(CredentialCheck::of)
-            .map(|check| check.is_match))
+        let check = info.as_ref().and_then(CredentialCheck::of);
+        Ok(check.map(|check| check.is_match))
     }
 
+    /// Describes a user's credential for `mechanism`, and asks the broker to compare its stored key
+    /// with `key`. Returns `None` if there is no such credential.
     async fn compare_credential(
         &mut self,
         user: &str,
@@ -115,10 +123,11 @@ impl<R: Runtime> Client<R> {
             response.error_message.as_deref(),
             || format!("describing user {user}"),
         )?;
+
         let mut infos = response
             .results
             .into_iter()
-            .flat_map(|it| it.credential_infos);
+            .flat_map(|result| result.credential_infos);
         Ok(infos.find(|info| info.mechanism == mechanism.code()))
     }
 
@@ -143,7 +152,7 @@ impl<R: Runtime> Client<R> {
                 .with_salt(salt.to_vec().into())
                 .with_salted_password(salted.into())
         };
-        // One request may alter a user only once.
+        // Send one request per mechanism, because a request may alter a user only once.
         for scram in mechanisms {
             self.alter_credentials(user, Vec::new(), vec![upsertion(scram)])
                 .await?;
@@ -184,11 +193,12 @@ impl<R: Runtime> Client<R> {
                 .with_upsertions(upsertions.clone())
         };
         let response = self.request_controller(0, request).await?;
-        response.results.iter().try_for_each(|altered| {
+        for altered in &response.results {
             Error::check(altered.error_code, altered.error_message.as_deref(), || {
                 format!("changing the credentials of {user}")
-            })
-        })
+            })?;
+        }
+        Ok(())
     }
 
     /// Creates a delegation token owned by the authenticated user. `renewers` may also renew it.
@@ -213,7 +223,8 @@ impl<R: Runtime> Client<R> {
         renewers: &[String],
         lifetime_ms: Option<i64>,
     ) -> Result<DelegationToken, Error> {
-        // An earlier version has no owner field, and would return a token for the caller.
+        // Require version 3. An earlier version has no owner field, and would return a token for
+        // the caller.
         let connection = self.any().await?;
         if connection.version::<CreateDelegationTokenRequest>(3)? < 3 {
             return Err(Error::Unsupported {
@@ -247,6 +258,7 @@ impl<R: Runtime> Client<R> {
                 None => request,
             }
         };
+
         let made = self.request_controller(3, request).await?;
         Error::check(made.error_code, None, || {
             "creating a delegation token".to_owned()
@@ -267,13 +279,11 @@ impl<R: Runtime> Client<R> {
         let request = |_| DescribeDelegationTokenRequest::default().with_owners(None);
         let response = self.request_any(3, request).await?;
         Error::check(response.error_code, None, || "listing tokens".to_owned())?;
-        let token = |token: kafka_protocol::messages::describe_delegation_token_response::DescribedDelegationToken| {
-            DelegationToken {
-                id: token.token_id.to_string(),
-                hmac: Secret(base64(&token.hmac)),
-                owner: token.principal_name.to_string(),
-                ends_ms: (token.expiry_timestamp, token.max_timestamp),
-            }
+        let token = |token: DescribedDelegationToken| DelegationToken {
+            id: token.token_id.to_string(),
+            hmac: Secret(base64(&token.hmac)),
+            owner: token.principal_name.to_string(),
+            ends_ms: (token.expiry_timestamp, token.max_timestamp),
         };
         Ok(response.tokens.into_iter().map(token).collect())
     }
@@ -283,12 +293,14 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the token does not exist or belongs to another user.
     pub async fn expire_token(&mut self, id: &str) -> Result<(), Error> {
+        // Look up the token's HMAC, by which the request identifies the token.
         let request = |_| DescribeDelegationTokenRequest::default().with_owners(None);
         let all = self.request_any(3, request).await?;
         Error::check(all.error_code, None, || "listing tokens".to_owned())?;
         let found = all.tokens.into_iter().find(|token| &*token.token_id == id);
         let found =
             found.ok_or_else(|| Error::Usage(format!("delegation token {id} not found")))?;
+
         let request = |_| {
             ExpireDelegationTokenRequest::default()
                 .with_hmac(found.hmac.clone())

@@ -1,4 +1,13 @@
-//! The state of a producer, without I/O: records go in, and Produce requests and completed batches come out.
+//! The state of a producer, without I/O: records go in, and Produce requests and completed batches
+//! come out.
+//!
+//! The owner buffers records with [`Accumulator::append`], and supplies what the batches wait for:
+//! a leader, a producer ID, and in a transaction, the partition's addition to it. It then gets each
+//! leader's request from [`Accumulator::take_request`], reports the outcomes to
+//! [`Accumulator::handle_response`], and collects [`Accumulator::completions`].
+//!
+//! Batches are numbered in the order of their creation. A flush remembers the next number, and is
+//! complete when no batch with a lower number remains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,7 +15,7 @@ use std::time::Duration;
 
 use tailwater_record::Workspace;
 
-use super::queue::{Batch, Encoder, PartitionQueue};
+use super::queue::{Batch, Encoder, NextBatch, PartitionQueue};
 use super::request::Batches;
 use super::{ProducerConfig, ProducerId};
 use crate::{Error, Position, Record, partition_of_key};
@@ -18,6 +27,7 @@ pub(super) struct Completion<W> {
     pub(super) result: Result<i64, Error>,
 }
 
+/// The partitioning state of one topic.
 #[derive(Default)]
 struct TopicState {
     partitions: i32,
@@ -26,9 +36,19 @@ struct TopicState {
 }
 
 impl TopicState {
+    /// Moves the sticky partition to the next partition.
     fn advance(&mut self) {
         self.sticky = (self.sticky + 1) % self.partitions;
     }
+}
+
+/// A batch that may be sent now.
+struct Sendable<'a> {
+    partition: &'a Position,
+    /// See [`Batch::number`].
+    number: u64,
+    /// When the batch's linger time ends, or zero if it does not linger.
+    due: Duration,
 }
 
 /// The buffered and in-flight batches of a producer. Each record has a waiter `W`, which is returned with its outcome.
@@ -83,7 +103,8 @@ impl<W> Accumulator<W> {
         state.sticky %= state.partitions;
     }
 
-    /// Returns the `requested` partition, or else the key's, or else the sticky one. The topic must be known.
+    /// Returns the `requested` partition, or else the key's partition, or else the sticky
+    /// partition. The topic must be known.
     pub(super) fn choose_partition(
         &mut self,
         topic: &Arc<str>,
@@ -99,6 +120,7 @@ impl<W> Accumulator<W> {
                 )));
             }
             (None, Some(key)) => partition_of_key(key, partitions),
+            // The sticky partition's batch is full, so move on to the next partition.
             (None, None) if self.is_full(&(Arc::clone(topic), sticky), record) => {
                 let state = self.topics.get_mut(topic).expect("the topic is known");
                 state.advance();
@@ -111,7 +133,10 @@ impl<W> Accumulator<W> {
 
     /// Returns whether the partition has an open batch without room for `record`.
     pub(super) fn is_full(&self, partition: &Position, record: &Record) -> bool {
-        let open = self.queues.get(partition).and_then(|it| it.open_bytes());
+        let open = self
+            .queues
+            .get(partition)
+            .and_then(|queue| queue.open_bytes());
         open.is_some_and(|open| open + record.bytes() > self.batch_bytes_max)
     }
 
@@ -142,7 +167,10 @@ impl<W> Accumulator<W> {
 
     /// Returns whether all batches that existed at `mark` have completed.
     pub(super) fn is_flushed(&self, mark: u64) -> bool {
-        let mut oldest = self.queues.values().filter_map(|it| it.batches.front());
+        let mut oldest = self
+            .queues
+            .values()
+            .filter_map(|queue| queue.batches.front());
         oldest.all(|batch| batch.number >= mark)
     }
 
@@ -150,6 +178,7 @@ impl<W> Accumulator<W> {
         self.is_flushed(u64::MAX)
     }
 
+    /// Returns whether any response is outstanding, even one that will be ignored.
     pub(super) fn awaits_response(&self) -> bool {
         self.queues.values().any(PartitionQueue::awaits_response)
     }
@@ -164,6 +193,7 @@ impl<W> Accumulator<W> {
         self.lacks_producer_id() && !self.waiting(|queue| queue.sequence.is_none()).is_empty()
     }
 
+    /// Forgets the producer ID, so that the owner gets a new one.
     pub(super) fn discard_producer_id(&mut self) {
         self.encoder.producer_id = None;
     }
@@ -179,6 +209,7 @@ impl<W> Accumulator<W> {
         }
     }
 
+    /// Returns the partitions that have batches and satisfy `filter`, in order.
     fn waiting(&self, filter: impl Fn(&PartitionQueue<W>) -> bool) -> Vec<Position> {
         let queues = self.queues.iter();
         let waiting = queues.filter(|(_, queue)| !queue.batches.is_empty() && filter(queue));
@@ -219,21 +250,25 @@ impl<W> Accumulator<W> {
 
     /// Returns the known leaders of the partitions that have batches.
     pub(super) fn leaders(&self) -> BTreeSet<i32> {
-        let waiting = self.queues.values().filter(|it| !it.batches.is_empty());
+        let waiting = self
+            .queues
+            .values()
+            .filter(|queue| !queue.batches.is_empty());
         waiting.filter_map(|queue| queue.leader).collect()
     }
 
-    /// Returns each batch that may be sent to `leader` next, with the time at which it is due.
-    fn sendable(
-        &self,
-        leader: i32,
-        linger: Duration,
-    ) -> impl Iterator<Item = (&Position, &Batch<W>, Duration)> {
+    /// Returns each partition's next batch, if it may be sent to `leader` now.
+    fn sendable(&self, leader: i32, linger: Duration) -> impl Iterator<Item = Sendable<'_>> {
         self.queues.iter().filter_map(move |(partition, queue)| {
             let is_blocked = queue.leader != Some(leader)
                 || (queue.sequence.is_none() && self.lacks_producer_id())
                 || (self.encoder.is_transactional && !queue.is_in_transaction);
-            let (batch, is_closed) = queue.next().filter(|_| !is_blocked)?;
+            if is_blocked {
+                return None;
+            }
+            let NextBatch { batch, is_closed } = queue.next()?;
+
+            // A batch waits for more records only while it can grow and no flush covers it.
             let lingers = !is_closed
                 && batch.number >= self.flushed_below
                 && batch.bytes() < self.batch_bytes_max;
@@ -242,13 +277,17 @@ impl<W> Accumulator<W> {
             } else {
                 Duration::ZERO
             };
-            Some((partition, batch, due))
+            Some(Sendable {
+                partition,
+                number: batch.number,
+                due,
+            })
         })
     }
 
     /// Returns the time at which the next request to `leader` is due.
     pub(super) fn next_due(&self, leader: i32, linger: Duration) -> Option<Duration> {
-        self.sendable(leader, linger).map(|(.., due)| due).min()
+        self.sendable(leader, linger).map(|batch| batch.due).min()
     }
 
     /// Takes the batches of one request to `leader`, oldest first, until they exceed `bytes_max`. Each then needs a
@@ -256,9 +295,10 @@ impl<W> Accumulator<W> {
     pub(super) fn take_request(&mut self, leader: i32, bytes_max: usize) -> Batches {
         let sendable = self.sendable(leader, Duration::ZERO);
         let mut sendable: Vec<_> = sendable
-            .map(|(partition, batch, _)| (batch.number, partition.clone()))
+            .map(|batch| (batch.number, batch.partition.clone()))
             .collect();
         sendable.sort_unstable();
+
         let mut batches = Batches::new();
         let mut bytes = 0;
         for (_, partition) in sendable {
@@ -267,12 +307,16 @@ impl<W> Accumulator<W> {
             }
             let queue = self.queues.get_mut(&partition).expect("it was listed");
             let batch = queue.send_next(&mut self.encoder);
-            let topic = self.topics.get_mut(&partition.0);
-            if let Some(topic) = topic.filter(|topic| topic.sticky == partition.1)
+
+            // If this was the sticky partition's last open batch, move on to the next partition.
+            let (topic, index) = &partition;
+            if let Some(topic) = self.topics.get_mut(topic)
+                && topic.sticky == *index
                 && queue.open_bytes().is_none()
             {
                 topic.advance();
             }
+
             bytes += batch.len();
             batches.insert(partition, batch);
         }
@@ -285,6 +329,7 @@ impl<W> Accumulator<W> {
         if !queue.accept_response() {
             return;
         }
+
         match result {
             Ok(base_offset) => {
                 let batch = queue.acknowledge();
@@ -299,6 +344,7 @@ impl<W> Accumulator<W> {
         if error.is_permanent() {
             return self.fail_oldest(partition, error);
         }
+
         self.is_metadata_stale = true;
         let queue = self.queue(partition);
         queue.rewind();
@@ -321,20 +367,25 @@ impl<W> Accumulator<W> {
 
     /// Forgets the leaders and the requests in flight, whose responses will never be read.
     pub(super) fn reset(&mut self) {
-        self.queues.values_mut().for_each(PartitionQueue::reset);
+        for queue in self.queues.values_mut() {
+            queue.reset();
+        }
     }
 
     /// Fails the batches that are older than `timeout`, unless they await a response.
     pub(super) fn expire(&mut self, now: Duration, timeout: Duration) {
         let is_expired = |queue: &PartitionQueue<W>| {
-            let oldest = queue.batches.front().filter(|_| !queue.awaits_response());
-            oldest.is_some_and(|batch| now.saturating_sub(batch.created) >= timeout)
+            let oldest = queue.batches.front();
+            !queue.awaits_response()
+                && oldest.is_some_and(|batch| now.saturating_sub(batch.created) >= timeout)
         };
+
         for partition in self.waiting(is_expired) {
+            let (topic, index) = &partition;
             while is_expired(self.queue(&partition)) {
                 let error = Error::DeliveryTimedOut {
-                    topic: partition.0.to_string(),
-                    partition: partition.1,
+                    topic: topic.to_string(),
+                    partition: *index,
                     after: timeout,
                     cause: self.queue(&partition).last_error.clone().map(Box::new),
                 };
@@ -343,17 +394,20 @@ impl<W> Accumulator<W> {
         }
     }
 
-    /// Fails a partition's oldest batch, and those whose sequence numbers follow it. In a transaction, fails all.
+    /// Fails a partition's oldest batch, and the sealed batches whose sequence numbers follow it.
+    /// In a transaction, fails all batches of all partitions.
     fn fail_oldest(&mut self, partition: &Position, error: &Error) {
         if self.encoder.is_transactional {
             return self.fail_all(error);
         }
+
         let batches = &self.queue(partition).batches;
-        let sealed = batches.iter().take_while(|it| it.is_sealed()).count();
+        let sealed = batches.iter().take_while(|batch| batch.is_sealed()).count();
         let count = sealed.max(1).min(batches.len());
         self.fail(partition, count, error);
     }
 
+    /// Fails all batches of all partitions.
     pub(super) fn fail_all(&mut self, error: &Error) {
         for partition in self.waiting(|_| true) {
             let count = self.queue(&partition).batches.len();
@@ -366,11 +420,17 @@ impl<W> Accumulator<W> {
         let queue = self.queue(partition);
         queue.rewind();
         let failed: Vec<_> = queue.batches.drain(..count).collect();
-        // The broker may or may not have a batch that was sent, so the sequence cannot continue.
+
+        // End the sequence if a failed batch was sent, because the broker may or may not have that batch. A new sequence
+        // needs a new producer ID.
         let was_sent = failed.first().is_some_and(Batch::is_sealed);
-        if let Some((id, _)) = queue.sequence.take_if(|_| was_sent) {
-            self.encoder.producer_id.take_if(|current| *current == id);
+        if was_sent
+            && let Some(sequence) = queue.sequence.take()
+            && self.encoder.producer_id == Some(sequence.producer)
+        {
+            self.encoder.producer_id = None;
         }
+
         for batch in failed {
             self.complete(partition, batch, Err(error.clone()));
         }

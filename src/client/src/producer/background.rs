@@ -1,4 +1,9 @@
 //! The handle of a producer that runs in background tasks on tokio.
+//!
+//! [`BackgroundProducer::send`] reserves room in the buffer, which is a semaphore with one permit
+//! per byte, and appends the record to the shared accumulator. The tasks in `tasks.rs` send the
+//! batches. When a batch completes, each record's permits are released and its [`Delivery`]
+//! resolves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -43,6 +48,26 @@ impl Default for PipelineConfig {
             in_flight_max: 5,
         }
     }
+}
+
+/// Checks that the settings are consistent and within their limits.
+fn validate(
+    config: &ProducerConfig,
+    pipeline: &PipelineConfig,
+    is_transactional: bool,
+) -> Result<(), Error> {
+    let problem = if config.is_idempotent && config.acks != Acks::All {
+        "idempotence requires Acks::All; set is_idempotent to false"
+    } else if is_transactional && !config.is_idempotent {
+        "transactions require is_idempotent"
+    } else if pipeline.in_flight_max == 0 {
+        "in_flight_max must be at least 1"
+    } else if pipeline.buffer_bytes_max > BUFFER_BYTES_MAX {
+        "buffer_bytes_max must be at most 1 GiB"
+    } else {
+        return Ok(());
+    };
+    Err(Error::Usage(problem.to_owned()))
 }
 
 /// The place where a record was written.
@@ -122,28 +147,15 @@ impl BackgroundProducer {
         Self::with_session(client, &config, pipeline, None)
     }
 
+    /// Like [`BackgroundProducer::start`]. With a `session`, the producer is transactional.
     pub(super) fn with_session(
         client: Client<Tokio>,
         config: &ProducerConfig,
         pipeline: PipelineConfig,
         session: Option<TransactionSession>,
     ) -> Result<Self, Error> {
-        let problem = match () {
-            () if config.is_idempotent && config.acks != Acks::All => {
-                Some("idempotence requires Acks::All; set is_idempotent to false")
-            }
-            () if session.is_some() && !config.is_idempotent => {
-                Some("transactions require is_idempotent")
-            }
-            () if pipeline.in_flight_max == 0 => Some("in_flight_max must be at least 1"),
-            () if pipeline.buffer_bytes_max > BUFFER_BYTES_MAX => {
-                Some("buffer_bytes_max must be at most 1 GiB")
-            }
-            () => None,
-        };
-        if let Some(problem) = problem {
-            return Err(Error::Usage(problem.to_owned()));
-        }
+        validate(config, &pipeline, session.is_some())?;
+
         let shared = Arc::new(Shared {
             config: client.config.clone(),
             params: ProduceParams {
@@ -167,6 +179,7 @@ impl BackgroundProducer {
                 sent_bytes: 0,
             }),
         });
+
         tokio::spawn(Control::new(Arc::clone(&shared)).run());
         Ok(Self {
             handle: Arc::new(Handle(shared)),
@@ -199,19 +212,24 @@ impl BackgroundProducer {
     ) -> Result<Delivery, Error> {
         let shared = self.shared();
         if !shared.state().accumulator.has_topic(topic) {
-            // Boxed because it is rare, and would enlarge the future of every record.
+            // Box the lookup, because it is rare and would enlarge the future of every record.
             Box::pin(self.look_up(topic)).await?;
         }
+
         let permit = self.reserve(record.bytes() + DELIVERY_BYTES).await?;
         if record.timestamp == 0 {
             record.timestamp = wall_clock_ms();
         }
+
+        // Nothing is awaited from here on, so a cancelled call has buffered nothing.
         let mut state = shared.state();
         state.check_open()?;
         let accumulator = &mut state.accumulator;
         let partition = accumulator.choose_partition(topic, partition, &record)?;
         let (outcome, delivery) = oneshot::channel();
         let waiter = Waiter { outcome, permit };
+
+        // Wake the tasks only if a batch was created or filled.
         if accumulator.append(partition, &record, waiter, Tokio.now()) {
             drop(state);
             shared.changed.notify_waiters();
@@ -234,6 +252,7 @@ impl BackgroundProducer {
         let mut permits = self.reserve(total).await?;
         self.shared().update(|state| {
             state.check_open()?;
+
             let now = Tokio.now();
             let mut deliveries = Vec::with_capacity(records.len());
             for mut record in records {
@@ -252,6 +271,7 @@ impl BackgroundProducer {
         })
     }
 
+    /// Fetches the metadata of a topic on its first use.
     async fn look_up(&self, topic: &Arc<str>) -> Result<(), Error> {
         let shared = self.shared();
         shared.state().check_open()?;
@@ -264,16 +284,19 @@ impl BackgroundProducer {
     async fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Error> {
         let shared = self.shared();
         let limit = shared.pipeline.buffer_bytes_max;
-        let permits = u32::try_from(bytes).ok().filter(|_| bytes <= limit);
-        let permits = permits.ok_or_else(|| {
-            Error::Usage(format!(
-                "the record needs {bytes} bytes of buffer and buffer_bytes_max is {limit}"
-            ))
-        })?;
+        let permits = match u32::try_from(bytes) {
+            Ok(permits) if bytes <= limit => permits,
+            _ => {
+                return Err(Error::Usage(format!(
+                    "the record needs {bytes} bytes of buffer and buffer_bytes_max is {limit}"
+                )));
+            }
+        };
         if let Ok(permit) = Arc::clone(&shared.buffer).try_acquire_many_owned(permits) {
             return Ok(permit);
         }
-        // Lingering batches cannot grow while the buffer is full.
+
+        // The buffer is full, so lingering batches cannot grow. Send them now to make room.
         shared.update(|state| state.accumulator.flush());
         let acquired = Arc::clone(&shared.buffer).acquire_many_owned(permits).await;
         acquired.map_err(|_| Error::Closed)
@@ -294,9 +317,11 @@ impl BackgroundProducer {
     /// Returns the latest failure if a record of any clone has failed since this clone's previous flush, so every clone
     /// learns of a failure. A new clone does not repeat failures that a flush reported before it was created.
     pub async fn flush(&self) -> Result<(), Error> {
-        // Read before waiting, so that concurrent flushes of one clone all report a failure.
+        // Read the count before waiting, so that concurrent flushes of one clone all report a
+        // failure.
         let seen = self.failures_seen.load(Ordering::Relaxed);
         self.shared().flush().await;
+
         let mut state = self.shared().state();
         let failed = &mut state.failed_batches;
         failed.reported = failed.count;

@@ -40,8 +40,9 @@ pub(super) async fn new_producer_id<R: Runtime>(
 impl<R: Runtime> Client<R> {
     /// Waits until a partition accepts replicated writes, without adding a record to it.
     ///
-    /// Aborts an empty transaction there: the coordinator grants the next epoch only once the marker is written. Until
-    /// then `transactional_id` is unusable, so it must serve no other purpose.
+    /// The probe aborts an empty transaction in the partition, and the coordinator grants the next
+    /// epoch only once the abort marker is written. Until then `transactional_id` is unusable, so
+    /// it must serve no other purpose.
     ///
     /// # Errors
     /// Fails if the partition stays unavailable, or the user may not write to it or to the ID.
@@ -57,11 +58,15 @@ impl<R: Runtime> Client<R> {
         };
         let mut owned = unowned.clone();
         let partitions = std::slice::from_ref(partition);
+
+        // Take over the ID, and open a transaction that includes the partition.
         owned.producer = retry!(self, |client| unowned.next_epoch(client).await).await?;
         retry!(self, |client| owned
             .add_partitions(client, partitions)
             .await)
         .await?;
+
+        // Take over the ID again, which aborts the transaction and waits for its marker.
         retry!(self, |client| unowned.next_epoch(client).await).await?;
         Ok(())
     }
@@ -80,6 +85,7 @@ impl TransactionSession {
         TransactionalId(text(&self.id))
     }
 
+    /// Sends a request to this transactional ID's coordinator.
     async fn call<R: Runtime, Q: Request + Clone>(
         &self,
         client: &mut Client<R>,
@@ -118,6 +124,7 @@ impl TransactionSession {
         })
     }
 
+    /// Adds partitions to the transaction.
     pub(super) async fn add_partitions<R: Runtime>(
         &self,
         client: &mut Client<R>,
@@ -133,13 +140,15 @@ impl TransactionSession {
             .with_v3_and_below_producer_epoch(self.producer.epoch)
             .with_v3_and_below_topics(topics.collect());
         let response = self.call(client, 3, request).await?;
+
         let mut result = Ok(());
         for topic in &response.results_by_topic_v3_and_below {
             for partition in &topic.results_by_partition {
                 let index = partition.partition_index;
                 let code = partition.partition_error_code;
                 let what = format!("adding {}-{index} to the transaction", topic.name.0);
-                // This code only says that another partition has failed.
+                // OPERATION_NOT_ATTEMPTED only says that another partition has failed. Keep looking
+                // for that partition's error.
                 if code == ErrorCode::OperationNotAttempted.code() {
                     result = self.check(code, &what);
                 } else {
@@ -150,6 +159,8 @@ impl TransactionSession {
         result
     }
 
+    /// Adds a group's offsets partition to the transaction, which must precede
+    /// [`Self::commit_offsets`].
     pub(super) async fn add_group<R: Runtime>(
         &self,
         client: &mut Client<R>,
@@ -164,6 +175,7 @@ impl TransactionSession {
         self.check(code, &format!("adding group {group} to the transaction"))
     }
 
+    /// Sends the offsets to the group's coordinator. They take effect when the transaction commits.
     pub(super) async fn commit_offsets<R: Runtime>(
         &self,
         client: &mut Client<R>,
@@ -189,13 +201,17 @@ impl TransactionSession {
             .with_generation_id(member.generation)
             .with_member_id(text(&member.member_id))
             .with_topics(topics.collect());
+
         let response = client.request_coordinator(group, 3, |_| request.clone());
         let response = response.await?;
         let what = format!("committing offsets of group {group}");
-        let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
-        partitions.try_for_each(|partition| self.check(partition.error_code, &what))
+        for partition in response.topics.iter().flat_map(|topic| &topic.partitions) {
+            self.check(partition.error_code, &what)?;
+        }
+        Ok(())
     }
 
+    /// Commits the transaction, or aborts it if `commits` is false.
     pub(super) async fn end<R: Runtime>(
         &self,
         client: &mut Client<R>,

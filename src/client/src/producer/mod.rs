@@ -129,6 +129,8 @@ impl<R: Runtime> Producer<R> {
         let partition = self
             .accumulator
             .choose_partition(topic, partition, record)?;
+
+        // Flush first if the record does not fit in its batch or in the buffer.
         let is_full = self.accumulator.is_full(&partition, record)
             || self.buffered_bytes + record.bytes() > BUFFERED_BYTES_MAX;
         let delivered = if is_full {
@@ -136,6 +138,7 @@ impl<R: Runtime> Producer<R> {
         } else {
             Vec::new()
         };
+
         let now = self.client.runtime.now();
         self.accumulator.append(partition, record, (), now);
         self.buffered_bytes += record.bytes();
@@ -156,16 +159,20 @@ impl<R: Runtime> Producer<R> {
             Ok(())
         })
         .await;
+
+        // Leave the producer empty, whatever the outcome.
         if let Err(error) = &written {
             self.accumulator.fail_all(error);
         }
         self.buffered_bytes = 0;
         let completions = std::mem::take(&mut self.accumulator.completions);
         written?;
+
         let delivered = completions.into_iter().map(|completion| {
+            let (topic, partition) = completion.partition;
             Ok(Delivered {
-                topic: completion.partition.0,
-                partition: completion.partition.1,
+                topic,
+                partition,
                 base_offset: completion.result?,
                 records: u32::try_from(completion.waiters.len()).unwrap_or(u32::MAX),
             })
@@ -174,26 +181,32 @@ impl<R: Runtime> Producer<R> {
     }
 }
 
-/// Sends one request to each leader and then reads the responses. Returns an error after all leaders have responded,
-/// and prefers a permanent one.
+/// Sends one request to each leader and then reads the responses. A partition's error is returned
+/// only after all leaders have responded.
 async fn write<R: Runtime>(
     client: &mut Client<R>,
     params: &ProduceParams,
     accumulator: &mut Accumulator<()>,
 ) -> Result<(), Error> {
+    // Forget the requests of an earlier attempt, so that their batches are sent again.
     accumulator.reset();
     if accumulator.lacks_producer_id() {
         accumulator.set_producer_id(coordinator::new_producer_id(client).await?);
     }
+
+    // Find the missing leaders.
     let mut errors = Vec::new();
     for partition in accumulator.without_leader() {
-        match client.leader(&partition.0, partition.1).await {
+        let (topic, index) = &partition;
+        match client.leader(topic, *index).await {
             Ok(leader) => accumulator.set_leader(&partition, leader),
             // A partition without a leader must not block the others.
             Err(error @ Error::Broker(_)) => errors.push(error),
             Err(error) => return Err(error),
         }
     }
+
+    // Send all requests before reading any response, so that the brokers work in parallel.
     let mut requests = Vec::new();
     for leader in accumulator.leaders() {
         let connection = client.node(leader).await?;
@@ -201,6 +214,7 @@ async fn write<R: Runtime>(
         params.send(connection, &batches).await?;
         requests.push((leader, batches));
     }
+
     for (leader, batches) in requests {
         let results = params.receive(client.awaited(leader)?, &batches).await?;
         for (partition, result) in batches.keys().zip(results) {
@@ -208,6 +222,8 @@ async fn write<R: Runtime>(
             accumulator.handle_response(partition, result);
         }
     }
+
+    // Prefer a permanent error, which ends the caller's retries.
     let error = errors.into_iter().min_by_key(|error| !error.is_permanent());
     error.map_or(Ok(()), Err)
 }

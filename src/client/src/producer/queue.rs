@@ -1,7 +1,17 @@
 //! The unacknowledged batches of one partition, and their sequence numbers.
 //!
-//! Retransmission is go-back-N: when the oldest batch fails, the responses to the batches behind it are ignored, and all
-//! are sent again, unchanged and in order. The broker recognizes those that it already has by their sequence numbers.
+//! A batch is *open* while it accepts records. It is *sealed* when it is first sent: it gets its
+//! sequence number and is encoded, and never changes again.
+//!
+//! ```text
+//!   front                                               back
+//!   [sealed] [sealed]   [sealed]        [full] [open]
+//!   |-- in flight --|   to send again   never sent
+//! ```
+//!
+//! Retransmission is go-back-N: when the oldest batch fails, the responses to the batches behind it
+//! are ignored, and all are sent again, unchanged and in order. The broker recognizes the batches
+//! that it already has by their sequence numbers.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -52,13 +62,28 @@ pub(super) struct Encoder {
     pub(super) workspace: Workspace,
 }
 
+/// The sequence numbering of one partition under one producer ID.
+#[derive(Clone, Copy)]
+pub(super) struct Sequence {
+    pub(super) producer: ProducerId,
+    /// The sequence number of the next batch to be sealed.
+    pub(super) next: i32,
+}
+
+/// The batch that a partition would send next.
+pub(super) struct NextBatch<'a, W> {
+    pub(super) batch: &'a Batch<W>,
+    /// Whether the batch can no longer grow.
+    pub(super) is_closed: bool,
+}
+
 /// The batches of one partition, oldest first. Sealed batches precede open ones.
 pub(super) struct PartitionQueue<W> {
     pub(super) batches: VecDeque<Batch<W>>,
     /// The leader, or `None` if it has to be looked up.
     pub(super) leader: Option<i32>,
-    /// The producer ID and the next sequence number.
-    pub(super) sequence: Option<(ProducerId, i32)>,
+    /// `None` until a batch is sealed with a producer ID, and after a sealed batch has failed.
+    pub(super) sequence: Option<Sequence>,
     pub(super) is_in_transaction: bool,
     /// The reason for the last retry, which is reported if the batch expires.
     pub(super) last_error: Option<Error>,
@@ -66,8 +91,8 @@ pub(super) struct PartitionQueue<W> {
     in_flight: usize,
     /// The number of outstanding responses to ignore. Nothing is sent until they have arrived.
     abandoned: usize,
-    /// Whether the leader has acknowledged a batch of this sequence. Until then it may accept any sequence number, so
-    /// a second batch could overtake a rejected first one.
+    /// Whether the leader has acknowledged a batch of this sequence. Until then the leader may
+    /// accept any sequence number, so a second batch could overtake a rejected first batch.
     may_pipeline: bool,
 }
 
@@ -93,6 +118,7 @@ impl<W> PartitionQueue<W> {
         open.map(Batch::bytes)
     }
 
+    /// Adds an empty batch at the back.
     pub(super) fn open_batch(&mut self, number: u64, created: Duration) {
         self.batches.push_back(Batch {
             number,
@@ -112,6 +138,7 @@ impl<W> PartitionQueue<W> {
         else {
             unreachable!("the caller opens a batch");
         };
+
         let headers = record.headers.iter();
         let headers = headers.map(|header| tailwater_record::Header {
             key: &header.key,
@@ -126,13 +153,19 @@ impl<W> PartitionQueue<W> {
         waiters.push(waiter);
     }
 
-    /// Returns the next batch to send if the window has room for it, and whether it can no longer grow.
-    pub(super) fn next(&self) -> Option<(&Batch<W>, bool)> {
+    /// Returns the next batch to send, if the window has room for it.
+    pub(super) fn next(&self) -> Option<NextBatch<'_, W>> {
         let window = if self.may_pipeline { IN_FLIGHT_MAX } else { 1 };
-        let has_room = self.abandoned == 0 && self.in_flight < window;
-        let batch = self.batches.get(self.in_flight).filter(|_| has_room)?;
+        if self.abandoned > 0 || self.in_flight >= window {
+            return None;
+        }
+
+        let batch = self.batches.get(self.in_flight)?;
         let is_last = self.in_flight + 1 == self.batches.len();
-        Some((batch, batch.is_sealed() || !is_last))
+        Some(NextBatch {
+            batch,
+            is_closed: batch.is_sealed() || !is_last,
+        })
     }
 
     /// Marks the batch from [`PartitionQueue::next`] as in flight and returns its encoding.
@@ -143,12 +176,19 @@ impl<W> PartitionQueue<W> {
             Contents::Sealed(bytes) => return bytes.clone(),
             Contents::Open(builder) => std::mem::take(builder),
         };
-        self.sequence = self.sequence.or(encoder.producer_id.map(|id| (id, 0)));
-        if let Some((producer, sequence)) = &mut self.sequence {
-            builder = builder.producer(producer.id, producer.epoch, *sequence);
-            // Sequence numbers wrap from `i32::MAX` to 0.
-            *sequence = sequence.wrapping_add_unsigned(builder.record_count()) & i32::MAX;
+
+        // This is the batch's first attempt. Give it the next sequence number, starting a sequence if there is none.
+        if self.sequence.is_none() {
+            self.sequence = encoder
+                .producer_id
+                .map(|producer| Sequence { producer, next: 0 });
         }
+        if let Some(Sequence { producer, next }) = &mut self.sequence {
+            builder = builder.producer(producer.id, producer.epoch, *next);
+            // Sequence numbers wrap from `i32::MAX` to 0.
+            *next = next.wrapping_add_unsigned(builder.record_count()) & i32::MAX;
+        }
+
         let bytes = builder
             .compression(encoder.compression)
             .transactional(encoder.is_transactional)
@@ -163,13 +203,11 @@ impl<W> PartitionQueue<W> {
 
     /// Accounts for a response. Returns whether it is for the oldest batch, rather than one to ignore.
     pub(super) fn accept_response(&mut self) -> bool {
-        match self.abandoned {
-            0 => self.in_flight -= 1,
-            _ => {
-                self.abandoned -= 1;
-                return false;
-            }
+        if self.abandoned > 0 {
+            self.abandoned -= 1;
+            return false;
         }
+        self.in_flight -= 1;
         true
     }
 

@@ -24,12 +24,14 @@ pub(super) struct ProduceParams {
 }
 
 impl ProduceParams {
+    /// Sends one Produce request without waiting for its response.
     pub(super) async fn send<S: Stream>(
         &self,
         connection: &mut Connection<S>,
         batches: &Batches,
     ) -> Result<(), Error> {
-        // From version 12 on, a transactional request selects transaction protocol version 2 (KIP-890).
+        // Use at most version 11. From version 12 on, a transactional request selects transaction
+        // protocol version 2 (KIP-890).
         let version = connection.version::<ProduceRequest>(11)?;
         let request = self.request(batches);
         connection.send(version, &request, Duration::ZERO).await?;
@@ -71,23 +73,27 @@ impl ProduceParams {
             return Ok(vec![Ok(-1); batches.len()]);
         }
         let response = connection.receive::<ProduceRequest>().await?;
+
+        // Index the response by partition, because its order need not be that of the request.
         let mut found = BTreeMap::new();
         for topic in &response.responses {
             let partitions = topic.partition_responses.iter();
-            found.extend(partitions.map(|it| ((&*topic.name.0, it.index), it)));
+            found
+                .extend(partitions.map(|partition| ((&*topic.name.0, partition.index), partition)));
         }
+
         let outcome = |(topic, index): &Position| {
             let found = found.get(&(&**topic, *index));
             let found = found.ok_or_else(|| Error::Malformed {
                 addr: connection.addr().clone(),
                 reason: format!("missing {topic}-{index}"),
             })?;
-            // A duplicate has already been written.
+            // A duplicate batch was written by an earlier attempt, so it counts as a success.
             if found.error_code != ErrorCode::DuplicateSequenceNumber.code() {
                 Error::check(found.error_code, found.error_message.as_deref(), || {
                     format!("writing to {topic}-{index}")
                 })
-                .map_err(|it| it.on_topic(Operation::Write, topic))?;
+                .map_err(|error| error.on_topic(Operation::Write, topic))?;
             }
             Ok(found.base_offset)
         };

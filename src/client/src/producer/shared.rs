@@ -40,6 +40,7 @@ pub(super) struct Waiter {
     pub(super) permit: OwnedSemaphorePermit,
 }
 
+/// Everything that the handles and the tasks of one producer share.
 pub(super) struct Shared {
     pub(super) config: Config,
     pub(super) pipeline: PipelineConfig,
@@ -62,6 +63,7 @@ pub(super) struct FailedBatches {
     pub(super) last_error: Option<Error>,
 }
 
+/// The mutable part of [`Shared`]. Its lock is never held across an await.
 pub(super) struct State {
     pub(super) accumulator: Accumulator<Waiter>,
     /// The brokers that have a sender task.
@@ -82,17 +84,23 @@ pub(super) struct State {
 impl State {
     /// Fails if no records are accepted.
     pub(super) fn check_open(&self) -> Result<(), Error> {
-        match (&self.session, &self.failure) {
-            _ if self.is_closed => Err(Error::Closed),
-            (Some(_), Some(failure)) => Err(failure.clone()),
-            _ => Ok(()),
+        if self.is_closed {
+            return Err(Error::Closed);
         }
+        if self.session.is_some()
+            && let Some(failure) = &self.failure
+        {
+            return Err(failure.clone());
+        }
+        Ok(())
     }
 
     /// Adopts the metadata of a topic, which must have partitions.
     pub(super) fn update_topic(&mut self, topic: &Topic) {
         let count = topic.partitions.len();
         self.accumulator.set_partition_count(&topic.name, count);
+
+        // Keep the old IDs of the partitions beyond the new count, for `is_removed`.
         let ids = self.topic_ids.entry(Arc::clone(&topic.name)).or_default();
         ids.resize(ids.len().max(count), topic.id);
         ids[..count].fill(topic.id);
@@ -116,10 +124,16 @@ impl State {
                 self.failed_batches.count += 1;
                 self.failed_batches.last_error = Some(error.clone());
             }
+
+            let (_, partition) = completion.partition;
             for (index, waiter) in (0..).zip(completion.waiters) {
-                let result = completion.result.clone().map(|base| RecordMetadata {
-                    partition: completion.partition.1,
-                    offset: base.checked_add(index).filter(|_| base >= 0),
+                let result = completion.result.clone().map(|base_offset| RecordMetadata {
+                    partition,
+                    offset: if base_offset >= 0 {
+                        base_offset.checked_add(index)
+                    } else {
+                        None
+                    },
                 });
                 drop(waiter.permit);
                 // The application may have dropped the delivery future.
@@ -145,6 +159,7 @@ impl Shared {
         output
     }
 
+    /// Waits until `condition` holds. The condition is checked after every change of the state.
     pub(super) async fn wait_until(&self, condition: impl Fn(&State) -> bool) {
         loop {
             let changed = self.changed.notified();

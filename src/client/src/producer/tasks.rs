@@ -1,4 +1,11 @@
-//! The tasks of a background producer: one sender for each leader, and a control task for everything that they need.
+//! The tasks of a background producer: one sender for each leader, and a control task for
+//! everything that they need.
+//!
+//! The tasks communicate only through the accumulator in [`Shared`], and wake each other after
+//! every change. [`Control`] finds out what blocks the waiting batches, and makes the requests that
+//! unblock them. A [`Sender`] pipelines Produce requests on one connection. If the connection
+//! fails, the sender returns its batches to the accumulator and ends, and the control task starts
+//! another.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,7 +19,8 @@ use super::shared::{Shared, State};
 use super::{Acks, coordinator};
 use crate::{Address, Client, Connection, Error, Position, Runtime, Tokio};
 
-/// The size at which a request takes no more batches. They are compressed while the state is locked.
+/// The size at which a request takes no more batches. This limits the time for which the state is
+/// locked while they are compressed.
 const REQUEST_BYTES: usize = 1 << 20;
 /// The interval at which batches are checked for expiry.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -40,6 +48,7 @@ impl Drop for Control {
     }
 }
 
+/// Returns whether the control task must get a producer ID. A transactional producer gets its own.
 fn needs_producer_id(state: &State) -> bool {
     state.session.is_none() && state.accumulator.awaits_producer_id()
 }
@@ -60,21 +69,34 @@ impl Control {
         let shared = Arc::clone(&self.shared);
         loop {
             let changed = shared.changed.notified();
-            let (is_empty, is_closed, has_work) = {
+
+            // Expire old batches, and find out what remains to be done.
+            let is_empty;
+            let is_closed;
+            let has_work;
+            {
                 let mut state = shared.state();
                 state.accumulator.expire(Tokio.now(), shared.config.timeout);
                 if state.report_completions() {
                     shared.changed.notify_waiters();
                 }
-                let is_empty = state.accumulator.is_empty();
-                (is_empty, state.is_closed, self.has_work(&state))
-            };
-            match (is_empty, has_work) {
-                (true, _) if is_closed => return,
-                (true, _) => changed.await,
-                (false, true) => self.step(&shared).await,
-                (false, false) => _ = timeout(EXPIRY_INTERVAL, changed).await,
+                is_empty = state.accumulator.is_empty();
+                is_closed = state.is_closed;
+                has_work = self.has_work(&state);
             }
+
+            if is_empty && is_closed {
+                return;
+            } else if is_empty {
+                changed.await;
+            } else if has_work {
+                self.step(&shared).await;
+            } else {
+                // The senders have all they need. Wake up in time to expire batches.
+                _ = timeout(EXPIRY_INTERVAL, changed).await;
+            }
+
+            // Stop if a sender has panicked or was cancelled. Dropping `self` fails the remaining records.
             while let Some(ended) = self.senders.try_join_next() {
                 if ended.is_err() {
                     return;
@@ -87,6 +109,7 @@ impl Control {
         Tokio.now() >= self.last_metadata + METADATA_INTERVAL
     }
 
+    /// Returns whether [`Control::step`] has anything to do.
     fn has_work(&self, state: &State) -> bool {
         let accumulator = &state.accumulator;
         self.is_metadata_due()
@@ -98,6 +121,7 @@ impl Control {
 
     /// Makes one attempt at everything that batches are waiting for.
     async fn step(&mut self, shared: &Shared) {
+        // After an error, pause and then forget the cached leaders.
         let is_stale = std::mem::take(&mut shared.state().accumulator.is_metadata_stale);
         if is_stale {
             self.back_off().await;
@@ -106,15 +130,19 @@ impl Control {
         if is_stale {
             client.clear_cache();
         }
+
         if self.is_metadata_due() {
             self.last_metadata = Tokio.now();
             update_partition_counts(shared, &mut client).await;
         }
+
+        // Find the missing leaders, with one lookup per topic, and start their senders.
         let partitions = shared.state().accumulator.without_leader();
         for of_topic in partitions.chunk_by(have_same_topic) {
             find_leaders(shared, &mut client, of_topic).await;
         }
         self.start_senders(&client);
+
         if needs_producer_id(&shared.state()) {
             let granted = coordinator::new_producer_id(&mut client).await;
             shared.update(|state| match granted {
@@ -135,6 +163,7 @@ impl Control {
         self.last_backoff = Tokio.now();
     }
 
+    /// Starts a sender for each leader that has batches and no sender.
     fn start_senders(&mut self, client: &Client<Tokio>) {
         self.shared.update(|state| {
             for leader in &state.accumulator.leaders() - &state.senders {
@@ -159,12 +188,17 @@ impl Control {
         let (partitions, session) = {
             let mut state = shared.state();
             let partitions = state.accumulator.outside_transaction();
-            state.is_transaction_started |= !partitions.is_empty();
+            if partitions.is_empty() {
+                return;
+            }
+            // Set this before sending. Even a request that fails may have started the transaction.
+            state.is_transaction_started = true;
             (partitions, state.session.clone())
         };
-        let Some(session) = session.filter(|_| !partitions.is_empty()) else {
+        let Some(session) = session else {
             return;
         };
+
         match session.add_partitions(client, &partitions).await {
             Ok(()) => {
                 // The first attempt often finds the previous transaction still ending, which is no reason to slow down.
@@ -176,10 +210,11 @@ impl Control {
     }
 }
 
-fn have_same_topic(a: &Position, b: &Position) -> bool {
-    a.0 == b.0
+fn have_same_topic((topic, _): &Position, (other_topic, _): &Position) -> bool {
+    topic == other_topic
 }
 
+/// Passes `error` to each of `partitions`, which retries or fails its batches.
 fn report(shared: &Shared, partitions: &[Position], error: &Error) {
     shared.update(|state| {
         for partition in partitions {
@@ -190,17 +225,20 @@ fn report(shared: &Shared, partitions: &[Position], error: &Error) {
 
 /// Looks up the leaders of some partitions of one topic.
 async fn find_leaders(shared: &Shared, client: &mut Client<Tokio>, partitions: &[Position]) {
-    let topic = match client.topic(&partitions[0].0).await {
+    let (name, _) = &partitions[0];
+    let topic = match client.topic(name).await {
         Ok(topic) => topic,
         Err(error) => return report(shared, partitions, &error),
     };
+
     for partition in partitions {
-        let leader = client.leader(&partition.0, partition.1).await;
+        let (name, index) = partition;
+        let leader = client.leader(name, *index).await;
         shared.update(|state| match leader {
             Ok(leader) => state.accumulator.set_leader(partition, leader),
-            Err(_) if state.is_removed(&topic, partition.1) => {
+            // The partition will not come back, so fail its batches instead of retrying them.
+            Err(_) if state.is_removed(&topic, *index) => {
                 state.update_topic(&topic);
-                let (name, index) = partition;
                 let reason = format!("topic {name} has been recreated without partition {index}");
                 state
                     .accumulator
@@ -218,6 +256,7 @@ async fn update_partition_counts(shared: &Shared, client: &mut Client<Tokio>) {
     let Ok(cluster) = client.metadata(Some(&names), false).await else {
         return;
     };
+
     let mut state = shared.state();
     for name in &topics {
         let found = cluster.topics.get(name);
@@ -231,16 +270,24 @@ async fn update_partition_counts(shared: &Shared, client: &mut Client<Tokio>) {
 struct Sender {
     shared: Arc<Shared>,
     leader: i32,
-    /// The requests in flight, oldest first, each with the time at which it was sent.
-    in_flight: VecDeque<(Batches, Duration)>,
+    /// The requests in flight, oldest first.
+    in_flight: VecDeque<SentRequest>,
+}
+
+/// A Produce request that awaits its response.
+struct SentRequest {
+    batches: Batches,
+    sent_at: Duration,
 }
 
 impl Sender {
+    /// Serves the leader until the connection fails, and then passes the error to the leader's
+    /// partitions.
     async fn run(mut self, addr: Address) {
         let Err(error) = self.serve(&addr).await;
         self.shared.update(|state| {
-            for (batches, _) in &self.in_flight {
-                for partition in batches.keys() {
+            for request in &self.in_flight {
+                for partition in request.batches.keys() {
                     let result = Err(error.clone());
                     state.accumulator.handle_response(partition, result);
                 }
@@ -250,25 +297,38 @@ impl Sender {
         });
     }
 
+    /// Connects, and then sends requests and reads responses until an error occurs.
     async fn serve(&mut self, addr: &Address) -> Result<std::convert::Infallible, Error> {
         let shared = Arc::clone(&self.shared);
         let request_timeout = shared.config.request_timeout;
         let mut connection = Tokio.open(addr, &shared.config).await?;
+
         loop {
             connection.reauthenticate_if_due(Tokio.now()).await?;
             let changed = shared.changed.notified();
             let now = Tokio.now();
-            // Re-authentication needs the requests in flight to finish first.
+
+            // Send a request if one is due and there is room for it. A due re-authentication leaves no room, because it needs the
+            // requests in flight to finish first.
             let has_room = self.in_flight.len() < shared.pipeline.in_flight_max
                 && (self.in_flight.is_empty() || !connection.is_reauthentication_due(now));
-            let linger = shared.pipeline.linger;
-            let due = has_room.then(|| shared.state().accumulator.next_due(self.leader, linger));
-            let pause = due.flatten().map(|due| due.saturating_sub(now));
+            let due = if has_room {
+                shared
+                    .state()
+                    .accumulator
+                    .next_due(self.leader, shared.pipeline.linger)
+            } else {
+                None
+            };
+            let pause = due.map(|due| due.saturating_sub(now));
             if pause == Some(Duration::ZERO) {
                 self.send(&mut connection).await?;
                 continue;
             }
-            let waited = self.in_flight.front().map(|(_, sent)| now - *sent);
+
+            // Otherwise wait for the oldest request's response or timeout, for a change of the state, or for the end of a batch's
+            // linger time.
+            let waited = self.in_flight.front().map(|request| now - request.sent_at);
             let time_left = request_timeout.saturating_sub(waited.unwrap_or_default());
             tokio::select! {
                 biased;
@@ -285,6 +345,7 @@ impl Sender {
         }
     }
 
+    /// Sends the batches that are ready as one request.
     async fn send(&mut self, connection: &mut TokioConnection) -> Result<(), Error> {
         let batches = {
             let mut state = self.shared.state();
@@ -295,17 +356,26 @@ impl Sender {
         if batches.is_empty() {
             return Ok(());
         }
+
+        // Record the request even if sending fails, so that `run` gives its batches their outcome.
         let sent = self.shared.params.send(connection, &batches).await;
-        self.in_flight.push_back((batches, Tokio.now()));
+        self.in_flight.push_back(SentRequest {
+            batches,
+            sent_at: Tokio.now(),
+        });
         sent?;
+
         match self.shared.params.acks {
+            // No response will come, so complete the batches now.
             Acks::None => self.receive(connection).await,
             Acks::Leader | Acks::All => Ok(()),
         }
     }
 
+    /// Reads the response to the oldest request, and passes each batch's outcome to the
+    /// accumulator.
     async fn receive(&mut self, connection: &mut TokioConnection) -> Result<(), Error> {
-        let (batches, _) = self.in_flight.front().expect("a request is in flight");
+        let SentRequest { batches, .. } = self.in_flight.front().expect("a request is in flight");
         let results = self.shared.params.receive(connection, batches).await?;
         self.shared.update(|state| {
             for (partition, result) in batches.keys().zip(results) {

@@ -1,4 +1,8 @@
 //! A producer that writes records and consumer offsets atomically (KIP-98, KIP-360, KIP-447).
+//!
+//! A [`BackgroundProducer`] sends the records, and its control task adds each partition to the
+//! transaction. This module adds the transaction's [`Phase`], the offset commits and EndTxn. The
+//! first failure of a record or an offset commit is stored, and makes the commit fail.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,11 +43,15 @@ impl TransactionConfig {
     }
 }
 
+/// The stage of the current transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
+    /// No transaction is open.
     Ready,
     Open,
+    /// A commit has begun and its outcome is unknown.
     Committing,
+    /// An abort has begun and its outcome is unknown.
     Aborting,
 }
 
@@ -98,6 +106,7 @@ pub struct TransactionalProducer {
     producer: BackgroundProducer,
     session: TransactionSession,
     phase: Phase,
+    /// The error that has made the producer unusable.
     fatal: Option<Error>,
 }
 
@@ -124,6 +133,7 @@ impl TransactionalProducer {
                 pipeline,
                 Some(session.clone()),
             )?;
+
             let mut this = Self {
                 producer,
                 session,
@@ -158,6 +168,8 @@ impl TransactionalProducer {
     ) -> Result<Delivery, Error> {
         self.require("send", &[Phase::Open])?;
         let sent = self.producer.send(topic, partition, record).await;
+
+        // If the transaction has failed, report that failure instead, with its classification.
         sent.or_else(|error| self.check_failure().and(Err(error)))
     }
 
@@ -190,6 +202,7 @@ impl TransactionalProducer {
             if offsets.is_empty() {
                 return Ok(());
             }
+
             let shared = self.shared();
             let session = &self.session;
             shared.state().is_transaction_started = true;
@@ -197,6 +210,8 @@ impl TransactionalProducer {
                 session.add_group(client, &member.group).await?;
                 session.commit_offsets(client, member, offsets).await
             });
+
+            // Store the error as the transaction's failure, so that a commit fails too.
             if let Err(error) = sent.await {
                 shared.state().failure.get_or_insert(error);
             }
@@ -213,6 +228,7 @@ impl TransactionalProducer {
             self.require("commit", &[Phase::Open, Phase::Committing])?;
             self.shared().flush().await;
             self.check_failure()?;
+
             self.phase = Phase::Committing;
             let ended = self.end(true).await;
             self.finish(ended)
@@ -227,12 +243,14 @@ impl TransactionalProducer {
         Box::pin(async move {
             self.require("abort", &[Phase::Open, Phase::Aborting])?;
             self.phase = Phase::Aborting;
+
             let shared = self.shared();
             shared.update(|state| state.accumulator.fail_all(&Error::Aborted));
-            // A batch must not reach its partition after the abort marker.
+            // Wait for the outstanding responses, because a batch must not reach its partition after the abort marker.
             shared
                 .wait_until(|state| state.is_closed || !state.accumulator.awaits_response())
                 .await;
+
             let mut ended = self.end(false).await;
             if ended.as_ref().err().and_then(Error::error_code) == Some(ErrorCode::InvalidTxnState)
             {
@@ -242,6 +260,8 @@ impl TransactionalProducer {
                 state.accumulator.discard_producer_id();
                 ended = Ok(());
             }
+
+            // A failed batch may have left a gap in a sequence. A new epoch restarts the sequences.
             if ended.is_ok() && shared.state().accumulator.lacks_producer_id() {
                 ended = self.next_epoch().await;
             }
@@ -258,6 +278,8 @@ impl TransactionalProducer {
         Arc::clone(self.producer.shared())
     }
 
+    /// Fails if the producer is unusable or is not in one of `phases`. `call` names the caller for
+    /// the error.
     fn require(&self, call: &str, phases: &[Phase]) -> Result<(), Error> {
         if let Some(fatal) = &self.fatal {
             return Err(fatal.clone());
@@ -277,6 +299,7 @@ impl TransactionalProducer {
         let Some(cause) = self.producer.shared().state().failure.clone() else {
             return Ok(());
         };
+
         let is_fatal = cause.is_fenced()
             || matches!(cause, Error::Closed)
             || matches!(
@@ -293,10 +316,12 @@ impl TransactionalProducer {
         })
     }
 
+    /// Makes the producer unusable, and returns the error that all later calls return.
     fn set_fatal(&mut self, cause: Error) -> Error {
         self.fatal.insert(Error::Fatal(Box::new(cause))).clone()
     }
 
+    /// Gets a new epoch from the coordinator, and passes it to the background tasks.
     async fn next_epoch(&mut self) -> Result<(), Error> {
         let shared = self.shared();
         let session = &self.session;
@@ -313,7 +338,8 @@ impl TransactionalProducer {
     async fn end(&self, commits: bool) -> Result<(), Error> {
         let shared = self.shared();
         retry_shared!(shared, |client| {
-            // Read while holding the client, so that no partition is being added.
+            // Read the flag while holding the client, so that no partition is being added
+            // meanwhile.
             if shared.state().is_transaction_started {
                 self.session.end(client, commits).await?;
                 shared.state().is_transaction_started = false;
@@ -323,6 +349,8 @@ impl TransactionalProducer {
         .await
     }
 
+    /// Applies the outcome of a commit or abort. After a retriable error the phase stays, so that
+    /// the call can be repeated.
     fn finish(&mut self, ended: Result<(), Error>) -> Result<(), Error> {
         match ended {
             Ok(()) => {

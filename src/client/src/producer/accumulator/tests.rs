@@ -2,6 +2,7 @@ use tailwater_record::BatchHeader;
 
 use super::*;
 use crate::ErrorCode;
+use crate::producer::queue::Sequence;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -114,7 +115,10 @@ fn batch_expires_with_the_last_error_but_not_while_in_flight() {
 #[test]
 fn sequence_numbers_wrap_to_zero() {
     let mut accumulator = accumulator(1, 2);
-    accumulator.queue(&partition()).sequence = Some((ProducerId { id: 7, epoch: 0 }, i32::MAX));
+    accumulator.queue(&partition()).sequence = Some(Sequence {
+        producer: ProducerId { id: 7, epoch: 0 },
+        next: i32::MAX,
+    });
     assert_eq!(send(&mut accumulator, 1), [(7, i32::MAX)]);
     accumulator.handle_response(&partition(), Ok(0));
     assert_eq!(send(&mut accumulator, 1), [(7, 0)]);
