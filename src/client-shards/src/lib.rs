@@ -26,6 +26,7 @@ pub struct OnShard;
 #[derive(Debug)]
 pub struct ShardStream(tailwater_shards::Stream);
 
+/// Runs `io`, and fails with `TimedOut` if it takes longer than `at_most`.
 async fn within<T>(at_most: Duration, io: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     match timeout(at_most, io).await {
         Ok(done) => done,
@@ -37,6 +38,7 @@ impl Runtime for OnShard {
     type Stream = ShardStream;
 
     async fn connect(&self, to: &Address, at_most: Duration) -> io::Result<Self::Stream> {
+        // Try each resolved address in turn, and return the last error if all fail.
         let mut connected = Err(io::ErrorKind::NotFound.into());
         for addr in within(at_most, resolve(&to.host, to.port)).await? {
             connected = within(at_most, tailwater_shards::Stream::connect(addr)).await;
@@ -75,13 +77,19 @@ impl Stream for ShardStream {
         let mut yield_at = YIELD_BYTES;
         while frame.len() < length {
             let arrived = frame.len();
+
+            // Let the shard's other tasks run during a large response.
             if arrived == yield_at {
                 yield_at += YIELD_BYTES;
                 yield_now().await;
             }
+
+            // Grow the buffer only as bytes arrive, because `length` comes from the peer.
             if arrived == frame.capacity() {
                 frame.reserve_exact(grown_capacity(arrived, length) - arrived);
             }
+
+            // Read up to the end of the frame, the next yield or the end of the buffer.
             let bytes_max = length.min(yield_at).min(frame.capacity()) - arrived;
             let append = poll_fn(|cx| self.0.poll_append(cx, &mut frame, bytes_max));
             if within(at_most, append).await? == 0 {
