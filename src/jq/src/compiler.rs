@@ -11,17 +11,22 @@ const DEFINITIONS: &str = "
 
 pub(crate) type Filter = jaq_core::Filter<data::JustLut<Val>>;
 
+/// Compiles `code` with jq's standard library. The `env` filter is available only with
+/// `reads_environment`.
 pub(crate) fn compile(code: &str, reads_environment: bool) -> Result<Filter, String> {
     let defs = jaq_core::defs()
         .chain(jaq_std::defs())
         .chain(jaq_json::defs())
         .chain(
-            jaq_core::load::parse(DEFINITIONS, |it| it.defs()).expect("the definitions are valid"),
+            jaq_core::load::parse(DEFINITIONS, |parser| parser.defs())
+                .expect("the definitions are valid"),
         );
     let funs = jaq_core::funs()
         .chain(jaq_std::funs())
         .chain(jaq_json::funs())
         .filter(|(name, ..)| reads_environment || *name != "env");
+
+    // Parse the expression, and report only the first error.
     let arena = Arena::default();
     let modules = Loader::new(defs).load(&arena, File { code, path: () });
     let modules = modules.map_err(|errors| {
@@ -36,6 +41,8 @@ pub(crate) fn compile(code: &str, reads_environment: bool) -> Result<Filter, Str
         });
         syntax_error(code, first)
     })?;
+
+    // Resolve the names of filters and variables.
     let compiled = Compiler::default()
         .with_funs(funs)
         .with_global_vars(["$ENV"])
@@ -49,15 +56,19 @@ pub(crate) fn compile(code: &str, reads_environment: bool) -> Result<Filter, Str
     })
 }
 
-/// Describes an error in the jq expression `code`, given the part of it at which the error is and the reason.
+/// Describes an error in the jq expression `code`. `found` is the slice of `code` at which the
+/// error is, and the reason.
 fn syntax_error(code: &str, found: Option<(&str, String)>) -> String {
     let Some((part, reason)) = found else {
         return format!("invalid jq expression `{code}`");
     };
+
+    // jaq reports a position as a slice of the source, so the slice's address gives the offset.
     let offset = part.as_ptr().addr().checked_sub(code.as_ptr().addr());
     let before = offset.and_then(|offset| code.get(..offset)).unwrap_or(code);
     let line = before.matches('\n').count();
     let column = before.chars().rev().take_while(|c| *c != '\n').count();
+
     format!(
         "invalid jq expression at line {}, column {}: {reason}\n{}\n{}^",
         line + 1,

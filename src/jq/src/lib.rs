@@ -28,19 +28,20 @@ pub struct Program {
 }
 
 impl Program {
-    /// Compiles an expression whose `$ENV` has `variables`. Only without them can it read the process's environment.
+    /// Compiles an expression whose `$ENV` has `variables`. If `variables` is `None`, the
+    /// expression reads the process's environment instead.
     ///
     /// # Errors
     /// The expression is invalid.
     pub fn new(code: &str, variables: Option<Vec<(String, String)>>) -> Result<Self, String> {
-        let inherited = std::env::vars_os().filter_map(|(name, value)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
-        });
-        Ok(Self {
-            filter: compiler::compile(code, variables.is_none())?,
-            variables: variables
-                .unwrap_or_else(|| inherited.filter(|_| code.contains("$ENV")).collect()),
-        })
+        let filter = compiler::compile(code, variables.is_none())?;
+        let variables = match variables {
+            Some(variables) => variables,
+            // Every run converts the variables, so keep the environment only if the expression uses it.
+            None if code.contains("$ENV") => environment(),
+            None => Vec::new(),
+        };
+        Ok(Self { filter, variables })
     }
 
     /// Returns the results for one input. Nothing limits their number, time or memory.
@@ -52,14 +53,21 @@ impl Program {
         );
         let context = Ctx::<data::JustLut<Val>>::new(&self.filter.lut, Vars::new([variables]));
         self.filter.id.run((context, input)).map(|result| {
-            result.map_err(|it| {
-                it.get_err().map_or_else(
+            result.map_err(|exception| {
+                exception.get_err().map_or_else(
                     |_| "the expression halted".to_owned(),
                     |error| error.to_string(),
                 )
             })
         })
     }
+}
+
+/// Returns the process's environment variables, except those that are not valid Unicode.
+fn environment() -> Vec<(String, String)> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect()
 }
 
 fn object(members: impl IntoIterator<Item = (impl Into<Bytes>, Val)>) -> Val {
@@ -83,31 +91,43 @@ pub fn member<'a>(object: &'a Val, name: &'static str) -> Option<&'a Val> {
 /// Returns whether bytes are JSON that is not nested so deeply that parsing it could overflow the stack.
 fn is_json(bytes: &[u8]) -> bool {
     const DEPTH_MAX: usize = 128;
-    match bytes.iter().filter(|it| matches!(it, b'[' | b'{')).count() {
-        ..DEPTH_MAX => serde_json::from_slice::<IgnoredAny>(bytes).is_ok(),
-        _ => serde_json::from_slice::<serde_json::Value>(bytes).is_ok(),
+    // The number of opening brackets is an upper bound on the depth.
+    let brackets = bytes
+        .iter()
+        .filter(|byte| matches!(byte, b'[' | b'{'))
+        .count();
+    if brackets < DEPTH_MAX {
+        serde_json::from_slice::<IgnoredAny>(bytes).is_ok()
+    } else {
+        // Parsing into a `Value` is slower, but applies serde_json's depth limit.
+        serde_json::from_slice::<serde_json::Value>(bytes).is_ok()
     }
 }
 
+/// Converts a key, value or header. With `parses_json`, valid JSON is parsed instead of becoming a
+/// string.
 fn from_bytes(bytes: Option<&Bytes>, parses_json: bool) -> Val {
     let Some(bytes) = bytes else { return Val::Null };
     if str::from_utf8(bytes).is_err() {
         return object([("base64", BASE64_STANDARD.encode(bytes).into())]);
     }
-    let parsed = (parses_json && is_json(bytes)).then(|| read::parse_single(bytes).ok());
-    parsed
-        .flatten()
-        .unwrap_or_else(|| Val::utf8_str(bytes.clone()))
+    if parses_json
+        && is_json(bytes)
+        && let Ok(parsed) = read::parse_single(bytes)
+    {
+        return parsed;
+    }
+    Val::utf8_str(bytes.clone())
 }
 
 /// Returns the input of an expression for a record.
 #[must_use]
 pub fn from_record(topic: &str, partition: i32, record: &Record) -> Val {
-    let number = |it: i64| Val::Num(Num::from_integral(it));
-    let headers = record.headers.iter().map(|it| {
+    let number = |value: i64| Val::Num(Num::from_integral(value));
+    let headers = record.headers.iter().map(|header| {
         object([
-            ("key", from_bytes(Some(&it.key), false)),
-            ("value", from_bytes(it.value.as_ref(), false)),
+            ("key", from_bytes(Some(&header.key), false)),
+            ("value", from_bytes(header.value.as_ref(), false)),
         ])
     });
     object([
@@ -134,16 +154,22 @@ pub fn to_json(value: &Val) -> Vec<u8> {
 /// # Errors
 /// The value has invalid Base64, or something that JSON lacks.
 pub fn to_bytes(value: &Val) -> Result<Option<Bytes>, String> {
-    Ok(Some(match (value, member(value, "base64")) {
+    let bytes = match (value, member(value, "base64")) {
         (Val::Null, _) => return Ok(None),
         (Val::TStr(text) | Val::BStr(text), _) => Bytes::clone(text),
         (Val::Obj(members), Some(Val::TStr(text))) if members.len() == 1 => BASE64_STANDARD
             .decode(&**text)
             .map_err(|error| format!("invalid Base64: {error}"))?
             .into(),
-        _ => Some(to_json(value))
-            .filter(|it| is_json(it))
-            .ok_or("the result is not valid JSON: it may have NaN or an infinity")?
-            .into(),
-    }))
+        _ => {
+            let json = to_json(value);
+            if !is_json(&json) {
+                return Err(
+                    "the result is not valid JSON: it may have NaN or an infinity".to_owned(),
+                );
+            }
+            json.into()
+        }
+    };
+    Ok(Some(bytes))
 }
