@@ -22,9 +22,13 @@ const SNAPSHOT_KEY: &str = "snapshot";
 
 /// The offset and hash of a forwarded record. A log that has this record is the one that was forwarded, up to there.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Fingerprint(pub(crate) i64, u64);
+pub(crate) struct Fingerprint(i64, u64);
 
 impl Fingerprint {
+    pub(crate) fn offset(self) -> i64 {
+        self.0
+    }
+
     pub(crate) fn of(record: &Record) -> Self {
         let mut hash = Context::new(&SHA256);
         hash.update(&record.timestamp.to_be_bytes());

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tailwater_client::{Fetched, Record};
 use tailwater_fleet::{EdgeSettings, ForwardedTopic};
+use tailwater_source::{Loss, Verdict};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::checkpoint::{Checkpoint, Position};
@@ -184,14 +185,11 @@ impl Forwarder<'_> {
         let mut chunks = Vec::new();
         for fetched in fetched {
             let position = &session.checkpoint.positions[name][&fetched.partition];
-            match local.check(&topic, fetched.partition, position).await? {
-                Some(Discontinuity::Replaced | Discontinuity::RolledBack(_)) => {
-                    return Err(EdgeError::AwaitingReset);
-                }
-                Some(Discontinuity::Deleted(_)) | None => {
-                    chunks.push(converter.convert(fetched, position, settings).await?)
-                }
+            let found = local.check(&topic, fetched.partition, position).await?;
+            if found.is_some_and(|found| found.verdict == Verdict::Reset) {
+                return Err(EdgeError::AwaitingReset);
             }
+            chunks.push(converter.convert(fetched, position, settings).await?);
         }
         let records: usize = chunks.iter().map(|chunk| chunk.records.len()).sum();
         session.forward(name, settings.delivery, chunks).await?;
@@ -213,7 +211,7 @@ impl Forwarder<'_> {
         } = connections;
         let mut checkpoint = Arc::clone(&session.checkpoint);
         let is_checked = checked.contains(&topic.name);
-        for (&partition, &(_, end)) in &topic.bounds {
+        for (&partition, available) in &topic.bounds {
             if checkpoint.position(&topic.name, partition).is_none() {
                 let first = Position {
                     topic_id: topic.id,
@@ -223,13 +221,13 @@ impl Forwarder<'_> {
             }
             // A replaced log can also have deleted records, so a corrected position is checked again.
             while let Some(position) = checkpoint.position(&topic.name, partition)
-                && !(is_checked && position.topic_id == topic.id && position.offset == end)
+                && !(is_checked
+                    && position.topic_id == topic.id
+                    && position.offset == available.end)
                 && let Some(found) = local.check(topic, partition, position).await?
             {
                 // Clones would otherwise keep resetting each other's positions.
-                if !matches!(found, Discontinuity::Deleted(_))
-                    && !self.site.progress().clones.is_alone()
-                {
+                if found.verdict == Verdict::Reset && !self.site.progress().clones.is_alone() {
                     return Err(EdgeError::AwaitingReset);
                 }
                 correct(Arc::make_mut(&mut checkpoint), topic, partition, &found)?;
@@ -256,7 +254,7 @@ impl Forwarder<'_> {
         let mut ranges: Vec<_> = topic
             .bounds
             .iter()
-            .map(|(index, (_, end))| (*index, positions[index].offset..*end))
+            .map(|(index, available)| (*index, positions[index].offset..available.end))
             .collect();
         ranges.retain(|(_, offsets)| !offsets.is_empty());
         let first = self.round.checked_rem(ranges.len()).unwrap_or(0);
@@ -295,36 +293,32 @@ fn correct(
 ) -> Result<()> {
     let mut position = checkpoint.positions[&*topic.name][&partition].clone();
     let from = position.offset;
-    let (offset, incident) = match *found {
-        Discontinuity::Deleted(start) => (
-            start,
-            format!(
-                "offsets {from} to {} were deleted before they were forwarded",
-                start - 1
-            ),
+    let offset = found.resume_at;
+    let incident = match found.loss {
+        Loss::Deleted { .. } => format!(
+            "offsets {from} to {} were deleted before they were forwarded",
+            offset - 1
         ),
-        Discontinuity::Replaced => (
-            0,
-            format!(
-                "the topic was replaced; any records of the old one from offset {from} on are missing"
-            ),
+        Loss::Recreated => format!(
+            "the topic was replaced; any records of the old one from offset {from} on are missing"
         ),
-        Discontinuity::RolledBack(end) => (
-            end,
-            format!(
-                "the log was rolled back below offset {from}; forwarding resumed at {end}, so records may be repeated"
-            ),
+        _ => format!(
+            "the log was rolled back below offset {from}; forwarding resumed at {offset}, so records may be repeated"
         ),
     };
-    if let Discontinuity::Deleted(_) = found {
-        checkpoint.incidents.lost += offset.abs_diff(from);
-    } else {
+
+    if found.verdict == Verdict::Reset {
         checkpoint.incidents.resets += 1;
         position.generation += 1;
+    } else {
+        checkpoint.incidents.lost += offset.abs_diff(from);
     }
+
     position.topic_id = topic.id;
     position.offset = offset;
-    position.fingerprints.retain(|it| it.0 < offset);
+    position
+        .fingerprints
+        .retain(|fingerprint| fingerprint.offset() < offset);
     checkpoint.add_incident(format!("{}-{partition}: {incident}", topic.name));
     checkpoint.set_position(&topic.name, partition, position)
 }

@@ -1,5 +1,6 @@
 //! Reports the site's status, and detects other processes that do so too.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use tailwater_client::{Client, Codec, Compression, Producer, ProducerConfig, Record, Tokio};
@@ -123,7 +124,7 @@ impl Reporter {
         let mut lag = 0;
         for name in settings.forward.keys() {
             let topic = TopicBounds::load(client, name).await?;
-            for (&partition, &(start, end)) in &topic.bounds {
+            for (&partition, &Range { start, end }) in &topic.bounds {
                 let position = checkpoint
                     .position(name, partition)
                     .filter(|it| it.topic_id == topic.id && it.offset <= end);

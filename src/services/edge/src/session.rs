@@ -4,6 +4,7 @@
 //! Its checkpoint is therefore the committed one, whatever happened to the previous commit.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -112,7 +113,9 @@ impl Session {
         let mut has_loss = false;
         for (_, position) in checkpoint.positions.get_mut(topic).into_iter().flatten() {
             let lost = position.written_at.take_if(|(partition, offset)| {
-                bounds.get(partition).is_none_or(|(_, end)| *end <= *offset)
+                bounds
+                    .get(partition)
+                    .is_none_or(|available| available.end <= *offset)
             });
             has_loss |= lost.is_some();
         }
@@ -215,7 +218,7 @@ async fn read_checkpoint(
     timeout: Duration,
 ) -> Result<Checkpoint> {
     let unavailable = || EdgeError::Unavailable(format!("the end of {topic}"));
-    let (start, end) = TopicBounds::load(reader.client(), topic)
+    let Range { start, end } = TopicBounds::load(reader.client(), topic)
         .await?
         .bounds
         .remove(&0)

@@ -1,4 +1,8 @@
 //! Reads the local topics, and checks that they are still the logs that the positions refer to.
+//!
+//! An [`InputCursor`] compares a position with the log's offsets and judges each loss, as it does for
+//! jobs. A job stops after a rollback, but a site continues, so a site must also find out how much
+//! of the log is unchanged. [`LogReader::check`] does that with the fingerprints of a [`Position`].
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -6,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_client::{Client, Consumer, Fetched, OffsetQuery, Tokio};
+use tailwater_source::{InputCursor, Loss, LossPolicy, Verdict};
 use uuid::Uuid;
 
 use crate::checkpoint::{Fingerprint, Position};
@@ -18,8 +23,8 @@ const FETCH_WAIT: Duration = Duration::from_millis(100);
 pub(crate) struct TopicBounds {
     pub(crate) name: Arc<str>,
     pub(crate) id: Uuid,
-    /// The log start offset and the high watermark of each partition.
-    pub(crate) bounds: BTreeMap<i32, (i64, i64)>,
+    /// The offsets of each partition, from the log start to the high watermark.
+    pub(crate) bounds: BTreeMap<i32, Range<i64>>,
 }
 
 impl TopicBounds {
@@ -32,19 +37,28 @@ impl TopicBounds {
         Ok(Self {
             name: Arc::clone(&topic.name),
             id: topic.id,
-            bounds,
+            bounds: bounds
+                .into_iter()
+                .map(|(partition, (start, end))| (partition, start..end))
+                .collect(),
         })
     }
 }
 
 /// The reason why forwarding cannot continue at a position.
-pub(crate) enum Discontinuity {
-    /// The topic has another ID.
-    Replaced,
-    /// The log lacks forwarded records, or has others in their place. It is unchanged below this offset.
-    RolledBack(i64),
-    /// The log starts at this later offset.
-    Deleted(i64),
+pub(crate) struct Discontinuity {
+    pub(crate) loss: Loss,
+    pub(crate) verdict: Verdict,
+    /// The offset from which forwarding skips no record that may not have been forwarded.
+    pub(crate) resume_at: i64,
+}
+
+/// The outcome of looking up a position's fingerprints in the log.
+struct Comparison {
+    /// The offset below which the log is known to be the one that was forwarded.
+    verified_end: i64,
+    /// Whether another record is in the place of a forwarded one.
+    has_replaced_record: bool,
 }
 
 /// A reader of committed records, from one partition at a time.
@@ -77,45 +91,85 @@ impl LogReader {
         Ok(polled?.pop())
     }
 
-    /// Compares a position with the log. Leader epochs cannot do that: copies of a disk go on to use the same ones.
+    /// Compares a position with the log, and returns why forwarding cannot continue there, if so.
     pub(crate) async fn check(
         &mut self,
         topic: &TopicBounds,
         partition: i32,
         position: &Position,
     ) -> Result<Option<Discontinuity>> {
-        let Some(&(start, end)) = topic
-            .bounds
-            .get(&partition)
-            .filter(|_| topic.id == position.topic_id)
-        else {
-            return Ok(Some(Discontinuity::Replaced));
+        let mut cursor = InputCursor::new(
+            Arc::clone(&topic.name),
+            position.topic_id,
+            LossPolicy::Report,
+        );
+        cursor.seek(partition, position.offset);
+        let discontinuity = |loss, resume_at| Discontinuity {
+            loss,
+            verdict: cursor.judge(partition, loss),
+            resume_at,
         };
-        if position.offset < start {
-            return Ok(Some(Discontinuity::Deleted(start)));
+
+        let truncation = match cursor.check(partition, topic.id, topic.bounds.get(&partition)) {
+            Some(loss @ Loss::Recreated) => return Ok(Some(discontinuity(loss, 0))),
+            Some(loss @ Loss::Deleted { log_start, .. }) => {
+                return Ok(Some(discontinuity(loss, log_start)));
+            }
+            truncation => truncation,
+        };
+
+        // The log may also have been truncated and have grown again. Leader epochs cannot show that,
+        // because copies of a disk go on to use the same epochs.
+        let Comparison {
+            verified_end,
+            has_replaced_record,
+        } = self
+            .compare_fingerprints(topic, partition, position)
+            .await?;
+        if let Some(loss) = truncation {
+            return Ok(Some(discontinuity(loss, verified_end)));
         }
-        let mut verified_end = start;
-        let mut differs = position.offset > end;
+
+        // If the last forwarded records are gone, only a timestamp can show that others replace them.
+        let has_diverged = has_replaced_record
+            || (verified_end < position.offset
+                && self
+                    .has_newer_record(&topic.name, partition, verified_end, position)
+                    .await?);
+        let loss = Loss::Diverged {
+            position: position.offset,
+        };
+        Ok(has_diverged.then(|| discontinuity(loss, verified_end)))
+    }
+
+    /// Looks up a position's fingerprints in the log, newest first, until one matches.
+    async fn compare_fingerprints(
+        &mut self,
+        topic: &TopicBounds,
+        partition: i32,
+        position: &Position,
+    ) -> Result<Comparison> {
+        let available = &topic.bounds[&partition];
+        let mut comparison = Comparison {
+            verified_end: available.start,
+            has_replaced_record: false,
+        };
         for expected in position.fingerprints.iter().rev() {
-            if !(start..end).contains(&expected.0) {
+            let offset = expected.offset();
+            if !available.contains(&offset) {
                 continue;
             }
-            let found = self
-                .fingerprint_at(&topic.name, partition, expected.0)
-                .await?;
-            if found == Some(*expected) {
-                verified_end = expected.0 + 1;
-                break;
+            match self.fingerprint_at(&topic.name, partition, offset).await? {
+                Some(found) if found == *expected => {
+                    comparison.verified_end = offset + 1;
+                    break;
+                }
+                Some(_) => comparison.has_replaced_record = true,
+                // The record may have been compacted, which proves nothing.
+                None => {}
             }
-            // A record that is missing may have been compacted.
-            differs |= found.is_some();
         }
-        if !differs && verified_end < position.offset {
-            differs = self
-                .has_newer_record(&topic.name, partition, verified_end, position)
-                .await?;
-        }
-        Ok(differs.then_some(Discontinuity::RolledBack(verified_end)))
+        Ok(comparison)
     }
 
     async fn fingerprint_at(

@@ -1,7 +1,8 @@
 //! Reads committed records from topics and decodes their values, for queries and jobs.
 //!
 //! A [`TopicReader`] returns every committed record of the assigned ranges or fails: it never skips deleted records, and
-//! never mixes two topics that had the same name.
+//! never mixes two topics that had the same name. A reader that stores its position and continues later also has an
+//! [`InputCursor`], which decides what to do when the log has lost or replaced records.
 //!
 //! ```no_run
 //! use tailwater_source::{SourceError, TopicReader, TopicSnapshot};
@@ -17,6 +18,7 @@
 //! ```
 
 mod continuity;
+mod cursor;
 mod decoder;
 mod error;
 mod reader;
@@ -25,6 +27,7 @@ mod search;
 mod snapshot;
 
 pub use continuity::{Fingerprint, Fingerprints, MissingRecord, is_uncompacted};
+pub use cursor::{AcceptedLoss, InputCursor, Loss, LossPolicy, Verdict};
 pub use decoder::{DecodedValue, ValueDecoder, caller_registry};
 pub use error::SourceError;
 pub use reader::{RecordChunk, TopicReader, detach};

@@ -8,9 +8,9 @@ use std::time::Duration;
 use tailwater_client::{Client, Consumer, Error, ErrorCode, Record, Tokio};
 use tokio::time::Instant;
 
-use crate::continuity::{self, DivergenceWatch, Fingerprint, Fingerprints, MissingRecord};
+use crate::continuity::{DivergenceWatch, Fingerprint, MissingRecord};
 use crate::snapshot::describe;
-use crate::{Offsets, SourceError, TopicSnapshot};
+use crate::{InputCursor, Loss, Offsets, SourceError, TopicSnapshot};
 
 /// The memory for the records of one fetch.
 const POLL_BYTES_MAX: usize = 32 << 20;
@@ -78,80 +78,102 @@ impl TopicReader {
         }
     }
 
-    /// Makes fetches fail with [`SourceError::Diverged`] if the log replaces records of the `fingerprints`, or any that are
-    /// read later. If it has already, and their end offset is accepted, removes that fingerprint and returns the error.
+    /// Compares the cursor's fingerprints with the log, and makes later fetches fail with
+    /// [`SourceError::Diverged`] if the log replaces any record that has been read.
+    ///
+    /// If a partition has already diverged and a user has accepted that, the cursor forgets the
+    /// partition's fingerprint, and the divergence is returned as a warning.
     ///
     /// # Errors
-    /// Fails if a fingerprint that differs ends above its partition's entry in `accepted_ends`, or cannot be compared.
+    /// Fails if a partition has diverged without a user's acceptance, or cannot be compared.
     pub async fn continue_after(
         &mut self,
-        fingerprints: &mut Fingerprints,
-        accepted_ends: &Offsets,
+        cursor: &mut InputCursor,
     ) -> Result<Option<SourceError>, SourceError> {
-        let mut divergence = None;
-        fingerprints.retain(|partition, _| self.topic.partitions.contains_key(partition));
+        cursor
+            .fingerprints
+            .retain(|partition, _| self.topic.partitions.contains_key(partition));
         let watch = self
             .watch
-            .insert(DivergenceWatch::new(fingerprints.clone()));
-        for (partition, read) in fingerprints.clone() {
-            let is_accepted = accepted_ends.get(&partition) >= Some(&read.end_offset());
+            .insert(DivergenceWatch::new(cursor.fingerprints.clone()));
+
+        let mut accepted_divergence = None;
+        for (partition, fingerprint) in cursor.fingerprints.clone() {
+            let loss = Loss::Diverged {
+                position: fingerprint.end_offset(),
+            };
             let client = self.consumer.client();
             match watch
                 .compare(client, &self.topic.name, partition, false)
                 .await
             {
-                Err(error @ SourceError::Diverged { .. }) if is_accepted => {
-                    fingerprints.remove(&partition);
+                Err(error @ SourceError::Diverged { .. })
+                    if cursor.is_accepted(partition, loss) =>
+                {
+                    cursor.fingerprints.remove(&partition);
                     watch.forget(partition);
-                    divergence = Some(error);
+                    accepted_divergence = Some(error);
                 }
                 outcome => outcome?,
             }
         }
-        Ok(divergence)
+        Ok(accepted_divergence)
     }
 
-    /// Moves a partition's fingerprint to a `position` that was reached without reading, so that a truncation is noticed
-    /// there too.
+    /// Takes a new fingerprint if the cursor has reached its position in a partition without reading
+    /// the records before it, so that a truncation of those records is noticed too.
     pub async fn start_fingerprint(
         &mut self,
-        fingerprints: &mut Fingerprints,
+        cursor: &mut InputCursor,
         partition: i32,
         log_start: i64,
-        position: i64,
     ) {
+        let Some(watch) = &mut self.watch else {
+            return;
+        };
+        let position = cursor.position(partition);
+        let read_end = cursor
+            .fingerprints
+            .get(&partition)
+            .map_or(0, |fingerprint| fingerprint.end_offset());
+        if position < log_start || position <= read_end {
+            return;
+        }
+
         let client = self.consumer.client();
-        let topic = &self.topic.name;
-        if let Some(watch) = &mut self.watch
-            && log_start <= position
-            && fingerprints.get(&partition).map_or(0, |it| it.end_offset()) < position
-        {
-            let new = Fingerprint::after(client, topic, partition, log_start..position).await;
-            watch.replace(partition, new);
-            fingerprints.insert(partition, new);
-        }
+        let fingerprint =
+            Fingerprint::after(client, &self.topic.name, partition, log_start..position).await;
+        watch.replace(partition, fingerprint);
+        cursor.fingerprints.insert(partition, fingerprint);
     }
 
-    /// Returns, by partition, the last records that have been found missing since the previous call. The same one can be
-    /// found repeatedly. Needs [`TopicReader::continue_after`], and a [`TopicReader::refresh`] about every two seconds.
+    /// Returns, by partition, the last records that have been found missing since the previous call.
+    /// The same record can be found repeatedly.
+    ///
+    /// This needs [`TopicReader::continue_after`], and a [`TopicReader::refresh`] about every two
+    /// seconds.
     pub fn take_missing_records(&mut self) -> BTreeMap<i32, MissingRecord> {
-        let missing = self.watch.as_mut().map(|it| &mut it.missing);
-        missing.map(std::mem::take).unwrap_or_default()
+        match &mut self.watch {
+            Some(watch) => std::mem::take(&mut watch.missing),
+            None => BTreeMap::new(),
+        }
     }
 
-    /// Adds `records`, which are all that this reader has returned for `offsets` of a partition, to `fingerprints`. Has no
-    /// effect without [`TopicReader::continue_after`].
-    pub fn extend_fingerprint(
+    /// Moves the cursor to `next_offset` in a partition. `records` must be all the records that this
+    /// reader has returned in between. After [`TopicReader::continue_after`], they are added to the
+    /// cursor's fingerprint.
+    pub fn advance(
         &self,
-        fingerprints: &mut Fingerprints,
+        cursor: &mut InputCursor,
         partition: i32,
-        offsets: Range<i64>,
         records: &[Record],
+        next_offset: i64,
     ) {
-        let fetched = self.watch.as_ref().and_then(|it| it.summary(partition));
-        if let Some(fetched) = fetched.filter(|_| !offsets.is_empty()) {
-            continuity::extend(fingerprints, partition, offsets, records, fetched);
-        }
+        let fetched = self
+            .watch
+            .as_ref()
+            .and_then(|watch| watch.summary(partition));
+        cursor.advance(partition, records, next_offset, fetched);
     }
 
     /// Returns the underlying client.
@@ -336,30 +358,37 @@ impl TopicReader {
             Ok(current) => current,
             Err(error) => return error,
         };
-        let mut positions = self.consumer.positions().iter().filter(|_| is_out_of_range);
-        let cause = positions.find_map(|((topic, partition), &offset)| {
+        if !is_out_of_range {
+            return error.into();
+        }
+
+        // Find the partition whose position is outside its log.
+        for ((topic, partition), &offset) in self.consumer.positions() {
+            let Some(available) = current.partitions.get(partition) else {
+                continue;
+            };
             let topic = Arc::clone(topic);
             let partition = *partition;
-            let Range {
-                start: log_start,
-                end,
-            } = *current.partitions.get(&partition)?;
-            if offset < log_start {
-                Some(SourceError::Deleted {
-                    topic,
-                    partition,
-                    offset,
-                    log_start,
-                })
-            } else {
-                (offset > end).then_some(SourceError::Truncated {
-                    topic,
-                    partition,
-                    offset,
-                    end,
-                })
+            match Loss::out_of_range(offset, available) {
+                Some(Loss::Deleted { log_start, .. }) => {
+                    return SourceError::Deleted {
+                        topic,
+                        partition,
+                        offset,
+                        log_start,
+                    };
+                }
+                Some(Loss::Truncated { end, .. }) => {
+                    return SourceError::Truncated {
+                        topic,
+                        partition,
+                        offset,
+                        end,
+                    };
+                }
+                _ => {}
             }
-        });
-        cause.unwrap_or_else(|| error.into())
+        }
+        error.into()
     }
 }

@@ -11,7 +11,7 @@ use tailwater_service::Caller;
 use tailwater_source::{Fingerprints, Offsets, RecordChunk, RegistryClient, TopicSnapshot};
 use uuid::Uuid;
 
-use crate::{JobError, Secrets};
+use crate::{JobError, Secrets, SessionPolicy};
 
 /// A kind of job, such as sinks.
 #[async_trait]
@@ -19,16 +19,14 @@ pub trait JobType: Send + Sync {
     /// Returns the kind of the jobs that this type runs.
     fn kind(&self) -> JobKind;
 
-    /// Returns whether the output holds only what the topic currently holds. If so, deleted records and a recreated
-    /// topic do not fail the job, and [`JobType::open`] must discard an output that has another topic ID or is ahead of
-    /// the log.
-    fn mirrors_topic(&self) -> bool;
+    /// Returns how the output of a job with these settings relates to its topic.
+    fn session_policy(&self, spec: &JobSpec) -> SessionPolicy;
 
     /// Checks the settings of a job that an authorized `caller` creates or changes.
     async fn validate(&self, spec: &JobSpec, caller: &Caller) -> Result<(), JobError>;
 
     /// Opens or creates the job's output. The job's previous writer in this process has been dropped.
-    async fn open(&self, context: JobContext) -> Result<Box<dyn JobWriter>, JobError>;
+    async fn open(&self, context: JobContext) -> Result<OpenedWriter, JobError>;
 
     /// Deletes the local data of all jobs but those assigned to this instance, which include paused and failed ones.
     async fn retain(&self, _assigned: &BTreeSet<Uuid>) {}
@@ -57,26 +55,6 @@ pub trait JobWriter: Send {
     /// Returns whether the writer needs a commit before it gets more records.
     fn is_full(&self) -> bool;
 
-    /// Returns how many of the records since the last call had a value that fit no column.
-    fn take_overflowed(&mut self) -> u64 {
-        0
-    }
-
-    /// Returns the size of the files that commits have rewritten since the last call.
-    fn take_rewritten_bytes(&mut self) -> u64 {
-        0
-    }
-
-    /// Returns a warning about settings that do not suit the records since the last call.
-    fn take_warning(&mut self) -> Option<String> {
-        None
-    }
-
-    /// Returns a new warning about records that the output has lost, which later warnings do not replace.
-    fn take_loss(&mut self) -> Option<String> {
-        None
-    }
-
     /// Returns whether no commit may have a record of one partition without the older records of the others.
     fn needs_time_order(&self) -> bool {
         false
@@ -87,24 +65,67 @@ pub trait JobWriter: Send {
         0
     }
 
-    /// Adds records to the next commit, and returns those that it cannot process, in order. If
-    /// [`JobContext::stops_at_rejection`], it must not add any record after the first of them.
-    async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<Vec<Rejection>, JobError>;
+    /// Adds records to the next commit. If [`JobContext::stops_at_rejection`], the writer must not add
+    /// any record after the first one that it rejects.
+    async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<WriteReport, JobError>;
 
-    /// Returns where the last `write` has ended, if before the end of its chunk.
-    fn take_interruption(&mut self) -> Option<Interruption> {
-        None
-    }
-
-    /// Makes the added records, possibly none, durable and visible, atomically with the `offsets` of all partitions. It
-    /// must fail with [`JobError::Unavailable`] if another writer has moved the offsets.
-    async fn commit(&mut self, offsets: &Offsets) -> Result<(), JobError>;
+    /// Makes the added records, possibly none, durable and visible, atomically with the `offsets` of all
+    /// partitions. It must fail with [`JobError::Unavailable`] if another writer has moved the offsets.
+    async fn commit(&mut self, offsets: &Offsets) -> Result<CommitReport, JobError>;
 
     /// Does periodic work, given the topic's log start offsets. It is called every few seconds, also while the job is
     /// idle or records are uncommitted.
     async fn maintain(&mut self, _log_start: &Offsets) -> Result<(), JobError> {
         Ok(())
     }
+}
+
+/// The outcome of [`JobType::open`].
+pub struct OpenedWriter {
+    /// The writer of the job's output.
+    pub writer: Box<dyn JobWriter>,
+    /// What the job's owner must know about the output as it was found.
+    pub warnings: Warnings,
+}
+
+impl OpenedWriter {
+    /// Returns a writer without warnings.
+    #[must_use]
+    pub fn new(writer: impl JobWriter + 'static) -> Self {
+        Self {
+            writer: Box::new(writer),
+            warnings: Warnings::default(),
+        }
+    }
+}
+
+/// The outcome of [`JobWriter::write`]. The default says that the whole chunk was written.
+#[derive(Debug, Default)]
+pub struct WriteReport {
+    /// The records that the writer cannot process, in order.
+    pub rejections: Vec<Rejection>,
+    /// The number of records with a value that fit no column.
+    pub overflowed: u64,
+    /// Where the write has ended, if before the end of the chunk.
+    pub interruption: Option<Interruption>,
+}
+
+/// The outcome of [`JobWriter::commit`].
+#[derive(Debug, Default)]
+pub struct CommitReport {
+    /// The size of the existing files that the commit has rewritten.
+    pub rewritten_bytes: u64,
+    /// The warnings that have come up since the previous report.
+    pub warnings: Warnings,
+}
+
+/// A writer's messages for the job's status.
+#[derive(Debug, Default)]
+pub struct Warnings {
+    /// A warning about records that the output has lost. Later warnings do not replace it.
+    pub loss: Option<String>,
+    /// A warning about settings that do not suit the records.
+    pub settings: Option<String>,
 }
 
 /// The early end of a write, after which the runtime commits. Without this, a slow or failing output would repeat whole chunks.

@@ -32,6 +32,7 @@ mod metrics;
 mod partitioners;
 mod peers;
 mod processing;
+mod progress;
 mod request;
 mod routes;
 mod runner;
@@ -40,6 +41,7 @@ mod scheduler;
 pub mod secret_patterns;
 mod secrets;
 mod session;
+mod session_policy;
 mod state;
 mod time_order;
 mod tombstones;
@@ -51,7 +53,10 @@ pub use dead_letters::DeadLetterOrigin;
 pub use directory::{JobDirectory, PlacedJob};
 pub use error::JobError;
 pub use history::{Ancestor, TopicHistory};
-pub use job_type::{Interruption, JobContext, JobType, JobWriter, Rejection};
+pub use job_type::{
+    CommitReport, Interruption, JobContext, JobType, JobWriter, OpenedWriter, Rejection, Warnings,
+    WriteReport,
+};
 pub use partitioners::Partitioners;
 pub use peers::Peers;
 pub use processing::{
@@ -60,6 +65,7 @@ pub use processing::{
 };
 pub use runtime::{CredentialsLoader, JobRuntime, JobsConfig};
 pub use secrets::Secrets;
+pub use session_policy::SessionPolicy;
 pub use topics::matches as matches_pattern;
 pub use validation::is_encrypted;
 pub use worker::{SettingsLoader, WorkerCommand, WorkerLogin};

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::{JobStatus, MissingRecords};
-use tailwater_source::{Fingerprints, MissingRecord, Offsets};
+use tailwater_source::{AcceptedLoss, Fingerprints, MissingRecord};
 
 /// Maximum size of [`MissingRecords::known`] as JSON, because a status must fit in a record. Further partitions cause a
 /// warning after a restart, until it is dismissed.
@@ -13,14 +12,6 @@ const KNOWN_BYTES_MAX: usize = 48 << 10;
 const KNOWN_ENTRY_BYTES: usize = 32;
 /// Maximum partitions that a warning names.
 const NAMED_MAX: usize = 5;
-
-/// The state of a topic at the last `resume --skip-deleted`, which accepts no later loss. The default accepts none.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct AcceptedLoss {
-    /// In Unix milliseconds.
-    pub(crate) time_ms: i64,
-    pub(crate) end_offsets: Offsets,
-}
 
 /// Adds a warning that stays in the status.
 pub(crate) fn report_loss(status: &mut JobStatus, loss: &impl ToString) {

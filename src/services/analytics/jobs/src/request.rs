@@ -21,8 +21,8 @@ use uuid::Uuid;
 use crate::instance::random_id;
 use crate::loss::show_loss;
 use crate::processing::provision;
+use crate::progress::set_end_offsets;
 use crate::runner::STOP_TIMEOUT;
-use crate::session::set_end_offsets;
 use crate::state::{Definition, Entry as _, Settings, StoredJob};
 use crate::{JobError, JobRuntime, Prepared, access, history, lineage, topics, validation};
 

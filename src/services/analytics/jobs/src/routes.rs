@@ -10,9 +10,9 @@ use axum::{Json, Router};
 use tailwater_analytics_api::{
     Job, JobKind, LineageEdge, ResumeRequest, StartPosition, TargetState,
 };
+use tailwater_source::AcceptedLoss;
 use tokio::time::Instant;
 
-use crate::loss::AcceptedLoss;
 use crate::request::{JobRequest, OFFSETS_TIMEOUT, offsets_to_store, parse};
 use crate::{JobError, JobRuntime, access, lineage, now_ms, validation};
 

@@ -17,7 +17,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::counts::{CommitId, PendingCommits, RecordCounts};
 use crate::login::{OwnerLogin, needs_alter};
 use crate::processing::supervisor;
-use crate::session::{Session, forget_topic};
+use crate::progress::forget_topic;
+use crate::session::Session;
 use crate::state::{Report, StoredJob};
 use crate::{JobError, JobRuntime, shorten, topics};
 

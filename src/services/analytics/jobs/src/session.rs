@@ -1,442 +1,451 @@
-//! One attempt to run a job on one of its topics: from opening its output until an error or a stop.
+//! One attempt to run a job on one of its topics, from opening its output until an error or a stop.
+//!
+//! [`Session::open`] asks the output where it has left off, and checks that the topic is still the log
+//! that was read up to there. [`Session::run`] then repeats three steps:
+//!
+//! 1. Every few seconds, refresh the topic's offsets to find new partitions and deleted records.
+//! 2. Poll a *round*, which is at most one chunk of each partition, and give it to the [`JobWriter`].
+//! 3. Commit the output together with the cursor's positions and fingerprints, if a commit is due.
+//!
+//! After an error the runner opens a new session, which continues from the output's last commit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tailwater_analytics_api::{
-    JobOutput, JobSpec, JobState, JobStatus, PartitionProgress, SinkMode,
-};
+use tailwater_analytics_api::{JobOutput, JobSpec, JobState};
 use tailwater_service::lock;
 use tailwater_source::{
-    Fingerprints, Offsets, Record, RecordChunk, SourceError, TopicReader, TopicSnapshot,
+    InputCursor, Offsets, Record, RecordChunk, SourceError, TopicReader, TopicSnapshot, Verdict,
 };
 use tokio::time::Instant;
 
 use crate::counts::{CommitId, RecordCounts};
 use crate::dead_letters::DeadLetters;
 use crate::login::OwnerLogin;
-use crate::loss::{
-    AcceptedLoss, add_warning, dismiss_missing, forget_missing, prune_missing, report_loss,
-    report_missing,
-};
+use crate::loss::{add_warning, dismiss_missing, prune_missing, report_loss, report_missing};
+use crate::progress::{reset_counts, set_committed_offsets, set_end_offsets};
 use crate::runner::Runner;
+use crate::state::StoredJob;
 use crate::time_order::TimeOrder;
 use crate::tombstones::TombstoneWatch;
-use crate::topics;
-use crate::{JobContext, JobError, JobWriter, Rejection, TopicHistory, now_ms, shorten};
+use crate::{
+    JobContext, JobError, JobWriter, OpenedWriter, Rejection, SessionPolicy, TopicHistory,
+    Warnings, now_ms, shorten, topics,
+};
 
 const POLL_WAIT: Duration = Duration::from_millis(200);
 /// The time between requests for the topic's partitions and offsets.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// The duration of a session while other topics of its job wait for one.
 const TURN: Duration = Duration::from_secs(10);
-/// The time between an idle job's updates of [`JobStatus::caught_up_ms`], each of which is a record.
+/// The time between an idle job's updates of `caught_up_ms` in its status. Each update writes a record.
 const CAUGHT_UP_INTERVAL_MS: i64 = 600_000;
 
 /// A job's open reader and writer.
 ///
-/// Every record between `committed` and `positions` has been given to the writer, and the rejected ones among them are
-/// already in the dead-letter topic.
+/// Every record between `committed` and the cursor has been given to the writer, and the rejected ones
+/// among them are already in the dead-letter topic.
 pub(crate) struct Session<'a> {
     runner: &'a Runner,
     context: JobContext,
-    mirrors_topic: bool,
-    accepted_loss: AcceptedLoss,
+    policy: SessionPolicy,
     reader: TopicReader,
-    /// Present if the writer needs it and the topic has several partitions.
+    /// It has no positions until the first refresh.
+    cursor: InputCursor,
+    /// Present if the writer needs time order and the topic has several partitions.
     order: Option<TimeOrder>,
-    /// Present if the job is a sink that merges.
+    /// Present if the policy needs tombstones.
     tombstones: Option<TombstoneWatch>,
     writer: Box<dyn JobWriter>,
+    /// Opened when the first record is rejected.
     dead_letters: Option<DeadLetters>,
+    /// The offsets of the output's last commit, or those at which the job starts.
     committed: Offsets,
-    positions: Offsets,
-    /// The fingerprints of the records before `positions`.
-    fingerprints: Fingerprints,
-    /// The records after `positions` that wait for the rest of their change, by partition.
+    /// The records after the cursor that wait for the rest of their change, by partition.
     held: BTreeMap<i32, Vec<Record>>,
     /// The counts since the last commit.
     counts: RecordCounts,
     commit_due: Instant,
     refresh_due: Instant,
+    /// When the session must end to get a new token for the owner, in Unix milliseconds.
     login_due_ms: i64,
 }
 
 impl<'a> Session<'a> {
+    /// Logs in as the job's owner, opens the output for the topic `name`, and compares the two.
     pub(crate) async fn open(runner: &'a Runner, name: &str) -> Result<Self, JobError> {
         let runtime = &runner.runtime;
         let job = &runner.job;
-        let spec = &runner.job.settings.spec;
+        let spec = &job.settings.spec;
         let job_type = runtime.job_type(spec.kind());
+        let policy = job_type.session_policy(spec);
         let mut login = Box::pin(OwnerLogin::open(runtime, &job.definition.owner, spec)).await?;
+
+        // Load the topic, and show its offsets even if the output cannot be opened.
         let topic = TopicSnapshot::load(&mut login.client, name).await;
-        runner.is_topic_deleted.store(
-            matches!(topic, Err(SourceError::UnknownTopic(_))),
-            Ordering::Relaxed,
-        );
+        let is_deleted = matches!(topic, Err(SourceError::UnknownTopic(_)));
+        runner.is_topic_deleted.store(is_deleted, Ordering::Relaxed);
         let topic = topic?;
-        let buffer_id = job.definition.own_topics.get(name);
-        let is_one_of_several = spec.has_several_topics() && buffer_id.is_none();
-        if !job.definition.had_topic(topic.id)
-            && !job_type.mirrors_topic()
-            && topics::is_named(spec, name)
-            || buffer_id.is_some_and(|it| *it != topic.id)
-        {
-            let error = SourceError::Recreated(topic.name);
-            let table = if merges(spec) {
-                " with a new or empty table"
-            } else {
-                ""
-            };
-            return Err(JobError::Fatal(format!(
-                "{error}; delete this {} and create a new one{table}",
-                spec.kind()
-            )));
-        }
+        check_topic_id(job, policy, name, &topic)?;
         let start = job.definition.start_in(topic.id);
         set_end_offsets(&mut lock(&runner.status), spec, &topic, &start);
-        let registry = runtime.config.registry.as_ref();
+
+        // Open the output with the owner's credentials.
         let history = match spec.output {
             JobOutput::Sink(_) => TopicHistory::load(&mut login.client, name).await?,
             _ => None,
         };
+        let is_buffer = job.definition.own_topics.contains_key(name);
+        let registry = runtime.config.registry.as_ref();
         let context = JobContext {
             id: job.id,
             spec: JobSpec {
                 topic: name.to_owned(),
                 ..spec.clone()
             },
-            is_one_of_several,
+            is_one_of_several: spec.has_several_topics() && !is_buffer,
             topic,
             history,
             registry: registry.map(|registry| registry.with_credentials(login.kafka.sasl.as_ref())),
             kafka: login.kafka,
             secrets: runtime.config.secrets.clone(),
         };
-        let writer = job_type.open(context.clone()).await?;
+        let OpenedWriter { writer, warnings } = job_type.open(context.clone()).await?;
+
+        // Make the counts match the output. An earlier session may have ended between a commit and the
+        // update of the status.
+        let topic = &context.topic;
         let committed = writer.committed();
-        runner.complete_commit(CommitId::new(context.topic.id, &committed));
-        if committed.is_empty() && !is_one_of_several {
-            reset_progress(&mut lock(&runner.status), spec);
+        runner.complete_commit(CommitId::new(topic.id, &committed));
+        if committed.is_empty() && !context.is_one_of_several {
+            let mut status = lock(&runner.status);
+            reset_counts(&mut status, spec);
+            status.caught_up_ms = policy.needs_tombstones().then(now_ms);
         }
-        // An output that mirrors its topic is also empty after it has been discarded because of a divergence.
-        let fingerprints = if committed.is_empty() && !job_type.mirrors_topic() {
-            job.definition.start_fingerprints_in(context.topic.id)
+
+        // The fingerprints of the job's start apply until its first commit. They do not apply to an output
+        // that can be rebuilt, which is also empty after it has been discarded because of a divergence.
+        let fingerprints = if committed.is_empty() && !policy.can_rebuild() {
+            job.definition.start_fingerprints_in(topic.id)
         } else {
             writer.fingerprints()
         };
-        Ok(Self {
+        let cursor = InputCursor::new(Arc::clone(&topic.name), topic.id, policy.loss_policy())
+            .with_fingerprints(fingerprints)
+            .with_accepted(
+                job.settings.skip_to_in(topic.id),
+                job.settings.accepted_loss(topic.id),
+            );
+
+        let caught_up_ms = lock(&runner.status).caught_up_ms;
+        let mut session = Self {
             runner,
-            mirrors_topic: job_type.mirrors_topic(),
-            accepted_loss: job.settings.accepted_loss(context.topic.id),
-            reader: TopicReader::new(login.client, &context.topic),
+            policy,
+            reader: TopicReader::new(login.client, topic),
+            cursor,
             context,
             order: None,
-            tombstones: merges(spec)
-                .then(|| TombstoneWatch::new(lock(&runner.status).caught_up_ms)),
+            tombstones: policy
+                .needs_tombstones()
+                .then(|| TombstoneWatch::new(caught_up_ms)),
             dead_letters: None,
             committed,
-            positions: Offsets::new(),
-            fingerprints,
             held: BTreeMap::new(),
             counts: RecordCounts::default(),
             commit_due: Instant::now() + writer.commit_interval(),
             refresh_due: Instant::now(),
             login_due_ms: login.renew_at_ms,
             writer,
-        })
+        };
+        session.check_output().await?;
+        session.report_warnings(warnings);
+        Ok(session)
+    }
+
+    /// Fails if the log has replaced records of the output, unless a user has accepted that.
+    async fn check_output(&mut self) -> Result<(), JobError> {
+        if let Some(loss) = self.reader.continue_after(&mut self.cursor).await? {
+            report_loss(&mut lock(&self.runner.status), &loss);
+        }
+
+        let accepted = self.runner.job.settings.accepted_losses.values();
+        dismiss_missing(&mut lock(&self.runner.status), accepted);
+        self.report_missing_records();
+        Ok(())
     }
 
     /// Processes records until the job is stopped, needs a new token, or must read another topic.
     pub(crate) async fn run(mut self) -> Result<(), JobError> {
-        self.check_output().await?;
-        // The backlog is committed as soon as it has been read, without waiting for the commit interval.
-        let mut backlog = Some(self.context.topic.end_offsets());
         // A job that was retrying keeps that state until it has made progress.
         let name = Arc::clone(&self.context.topic.name);
         if self.runner.state_of(&name) == JobState::Starting {
             self.runner.set_state(&name, JobState::Running, None);
         }
+        // An earlier session may have ended between a commit and the deletion of its records.
         self.trim_buffer(self.committed.get(&0).copied()).await?;
+
+        // The backlog is committed as soon as it has been read, without waiting for the commit interval.
+        let mut backlog_ends = Some(self.context.topic.end_offsets());
         let began = Instant::now();
-        let is_turn_over =
-            || self.runner.takes_turns.load(Ordering::Relaxed) && began.elapsed() >= TURN;
-        while !self.runner.is_stopping() && now_ms() < self.login_due_ms && !is_turn_over() {
+        while !self.must_end(began) {
             if Instant::now() >= self.refresh_due {
                 match self.reader.refresh().await {
                     Ok(topic) => self.follow(&topic).await?,
                     Err(error) => return self.fail_reading(error).await,
                 }
             }
-            let polled = match &mut self.order {
-                Some(order) => {
-                    Box::pin(order.poll(&mut self.reader, &self.positions, POLL_WAIT)).await
-                }
-                None => self.reader.poll(POLL_WAIT).await.map(Vec::from_iter),
-            };
+
+            let polled = self.poll_round().await;
             self.report_missing_records();
             match polled {
                 // A record that was produced after the job was paused must not be written.
-                Ok(round) if !self.runner.is_stopping() => {
-                    let is_divisible =
-                        round.iter().filter(|it| !it.records.is_empty()).count() == 1;
-                    for chunk in round {
-                        let chunk = self.whole_changes(chunk);
-                        self.check_tombstones(&chunk).await?;
-                        self.write(Arc::new(chunk), is_divisible).await?;
-                    }
-                }
-                Ok(_) => {}
-                // Another instance may have delivered them, which the next session finds out.
+                Ok(_) if self.runner.is_stopping() => {}
+                Ok(round) => self.write_round(round).await?,
+                // Another instance may have delivered these records, which the next session finds out.
                 Err(SourceError::Deleted { log_start, .. })
-                    if self.is_past_buffer_start(log_start) =>
+                    if self.policy.drains_below(&self.context.topic, log_start) =>
                 {
                     return Ok(());
                 }
-                Err(SourceError::Deleted { .. }) if self.mirrors_topic => {
-                    self.refresh_due = Instant::now()
+                // The next refresh moves the cursor past the deleted records.
+                Err(error) if self.cursor.judge_error(&error) == Some(Verdict::Ignore) => {
+                    self.refresh_due = Instant::now();
                 }
                 Err(error) => return self.fail_reading(error).await,
             }
-            let is_read = |ends: &mut Offsets| {
-                ends.iter()
-                    .all(|(partition, end)| self.positions.get(partition) >= Some(end))
-            };
-            if backlog.take_if(is_read).is_some()
-                || self.writer.is_full()
-                || Instant::now() >= self.commit_due
-            {
+
+            let has_finished_backlog = backlog_ends
+                .take_if(|ends| self.has_reached(ends))
+                .is_some();
+            if has_finished_backlog || self.writer.is_full() || Instant::now() >= self.commit_due {
                 self.commit().await?;
                 self.runner.set_state(&name, JobState::Running, None);
             }
         }
+
         self.commit().await?;
         self.report_caught_up(0);
         Ok(())
     }
 
-    /// Fails if the log has replaced records of the output, unless a user has accepted that.
-    async fn check_output(&mut self) -> Result<(), JobError> {
-        let accepted = &self.accepted_loss.end_offsets;
-        if let Some(loss) = self
-            .reader
-            .continue_after(&mut self.fingerprints, accepted)
-            .await?
-        {
-            report_loss(&mut lock(&self.runner.status), &loss);
-        }
-        let accepted = self.runner.job.settings.accepted_losses.values();
-        dismiss_missing(&mut lock(&self.runner.status), accepted);
-        self.report_missing_records();
-        self.report_warning();
-        Ok(())
+    fn must_end(&self, began: Instant) -> bool {
+        let is_turn_over =
+            self.runner.takes_turns.load(Ordering::Relaxed) && began.elapsed() >= TURN;
+        self.runner.is_stopping() || now_ms() >= self.login_due_ms || is_turn_over
     }
 
-    fn report_missing_records(&mut self) {
-        let mut records = self.reader.take_missing_records();
-        let topic = &self.context.topic;
-        if self.mirrors_topic {
-            // The output drops what retention has deleted.
-            records.retain(|partition, record| {
-                topic
-                    .partitions
-                    .get(partition)
-                    .is_none_or(|it| it.start <= record.offset)
-            });
-        }
-        // A pipeline deletes the records of its buffer itself, once they are committed.
-        if self.context.spec.pipeline().is_none() {
-            let status = &mut lock(&self.runner.status);
-            report_missing(status, &topic.name, records, &self.accepted_loss);
-        }
+    fn has_reached(&self, ends: &Offsets) -> bool {
+        let positions = self.cursor.positions();
+        ends.iter().all(|(partition, end)| {
+            positions
+                .get(partition)
+                .is_some_and(|position| position >= end)
+        })
     }
 
-    fn report_warning(&mut self) {
-        if let Some(loss) = self.writer.take_loss() {
-            report_loss(&mut lock(&self.runner.status), &loss);
-        }
-        if let Some(latest) = self.writer.take_warning() {
-            let mut status = lock(&self.runner.status);
-            status.warning = Some(add_warning(status.warning.as_deref(), shorten(&latest)));
-        }
-    }
-
-    /// Moves a partition's position past the first `count` records of its chunk.
-    fn advance(&mut self, chunk: &RecordChunk, count: usize) {
-        let (done, rest) = chunk.records.split_at(count);
-        let next = rest.first().map_or(chunk.next_offset, |it| it.offset);
-        let offsets = self.positions[&chunk.partition]..next;
-        self.positions.insert(chunk.partition, next);
-        self.reader
-            .extend_fingerprint(&mut self.fingerprints, chunk.partition, offsets, done);
-    }
-
-    async fn check_tombstones(&mut self, chunk: &RecordChunk) -> Result<(), JobError> {
-        let Some(watch) = &mut self.tombstones else {
-            return Ok(());
-        };
-        let input = (Arc::clone(&self.context.topic.name), chunk.partition);
-        let offsets = self.positions[&chunk.partition]..chunk.next_offset;
-        let client = self.reader.client();
-        let accepted = &self.accepted_loss;
-        let loss = watch.check(client, &input, offsets, chunk.records.len(), accepted);
-        if let Some(loss) = loss.await? {
-            report_loss(&mut lock(&self.runner.status), &loss);
-        }
-        Ok(())
-    }
-
-    /// Updates [`JobStatus::caught_up_ms`] if nothing is uncommitted, and it advances by more than `step_ms`.
-    fn report_caught_up(&self, step_ms: i64) {
-        let latest = self.tombstones.as_ref().and_then(|it| it.caught_up_ms);
-        let mut status = lock(&self.runner.status);
-        if latest > status.caught_up_ms.map(|it| it + step_ms) && self.positions == self.committed {
-            status.caught_up_ms = latest;
-        }
-    }
-
-    /// Deletes the records of a pipeline's buffer before `offset`. For an output that stores no offsets, this is the commit.
-    async fn trim_buffer(&mut self, offset: Option<i64>) -> Result<(), JobError> {
-        if let Some(offset) = offset.filter(|it| self.is_past_buffer_start(*it)) {
-            Box::pin(
-                self.reader
-                    .client()
-                    .trim(&self.context.topic.name, 0, offset),
-            )
-            .await?;
-        }
-        Ok(())
-    }
-
-    /// Returns whether this session reads a buffer, which started before `offset` when the session was opened.
-    fn is_past_buffer_start(&self, offset: i64) -> bool {
-        self.context.spec.pipeline().is_some() && offset > self.context.topic.partitions[&0].start
-    }
-
-    /// Starts to read new partitions, and moves past deleted records where that is allowed.
+    /// Applies a new snapshot of the topic to the reader, the status and the writer.
     async fn follow(&mut self, topic: &TopicSnapshot) -> Result<(), JobError> {
+        // A sink commits all partitions, so a partition that its table lacks was added later and must be
+        // read from offset 0.
         let job = &self.runner.job;
-        // A sink commits all partitions, so one that its table lacks was added later and must be read from offset 0.
-        let continues_table = !self.mirrors_topic && !self.committed.is_empty();
-        let start_offsets = job.definition.start_in(topic.id);
-        let skip_to = job.settings.skip_to_by_topic.get(&topic.id);
-        let skip_to = skip_to.unwrap_or(&job.settings.skip_to);
-        for (&partition, available) in &topic.partitions {
-            let start = start_offsets.get(&partition).filter(|_| !continues_table);
-            let committed = *self
-                .committed
-                .entry(partition)
-                .or_insert(start.copied().unwrap_or(0));
-            let current = self.positions.get(&partition).copied();
-            let mut position = current.unwrap_or(committed);
-            let is_loss_accepted = skip_to
-                .get(&partition)
-                .is_some_and(|limit| position < *limit);
-            if position < available.start && (self.mirrors_topic || is_loss_accepted) {
-                if !self.mirrors_topic {
-                    let topic = Arc::clone(&topic.name);
-                    let loss = SourceError::Deleted {
-                        topic,
-                        partition,
-                        offset: position,
-                        log_start: available.start,
-                    };
-                    tracing::warn!(name = self.context.spec.name, %loss, "job skipped deleted records");
-                    report_loss(&mut lock(&self.runner.status), &loss);
-                }
-                position = available.start;
-            }
-            if current != Some(position) {
-                self.positions.insert(partition, position);
-                self.held.remove(&partition);
-                self.reader
-                    .start_fingerprint(&mut self.fingerprints, partition, available.start, position)
-                    .await;
-                self.reader.assign(partition, position..i64::MAX);
-                if topic.partitions.len() > 1 && self.writer.needs_time_order() {
-                    self.order = Some(TimeOrder::default());
-                    self.held.clear();
-                }
-            }
+        let start_offsets = if self.committed.is_empty() || self.policy.can_rebuild() {
+            job.definition.start_in(topic.id)
+        } else {
+            Offsets::new()
+        };
+        for &partition in topic.partitions.keys() {
+            let start = start_offsets.get(&partition).copied().unwrap_or(0);
+            self.committed.entry(partition).or_insert(start);
+            self.follow_partition(topic, partition).await;
         }
+
         if let Some(watch) = &mut self.tombstones {
             let unread = topic
                 .partitions
                 .iter()
-                .map(|(partition, it)| self.positions[partition]..it.end);
+                .map(|(partition, available)| self.cursor.position(*partition)..available.end);
             watch.observe(now_ms(), &Vec::from_iter(unread));
         }
         self.report_caught_up(CAUGHT_UP_INTERVAL_MS);
-        let spec = &job.settings.spec;
-        set_end_offsets(&mut lock(&self.runner.status), spec, topic, &self.committed);
-        self.report_committed();
+        set_end_offsets(
+            &mut lock(&self.runner.status),
+            &job.settings.spec,
+            topic,
+            &self.committed,
+        );
+        set_committed_offsets(&mut lock(&self.runner.status), &topic.name, &self.committed);
+
         self.refresh_due = Instant::now() + REFRESH_INTERVAL;
         self.writer.maintain(&topic.start_offsets()).await
     }
 
-    /// Moves the ends of a chunk so that no commit divides a change.
+    /// Starts to read a partition if it is new, and moves past its deleted records if that is allowed.
+    async fn follow_partition(&mut self, topic: &TopicSnapshot, partition: i32) {
+        let log_start = topic.partitions[&partition].start;
+        let previous = self.cursor.positions().get(&partition).copied();
+        self.cursor
+            .add_partition(partition, self.committed[&partition]);
+        if let Some(loss) = self.cursor.skip_deleted(partition, log_start) {
+            tracing::warn!(name = self.context.spec.name, %loss, "job skipped deleted records");
+            report_loss(&mut lock(&self.runner.status), &loss);
+        }
+        let position = self.cursor.position(partition);
+        if previous == Some(position) {
+            return;
+        }
+
+        // Discard what was fetched from the previous position, and read from the new one.
+        self.held.remove(&partition);
+        self.reader
+            .start_fingerprint(&mut self.cursor, partition, log_start)
+            .await;
+        self.reader.assign(partition, position..i64::MAX);
+        if topic.partitions.len() > 1 && self.writer.needs_time_order() {
+            // A new time order fetches all partitions again from the cursor.
+            self.order = Some(TimeOrder::default());
+            self.held.clear();
+        }
+    }
+
+    async fn poll_round(&mut self) -> Result<Vec<RecordChunk>, SourceError> {
+        match &mut self.order {
+            Some(order) => {
+                Box::pin(order.poll(&mut self.reader, self.cursor.positions(), POLL_WAIT)).await
+            }
+            None => self.reader.poll(POLL_WAIT).await.map(Vec::from_iter),
+        }
+    }
+
+    async fn write_round(&mut self, round: Vec<RecordChunk>) -> Result<(), JobError> {
+        // Committing a part of a round with records of several partitions would break the time order.
+        let is_divisible = round
+            .iter()
+            .filter(|chunk| !chunk.records.is_empty())
+            .count()
+            == 1;
+        for chunk in round {
+            let chunk = self.whole_changes(chunk);
+            self.check_tombstones(&chunk).await?;
+            self.write(Arc::new(chunk), is_divisible).await?;
+        }
+        Ok(())
+    }
+
+    /// Moves the ends of a chunk so that no commit divides a change that takes several records.
     fn whole_changes(&mut self, mut chunk: RecordChunk) -> RecordChunk {
+        // Begin with the records that were held back from the partition's previous chunk.
         let held = self.held.entry(chunk.partition).or_default();
         chunk.records.splice(..0, held.drain(..));
-        *held = chunk
-            .records
-            .split_off(chunk.records.len() - self.writer.incomplete_records(&chunk.records));
-        chunk.next_offset = held.first().map_or(chunk.next_offset, |it| it.offset);
+
+        // Hold back the last records if their change is incomplete.
+        let complete = chunk.records.len() - self.writer.incomplete_records(&chunk.records);
+        *held = chunk.records.split_off(complete);
+        if let Some(first_held) = held.first() {
+            chunk.next_offset = first_held.offset;
+        }
         chunk
     }
 
-    /// Writes a chunk. If `is_divisible`, the records before one that stops the job are committed.
-    async fn write(&mut self, chunk: Arc<RecordChunk>, is_divisible: bool) -> Result<(), JobError> {
-        let rejections = if chunk.records.is_empty() {
-            Vec::new()
-        } else {
-            self.writer.write(Arc::clone(&chunk)).await?
+    /// Fails or warns if compaction may have removed a tombstone from the offsets of a chunk.
+    async fn check_tombstones(&mut self, chunk: &RecordChunk) -> Result<(), JobError> {
+        let Some(watch) = &mut self.tombstones else {
+            return Ok(());
         };
-        if let Some(first) = rejections
-            .first()
-            .filter(|_| self.context.stops_at_rejection())
+        let client = self.reader.client();
+        let loss = watch
+            .check(
+                client,
+                &self.cursor,
+                chunk.partition,
+                chunk.next_offset,
+                chunk.records.len(),
+            )
+            .await?;
+        if let Some(loss) = loss {
+            report_loss(&mut lock(&self.runner.status), &loss);
+        }
+        Ok(())
+    }
+
+    /// Gives a chunk to the writer, applies the error policy, and advances the cursor.
+    ///
+    /// If a record stops the job and the round `is_divisible`, the records before it are committed.
+    async fn write(&mut self, chunk: Arc<RecordChunk>, is_divisible: bool) -> Result<(), JobError> {
+        if chunk.records.is_empty() {
+            self.advance(&chunk, 0);
+            return Ok(());
+        }
+        let report = self.writer.write(Arc::clone(&chunk)).await?;
+        self.counts.overflowed += report.overflowed;
+
+        if self.context.stops_at_rejection()
+            && let Some(first) = report.rejections.first()
         {
             self.advance(&chunk, first.index);
             self.counts.written += first.index as u64;
             let rejection = self.describe(&chunk, first);
-            let error = JobError::Fatal(format!("{rejection}; {}", remedy(&self.context.spec)));
-            return if is_divisible {
-                self.commit_and_fail(error).await
-            } else {
-                Err(error)
-            };
-        }
-        if let Some(last) = rejections.last() {
-            if let Some(topic) = &self.context.spec.dead_letter_topic {
-                let dead_letters = match &mut self.dead_letters {
-                    Some(open) => open,
-                    none => none.insert(
-                        Box::pin(DeadLetters::open(&self.context, topic, &self.positions)).await?,
-                    ),
-                };
-                Box::pin(dead_letters.send(&self.context, &chunk, &rejections)).await?;
+            let remedy = self.policy.rejection_remedy(&self.context.spec);
+            if is_divisible {
+                self.commit().await?;
             }
+            return Err(JobError::Fatal(format!("{rejection}; {remedy}")));
+        }
+
+        // Dead letters must be durable before the cursor passes their records.
+        if let Some(last) = report.rejections.last() {
+            self.send_dead_letters(&chunk, &report.rejections).await?;
             lock(&self.runner.status).warning = Some(shorten(&self.describe(&chunk, last)));
         }
-        let interruption = self.writer.take_interruption();
-        let done = interruption
-            .as_ref()
-            .map_or(chunk.records.len(), |it| it.index);
+
+        let done = match &report.interruption {
+            Some(interruption) => interruption.index,
+            None => chunk.records.len(),
+        };
         self.advance(&chunk, done);
-        self.counts.written += (done - rejections.len()) as u64;
-        self.counts.rejected += rejections.len() as u64;
-        match interruption.map(|it| it.error) {
-            Some(Some(error)) => return self.commit_and_fail(error).await,
-            Some(None) => {
-                let position = self.positions[&chunk.partition];
-                self.reader.assign(chunk.partition, position..i64::MAX);
-                self.commit_due = Instant::now();
+        self.counts.written += (done - report.rejections.len()) as u64;
+        self.counts.rejected += report.rejections.len() as u64;
+
+        if let Some(interruption) = report.interruption {
+            if let Some(error) = interruption.error {
+                return self.commit_and_fail(error).await;
             }
-            None => {}
+            // Commit now, and fetch the rest of the chunk again.
+            let position = self.cursor.position(chunk.partition);
+            self.reader.assign(chunk.partition, position..i64::MAX);
+            self.commit_due = Instant::now();
         }
         Ok(())
+    }
+
+    /// Moves the cursor past the first `count` records of a chunk.
+    fn advance(&mut self, chunk: &RecordChunk, count: usize) {
+        let (done, rest) = chunk.records.split_at(count);
+        let next_offset = rest
+            .first()
+            .map_or(chunk.next_offset, |record| record.offset);
+        self.reader
+            .advance(&mut self.cursor, chunk.partition, done, next_offset);
+    }
+
+    /// Writes rejected records to the job's dead-letter topic, if it has one.
+    async fn send_dead_letters(
+        &mut self,
+        chunk: &RecordChunk,
+        rejections: &[Rejection],
+    ) -> Result<(), JobError> {
+        let Some(topic) = &self.context.spec.dead_letter_topic else {
+            return Ok(());
+        };
+        let dead_letters = match &mut self.dead_letters {
+            Some(dead_letters) => dead_letters,
+            unopened => {
+                let opening = DeadLetters::open(&self.context, topic, self.cursor.positions());
+                unopened.insert(Box::pin(opening).await?)
+            }
+        };
+        Box::pin(dead_letters.send(&self.context, chunk, rejections)).await
     }
 
     fn describe(&self, chunk: &RecordChunk, rejection: &Rejection) -> String {
@@ -448,168 +457,154 @@ impl<'a> Session<'a> {
         )
     }
 
+    /// Ends the session after an error of the reader.
     async fn fail_reading(&mut self, error: SourceError) -> Result<(), JobError> {
-        let error = match error {
+        let error = if self.cursor.judge_error(&error) == Some(Verdict::Reset) {
             // The next session finds the output ahead of the log, and rebuilds it.
-            SourceError::Truncated { .. } | SourceError::Diverged { .. } if self.mirrors_topic => {
-                JobError::Unavailable(error.to_string())
-            }
-            _ => error.into(),
+            JobError::Unavailable(error.to_string())
+        } else {
+            error.into()
         };
         self.commit_and_fail(error).await
     }
 
     /// Saves what has been read, which may no longer be in the topic, before the session ends.
     async fn commit_and_fail(&mut self, error: JobError) -> Result<(), JobError> {
-        self.commit().await.and(Err(error))
+        self.commit().await?;
+        Err(error)
     }
 
-    /// Ends the session after a failover, because later records must be committed under the topic's new history.
-    async fn check_history(&mut self) -> Result<(), JobError> {
-        let JobContext {
-            topic,
-            history: Some(history),
-            ..
-        } = &self.context
-        else {
-            return Ok(());
-        };
-        match TopicHistory::load(self.reader.client(), &topic.name).await {
-            Ok(Some(current)) if current.ancestors.iter().any(|it| it.id == history.id) => Err(
-                JobError::Conflict(format!("topic {} has failed over", topic.name)),
-            ),
-            other => other.map(drop),
-        }
-    }
-
+    /// Commits the written records together with the cursor, if the cursor has moved.
     async fn commit(&mut self) -> Result<(), JobError> {
         let mut offsets = self.committed.clone();
-        offsets.extend(&self.positions);
+        offsets.extend(self.cursor.positions());
         if offsets == self.committed {
             return Ok(());
         }
         self.check_history().await?;
+
+        // Store the counts first. If this session ends right after the commit, the next one adds them to
+        // the status.
         let id = CommitId::new(self.context.topic.id, &offsets);
-        self.counts.overflowed = self.writer.take_overflowed();
         self.runner
             .prepare_commit(id, std::mem::take(&mut self.counts))
             .await;
-        self.writer.set_fingerprints(self.fingerprints.clone());
+
+        self.writer
+            .set_fingerprints(self.cursor.fingerprints().clone());
         let turn = self.runner.committing.lock().await;
-        self.writer.commit(&offsets).await?;
+        let report = self.writer.commit(&offsets).await?;
         drop(turn);
         self.trim_buffer(offsets.get(&0).copied()).await?;
-        self.runner.complete_commit(id);
         self.committed = offsets;
-        let name = &self.context.topic.name;
-        prune_missing(&mut lock(&self.runner.status), name, &self.fingerprints);
-        self.report_caught_up(0);
         self.commit_due = Instant::now() + self.writer.commit_interval();
-        lock(&self.runner.status).bytes_rewritten += self.writer.take_rewritten_bytes();
-        self.report_warning();
-        self.report_committed();
+
+        // Show the commit in the status.
+        let name = &self.context.topic.name;
+        self.runner.complete_commit(id);
+        prune_missing(
+            &mut lock(&self.runner.status),
+            name,
+            self.cursor.fingerprints(),
+        );
+        self.report_caught_up(0);
+        lock(&self.runner.status).bytes_rewritten += report.rewritten_bytes;
+        self.report_warnings(report.warnings);
+        set_committed_offsets(&mut lock(&self.runner.status), name, &self.committed);
         self.runner.runtime.changed.notify_one();
         Ok(())
     }
 
-    fn report_committed(&self) {
-        let (mut status, name) = (lock(&self.runner.status), &*self.context.topic.name);
-        for progress in status.partitions.iter_mut().filter(|it| is_of(it, name)) {
-            progress.committed_offset = self
-                .committed
-                .get(&progress.partition)
-                .copied()
-                .unwrap_or(0);
-            progress.end_offset = progress.end_offset.max(progress.committed_offset);
+    /// Ends the session after a failover, because later records must be committed under the topic's new
+    /// history.
+    async fn check_history(&mut self) -> Result<(), JobError> {
+        let Some(opened) = &self.context.history else {
+            return Ok(());
+        };
+        let name = &self.context.topic.name;
+        if let Some(current) = TopicHistory::load(self.reader.client(), name).await?
+            && current
+                .ancestors
+                .iter()
+                .any(|ancestor| ancestor.id == opened.id)
+        {
+            return Err(JobError::Conflict(format!("topic {name} has failed over")));
+        }
+        Ok(())
+    }
+
+    /// Deletes the records before `offset` if the topic is a pipeline's buffer. For an output that stores
+    /// no offsets, this deletion is the commit.
+    async fn trim_buffer(&mut self, offset: Option<i64>) -> Result<(), JobError> {
+        let topic = &self.context.topic;
+        if let Some(offset) = offset
+            && self.policy.drains_below(topic, offset)
+        {
+            Box::pin(self.reader.client().trim(&topic.name, 0, offset)).await?;
+        }
+        Ok(())
+    }
+
+    /// Notes in the status the partitions whose last record can no longer be compared with the log.
+    fn report_missing_records(&mut self) {
+        let topic = &self.context.topic;
+        let mut missing = self.reader.take_missing_records();
+        self.policy.retain_unexpected(&mut missing, topic);
+        report_missing(
+            &mut lock(&self.runner.status),
+            &topic.name,
+            missing,
+            self.cursor.accepted(),
+        );
+    }
+
+    fn report_warnings(&self, warnings: Warnings) {
+        let mut status = lock(&self.runner.status);
+        if let Some(loss) = warnings.loss {
+            report_loss(&mut status, &loss);
+        }
+        if let Some(latest) = warnings.settings {
+            status.warning = Some(add_warning(status.warning.as_deref(), shorten(&latest)));
+        }
+    }
+
+    /// Updates `caught_up_ms` in the status if it advances by more than `step_ms` and everything that was
+    /// read is committed.
+    fn report_caught_up(&self, step_ms: i64) {
+        let Some(latest_ms) = self
+            .tombstones
+            .as_ref()
+            .and_then(|watch| watch.caught_up_ms)
+        else {
+            return;
+        };
+        let mut status = lock(&self.runner.status);
+        let has_advanced = status
+            .caught_up_ms
+            .is_none_or(|reported_ms| latest_ms > reported_ms + step_ms);
+        if has_advanced && *self.cursor.positions() == self.committed {
+            status.caught_up_ms = Some(latest_ms);
         }
     }
 }
 
-fn merges(spec: &JobSpec) -> bool {
-    matches!(&spec.output, JobOutput::Sink(sink) if sink.mode == SinkMode::Merge)
-}
-
-/// Resets the status of a job whose output is new.
-fn reset_progress(status: &mut JobStatus, spec: &JobSpec) {
-    if matches!(spec.output, JobOutput::Sink(_)) && status.records_written > 0 {
-        report_loss(
-            status,
-            &"the table lacks the sink's earlier commits, so the sink has started again; all instances of the service must see the same location",
-        );
-    }
-    if status.records_written > 0 {
-        forget_missing(status, &spec.topic);
-    }
-    status.records_written = 0;
-    status.records_rejected = 0;
-    status.records_overflowed = 0;
-    status.caught_up_ms = merges(spec).then(now_ms);
-}
-
-fn is_of(progress: &PartitionProgress, topic: &str) -> bool {
-    progress.topic.as_ref().is_none_or(|name| name == topic)
-}
-
-/// Replaces a topic's progress with a warning that says what has happened to it.
-pub(crate) fn forget_topic(status: &mut JobStatus, topic: &str, event: &str) {
-    let partitions = status.partitions.extract_if(.., |it| is_of(it, topic));
-    let lag: i64 = partitions.map(|it| it.lag()).sum();
-    let loss = format!(
-        "topic {topic} {event}, so its last records may be missing; the last known lag was {lag}"
-    );
-    report_loss(status, &loss);
-    forget_missing(status, topic);
-}
-
-/// Sets a status's partitions of a topic, and their end offsets. A partition without progress is at its offset in `start`.
-pub(crate) fn set_end_offsets(
-    status: &mut JobStatus,
-    spec: &JobSpec,
+/// Fails if `topic` has replaced the topic `name` for which the job was created.
+fn check_topic_id(
+    job: &StoredJob,
+    policy: SessionPolicy,
+    name: &str,
     topic: &TopicSnapshot,
-    start: &Offsets,
-) {
-    let id = spec.has_several_topics().then(|| topic.id.to_string());
-    if status
-        .partitions
-        .iter()
-        .any(|it| is_of(it, &topic.name) && it.topic_id != id)
-    {
-        forget_topic(status, &topic.name, "was recreated");
-    }
-    let mut committed = start.clone();
-    let known = status
-        .partitions
-        .extract_if(.., |it| is_of(it, &topic.name));
-    committed.extend(known.map(|progress| (progress.partition, progress.committed_offset)));
-    let progress = |(partition, end_offset)| PartitionProgress {
-        topic: spec.has_several_topics().then(|| topic.name.to_string()),
-        topic_id: id.clone(),
-        partition,
-        committed_offset: committed.get(&partition).copied().unwrap_or(0),
-        end_offset,
-    };
-    status
-        .partitions
-        .extend(topic.end_offsets().into_iter().map(progress));
-    status
-        .partitions
-        .sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
-}
+) -> Result<(), JobError> {
+    let spec = &job.settings.spec;
+    // A topic that only a pattern selects is read like any other new topic.
+    let is_input_replaced = topics::is_named(spec, name) && !job.definition.had_topic(topic.id);
+    let buffer_id = job.definition.own_topics.get(name);
+    let is_buffer_replaced = buffer_id.is_some_and(|id| *id != topic.id);
 
-/// Returns the advice for a record that the output has rejected.
-fn remedy(spec: &JobSpec) -> String {
-    const SKIP: &str = "set --on-error to skip or dead-letter";
-    if spec.pipeline().is_none() {
-        return format!("to get past it, {SKIP}");
+    if is_buffer_replaced || (is_input_replaced && !policy.can_rebuild()) {
+        let error = SourceError::Recreated(Arc::clone(&topic.name));
+        let remedy = policy.recreation_remedy(spec);
+        return Err(JobError::Fatal(format!("{error}; {remedy}")));
     }
-    let snapshot = spec.capture().map(|_| {
-        format!(
-            ", and then run `tailwater pipelines snapshot {} --all`",
-            spec.name
-        )
-    });
-    format!(
-        "buffered records keep their form when the source or the steps change, so make the destination accept it and resume the job, or correct the job and {SKIP} until those records have passed{}",
-        snapshot.unwrap_or_default()
-    )
+    Ok(())
 }

@@ -12,13 +12,13 @@ use tailwater_analytics_api::{
     ConnectorConfig, Job, JobKind, JobSpec, JobState, JobStatus, TargetState,
 };
 use tailwater_client::Record;
-use tailwater_source::{Fingerprints, Offsets};
+use tailwater_source::{AcceptedLoss, Fingerprints, Offsets};
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::JobError;
 use crate::counts::PendingCommits;
-use crate::loss::{AcceptedLoss, show_loss};
+use crate::loss::show_loss;
 
 /// A value in the jobs topic.
 pub(crate) trait Entry: Serialize + DeserializeOwned {
@@ -107,6 +107,14 @@ impl Settings {
     pub(crate) fn accepted_loss(&self, topic: Uuid) -> AcceptedLoss {
         let accepted = self.accepted_losses.get(&topic);
         accepted.cloned().unwrap_or_default()
+    }
+
+    /// Returns the offsets of a topic below which a user has accepted the loss of deleted records.
+    pub(crate) fn skip_to_in(&self, topic_id: Uuid) -> Offsets {
+        self.skip_to_by_topic
+            .get(&topic_id)
+            .unwrap_or(&self.skip_to)
+            .clone()
     }
 
     /// Pauses or resumes the job, and keeps its connector's state in step.

@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use tailwater_analytics_api::{JobKind, JobOutput, JobSpec, SinkMode, SinkSpec};
-use tailwater_jobs::{JobContext, JobError, JobType, JobWriter, Secrets, TopicHistory};
+use tailwater_jobs::{
+    JobContext, JobError, JobType, OpenedWriter, Secrets, SessionPolicy, TopicHistory,
+};
 use tailwater_service::Caller;
 use tailwater_source::TopicReader;
 
@@ -158,8 +160,11 @@ impl JobType for Sinks {
         JobKind::Sink
     }
 
-    fn mirrors_topic(&self) -> bool {
-        false
+    fn session_policy(&self, job: &JobSpec) -> SessionPolicy {
+        match &job.output {
+            JobOutput::Sink(sink) if sink.mode == SinkMode::Merge => SessionPolicy::Merge,
+            _ => SessionPolicy::Append,
+        }
     }
 
     async fn validate(&self, job: &JobSpec, _caller: &Caller) -> Result<()> {
@@ -169,7 +174,7 @@ impl JobType for Sinks {
             .map_err(|error| JobError::Invalid(error.to_string()))
     }
 
-    async fn open(&self, context: JobContext) -> Result<Box<dyn JobWriter>> {
+    async fn open(&self, context: JobContext) -> Result<OpenedWriter> {
         let (spec, mut rows) = settings(&context.spec)?;
         let opener = TableOpener {
             sinks: self.clone(),
@@ -211,6 +216,9 @@ impl JobType for Sinks {
         writer.start = start;
         writer.unsealed = must_seal.then_some(opener);
         Box::pin(writer.prepare_order(spec, &context)).await?;
-        Ok(Box::new(writer))
+        Ok(OpenedWriter {
+            warnings: writer.take_warnings(),
+            writer: Box::new(writer),
+        })
     }
 }

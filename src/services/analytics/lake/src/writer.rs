@@ -6,7 +6,7 @@ use std::time::Duration;
 use arrow::datatypes::SchemaRef;
 use async_trait::async_trait;
 use tailwater_analytics_api::{SinkMode, SinkSpec};
-use tailwater_jobs::{JobContext, JobError, JobWriter, Rejection};
+use tailwater_jobs::{CommitReport, JobContext, JobError, JobWriter, Warnings, WriteReport};
 use tailwater_service::lock;
 use tailwater_source::{Fingerprints, Offsets, Record, RecordChunk};
 
@@ -35,7 +35,6 @@ pub(crate) struct SinkWriter {
     commit_interval: Duration,
     /// The value of [`TableOutput::added_files`] at which to look for small files, if the sink compacts.
     compaction_due: Option<usize>,
-    overflowed: u64,
     /// The calls of [`JobWriter::maintain`] that will still verify the last commit.
     verifications_left: u8,
 }
@@ -57,7 +56,6 @@ impl SinkWriter {
             compaction_due: (merges || spec.compact).then_some(0),
             history: None,
             unsealed: None,
-            overflowed: 0,
             verifications_left: 0,
         };
         writer.use_table_schema()?;
@@ -88,6 +86,14 @@ impl SinkWriter {
         .await
     }
 
+    /// Returns the warnings that have come up since the last call.
+    pub(crate) fn take_warnings(&mut self) -> Warnings {
+        Warnings {
+            loss: self.output.committer.take_rollback().map(Rollback::warning),
+            settings: lock(&self.decoder).warning.take(),
+        }
+    }
+
     fn use_table_schema(&self) -> Result<()> {
         self.output
             .committer
@@ -113,16 +119,16 @@ impl SinkWriter {
     }
 
     /// Converts records to rows, for the merger if there is one and otherwise for the next files.
-    async fn write_rows(&mut self, chunk: Arc<RecordChunk>) -> Result<Vec<Rejection>> {
+    async fn write_rows(&mut self, chunk: Arc<RecordChunk>) -> Result<WriteReport> {
         let mut next = 0;
-        let mut rejections = Vec::new();
+        let mut report = WriteReport::default();
         // Each round consumes a record, or adds or widens a column, and the number of columns is limited.
         while next < chunk.records.len() {
             let chunk = Arc::clone(&chunk);
             let decoded = with_locked(&self.decoder, move |it| it.decode(&chunk, next)).await?;
             next = decoded.next;
-            self.overflowed += decoded.overflowed;
-            rejections.extend(decoded.rejections);
+            report.overflowed += decoded.overflowed;
+            report.rejections.extend(decoded.rejections);
             match (decoded.rows, &self.merger) {
                 (Some(rows), Some(merger)) => lock(merger).add_rows(rows, &decoded.indices)?,
                 (Some(rows), None) => self.output.encode(rows).await?,
@@ -132,7 +138,7 @@ impl SinkWriter {
                 self.set_schema(schema).await?;
             }
         }
-        Ok(rejections)
+        Ok(report)
     }
 
     /// Looks for small files after the first commit, and then whenever enough files have been added.
@@ -185,22 +191,6 @@ impl JobWriter for SinkWriter {
         self.output.is_full || self.merger.as_ref().is_some_and(|it| lock(it).is_full())
     }
 
-    fn take_warning(&mut self) -> Option<String> {
-        lock(&self.decoder).warning.take()
-    }
-
-    fn take_loss(&mut self) -> Option<String> {
-        self.output.committer.take_rollback().map(Rollback::warning)
-    }
-
-    fn take_overflowed(&mut self) -> u64 {
-        std::mem::take(&mut self.overflowed)
-    }
-
-    fn take_rewritten_bytes(&mut self) -> u64 {
-        std::mem::take(&mut self.output.rewritten_bytes)
-    }
-
     fn needs_time_order(&self) -> bool {
         self.merger.is_some()
     }
@@ -211,21 +201,25 @@ impl JobWriter for SinkWriter {
             .map_or(0, |it| lock(it).incomplete_records(records))
     }
 
-    async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<Vec<Rejection>> {
+    async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<WriteReport> {
         let Some(merger) = self.merger.clone() else {
             return self.write_rows(chunk).await;
         };
         let upserts = with_locked(&merger, move |it| it.classify(&chunk)).await?;
-        let rejected = self.write_rows(Arc::new(upserts)).await?;
+        let report = self.write_rows(Arc::new(upserts)).await?;
         // Deletes need these columns too.
         let required = lock(&self.decoder).required_schema();
         if let Some(schema) = required {
             self.set_schema(schema).await?;
         }
-        with_locked(&merger, |it| it.apply(rejected)).await
+        let rejections = with_locked(&merger, |merger| merger.apply(report.rejections)).await?;
+        Ok(WriteReport {
+            rejections,
+            ..report
+        })
     }
 
-    async fn commit(&mut self, offsets: &Offsets) -> Result<()> {
+    async fn commit(&mut self, offsets: &Offsets) -> Result<CommitReport> {
         let output = &mut self.output;
         // Before the first row there is no table. Reading these offsets again adds no rows either.
         let has_table = output.committer.schema().is_some();
@@ -256,7 +250,11 @@ impl JobWriter for SinkWriter {
             self.verifications_left = VERIFICATIONS;
             self.compact().await?;
         }
-        self.use_table_schema()
+        self.use_table_schema()?;
+        Ok(CommitReport {
+            rewritten_bytes: std::mem::take(&mut self.output.rewritten_bytes),
+            warnings: self.take_warnings(),
+        })
     }
 
     /// Notices a lost commit even if no further one follows.

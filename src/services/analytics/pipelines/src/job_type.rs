@@ -10,7 +10,9 @@ use tailwater_analytics_api::{
     PipelineSpec, PipelineStep, StartPosition, TransformSpec,
 };
 use tailwater_jobs::secret_patterns::is_url_with_credential;
-use tailwater_jobs::{JobContext, JobError, JobType, JobWriter, Prepared, ProcessorType, Secrets};
+use tailwater_jobs::{
+    JobContext, JobError, JobType, OpenedWriter, Prepared, ProcessorType, Secrets, SessionPolicy,
+};
 use tailwater_service::Caller;
 use uuid::Uuid;
 
@@ -258,8 +260,8 @@ impl JobType for Pipelines {
         JobKind::Pipeline
     }
 
-    fn mirrors_topic(&self) -> bool {
-        false
+    fn session_policy(&self, _spec: &JobSpec) -> SessionPolicy {
+        SessionPolicy::DrainBuffer
     }
 
     async fn validate(&self, spec: &JobSpec, caller: &Caller) -> Result<()> {
@@ -271,10 +273,10 @@ impl JobType for Pipelines {
         on_thread(move || outputs::open(&output, None, &secrets, None).map(drop)).await
     }
 
-    async fn open(&self, context: JobContext) -> Result<Box<dyn JobWriter>> {
+    async fn open(&self, context: JobContext) -> Result<OpenedWriter> {
         match derived::sink(&context.spec, &context.spec.topic) {
             Some(spec) => self.sinks.open(JobContext { spec, ..context }).await,
-            None => Ok(Box::new(
+            None => Ok(OpenedWriter::new(
                 on_thread(move || OutputWriter::open(&context)).await?,
             )),
         }

@@ -7,7 +7,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tailwater_analytics_api::{IndexSpec, JobKind, JobOutput, JobSpec};
 use tailwater_client::{Client, ErrorCode, Tokio};
-use tailwater_jobs::{JobContext, JobError, JobType, JobWriter, Rejection};
+use tailwater_jobs::{
+    CommitReport, JobContext, JobError, JobType, JobWriter, OpenedWriter, SessionPolicy,
+    WriteReport,
+};
 use tailwater_service::Caller;
 use tailwater_source::{Fingerprints, Offsets, RecordChunk};
 use tokio::sync::{OwnedMutexGuard, Semaphore, SemaphorePermit};
@@ -38,8 +41,8 @@ impl JobType for SearchService {
         JobKind::Index
     }
 
-    fn mirrors_topic(&self) -> bool {
-        true
+    fn session_policy(&self, _spec: &JobSpec) -> SessionPolicy {
+        SessionPolicy::Mirror
     }
 
     async fn validate(&self, spec: &JobSpec, caller: &Caller) -> Result<(), JobError> {
@@ -59,7 +62,7 @@ impl JobType for SearchService {
         check_encryption(self, &mut client, &spec.topic).await
     }
 
-    async fn open(&self, context: JobContext) -> Result<Box<dyn JobWriter>, JobError> {
+    async fn open(&self, context: JobContext) -> Result<OpenedWriter, JobError> {
         let at_limit = |_| {
             JobError::Unavailable(format!(
                 "this instance is at its limit of {WRITERS_MAX} running indexes"
@@ -97,7 +100,7 @@ impl JobType for SearchService {
                 topic,
             })
         });
-        Ok(Box::new(job.await?))
+        Ok(OpenedWriter::new(job.await?))
     }
 
     async fn retain(&self, assigned: &BTreeSet<Uuid>) {
@@ -221,7 +224,7 @@ impl JobWriter for IndexJob {
         false
     }
 
-    async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<Vec<Rejection>, JobError> {
+    async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<WriteReport, JobError> {
         let mut progress = ChunkProgress::default();
         while !progress.is_done {
             let chunk = Arc::clone(&chunk);
@@ -233,12 +236,16 @@ impl JobWriter for IndexJob {
                 })
                 .await?;
         }
-        Ok(progress.rejections)
+        Ok(WriteReport {
+            rejections: progress.rejections,
+            ..WriteReport::default()
+        })
     }
 
-    async fn commit(&mut self, offsets: &Offsets) -> Result<(), JobError> {
+    async fn commit(&mut self, offsets: &Offsets) -> Result<CommitReport, JobError> {
         let offsets = offsets.clone();
-        self.run(move |indexer| indexer.commit(&offsets)).await
+        self.run(move |indexer| indexer.commit(&offsets)).await?;
+        Ok(CommitReport::default())
     }
 
     async fn maintain(&mut self, log_start: &Offsets) -> Result<(), JobError> {

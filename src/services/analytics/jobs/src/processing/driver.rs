@@ -1,4 +1,9 @@
 //! The loop of a processor's worker.
+//!
+//! [`run_processor`] is the worker's entry point. Its main thread answers the service's messages, while
+//! a second thread runs the [`Driver`]. The driver fences earlier workers, restores the processor from
+//! the state topic, and then repeats: poll the inputs, give their records to the processor, and commit
+//! the outputs in one transaction with a [`Checkpoint`].
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,11 +15,14 @@ use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::{ErrorPolicy, JobOutput, JobStatus};
 use tailwater_client::{Config, Record, TransactionConfig, TransactionalProducer};
 use tailwater_service::WorkerChannel;
-use tailwater_source::{Fingerprints, Offsets, SourceError, TopicReader, TopicSnapshot};
+use tailwater_source::{
+    Fingerprints, InputCursor, Loss, LossPolicy, Offsets, SourceError, TopicReader, TopicSnapshot,
+    Verdict,
+};
 
 use super::buffer::{BufferUsage, FULL_WARNING};
-use super::inputs::REFRESH_INTERVAL;
-use super::protocol::{FromWorker, ToWorker};
+use super::inputs::{InputTopic, REFRESH_INTERVAL};
+use super::protocol::{FromWorker, InputSetup, ToWorker};
 use super::{
     InputPartition, Inputs, Outputs, Processed, Processor, ProcessorContext, ProcessorSetup,
     RequestHandler,
@@ -30,22 +38,25 @@ const STACK_BYTES: usize = 16 << 20;
 /// The least time between commits, and the time between them while there is a backlog.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(50);
 const BACKLOG_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
-/// An idle job commits too, which shows until when it ran.
+/// The longest time between commits. An idle job commits too, to record until when it ran.
 const CHECKPOINT_AGE_MAX_MS: i64 = 600_000;
 const FULL_BUFFER_WAIT: Duration = Duration::from_millis(250);
+/// A job with a short `delete.retention.ms` commits more often, but not more often than this.
+const CHECKPOINT_AGE_MIN_MS: i64 = 1000;
 const CHECKPOINT_KEY: &str = "checkpoint";
 
 /// The last record of each transaction.
 #[derive(Default, Serialize, Deserialize)]
 struct Checkpoint {
     offsets: BTreeMap<String, Offsets>,
-    /// Those of the records before `offsets`.
+    /// The fingerprints of the records before `offsets`.
     #[serde(default, rename = "read")]
     fingerprints: BTreeMap<String, Fingerprints>,
+    /// The IDs of the output topics, which show whether a topic was recreated.
     output_ids: BTreeMap<String, uuid::Uuid>,
     #[serde(default)]
     buffer: BufferUsage,
-    /// Without partitions.
+    /// The job's status, without its partitions.
     status: JobStatus,
 }
 
@@ -57,20 +68,26 @@ struct Control {
 }
 
 impl Control {
+    /// Handles the service's messages until the channel fails.
     fn serve(&self, channel: &WorkerChannel) -> io::Result<()> {
         loop {
-            let response = match (channel.receive()?, self.handler.get()) {
-                (ToWorker::Stop, _) => {
-                    self.is_stopping.store(true, Ordering::Relaxed);
-                    continue;
+            match channel.receive()? {
+                ToWorker::Stop => self.is_stopping.store(true, Ordering::Relaxed),
+                ToWorker::Request(request) => {
+                    let response = match self.handler.get() {
+                        Some(handle) => handle(&request),
+                        None => Err(JobError::Unavailable(
+                            "the job is restoring its state; retry later".to_owned(),
+                        )),
+                    };
+                    channel.send(&FromWorker::Response(response.map_err(Into::into)))?;
                 }
-                (ToWorker::Request(request), Some(handle)) => handle(&request),
-                (ToWorker::Request(_), None) => Err(JobError::Unavailable(
-                    "the job is restoring its state; retry later".to_owned(),
-                )),
-            };
-            channel.send(&FromWorker::Response(response.map_err(Into::into)))?;
+            }
         }
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
     }
 }
 
@@ -85,53 +102,63 @@ pub fn run_processor(
     let channel = Arc::new(WorkerChannel::open(c"tailwater-job")?);
     let control = Arc::new(Control::default());
     channel.limit_memory(MEMORY_BYTES_MAX)?;
+
     let setup: ProcessorSetup = channel.receive()?;
-    let (kafka, registry) = setup
-        .login
-        .apply(&load(&setup.login.settings).map_err(io::Error::other)?)?;
+    let settings = load(&setup.login.settings).map_err(io::Error::other)?;
+    let (kafka, registry) = setup.login.apply(&settings)?;
     let context = ProcessorContext {
         setup,
         kafka,
         registry,
         channel: Arc::clone(&channel),
     };
-    let shared = Arc::clone(&control);
+
     // The producer sends on the runtime's thread while the processor computes.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .max_blocking_threads(2)
         .enable_all()
         .build()?;
+    let driver_control = Arc::clone(&control);
+    let drive = move || {
+        let outcome = runtime.block_on(Box::pin(async {
+            let processor = open(&context)?;
+            let driver = Box::pin(Driver::open(&context, processor)).await?;
+            driver.run(&driver_control).await
+        }));
+        context
+            .channel
+            .send(&FromWorker::Done(outcome.map_err(Into::into)))
+    };
     thread::Builder::new()
         .stack_size(STACK_BYTES)
-        .spawn(move || {
-            let outcome = runtime.block_on(Box::pin(async {
-                Box::pin(Driver::open(&context, open(&context)?))
-                    .await?
-                    .run(&shared)
-                    .await
-            }));
-            context
-                .channel
-                .send(&FromWorker::Done(outcome.map_err(Into::into)))
-        })?;
+        .spawn(drive)?;
+
     control.serve(&channel)
 }
 
+/// The records that a poll has returned for one partition, and the offset after them.
+type PolledChunk = (InputPartition, Vec<Record>, i64);
+
+/// A processor with its inputs, its outputs and the producer of its transactions.
 struct Driver<'a> {
     context: &'a ProcessorContext,
     processor: Box<dyn Processor>,
     producer: TransactionalProducer,
     inputs: Inputs,
     outputs: Outputs,
-    /// The committed offsets, and the counts including uncommitted records.
+    /// The last checkpoint. Its status already includes uncommitted records.
     checkpoint: Checkpoint,
+    /// The age at which the checkpoint is written again even if nothing has changed.
     checkpoint_age_max_ms: i64,
     tombstones: TombstoneWatch,
+    /// When [`Driver::commit`] last finished, whether or not it had anything to commit.
     flushed: Instant,
+    /// When the status was last sent to the service.
     reported: Instant,
 }
 
+/// Requests the metadata of the output topics. Fails if one of the job's own topics was replaced.
 async fn refresh_outputs(
     setup: &ProcessorSetup,
     inputs: &mut Inputs,
@@ -140,10 +167,11 @@ async fn refresh_outputs(
     let mut names = setup.spec.written_topics();
     names.extend(setup.spec.buffer_topic(setup.id));
     Box::pin(outputs.refresh(&mut inputs.client, &names)).await?;
-    setup
-        .own_topics
-        .iter()
-        .try_for_each(|(name, id)| outputs.check_own(name, *id))
+
+    for (name, id) in &setup.own_topics {
+        outputs.check_own(name, *id)?;
+    }
+    Ok(())
 }
 
 impl<'a> Driver<'a> {
@@ -155,17 +183,16 @@ impl<'a> Driver<'a> {
         let mut inputs = Inputs::connect(&context.kafka).await?;
         let mut outputs = Outputs::new(setup.spec.state_topic(setup.id));
         refresh_outputs(setup, &mut inputs, &mut outputs).await?;
+
+        // Fence earlier workers before reading the state topic, so that they cannot change it afterwards.
         let mut config = TransactionConfig::new(&*outputs.state_topic);
         config.producer.batch_bytes_max = outputs.batch_bytes_max();
-        let producer = TransactionalProducer::init(
-            connect(&Config {
-                timeout: TRANSACTION_TIMEOUT,
-                ..context.kafka.clone()
-            })
-            .await?,
-            config,
-        )
-        .await?;
+        let kafka = Config {
+            timeout: TRANSACTION_TIMEOUT,
+            ..context.kafka.clone()
+        };
+        let producer = TransactionalProducer::init(connect(&kafka).await?, config).await?;
+
         let mut driver = Self {
             context,
             processor,
@@ -179,12 +206,18 @@ impl<'a> Driver<'a> {
             reported: Instant::now(),
         };
         Box::pin(driver.restore()).await?;
-        let status = &driver.checkpoint.status;
-        driver.tombstones.caught_up_ms = status
-            .caught_up_ms
-            .or(status.last_commit_ms)
-            .or(Some(now_ms()));
-        Box::pin(driver.assign()).await?;
+
+        // Continue from the checkpoint.
+        let status = &mut driver.checkpoint.status;
+        let caught_up_ms = status.caught_up_ms.or(status.last_commit_ms);
+        driver.tombstones.caught_up_ms = Some(caught_up_ms.unwrap_or_else(now_ms));
+        dismiss_missing(
+            status,
+            setup.inputs.values().map(|input| &input.accepted_loss),
+        );
+        for (name, input) in &setup.inputs {
+            Box::pin(driver.open_input(name, input)).await?;
+        }
         Ok(driver)
     }
 
@@ -195,178 +228,193 @@ impl<'a> Driver<'a> {
             .map_err(|error| JobError::Unavailable(error.to_string()))
     }
 
-    /// Reads the state topic to its high watermark.
+    /// Gives the state topic's records to the processor, and loads the last checkpoint among them.
     async fn restore(&mut self) -> Result<(), JobError> {
+        // This client's end offset is the high watermark, so the read waits for any open transaction.
         let topic = TopicSnapshot::load(&mut self.inputs.client, &self.outputs.state_topic).await?;
-        let available = topic.partitions[&0].clone();
-        let start = self.processor.restore_offset();
         let damaged = |what: &str| {
+            let name = &topic.name;
             JobError::Fatal(format!(
-                "state topic {} {what}; delete this job and create a new one",
-                topic.name
+                "state topic {name} {what}; delete this job and create a new one"
             ))
         };
-        if available.start > 0 || start > 0 && start >= available.end {
+
+        // The topic is compacted, so it starts at 0. A processor that has cached its state needs only the
+        // end of the topic, which must at least have a checkpoint.
+        let available = topic.partitions[&0].clone();
+        let start = self.processor.restore_offset();
+        let has_cached_state = start > 0;
+        if available.start > 0 || (has_cached_state && start >= available.end) {
             return Err(damaged("has lost records"));
         }
+
         let mut reader = TopicReader::new(connect(&self.context.kafka).await?, &topic);
         reader.assign(0, start..available.end);
-        let mut last = None;
+        let mut last_checkpoint = None;
         while let Some(chunk) = reader.next().await? {
-            chunk
-                .records
-                .iter()
-                .try_for_each(|it| self.processor.restore(it))?;
-            last = chunk
-                .records
-                .into_iter()
-                .rfind(|it| it.key.as_ref().is_some_and(|key| key == CHECKPOINT_KEY))
-                .or(last);
+            for record in chunk.records {
+                self.processor.restore(&record)?;
+                if record.key.as_ref().is_some_and(|key| key == CHECKPOINT_KEY) {
+                    last_checkpoint = Some(record);
+                }
+            }
             self.send(&FromWorker::Restoring)?;
         }
-        if last.is_some() || start > 0 {
-            let json = last.and_then(|it| it.value).unwrap_or_default();
+
+        // Only a job that has never committed may lack a checkpoint.
+        if last_checkpoint.is_some() || has_cached_state {
+            let json = last_checkpoint
+                .and_then(|record| record.value)
+                .unwrap_or_default();
             self.checkpoint =
                 serde_json::from_slice(&json).map_err(|_| damaged("has no valid checkpoint"))?;
         }
         Ok(())
     }
 
-    async fn assign(&mut self) -> Result<(), JobError> {
-        let inputs = self.context.setup.inputs.values();
-        dismiss_missing(
-            &mut self.checkpoint.status,
-            inputs.map(|it| &it.accepted_loss),
-        );
-        for (name, input) in &self.context.setup.inputs {
-            let topic = TopicSnapshot {
-                id: input.id,
-                ..TopicSnapshot::load(&mut self.inputs.client, name).await?
-            };
-            let mut positions = self
-                .checkpoint
-                .offsets
-                .get(name)
-                .unwrap_or(&input.start)
-                .clone();
-            for (&partition, available) in &topic.partitions {
-                let position = positions.entry(partition).or_default();
-                if *position < available.start
-                    && input
-                        .skip_to
-                        .get(&partition)
-                        .is_some_and(|limit| *position < *limit)
-                {
-                    let offset = std::mem::replace(position, available.start);
-                    let loss = SourceError::Deleted {
-                        topic: Arc::clone(&topic.name),
-                        partition,
-                        offset,
-                        log_start: available.start,
-                    };
-                    report_loss(&mut self.checkpoint.status, &loss);
-                }
-            }
-            self.check_tombstones(name, positions != topic.end_offsets())
-                .await?;
-            self.inputs.add(&topic, positions.clone()).await?;
-            let last = self
-                .checkpoint
-                .fingerprints
-                .entry(name.clone())
-                .or_insert_with(|| input.start_fingerprints.clone());
-            let reader = self.inputs.reader(name);
-            let accepted = &input.accepted_loss.end_offsets;
-            if let Some(loss) = reader.continue_after(last, accepted).await? {
+    /// Starts to read a topic at the checkpoint. Fails if the topic has lost records since then, unless a
+    /// user has accepted that.
+    async fn open_input(&mut self, name: &str, input: &InputSetup) -> Result<(), JobError> {
+        // With the ID that the job was created for, the reader fails if the topic has been replaced.
+        let current = TopicSnapshot::load(&mut self.inputs.client, name).await?;
+        let topic = TopicSnapshot {
+            id: input.id,
+            ..current
+        };
+
+        // Before the job's first commit, its start takes the place of the checkpoint.
+        let positions = self.checkpoint.offsets.get(name).unwrap_or(&input.start);
+        let fingerprints = self
+            .checkpoint
+            .fingerprints
+            .get(name)
+            .unwrap_or(&input.start_fingerprints);
+        let mut cursor = InputCursor::new(Arc::clone(&topic.name), topic.id, LossPolicy::Stop)
+            .with_fingerprints(fingerprints.clone())
+            .with_accepted(input.skip_to.clone(), input.accepted_loss.clone());
+        for (&partition, &position) in positions {
+            cursor.seek(partition, position);
+        }
+
+        // Look for records and tombstones that were removed while the job was stopped.
+        for (&partition, available) in &topic.partitions {
+            cursor.add_partition(partition, 0);
+            if let Some(loss) = cursor.skip_deleted(partition, available.start) {
                 report_loss(&mut self.checkpoint.status, &loss);
             }
-            for (partition, position) in positions {
-                if let Some(available) = topic.partitions.get(&partition) {
-                    reader
-                        .start_fingerprint(last, partition, available.start, position)
-                        .await;
-                }
-            }
         }
-        Ok(())
-    }
+        self.check_downtime(&topic, &cursor).await?;
 
-    /// Fails or warns if compaction may have removed tombstones that the job has not read.
-    async fn check_tombstones(&mut self, topic: &str, is_behind: bool) -> Result<(), JobError> {
-        let mut config = async |key| {
-            self.inputs
-                .client
-                .topic_config_values(&[topic], key)
-                .await
-                .map(|mut it| it.remove(topic).unwrap_or_default())
-        };
-        let (true, Ok(retention_ms)) = (
-            config("cleanup.policy").await?.contains("compact"),
-            config("delete.retention.ms").await?.parse::<i64>(),
-        ) else {
-            return Ok(());
-        };
-        self.checkpoint_age_max_ms = (retention_ms / 4).clamp(1000, self.checkpoint_age_max_ms);
-        if is_behind && self.checkpoint_age_ms() > retention_ms {
-            let loss = format!(
-                "the job was stopped for longer than delete.retention.ms of {topic}, so it may have missed deletions"
-            );
-            let accepted_ms = self.context.setup.inputs[topic].accepted_loss.time_ms;
-            if self.processor.needs_tombstones(topic)
-                && Some(accepted_ms) < self.checkpoint.status.last_commit_ms
-            {
-                return Err(JobError::Fatal(
-                    loss + "; create it again, or accept that by resuming it with --skip-deleted",
-                ));
-            }
+        // Check that the log still has the records that the job has read.
+        self.inputs.add_cursor(&topic, cursor).await?;
+        let InputTopic { reader, cursor } = self.inputs.topic_mut(name);
+        if let Some(loss) = reader.continue_after(cursor).await? {
             report_loss(&mut self.checkpoint.status, &loss);
         }
+        for (&partition, available) in &topic.partitions {
+            reader
+                .start_fingerprint(cursor, partition, available.start)
+                .await;
+        }
         Ok(())
     }
 
-    /// Does the same for a job that runs but lags, given the result of a poll that began at `polled_ms`.
-    async fn check_gaps(
+    /// Fails or warns if compaction may have removed unread tombstones while the job was stopped.
+    async fn check_downtime(
         &mut self,
-        polled_ms: i64,
-        chunks: &[(InputPartition, Vec<Record>, i64)],
+        topic: &TopicSnapshot,
+        cursor: &InputCursor,
     ) -> Result<(), JobError> {
-        let setups = &self.context.setup.inputs;
-        let status = &mut self.checkpoint.status;
-        if !setups.keys().any(|it| self.processor.needs_tombstones(it)) {
+        let name = &topic.name;
+        let Some(retention_ms) = self.tombstone_retention_ms(name).await? else {
+            return Ok(());
+        };
+        // The checkpoint's age counts as downtime, so an idle job must commit well within the retention.
+        self.checkpoint_age_max_ms =
+            (retention_ms / 4).clamp(CHECKPOINT_AGE_MIN_MS, self.checkpoint_age_max_ms);
+
+        let is_behind = *cursor.positions() != topic.end_offsets();
+        if !is_behind || self.checkpoint_age_ms() <= retention_ms {
             return Ok(());
         }
+
+        let warning = format!(
+            "the job was stopped for longer than delete.retention.ms of {name}, so it may have missed deletions"
+        );
+        // This loss concerns all partitions alike.
+        let loss = Loss::StoppedPastTombstones {
+            stopped_ms: self.checkpoint.status.last_commit_ms.unwrap_or(0),
+        };
+        if self.processor.needs_tombstones(name) && cursor.judge(0, loss) == Verdict::Fail {
+            const REMEDY: &str =
+                "create it again, or accept that by resuming it with --skip-deleted";
+            return Err(JobError::Fatal(format!("{warning}; {REMEDY}")));
+        }
+        report_loss(&mut self.checkpoint.status, &warning);
+        Ok(())
+    }
+
+    /// Returns a topic's `delete.retention.ms`, if the topic is known to be compacted.
+    async fn tombstone_retention_ms(&mut self, topic: &str) -> Result<Option<i64>, JobError> {
+        let client = &mut self.inputs.client;
+        let policies = client
+            .topic_config_values(&[topic], "cleanup.policy")
+            .await?;
+        if !policies
+            .get(topic)
+            .is_some_and(|policy| policy.contains("compact"))
+        {
+            return Ok(None);
+        }
+        let values = client
+            .topic_config_values(&[topic], "delete.retention.ms")
+            .await?;
+        Ok(values.get(topic).and_then(|value| value.parse().ok()))
+    }
+
+    /// Fails or warns if compaction may have removed unread tombstones while the job lagged. The `chunks`
+    /// are from a poll that began at `polled_ms`.
+    async fn check_gaps(&mut self, polled_ms: i64, chunks: &[PolledChunk]) -> Result<(), JobError> {
+        let mut topics = self.context.setup.inputs.keys();
+        if !topics.any(|topic| self.processor.needs_tombstones(topic)) {
+            return Ok(());
+        }
+
+        // The end offsets can be as old as one refresh interval.
         let refreshed_ms = polled_ms - REFRESH_INTERVAL.as_millis() as i64;
         self.tombstones.observe(refreshed_ms, &self.inputs.unread());
-        status.caught_up_ms = self.tombstones.caught_up_ms;
-        for fetched in chunks.chunk_by(|a, b| a.0 == b.0) {
-            let (input, _, end) = &fetched[fetched.len() - 1];
-            if self.processor.needs_tombstones(&input.0) {
-                let offsets = self.inputs.position(input)..*end;
-                let records = fetched.iter().map(|it| it.1.len()).sum();
-                let accepted = &setups[&*input.0].accepted_loss;
-                let client = &mut self.inputs.client;
-                let loss = self
-                    .tombstones
-                    .check(client, input, offsets, records, accepted);
-                if let Some(loss) = loss.await? {
-                    report_loss(status, &loss);
-                }
+        self.checkpoint.status.caught_up_ms = self.tombstones.caught_up_ms;
+
+        // The chunks of one partition are adjacent, and are checked together.
+        for fetched in chunks.chunk_by(|(left, ..), (right, ..)| left == right) {
+            let ((topic, partition), _, next_offset) = &fetched[fetched.len() - 1];
+            if !self.processor.needs_tombstones(topic) {
+                continue;
+            }
+            let record_count = fetched.iter().map(|(_, records, _)| records.len()).sum();
+            let client = &mut self.inputs.client;
+            let cursor = &self.inputs.topics[topic].cursor;
+            let loss = self
+                .tombstones
+                .check(client, cursor, *partition, *next_offset, record_count)
+                .await?;
+            if let Some(loss) = loss {
+                report_loss(&mut self.checkpoint.status, &loss);
             }
         }
         Ok(())
     }
 
     fn checkpoint_age_ms(&self) -> i64 {
-        self.checkpoint
-            .status
-            .last_commit_ms
-            .map_or(0, |it| now_ms() - it)
+        let last_commit_ms = self.checkpoint.status.last_commit_ms;
+        last_commit_ms.map_or(0, |commit_ms| now_ms() - commit_ms)
     }
 
     fn is_buffer_full(&self) -> bool {
         self.checkpoint.buffer.is_full(&self.context.setup.spec)
     }
 
+    /// Requests the metadata of the output topics, and how much of a pipeline's buffer is left.
     async fn refresh(&mut self) -> Result<(), JobError> {
         let setup = &self.context.setup;
         refresh_outputs(setup, &mut self.inputs, &mut self.outputs).await?;
@@ -379,212 +427,268 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
+    /// Processes records until the service stops the job, and commits them.
     async fn run(mut self, control: &Control) -> Result<(), JobError> {
         if let Some(handler) = self.processor.start(&mut self.outputs)? {
             control.handler.get_or_init(|| handler);
         }
-        let is_stopping = || control.is_stopping.load(Ordering::Relaxed);
+
         let mut refreshed = Instant::now();
-        'polls: while !is_stopping() {
+        while !control.is_stopping() {
             if refreshed.elapsed() >= REFRESH_INTERVAL || self.is_buffer_full() {
                 Box::pin(self.refresh()).await?;
                 refreshed = Instant::now();
             }
+
             if self.is_buffer_full() {
+                // Read nothing until the pipeline's output has caught up, but keep reporting the status.
                 tokio::time::sleep(FULL_BUFFER_WAIT).await;
                 self.commit().await?;
-                continue;
-            }
-            if self.context.setup.inputs.is_empty() {
-                let polled = self.processor.poll(
-                    &mut self.outputs,
-                    std::time::Instant::now() + COMMIT_INTERVAL,
-                );
-                self.commit().await.and(polled)?;
-                continue;
-            }
-            let polled_ms = now_ms();
-            let chunks = match Box::pin(self.inputs.poll()).await {
-                Ok(chunks) => chunks,
-                // What has been read may no longer be in the topic.
-                Err(error @ SourceError::Deleted { .. }) => {
-                    return self.commit().await.and(Err(error.into()));
-                }
-                Err(error) => return Err(error.into()),
-            };
-            self.check_gaps(polled_ms, &chunks).await?;
-            let is_idle = chunks.is_empty();
-            for (input, records, next_offset) in chunks {
-                let mut rest = &records[..];
-                while !rest.is_empty() {
-                    if is_stopping() {
-                        return self.commit().await;
-                    }
-                    let count = self.process(&input, rest).await?;
-                    let done;
-                    (done, rest) = rest.split_at(count);
-                    self.advance(
-                        &input,
-                        done,
-                        rest.first().map_or(next_offset, |it| it.offset),
-                    );
-                    if self.outputs.is_full()
-                        || self.processor.is_full()
-                        || self.flushed.elapsed() >= BACKLOG_COMMIT_INTERVAL
-                    {
-                        self.commit().await?;
-                        if self.is_buffer_full() {
-                            continue 'polls;
-                        }
-                    }
-                }
-                self.advance(&input, &[], next_offset);
-            }
-            let interval = if is_idle || self.inputs.lagging().next().is_none() {
-                COMMIT_INTERVAL
-            } else {
-                BACKLOG_COMMIT_INTERVAL
-            };
-            if self.flushed.elapsed() >= interval {
+            } else if self.context.setup.inputs.is_empty() {
+                // The processor reads an external system. What it has read before an error is committed.
+                let polled = self
+                    .processor
+                    .poll(&mut self.outputs, Instant::now() + COMMIT_INTERVAL);
                 self.commit().await?;
+                polled?;
+            } else {
+                self.process_poll(control).await?;
             }
         }
         self.commit().await
     }
 
-    /// Moves an input's position past `records`, to `next_offset`.
-    fn advance(&mut self, input: &InputPartition, records: &[Record], next_offset: i64) {
-        let (topic, partition) = input;
-        let start = self.inputs.position(input);
-        if let Some(fingerprints) = self.checkpoint.fingerprints.get_mut(&**topic) {
-            let reader = self.inputs.reader(topic);
-            reader.extend_fingerprint(fingerprints, *partition, start..next_offset, records);
+    /// Polls the input topics once, processes the records, and commits whenever that is due. Leaves the
+    /// remaining records for a later poll if the job is stopped or its buffer fills up.
+    async fn process_poll(&mut self, control: &Control) -> Result<(), JobError> {
+        let polled_ms = now_ms();
+        let chunks = match Box::pin(self.inputs.poll()).await {
+            Ok(chunks) => chunks,
+            // Commit what has been read, because it may no longer be in the topic.
+            Err(error @ SourceError::Deleted { .. }) => {
+                self.commit().await?;
+                return Err(error.into());
+            }
+            Err(error) => return Err(error.into()),
+        };
+        self.check_gaps(polled_ms, &chunks).await?;
+
+        let is_idle = chunks.is_empty();
+        for (input, records, next_offset) in chunks {
+            let mut rest = &records[..];
+            while !rest.is_empty() {
+                if control.is_stopping() {
+                    return Ok(());
+                }
+
+                let count = self.process(&input, rest).await?;
+                let done = &rest[..count];
+                rest = &rest[count..];
+                let position = rest.first().map_or(next_offset, |record| record.offset);
+                self.inputs.advance_past(&input, done, position);
+
+                let is_full = self.outputs.is_full() || self.processor.is_full();
+                if is_full || self.flushed.elapsed() >= BACKLOG_COMMIT_INTERVAL {
+                    self.commit().await?;
+                    if self.is_buffer_full() {
+                        return Ok(());
+                    }
+                }
+            }
+            // A chunk without records still passes transaction markers and aborted records.
+            self.inputs.advance_past(&input, &[], next_offset);
         }
-        self.inputs.advance(input, next_offset);
+
+        let has_backlog = !is_idle && self.inputs.lagging().next().is_some();
+        let interval = if has_backlog {
+            BACKLOG_COMMIT_INTERVAL
+        } else {
+            COMMIT_INTERVAL
+        };
+        if self.flushed.elapsed() >= interval {
+            self.commit().await?;
+        }
+        Ok(())
     }
 
-    /// Processes some records, applies the error policy, and returns how many are done.
+    /// Processes some of the first `records`, applies the error policy, and returns how many are done.
     async fn process(
         &mut self,
         input: &InputPartition,
         records: &[Record],
     ) -> Result<usize, JobError> {
-        let setup = &self.context.setup;
-        let status = &mut self.checkpoint.status;
-        let describe = |reason: &str| {
-            shorten(&format!(
-                "cannot process {}-{} at offset {}: {reason}",
-                input.0, input.1, records[0].offset
-            ))
-        };
-        let (reason, topic) = match self.processor.process(input, records, &mut self.outputs)? {
+        const LATE: &str =
+            "it is late, so the view leaves it out; to allow more delay, raise --lateness";
+        let spec = &self.context.setup.spec;
+        let first = &records[0];
+        match self.processor.process(input, records, &mut self.outputs)? {
             Processed::Records(count) => return Ok(count),
-            Processed::Rejected(reason) if setup.spec.on_error == ErrorPolicy::Stop => {
-                self.inputs.advance(input, records[0].offset);
+            // Commit everything before the record, so that the job resumes exactly there.
+            Processed::Rejected(reason) if spec.on_error == ErrorPolicy::Stop => {
+                self.inputs.advance(input, first.offset);
                 self.commit().await?;
+                let rejection = describe(input, first, &reason);
                 return Err(JobError::Fatal(
-                    describe(&reason) + "; to get past it, set --on-error to skip or dead-letter",
+                    rejection + "; to get past it, set --on-error to skip or dead-letter",
                 ));
             }
             Processed::Rejected(reason) => {
-                status.records_rejected += 1;
-                (reason, &setup.spec.dead_letter_topic)
+                self.checkpoint.status.records_rejected += 1;
+                self.leave_out(input, first, &reason, spec.dead_letter_topic.as_deref());
             }
             Processed::Late => {
-                status.records_late += 1;
-                let topic = if let JobOutput::View(view) = &setup.spec.output {
-                    &view.late_topic
-                } else {
-                    &None
+                self.checkpoint.status.records_late += 1;
+                let late_topic = match &spec.output {
+                    JobOutput::View(view) => view.late_topic.as_deref(),
+                    _ => None,
                 };
-                (
-                    "it is late, so the view leaves it out; to allow more delay, raise --lateness"
-                        .to_owned(),
-                    topic,
-                )
+                self.leave_out(input, first, LATE, late_topic);
             }
-        };
-        status.warning = Some(describe(&reason));
-        if let Some(topic) = topic {
-            let origin = DeadLetterOrigin {
-                job: &setup.spec.name,
-                job_id: setup.id,
-                topic: &input.0,
-                topic_id: setup.inputs[&*input.0].id,
-                partition: input.1,
-            };
-            let letter = origin.dead_letter(&records[0], &reason);
-            self.outputs.push_dead_letter(topic, input.1, letter, true);
         }
         Ok(1)
     }
 
+    /// Warns that a record was not processed, and copies the record to `dead_letter_topic` if there is one.
+    fn leave_out(
+        &mut self,
+        input: &InputPartition,
+        record: &Record,
+        reason: &str,
+        dead_letter_topic: Option<&str>,
+    ) {
+        self.checkpoint.status.warning = Some(describe(input, record, reason));
+        let Some(dead_letter_topic) = dead_letter_topic else {
+            return;
+        };
+
+        let setup = &self.context.setup;
+        let (topic, partition) = input;
+        let origin = DeadLetterOrigin {
+            job: &setup.spec.name,
+            job_id: setup.id,
+            topic,
+            topic_id: setup.inputs[&**topic].id,
+            partition: *partition,
+        };
+        let letter = origin.dead_letter(record, reason);
+        self.outputs
+            .push_dead_letter(dead_letter_topic, *partition, letter, true);
+    }
+
+    /// Commits the outputs and a new checkpoint in one transaction, unless nothing has changed.
     async fn commit(&mut self) -> Result<(), JobError> {
         self.processor.flush(
             &mut self.inputs,
             &mut self.outputs,
             &mut self.checkpoint.status,
         )?;
-        if let Some(name) = self.context.setup.spec.buffer_topic(self.context.setup.id) {
-            self.checkpoint.buffer.recent_bytes += self.outputs.bytes_for(&name);
-        }
-        let Checkpoint {
-            fingerprints,
-            output_ids,
-            status,
-            ..
-        } = &mut self.checkpoint;
-        status.records_written += std::mem::take(&mut self.outputs.written);
-        for (name, id) in std::mem::replace(output_ids, self.outputs.topic_ids()) {
-            if output_ids.get(&name).is_some_and(|it| *it != id) {
-                let loss = format!(
-                    "topic {name} was deleted and created again, so it lacks the job's earlier records"
-                );
-                report_loss(status, &loss);
-            }
-        }
-        let mut has_changed = false;
-        for (name, input) in &self.context.setup.inputs {
-            let records = self.inputs.reader(name).take_missing_records();
-            has_changed |= report_missing(status, name, records, &input.accepted_loss);
-            prune_missing(status, name, &fingerprints[name]);
-        }
+        self.account_outputs();
+        let has_new_missing_records = self.report_missing_records();
+
         let offsets = self.inputs.positions();
-        let mut outcome = Ok(());
-        has_changed |= offsets != self.checkpoint.offsets
+        let has_changed = has_new_missing_records
+            || offsets != self.checkpoint.offsets
             || !self.outputs.is_empty()
             || self.checkpoint_age_ms() > self.checkpoint_age_max_ms;
+        let mut outcome = Ok(());
         if has_changed {
-            self.checkpoint.offsets = offsets;
-            self.checkpoint.status.last_commit_ms = Some(now_ms());
-            let record = Record::new(
-                serde_json::to_vec(&self.checkpoint).expect("a checkpoint is valid JSON"),
-            )
-            .with_key(CHECKPOINT_KEY);
-            match Box::pin(self.outputs.commit(&mut self.producer, record)).await {
-                Ok(offset) => outcome = self.processor.committed(offset),
-                Err(error) => {
-                    // An open transaction would block the outputs' consumers until the next attempt, which also aborts it.
-                    let _ = self.producer.abort().await;
-                    return Err(error.into());
-                }
-            }
+            let checkpoint_offset = self.commit_transaction(offsets).await?;
+            // The transaction is committed, so the status is reported even if this fails.
+            outcome = self.processor.committed(checkpoint_offset);
         }
         self.flushed = Instant::now();
+
         if has_changed || self.reported.elapsed() >= BACKLOG_COMMIT_INTERVAL {
-            let partitions = self
-                .inputs
-                .progress(self.context.setup.spec.has_several_topics());
-            self.send(&FromWorker::Progress(Box::new(JobStatus {
-                partitions,
-                warning: self
-                    .is_buffer_full()
-                    .then(|| FULL_WARNING.to_owned())
-                    .or(self.checkpoint.status.warning.clone()),
-                ..self.checkpoint.status.clone()
-            })))?;
-            self.reported = self.flushed;
+            self.report_progress()?;
         }
         outcome
     }
+
+    /// Adds the pending output to the checkpoint's counts, and warns of recreated output topics.
+    fn account_outputs(&mut self) {
+        let setup = &self.context.setup;
+        let checkpoint = &mut self.checkpoint;
+        if let Some(name) = setup.spec.buffer_topic(setup.id) {
+            checkpoint.buffer.recent_bytes += self.outputs.bytes_for(&name);
+        }
+        checkpoint.status.records_written += std::mem::take(&mut self.outputs.written);
+
+        let previous_ids = std::mem::replace(&mut checkpoint.output_ids, self.outputs.topic_ids());
+        for (name, previous_id) in previous_ids {
+            if checkpoint
+                .output_ids
+                .get(&name)
+                .is_some_and(|id| *id != previous_id)
+            {
+                let loss = format!(
+                    "topic {name} was deleted and created again, so it lacks the job's earlier records"
+                );
+                report_loss(&mut checkpoint.status, &loss);
+            }
+        }
+    }
+
+    /// Notes in the status the partitions whose last record can no longer be compared with the log. Returns
+    /// whether any is new.
+    fn report_missing_records(&mut self) -> bool {
+        let status = &mut self.checkpoint.status;
+        let mut has_changed = false;
+        for (name, InputTopic { reader, cursor }) in &mut self.inputs.topics {
+            has_changed |= report_missing(
+                status,
+                name,
+                reader.take_missing_records(),
+                cursor.accepted(),
+            );
+            prune_missing(status, name, cursor.fingerprints());
+        }
+        has_changed
+    }
+
+    /// Commits the outputs with a checkpoint at `offsets`, and returns the checkpoint's own offset in the
+    /// state topic.
+    async fn commit_transaction(
+        &mut self,
+        offsets: BTreeMap<String, Offsets>,
+    ) -> Result<i64, JobError> {
+        self.checkpoint.offsets = offsets;
+        for (name, topic) in &self.inputs.topics {
+            self.checkpoint
+                .fingerprints
+                .insert(name.to_string(), topic.cursor.fingerprints().clone());
+        }
+        self.checkpoint.status.last_commit_ms = Some(now_ms());
+        let json = serde_json::to_vec(&self.checkpoint).expect("a checkpoint is valid JSON");
+        let record = Record::new(json).with_key(CHECKPOINT_KEY);
+
+        let committed = Box::pin(self.outputs.commit(&mut self.producer, record)).await;
+        if committed.is_err() {
+            // Abort now, because an open transaction blocks the consumers of the outputs. If this fails too,
+            // the next worker aborts the transaction.
+            let _ = self.producer.abort().await;
+        }
+        Ok(committed?)
+    }
+
+    /// Sends the status to the service.
+    fn report_progress(&mut self) -> Result<(), JobError> {
+        let mut status = self.checkpoint.status.clone();
+        status.partitions = self
+            .inputs
+            .progress(self.context.setup.spec.has_several_topics());
+        if self.is_buffer_full() {
+            status.warning = Some(FULL_WARNING.to_owned());
+        }
+        self.send(&FromWorker::Progress(Box::new(status)))?;
+        self.reported = self.flushed;
+        Ok(())
+    }
+}
+
+/// Says which record cannot be processed, and why.
+fn describe((topic, partition): &InputPartition, record: &Record, reason: &str) -> String {
+    let offset = record.offset;
+    shorten(&format!(
+        "cannot process {topic}-{partition} at offset {offset}: {reason}"
+    ))
 }

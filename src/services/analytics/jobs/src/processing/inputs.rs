@@ -1,4 +1,7 @@
 //! Reading all partitions of several topics.
+//!
+//! Each topic has a reader and an [`InputCursor`]. [`Inputs::poll`] always fetches from the cursors, so
+//! records that the caller has not advanced past are returned again.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,8 +11,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::try_join_all;
 use tailwater_analytics_api::PartitionProgress;
 use tailwater_client::{Client, Config, Record, Tokio};
-use tailwater_source::{Offsets, SourceError, TopicReader, TopicSnapshot};
-use uuid::Uuid;
+use tailwater_source::{InputCursor, LossPolicy, Offsets, SourceError, TopicReader, TopicSnapshot};
 
 use crate::JobError;
 use crate::job_type::connect;
@@ -21,184 +23,221 @@ pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// A topic and a partition.
 pub type InputPartition = (Arc<str>, i32);
 
+/// The reader of one topic, and its position.
+pub(super) struct InputTopic {
+    pub(super) reader: TopicReader,
+    pub(super) cursor: InputCursor,
+}
+
+/// A partition's end offsets as of the last refresh, and whether polls leave it out.
 #[derive(Default)]
-struct Progress {
-    /// The first offset that has not been processed.
-    position: i64,
+struct PartitionState {
     last_stable_offset: i64,
     high_watermark: i64,
     is_paused: bool,
 }
 
-/// The readers of a continuous computation, and its position. Its methods fail if records are gone or a topic is unavailable.
+/// The readers of a continuous computation, and its position.
+///
+/// The methods fail if records are gone or a topic is unavailable.
 pub struct Inputs {
     kafka: Config,
-    /// It reads uncommitted records, so its end offsets are the high watermarks.
+    /// A client that reads uncommitted records, so that its end offsets are the high watermarks.
     pub(super) client: Client<Tokio>,
-    readers: BTreeMap<Arc<str>, (Uuid, TopicReader)>,
-    partitions: BTreeMap<InputPartition, Progress>,
+    pub(super) topics: BTreeMap<Arc<str>, InputTopic>,
+    /// It has an entry for each position of the cursors.
+    partitions: BTreeMap<InputPartition, PartitionState>,
     refresh_due: Instant,
+    /// Whether the last poll returned nothing.
     was_idle: bool,
 }
 
 impl Inputs {
     /// Connects, without any topics.
     pub async fn connect(kafka: &Config) -> Result<Self, JobError> {
-        let client = connect(&Config {
+        let config = Config {
             reads_uncommitted: true,
             ..kafka.clone()
-        })
-        .await?;
+        };
         Ok(Self {
             kafka: kafka.clone(),
-            client,
-            readers: BTreeMap::new(),
+            client: connect(&config).await?,
+            topics: BTreeMap::new(),
             partitions: BTreeMap::new(),
             refresh_due: Instant::now(),
             was_idle: false,
         })
     }
 
-    /// Starts to read a topic at `positions`, and its other partitions, also later ones, at offset 0.
+    /// Starts to read a topic at `positions`. Its other partitions, including those that are added later,
+    /// are read from offset 0.
     pub async fn add(&mut self, topic: &TopicSnapshot, positions: Offsets) -> Result<(), JobError> {
-        let reader = TopicReader::new(connect(&self.kafka).await?, topic);
+        let mut cursor = InputCursor::new(Arc::clone(&topic.name), topic.id, LossPolicy::Stop);
         for (partition, position) in positions {
+            cursor.seek(partition, position);
+        }
+        self.add_cursor(topic, cursor).await
+    }
+
+    /// Starts to read a topic at a cursor.
+    pub(super) async fn add_cursor(
+        &mut self,
+        topic: &TopicSnapshot,
+        cursor: InputCursor,
+    ) -> Result<(), JobError> {
+        let reader = TopicReader::new(connect(&self.kafka).await?, topic);
+        for &partition in cursor.positions().keys() {
             self.partitions.insert(
                 (Arc::clone(&topic.name), partition),
-                Progress {
-                    position,
-                    ..Progress::default()
-                },
+                PartitionState::default(),
             );
         }
-        self.readers
-            .insert(Arc::clone(&topic.name), (topic.id, reader));
+        self.topics
+            .insert(Arc::clone(&topic.name), InputTopic { reader, cursor });
         Ok(())
     }
 
+    /// Requests the end offsets of all topics, and starts to read their new partitions.
     async fn refresh(&mut self) -> Result<(), SourceError> {
-        for (name, (_, reader)) in &mut self.readers {
-            let stable = reader.refresh().await?;
-            let all = TopicSnapshot::load(&mut self.client, name).await?;
-            for ((partition, stable), all) in stable
+        for (name, topic) in &mut self.topics {
+            let committed = topic.reader.refresh().await?;
+            let uncommitted = TopicSnapshot::load(&mut self.client, name).await?;
+            let high_watermarks = uncommitted
                 .partitions
-                .into_iter()
-                .zip(all.partitions.into_values())
+                .into_values()
+                .map(|offsets| offsets.end);
+            for ((partition, stable), high_watermark) in
+                committed.partitions.into_iter().zip(high_watermarks)
             {
-                let progress = self
+                topic.cursor.add_partition(partition, 0);
+                let state = self
                     .partitions
                     .entry((Arc::clone(name), partition))
                     .or_default();
-                progress.last_stable_offset = stable.end;
-                progress.high_watermark = all.end;
+                state.last_stable_offset = stable.end;
+                state.high_watermark = high_watermark;
             }
         }
         self.refresh_due = Instant::now() + REFRESH_INTERVAL;
         Ok(())
     }
 
-    /// Returns the next records of some partitions, each with the offset after them. The caller must [`advance`](Self::advance)
-    /// past those that it does not want again. It waits for records only if the last call had none.
+    /// Returns the next records of some partitions, each with the offset after them. It waits for records
+    /// only if the last call had none.
+    ///
+    /// The caller must [`advance`](Self::advance) past the records that it does not want again.
     pub async fn poll(&mut self) -> Result<Vec<(InputPartition, Vec<Record>, i64)>, SourceError> {
         if Instant::now() >= self.refresh_due {
             self.refresh().await?;
+        }
+
+        // Fetch from the cursors. An empty range unassigns a paused partition.
+        for ((name, partition), state) in &self.partitions {
+            let topic = self.topics.get_mut(name).expect("each topic has a reader");
+            let end = if state.is_paused { 0 } else { i64::MAX };
+            topic
+                .reader
+                .assign(*partition, topic.cursor.position(*partition)..end);
         }
         let wait = if self.was_idle {
             POLL_WAIT
         } else {
             Duration::ZERO
         };
-        for ((topic, partition), progress) in &self.partitions {
-            let (_, reader) = self
-                .readers
-                .get_mut(topic)
-                .expect("each topic has a reader");
-            reader.assign(
-                *partition,
-                progress.position..if progress.is_paused { 0 } else { i64::MAX },
-            );
+        let polls = self
+            .topics
+            .values_mut()
+            .map(|topic| topic.reader.poll_all(wait));
+        let chunks_by_topic = try_join_all(polls).await?;
+
+        let mut polled = Vec::new();
+        for (name, chunks) in self.topics.keys().zip(chunks_by_topic) {
+            for chunk in chunks {
+                let input = (Arc::clone(name), chunk.partition);
+                polled.push((input, chunk.records, chunk.next_offset));
+            }
         }
-        let polled = try_join_all(self.readers.values_mut().map(|it| it.1.poll_all(wait))).await?;
-        self.was_idle = polled.iter().all(Vec::is_empty);
-        let topics = self.readers.keys().zip(polled);
-        Ok(topics
-            .flat_map(|(topic, chunks)| {
-                chunks.into_iter().map(|it| {
-                    (
-                        (Arc::clone(topic), it.partition),
-                        it.records,
-                        it.next_offset,
-                    )
-                })
-            })
-            .collect())
+        self.was_idle = polled.is_empty();
+        Ok(polled)
     }
 
     /// Notes that all records before `offset` have been processed.
-    pub fn advance(&mut self, input: &InputPartition, offset: i64) {
-        self.partitions
-            .get_mut(input)
-            .expect("the partition was polled")
-            .position = offset;
+    pub fn advance(&mut self, (topic, partition): &InputPartition, offset: i64) {
+        self.topic_mut(topic).cursor.seek(*partition, offset);
     }
 
-    /// Returns each partition, and whether it has been processed up to its high watermark, so that no transaction holds records back.
+    /// Does the same as [`Self::advance`], and adds the processed `records` to the fingerprint.
+    pub(super) fn advance_past(
+        &mut self,
+        (topic, partition): &InputPartition,
+        records: &[Record],
+        next_offset: i64,
+    ) {
+        let InputTopic { reader, cursor } = self.topic_mut(topic);
+        reader.advance(cursor, *partition, records, next_offset);
+    }
+
+    /// Returns each partition, and whether it has been processed up to its high watermark. If so, no open
+    /// transaction holds records back.
     pub fn completion(&self) -> impl Iterator<Item = (&InputPartition, bool)> {
         self.partitions
             .iter()
-            .map(|(input, it)| (input, it.position >= it.high_watermark))
+            .map(|(input, state)| (input, self.position(input) >= state.high_watermark))
     }
 
     /// Returns the partitions that are known to have committed records left.
     pub fn lagging(&self) -> impl Iterator<Item = &InputPartition> {
         self.partitions
             .iter()
-            .filter(|(_, it)| it.position < it.last_stable_offset)
-            .map(|it| it.0)
+            .filter(|(input, state)| self.position(input) < state.last_stable_offset)
+            .map(|(input, _)| input)
     }
 
     /// Sets which partitions the following polls leave out.
     pub fn pause(&mut self, is_paused: impl Fn(&InputPartition) -> bool) {
-        self.partitions
-            .iter_mut()
-            .for_each(|(input, it)| it.is_paused = is_paused(input));
+        for (input, state) in &mut self.partitions {
+            state.is_paused = is_paused(input);
+        }
     }
 
-    pub(super) fn reader(&mut self, topic: &str) -> &mut TopicReader {
-        &mut self.readers.get_mut(topic).expect("the topic was added").1
+    pub(super) fn topic_mut(&mut self, topic: &str) -> &mut InputTopic {
+        self.topics.get_mut(topic).expect("the topic was added")
     }
 
-    pub(super) fn position(&self, input: &InputPartition) -> i64 {
-        self.partitions[input].position
+    fn position(&self, (topic, partition): &InputPartition) -> i64 {
+        self.topics[topic].cursor.position(*partition)
     }
 
-    /// Returns the committed offsets of each partition that have not been processed, as of the last refresh.
+    /// Returns each partition's offsets from its position to its last stable offset.
     pub(super) fn unread(&self) -> Vec<Range<i64>> {
         self.partitions
-            .values()
-            .map(|it| it.position..it.last_stable_offset)
+            .iter()
+            .map(|(input, state)| self.position(input)..state.last_stable_offset)
             .collect()
     }
 
+    /// Returns the positions by topic.
     pub(super) fn positions(&self) -> BTreeMap<String, Offsets> {
-        let mut topics = BTreeMap::<_, Offsets>::new();
-        for ((topic, partition), progress) in &self.partitions {
-            topics
-                .entry(topic.to_string())
-                .or_default()
-                .insert(*partition, progress.position);
-        }
-        topics
+        self.topics
+            .iter()
+            .map(|(name, topic)| (name.to_string(), topic.cursor.positions().clone()))
+            .collect()
     }
 
+    /// Describes all partitions for a status, with the name and ID of their topic if `names_topics`.
     pub(super) fn progress(&self, names_topics: bool) -> Vec<PartitionProgress> {
-        let describe = |((topic, partition), it): (&InputPartition, &Progress)| PartitionProgress {
-            topic: names_topics.then(|| topic.to_string()),
-            topic_id: names_topics.then(|| self.readers[topic].0.to_string()),
-            partition: *partition,
-            committed_offset: it.position,
-            end_offset: it.last_stable_offset.max(it.position),
-        };
-        self.partitions.iter().map(describe).collect()
+        let mut progress = Vec::new();
+        for ((topic, partition), state) in &self.partitions {
+            let cursor = &self.topics[topic].cursor;
+            let position = cursor.position(*partition);
+            progress.push(PartitionProgress {
+                topic: names_topics.then(|| topic.to_string()),
+                topic_id: names_topics.then(|| cursor.topic_id().to_string()),
+                partition: *partition,
+                committed_offset: position,
+                end_offset: state.last_stable_offset.max(position),
+            });
+        }
+        progress
     }
 }

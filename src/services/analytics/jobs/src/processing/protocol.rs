@@ -5,10 +5,9 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::{JobSpec, JobStatus};
-use tailwater_source::{Fingerprints, Offsets};
+use tailwater_source::{AcceptedLoss, Fingerprints, Offsets};
 use uuid::Uuid;
 
-use crate::loss::AcceptedLoss;
 use crate::{JobError, Secrets, WorkerLogin};
 
 /// The operator's limits on each processor.

@@ -104,11 +104,7 @@ async fn setup(runner: &Runner, login: &mut OwnerLogin) -> Result<ProcessorSetup
                 settings.spec.kind()
             )));
         }
-        let skip_to = settings
-            .skip_to_by_topic
-            .get(&id)
-            .unwrap_or(&settings.skip_to)
-            .clone();
+        let skip_to = settings.skip_to_in(id);
         inputs.insert(
             name.to_owned(),
             InputSetup {

@@ -18,7 +18,7 @@ use iceberg_catalog_rest::{CommitTableRequest, CreateTableRequest};
 use parquet::arrow::arrow_reader::ParquetRecordBatchReader;
 use serde_json::{Value, json};
 use tailwater_analytics_api::{SinkMode, SinkSpec};
-use tailwater_jobs::{JobWriter, Secrets};
+use tailwater_jobs::{CommitReport, JobWriter, Secrets};
 use tailwater_source::{Record, RecordChunk};
 use tempfile::TempDir;
 
@@ -305,14 +305,17 @@ pub(super) fn chunk(start: i64, values: impl IntoIterator<Item = Value>) -> Arc<
 }
 
 /// Writes and commits the records up to `end`. Every other one is in the same partition, and offset 2 adds a column.
-pub(super) async fn advance(writer: &mut SinkWriter, end: i64) -> Result<()> {
+pub(super) async fn advance(writer: &mut SinkWriter, end: i64) -> Result<CommitReport> {
     let start = writer.committed().get(&0).copied().unwrap_or(0);
     if start >= end {
-        return Ok(());
+        return Ok(CommitReport::default());
     }
     let value = |offset: i64| json!({"region": offset % 2, if offset < 2 { "old" } else { "new" }: [offset]});
     assert_eq!(
-        writer.write(chunk(start, (start..end).map(value))).await?,
+        writer
+            .write(chunk(start, (start..end).map(value)))
+            .await?
+            .rejections,
         []
     );
     writer.commit(&[(0, end)].into()).await

@@ -83,11 +83,8 @@ async fn merge_reads_only_the_files_whose_bounds_admit_a_key() {
             std::fs::remove_file(file).unwrap();
         }
         let mut writer = table.open("orders").await.unwrap();
-        advance(&mut writer, 4).await.unwrap();
-        assert_eq!(
-            writer.take_rewritten_bytes(),
-            first.metadata().unwrap().len()
-        );
+        let report = advance(&mut writer, 4).await.unwrap();
+        assert_eq!(report.rewritten_bytes, first.metadata().unwrap().len());
         assert_fails(advance(&mut writer, 5).await, "does not exist");
     }
 }

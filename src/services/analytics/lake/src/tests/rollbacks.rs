@@ -29,7 +29,7 @@ async fn commit_as_other(table: &Fixture, operation: &str, count: u64) {
 
 async fn warning(table: &Fixture, topic: &str) -> String {
     let mut writer = table.open(topic).await.unwrap();
-    writer.take_loss().unwrap_or_default()
+    writer.take_warnings().loss.unwrap_or_default()
 }
 
 #[tokio::test]

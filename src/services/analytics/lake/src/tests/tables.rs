@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::location::{Location, READ_BYTES_MAX};
 
 #[track_caller]
-pub(super) fn assert_fails(result: Result<()>, says: &str) {
+pub(super) fn assert_fails(result: Result<impl std::fmt::Debug>, says: &str) {
     let message = result.unwrap_err().to_string();
     assert!(message.contains(says), "{message}");
 }
@@ -117,7 +117,11 @@ async fn rejected_records_leave_no_rows() {
         table.stops_at_rejection = stops;
         let mut writer = table.open("orders").await.unwrap();
         writer.write(chunk(0, [good.clone()])).await.unwrap();
-        let rejections = writer.write(chunk(1, values.clone())).await.unwrap();
+        let rejections = writer
+            .write(chunk(1, values.clone()))
+            .await
+            .unwrap()
+            .rejections;
         writer.commit(&[(0, 7)].into()).await.unwrap();
         assert_eq!(
             Vec::from_iter(rejections.iter().map(|rejection| rejection.index)),

@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use tailwater_analytics_api::{CdcSpec, PipelineOutput};
 use tailwater_client::Record;
-use tailwater_jobs::{Interruption, JobContext, JobWriter, Outputs, Rejection, Secrets};
+use tailwater_jobs::{
+    CommitReport, Interruption, JobContext, JobWriter, Outputs, Rejection, Secrets, WriteReport,
+};
 use tailwater_source::{Offsets, RecordChunk, RegistryClient};
 use uuid::Uuid;
 
@@ -97,49 +99,58 @@ struct Batcher {
 }
 
 impl Batcher {
-    fn write(&mut self, records: &[Record]) -> Result<(Vec<Rejection>, Option<Interruption>)> {
+    /// Writes `records` in batches. A rejected batch is bisected until the unacceptable record is alone.
+    fn write(&mut self, records: &[Record]) -> Result<WriteReport> {
         let started = Instant::now();
+        let mut report = WriteReport::default();
         let mut index = 0;
-        let mut rejections = Vec::new();
-        while index < records.len() && (rejections.is_empty() || !self.stops_at_rejection) {
+        while index < records.len() {
+            // Let the runtime commit, so that a slow output does not repeat a whole chunk after a crash.
             if index > 0 && started.elapsed() >= COMMIT_INTERVAL {
-                return Ok((rejections, Some(Interruption { index, error: None })));
+                report.interruption = Some(Interruption { index, error: None });
+                break;
             }
-            let mut bytes = 0;
-            let fits = |record: &&Record| {
-                let has_room = bytes < BATCH_BYTES;
-                bytes += Outputs::size_bytes(record);
-                has_room
-            };
-            let count = records[index..]
-                .iter()
-                .take(self.batch_records)
-                .take_while(fits)
-                .count();
-            match self.output.write(&records[index..][..count]) {
+
+            let batch = self.first_batch(&records[index..]);
+            match self.output.write(batch) {
                 Ok(Written::Records(done)) => {
-                    assert!((1..=count).contains(&done));
+                    assert!((1..=batch.len()).contains(&done));
                     index += done;
                     self.batch_records = self.output.records_max().min(2 * self.batch_records);
                 }
-                Ok(Written::Rejected(_)) if count > 1 => self.batch_records = count / 2,
+                Ok(Written::Rejected(_)) if batch.len() > 1 => self.batch_records = batch.len() / 2,
                 Ok(Written::Rejected(reason)) => {
-                    rejections.push(Rejection { index, reason });
+                    report.rejections.push(Rejection { index, reason });
+                    if self.stops_at_rejection {
+                        break;
+                    }
                     index += 1;
                 }
+                // Such an output makes records durable only in a commit, so the earlier ones are gone too.
                 Err(error) if self.stores_offset => return Err(error),
+                // The earlier records are durable, so the runtime commits them before it fails.
                 Err(error) => {
-                    return Ok((
-                        rejections,
-                        Some(Interruption {
-                            index,
-                            error: Some(error),
-                        }),
-                    ));
+                    report.interruption = Some(Interruption {
+                        index,
+                        error: Some(error),
+                    });
+                    break;
                 }
             }
         }
-        Ok((rejections, None))
+        Ok(report)
+    }
+
+    /// Returns as many of the first `records` as one call of the output may get, and at least one.
+    fn first_batch<'a>(&self, records: &'a [Record]) -> &'a [Record] {
+        let count_max = self.batch_records.min(records.len());
+        let mut count = 0;
+        let mut bytes = 0;
+        while count < count_max && bytes < BATCH_BYTES {
+            bytes += Outputs::size_bytes(&records[count]);
+            count += 1;
+        }
+        &records[..count]
     }
 }
 
@@ -148,7 +159,6 @@ pub(crate) struct OutputWriter {
     /// `None` during a call, and after an error.
     batcher: Option<Batcher>,
     offset: i64,
-    interruption: Option<Interruption>,
 }
 
 impl OutputWriter {
@@ -171,7 +181,6 @@ impl OutputWriter {
         Ok(Self {
             batcher: Some(batcher),
             offset: stored.unwrap_or(context.topic.partitions[&0].start),
-            interruption: None,
         })
     }
 
@@ -203,18 +212,15 @@ impl JobWriter for OutputWriter {
         false
     }
 
-    fn take_interruption(&mut self) -> Option<Interruption> {
-        self.interruption.take()
+    async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<WriteReport> {
+        self.call(move |batcher| batcher.write(&chunk.records))
+            .await
     }
 
-    async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<Vec<Rejection>> {
-        let (rejections, interruption) = self.call(move |it| it.write(&chunk.records)).await?;
-        self.interruption = interruption;
-        Ok(rejections)
-    }
-
-    async fn commit(&mut self, offsets: &Offsets) -> Result<()> {
+    async fn commit(&mut self, offsets: &Offsets) -> Result<CommitReport> {
         let offset = offsets[&0];
-        self.call(move |it| it.output.commit(offset)).await
+        self.call(move |batcher| batcher.output.commit(offset))
+            .await?;
+        Ok(CommitReport::default())
     }
 }

@@ -1,0 +1,96 @@
+//! What differs between the sessions of sinks, indexes and pipelines.
+//!
+//! Each [`JobType`](crate::JobType) names a [`SessionPolicy`], and the session asks the policy wherever
+//! the kinds of output differ.
+
+use std::collections::BTreeMap;
+
+use tailwater_analytics_api::JobSpec;
+use tailwater_source::{LossPolicy, MissingRecord, TopicSnapshot};
+
+/// How a job's output relates to the topic that the job reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SessionPolicy {
+    /// The output keeps every record, also after the topic has deleted it.
+    Append,
+    /// The output keeps the latest record of each key, so it must also get every tombstone.
+    Merge,
+    /// The output holds only what the topic currently holds. Deleted records and a recreated topic do
+    /// not fail the job, and [`JobType::open`](crate::JobType::open) must discard an output that has
+    /// another topic ID or is ahead of the log.
+    Mirror,
+    /// The topic is a pipeline's buffer. It has one partition, from which the session deletes the
+    /// records that it has committed.
+    DrainBuffer,
+}
+
+impl SessionPolicy {
+    pub(crate) fn loss_policy(self) -> LossPolicy {
+        match self {
+            Self::Append | Self::Merge | Self::DrainBuffer => LossPolicy::Stop,
+            Self::Mirror => LossPolicy::Mirror,
+        }
+    }
+
+    /// Returns whether the output can be discarded and built again from the topic. Such an output may
+    /// lack offsets even though the job has committed before.
+    pub(crate) fn can_rebuild(self) -> bool {
+        self == Self::Mirror
+    }
+
+    /// Returns whether the output stays wrong if the job misses a tombstone.
+    pub(crate) fn needs_tombstones(self) -> bool {
+        self == Self::Merge
+    }
+
+    /// Returns whether committed records are deleted from the topic, and the topic still had records
+    /// below `offset` when the snapshot was taken.
+    pub(crate) fn drains_below(self, topic: &TopicSnapshot, offset: i64) -> bool {
+        self == Self::DrainBuffer && offset > topic.partitions[&0].start
+    }
+
+    /// Removes the missing records that are no reason for a warning.
+    pub(crate) fn retain_unexpected(
+        self,
+        missing: &mut BTreeMap<i32, MissingRecord>,
+        topic: &TopicSnapshot,
+    ) {
+        match self {
+            Self::Append | Self::Merge => {}
+            // The output drops what retention has deleted.
+            Self::Mirror => missing.retain(|partition, record| {
+                let available = topic.partitions.get(partition);
+                available.is_none_or(|available| available.start <= record.offset)
+            }),
+            // The session has deleted these records itself.
+            Self::DrainBuffer => missing.clear(),
+        }
+    }
+
+    /// Returns the advice for a job whose topic was deleted and created again.
+    pub(crate) fn recreation_remedy(self, spec: &JobSpec) -> String {
+        let remedy = format!("delete this {} and create a new one", spec.kind());
+        if self == Self::Merge {
+            remedy + " with a new or empty table"
+        } else {
+            remedy
+        }
+    }
+
+    /// Returns the advice for a record that the output has rejected.
+    pub(crate) fn rejection_remedy(self, spec: &JobSpec) -> String {
+        const SKIP: &str = "set --on-error to skip or dead-letter";
+        if self != Self::DrainBuffer {
+            return format!("to get past it, {SKIP}");
+        }
+
+        let remedy = format!(
+            "buffered records keep their form when the source or the steps change, so make the destination accept it and resume the job, or correct the job and {SKIP} until those records have passed"
+        );
+        if spec.capture().is_none() {
+            return remedy;
+        }
+        let name = &spec.name;
+        format!("{remedy}, and then run `tailwater pipelines snapshot {name} --all`")
+    }
+}
