@@ -1,7 +1,14 @@
-//! The checks that a log still has the records that were read from it, and has lost none in between.
+//! The checks that a log still has the records that were read from it, and has lost none in
+//! between.
 //!
-//! Leader epochs (KIP-320) are not enough for the first, because a restored disk uses the same ones again. Nor is a
-//! checksum, because compaction can remove its record. If neither decides, the reader reports a [`MissingRecord`].
+//! A log can be truncated and grow past a reader's position again, after a restore from a backup or
+//! an unclean leader election. The position is then valid, but the records before it are different
+//! ones. To notice that, a reader keeps a [`Fingerprint`] of each partition, and its
+//! [`DivergenceWatch`] compares the fingerprints with the log whenever the log may have changed.
+//!
+//! A fingerprint combines several kinds of evidence, because none is enough alone. A restored disk
+//! uses the same leader epochs (KIP-320) again, and compaction can remove the record whose checksum
+//! was stored. If the evidence does not decide, the reader reports a [`MissingRecord`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -20,6 +27,8 @@ const ABSENCE: Duration = Duration::from_secs(4);
 const LOOKUPS_MAX: usize = 10;
 /// The memory for the records of one lookup.
 const LOOKUP_BYTES_MAX: usize = 256 << 10;
+/// The last offset of a fingerprint that covers no committed record.
+const NO_RECORD: i64 = -1;
 
 /// The fingerprint of each partition in which a reader has advanced.
 pub type Fingerprints = BTreeMap<i32, Fingerprint>;
@@ -28,13 +37,15 @@ pub type Fingerprints = BTreeMap<i32, Fingerprint>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "[i64; 6]", into = "[i64; 6]")]
 pub struct Fingerprint {
-    /// The offset from which on every committed record was read. Replicas compact independently, so another may have
-    /// records where the reader found a gap. This can exceed `end`.
+    /// The offset from which on every committed record was read. It can exceed `end`. Replicas
+    /// compact independently, so below this offset another replica may have records where the
+    /// reader found a gap.
     start: i64,
     /// The reader's position.
     end: i64,
-    /// The offset of the last record or -1, and a checksum of its timestamp, key and value.
+    /// The offset of the last record, or [`NO_RECORD`].
     last_offset: i64,
+    /// A checksum of the last record's timestamp, key and value.
     checksum: i64,
     /// A leader epoch that no batch below `end` exceeds.
     leader_epoch_max: i64,
@@ -47,18 +58,19 @@ pub struct Fingerprint {
 enum Comparison {
     /// The log has the last record, or the reader's position is out of range, which its next fetch reports.
     Consistent,
-    /// The last record is gone, and no other contradicts the fingerprint.
+    /// The last record is gone, and no other record contradicts the fingerprint.
     Inconclusive,
+    /// The log has a record that cannot have been there when it was read.
     Diverged,
 }
 
 /// The last record that was read from a partition, after retention or compaction has removed it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MissingRecord {
-    /// Its [offset](Fingerprint::last_or_start).
+    /// The record's offset, as [`Fingerprint::last_or_start`] returns it.
     pub offset: i64,
-    /// Whether the reader was following the log when it found this. If not, it cannot rule out that the log was truncated
-    /// and has grown again.
+    /// Whether the reader was following the log when the record disappeared. If not, the log may
+    /// also have been truncated and have grown again.
     pub was_observed: bool,
 }
 
@@ -83,14 +95,14 @@ impl From<[i64; 6]> for Fingerprint {
 }
 
 impl From<Fingerprint> for [i64; 6] {
-    fn from(it: Fingerprint) -> Self {
+    fn from(fingerprint: Fingerprint) -> Self {
         [
-            it.start,
-            it.end,
-            it.last_offset,
-            it.checksum,
-            it.leader_epoch_max,
-            it.timestamp_max_ms,
+            fingerprint.start,
+            fingerprint.end,
+            fingerprint.last_offset,
+            fingerprint.checksum,
+            fingerprint.leader_epoch_max,
+            fingerprint.timestamp_max_ms,
         ]
     }
 }
@@ -112,24 +124,28 @@ pub(crate) fn extend(
     records: &[Record],
     fetched: FetchSummary,
 ) {
-    let it = fingerprints
+    let fingerprint = fingerprints
         .entry(partition)
         .or_insert_with(|| Fingerprint::at_log_start(0));
-    let unread_end = if offsets.start > it.end {
-        offsets.start
-    } else {
-        0
-    };
-    it.start = it.start.max(unread_end).max(fetched.start);
-    it.leader_epoch_max = it.leader_epoch_max.max(fetched.leader_epoch_max);
-    // Offsets can be read again.
-    it.end = it.end.max(offsets.end);
-    if let Some(last) = records.last().filter(|last| last.offset > it.last_offset) {
-        it.last_offset = last.offset;
-        it.checksum = checksum(last);
+
+    // The fingerprint says nothing about records in offsets that were skipped or compacted.
+    if offsets.start > fingerprint.end {
+        fingerprint.start = fingerprint.start.max(offsets.start);
     }
-    let timestamps = records.iter().map(|record| record.timestamp);
-    it.timestamp_max_ms = timestamps.fold(it.timestamp_max_ms, i64::max);
+    fingerprint.start = fingerprint.start.max(fetched.start).max(0);
+
+    // No field ever decreases, because offsets can be read again.
+    fingerprint.end = fingerprint.end.max(offsets.end);
+    fingerprint.leader_epoch_max = fingerprint.leader_epoch_max.max(fetched.leader_epoch_max);
+    if let Some(last) = records.last()
+        && last.offset > fingerprint.last_offset
+    {
+        fingerprint.last_offset = last.offset;
+        fingerprint.checksum = checksum(last);
+    }
+    for record in records {
+        fingerprint.timestamp_max_ms = fingerprint.timestamp_max_ms.max(record.timestamp);
+    }
 }
 
 /// Adds the records that were fetched from `start` on to their partition's fingerprint.
@@ -144,15 +160,18 @@ fn extend_by_fetch(fingerprints: &mut Fingerprints, start: i64, fetched: &Fetche
 }
 
 impl Fingerprint {
-    /// Returns the fingerprint for a reader that starts after the `unread` offsets, which begin at the log start. If their
-    /// last record cannot be read, which may be why it is skipped, a comparison reports it as a [`MissingRecord`].
+    /// Returns the fingerprint for a reader that starts after the `unread` offsets, which begin at
+    /// the log start.
+    ///
+    /// The last unread record may be unreadable, which may be why it is skipped. A later comparison
+    /// then reports it as a [`MissingRecord`].
     pub async fn after(
         client: &mut Client<Tokio>,
         topic: &Arc<str>,
         partition: i32,
         unread: Range<i64>,
     ) -> Self {
-        // The last offset can be a transaction marker.
+        // Read the last two offsets, because the very last one can be a transaction marker.
         let start = unread.start.max(unread.end - 2);
         let mut read = Fingerprints::new();
         let mut rest = start..unread.end;
@@ -170,8 +189,11 @@ impl Fingerprint {
                 rest.start = found.next_offset;
             }
         }
-        let complete = read.remove(&partition).filter(|_| rest.is_empty());
-        complete.unwrap_or(Self::at_log_start(unread.end))
+
+        match read.remove(&partition) {
+            Some(fingerprint) if rest.is_empty() => fingerprint,
+            _ => Self::at_log_start(unread.end),
+        }
     }
 
     /// Returns the offset below which the partition was read.
@@ -184,23 +206,32 @@ impl Fingerprint {
     #[must_use]
     pub fn last_or_start(self) -> i64 {
         match self.last_offset {
-            -1 => self.start,
+            NO_RECORD => self.start,
             last => last,
         }
     }
 
-    /// Returns the fingerprint of a log that started at the reader's position. It cannot verify one with earlier records.
+    /// Returns the fingerprint of a log that started at the reader's position. It cannot verify a
+    /// log that has earlier records.
     #[must_use]
     pub fn at_log_start(position: i64) -> Self {
-        [position, position, -1, 0, -1, -1].into()
+        Self {
+            start: position,
+            end: position,
+            last_offset: NO_RECORD,
+            checksum: 0,
+            leader_epoch_max: -1,
+            timestamp_max_ms: -1,
+        }
     }
 
     fn is_in_range(self, available: &Range<i64>) -> bool {
         (available.start..=available.end).contains(&self.end)
     }
 
-    /// Returns whether the offsets that were read now have a record that cannot have been there: another in place of the
-    /// last, one after it, or one with a higher leader epoch or timestamp. Missing records prove nothing, because of
+    /// Returns whether the offsets that were read now have a record that cannot have been there.
+    /// That is a different record in place of the last one, a record after the last one, or a
+    /// record with a higher leader epoch or timestamp. Missing records prove nothing, because of
     /// retention and compaction.
     ///
     /// # Errors
@@ -214,6 +245,7 @@ impl Fingerprint {
         Ok(self.compare(client, topic, partition).await? == Comparison::Diverged)
     }
 
+    /// Looks for the last record that was read, and for records that contradict the fingerprint.
     async fn compare(
         self,
         client: &mut Client<Tokio>,
@@ -225,6 +257,9 @@ impl Fingerprint {
             topic,
             partition,
         };
+
+        // Usually the log still has a committed record at the last offset. Only that record and the
+        // offsets after it have to be checked then.
         let last = self.last_offset;
         if last >= 0
             && let Some(found) = log.first_records(last..self.end).await?
@@ -238,22 +273,29 @@ impl Fingerprint {
                 Comparison::Consistent
             });
         }
-        let available =
-            log.offset(OffsetQuery::Earliest).await?..log.offset(OffsetQuery::Latest).await?;
+
+        let log_start = log.offset(OffsetQuery::Earliest).await?;
+        let available = log_start..log.offset(OffsetQuery::Latest).await?;
         if self == Self::at_log_start(self.end) && available.start < self.end {
-            // These records are new or were unreadable, or this replica has deleted less.
+            // The log has offsets before what the reader took for its start. Their records are new or were
+            // unreadable, or this replica has deleted less.
             return Ok(Comparison::Inconclusive);
         }
-        let (is_replaced, is_gone) = if last < 0 {
-            (false, self.start < available.start)
+
+        // Find out what has become of the last record.
+        let mut is_replaced = false;
+        let mut is_gone = false;
+        if last < 0 {
+            is_gone = self.start < available.start;
         } else if let Some(uncommitted) = log.record_at(last).await? {
-            (checksum(&uncommitted) != self.checksum, false)
+            is_replaced = checksum(&uncommitted) != self.checksum;
         } else {
-            (
-                is_full(log.client, topic, partition, last..last + 1, true).await?,
-                true,
-            )
-        };
+            // Compaction leaves a gap. A transaction marker at this offset is from another log.
+            is_gone = true;
+            is_replaced =
+                is_covered(log.client, topic, partition, last..last + 1, Cover::Markers).await?;
+        }
+
         if is_replaced || self.has_contradiction(log, available.start).await? {
             Ok(Comparison::Diverged)
         } else if is_gone && self.is_in_range(&available) {
@@ -263,7 +305,10 @@ impl Fingerprint {
         }
     }
 
-    /// Bisects the offsets from `start` on for their last record, which is new if any is.
+    /// Returns whether a record from `start` on contradicts the fingerprint.
+    ///
+    /// A regrown log has its new records at the end, so if any record is new, the last one is. A
+    /// fetch only reads forward, so this finds the last record by bisection.
     async fn has_contradiction(
         self,
         log: &mut Lookup<'_>,
@@ -274,7 +319,9 @@ impl Fingerprint {
         while !rest.is_empty() {
             match log.first_records(from..rest.end).await? {
                 Some(found) if self.contradicts(&found) => return Ok(true),
+                // The last record is among these, or after them.
                 Some(found) => rest.start = found.next_offset,
+                // The last record is before `from`.
                 None => rest.end = from,
             }
             from = rest.start.midpoint(rest.end);
@@ -282,7 +329,8 @@ impl Fingerprint {
         Ok(false)
     }
 
-    /// Returns whether the log that was read cannot have had `found`, which is below `end`.
+    /// Returns whether the log that was read cannot have had the records `found`, which are below
+    /// `end`.
     fn contradicts(self, found: &Fetched) -> bool {
         let is_new = |record: &Record| match record.offset {
             offset if offset == self.last_offset => checksum(record) != self.checksum,
@@ -306,11 +354,14 @@ impl Lookup<'_> {
         Ok(Box::pin(self.client.offsets_or_end(&query)).await?[0])
     }
 
+    /// Returns the record at an offset, even if its transaction is open or was aborted.
     async fn record_at(&mut self, offset: i64) -> Result<Option<Record>, SourceError> {
         let client = &mut *self.client;
         let offsets = [offset];
         for _ in 0..LOOKUPS_MAX {
             let lookup = client.records_at(self.topic, self.partition, &offsets, 1);
+
+            // The second value lists the offsets for which the broker has not answered yet.
             if let (mut found, []) = Box::pin(lookup).await? {
                 return Ok(found.pop());
             }
@@ -331,6 +382,7 @@ impl Lookup<'_> {
                 client.committed_records(self.topic, self.partition, range, LOOKUP_BYTES_MAX);
             match Box::pin(lookup).await? {
                 Some(found) if !found.records.is_empty() => return Ok(Some(found)),
+                // These offsets had no committed record, so continue after them.
                 Some(found) if found.next_offset > offsets.start => {
                     offsets.start = found.next_offset;
                     attempts_left = LOOKUPS_MAX;
@@ -363,16 +415,25 @@ pub async fn is_uncompacted(
     partition: i32,
     offsets: Range<i64>,
 ) -> Result<bool, SourceError> {
-    is_full(client, topic, partition, offsets, false).await
+    is_covered(client, topic, partition, offsets, Cover::CompleteBatches).await
 }
 
-/// Returns whether batches without gaps cover the `offsets`.
-async fn is_full(
+/// The batches that count for [`is_covered`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cover {
+    /// Only transaction markers count.
+    Markers,
+    /// Transaction markers count, and so do batches from which compaction has removed no record.
+    CompleteBatches,
+}
+
+/// Returns whether each of the `offsets` is in a batch of the kind `cover`.
+async fn is_covered(
     client: &mut Client<Tokio>,
     topic: &str,
     partition: i32,
     mut offsets: Range<i64>,
-    only_markers: bool,
+    cover: Cover,
 ) -> Result<bool, SourceError> {
     while !offsets.is_empty() {
         let start = offsets.start;
@@ -382,13 +443,14 @@ async fn is_full(
             }
             bytes => bytes?,
         };
+
+        // Move the start past each batch that covers it.
         for batch in tailwater_record::batches(&bytes).map_while(Result::ok) {
             let header = batch.header;
-            if (header.base_offset..header.next_offset()).contains(&offsets.start)
-                && (header.attributes.is_control()
-                    || !only_markers
-                        && header.last_offset_delta.checked_add(1) == Some(header.record_count))
-            {
+            let is_complete = header.last_offset_delta.checked_add(1) == Some(header.record_count);
+            let counts =
+                header.attributes.is_control() || (cover == Cover::CompleteBatches && is_complete);
+            if counts && (header.base_offset..header.next_offset()).contains(&offsets.start) {
                 offsets.start = header.next_offset();
             }
         }
@@ -401,13 +463,16 @@ async fn is_full(
 
 /// A reader's fingerprints, which it compares with the log after each new leader epoch, reconnection and [`ABSENCE`].
 pub(crate) struct DivergenceWatch {
+    /// The fingerprints of all that has been fetched, which can be more than the caller has
+    /// processed.
     last: Fingerprints,
     /// The partitions that have been compared on the current connections, with their leader epochs.
     compared: BTreeSet<(i32, Option<i32>)>,
     /// [`Client::connections_opened`] at the last check. A broker cannot be restored without closing its connections.
     connections_opened: u64,
+    /// When [`Self::refresh`] last finished.
     refreshed: Instant,
-    /// The first finding in each partition since the caller last took them.
+    /// The first missing record that was found in each partition since the caller last took them.
     pub(crate) missing: BTreeMap<i32, MissingRecord>,
 }
 
@@ -471,6 +536,7 @@ impl DivergenceWatch {
         let was_absent = self.refreshed.elapsed() > ABSENCE;
         for (&partition, available) in &topic.partitions {
             match self.last.get(&partition) {
+                // The next fetch fails and says why.
                 Some(read) if !read.is_in_range(available) => {}
                 Some(_) if was_absent => {
                     self.compare(client, &topic.name, partition, false).await?
@@ -485,16 +551,17 @@ impl DivergenceWatch {
         Ok(())
     }
 
-    /// Returns `None` before a partition's first fetch.
+    /// Returns what the fetches of a partition have shown, or `None` before the first one.
     pub(crate) fn summary(&self, partition: i32) -> Option<FetchSummary> {
-        self.last.get(&partition).map(|it| FetchSummary {
-            start: it.start,
-            leader_epoch_max: it.leader_epoch_max,
+        self.last.get(&partition).map(|fingerprint| FetchSummary {
+            start: fingerprint.start,
+            leader_epoch_max: fingerprint.leader_epoch_max,
         })
     }
 
-    /// Fails if the records that were fetched from `starts` on do not continue the earlier ones. `topic` must be from after
-    /// the fetch.
+    /// Fails if the records that were fetched from `starts` on do not continue the earlier ones,
+    /// and otherwise adds them to the fingerprints. `topic` must have been requested after the
+    /// fetch.
     pub(crate) async fn check(
         &mut self,
         client: &mut Client<Tokio>,
@@ -502,13 +569,19 @@ impl DivergenceWatch {
         starts: &Offsets,
         all: &[Fetched],
     ) -> Result<(), SourceError> {
+        // After a reconnection the broker may be a restored one, so compare every partition again.
         if self.connections_opened != client.connections_opened() {
             self.connections_opened = client.connections_opened();
             self.compared.clear();
         }
+
         for fetched in all {
             let partition = fetched.partition;
-            let epoch = topic.partition(partition).map(|it| it.leader_epoch);
+
+            // Compare each partition once in each leader epoch.
+            let epoch = topic
+                .partition(partition)
+                .map(|metadata| metadata.leader_epoch);
             if self.compared.insert((partition, epoch))
                 && let Some(read) = self.last.get(&partition)
             {
@@ -517,6 +590,7 @@ impl DivergenceWatch {
                 self.compare(client, &topic.name, partition, was_observed)
                     .await?;
             }
+
             extend_by_fetch(&mut self.last, starts[&partition], fetched);
         }
         Ok(())

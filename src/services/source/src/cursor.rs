@@ -422,27 +422,27 @@ mod tests {
             })
         };
         let stopped = |stopped_ms| Finding::Compared(Loss::StoppedPastTombstones { stopped_ms });
+        let recreated = |available| Finding::Log(OTHER_ID, Some(available));
+        let no_partition = Finding::Log(ID, None);
 
-        // The verdicts are those for a sink or a processor, for the same after `--skip-deleted`, for
-        // an index, and for an edge site.
+        // The verdicts are those for a sink or a processor, for the same after `--skip-deleted`,
+        // for an index, and for an edge site. "Earlier" and "later" refer to that acceptance.
         #[rustfmt::skip]
         let cases = [
-            ("at the log start",            10, log(10..30),         None),
-            ("at the log end",              30, log(10..30),         None),
-            ("deleted before acceptance",   19, log(20..50),         Some([Fail, Warn, Ignore, Warn])),
-            ("deleted after acceptance",    20, log(25..50),         Some([Fail, Fail, Ignore, Warn])),
-            ("truncated",                   31, log(10..30),         Some([Fail, Fail, Reset, Reset])),
-            ("diverged before acceptance",  50, diverged(50),        Some([Fail, Warn, Reset, Reset])),
-            ("diverged after acceptance",   51, diverged(51),        Some([Fail, Fail, Reset, Reset])),
-            ("gap in accepted offsets",     49, lagged(49, 2000),    Some([Fail, Warn, Ignore, Warn])),
-            ("gap soon after acceptance",   50, lagged(50, 999),     Some([Fail, Warn, Ignore, Warn])),
-            ("gap long after acceptance",   50, lagged(50, 1000),    Some([Fail, Fail, Ignore, Warn])),
-            ("stopped before acceptance",   10, stopped(1000),       Some([Fail, Warn, Ignore, Warn])),
-            ("stopped after acceptance",    10, stopped(1001),       Some([Fail, Fail, Ignore, Warn])),
-            ("partition is gone",           10, Finding::Log(ID, None),
-                                                                     Some([Fail, Fail, Reset, Reset])),
-            ("recreated and then trimmed",  10, Finding::Log(OTHER_ID, Some(20..50)),
-                                                                     Some([Fail, Fail, Reset, Reset])),
+            ("at the log start",    10, log(10..30),       None),
+            ("at the log end",      30, log(10..30),       None),
+            ("deleted earlier",     19, log(20..50),       Some([Fail, Warn, Ignore, Warn])),
+            ("deleted later",       20, log(25..50),       Some([Fail, Fail, Ignore, Warn])),
+            ("truncated",           31, log(10..30),       Some([Fail, Fail, Reset, Reset])),
+            ("diverged earlier",    50, diverged(50),      Some([Fail, Warn, Reset, Reset])),
+            ("diverged later",      51, diverged(51),      Some([Fail, Fail, Reset, Reset])),
+            ("gap earlier",         49, lagged(49, 2000),  Some([Fail, Warn, Ignore, Warn])),
+            ("gap a little later",  50, lagged(50, 999),   Some([Fail, Warn, Ignore, Warn])),
+            ("gap much later",      50, lagged(50, 1000),  Some([Fail, Fail, Ignore, Warn])),
+            ("stopped earlier",     10, stopped(1000),     Some([Fail, Warn, Ignore, Warn])),
+            ("stopped later",       10, stopped(1001),     Some([Fail, Fail, Ignore, Warn])),
+            ("partition is gone",   10, no_partition,      Some([Fail, Fail, Reset, Reset])),
+            ("recreated, trimmed",  10, recreated(20..50), Some([Fail, Fail, Reset, Reset])),
         ];
 
         for (name, position, finding, verdicts) in cases {

@@ -1,5 +1,6 @@
 //! Conversion of keys and values in Confluent's wire format to JSON.
 
+use crate::schema_ids::{FORBIDDEN, SCHEMA_NOT_FOUND};
 use std::borrow::Cow;
 
 use tailwater_client::Record;
@@ -70,21 +71,27 @@ impl ValueDecoder {
         bytes: &'a [u8],
         is_key: bool,
     ) -> Result<DecodedValue<'a>, SourceError> {
+        // The schema ID is in a header, or else is a prefix of the bytes.
         let header = record
             .headers
             .iter()
             .rfind(|header| header.key == schema_id_header(is_key));
         let split = split_schema_id(bytes, header.and_then(|header| header.value.as_deref()));
-        let (Some(registry), Some((id, payload))) = (&self.registry, split) else {
-            return Ok(DecodedValue {
-                schema: None,
-                bytes: Cow::Borrowed(bytes),
-            });
+        let unchanged = DecodedValue {
+            schema: None,
+            bytes: Cow::Borrowed(bytes),
         };
+        let Some(registry) = &self.registry else {
+            return Ok(unchanged);
+        };
+        let Some((id, payload)) = split else {
+            return Ok(unchanged);
+        };
+
         let classify = |error| match error {
             // Any producer can write the ID of a schema that does not exist, or that the reader may not see.
             RegistryError::Rejected {
-                error_code: 40301 | 40403,
+                error_code: FORBIDDEN | SCHEMA_NOT_FOUND,
                 ..
             }
             | RegistryError::Schema(_) => {
@@ -92,6 +99,7 @@ impl ValueDecoder {
             }
             _ => SourceError::Registry(error),
         };
+
         let registered = match &self.last {
             Some(last) if last.id == id => last.clone(),
             _ => self
@@ -117,7 +125,6 @@ pub fn caller_registry(
     caller: &Caller,
 ) -> Option<RegistryClient> {
     let registry = registry?;
-    Some(RegistryClient::clone(&caller.state(|| {
-        registry.with_authorization(caller.authorization())
-    })))
+    let shared = caller.state(|| registry.with_authorization(caller.authorization()));
+    Some(RegistryClient::clone(&shared))
 }

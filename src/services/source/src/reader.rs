@@ -1,11 +1,16 @@
 //! Reading of offset ranges.
+//!
+//! A [`TopicReader`] wraps a consumer. It checks each fetch before it returns any record: the topic
+//! must still have its ID, and the log must still match the fingerprints if the caller has asked
+//! for that. The records then wait in a queue, divided into [`RecordChunk`]s.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::iter::once;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{Client, Consumer, Error, ErrorCode, Record, Tokio};
+use tailwater_client::{Client, Consumer, Error, ErrorCode, Fetched, Record, Tokio};
 use tokio::time::Instant;
 
 use crate::continuity::{DivergenceWatch, Fingerprint, MissingRecord};
@@ -14,7 +19,8 @@ use crate::{InputCursor, Loss, Offsets, SourceError, TopicSnapshot};
 
 /// The memory for the records of one fetch.
 const POLL_BYTES_MAX: usize = 32 << 20;
-/// A job can commit only between chunks, and a sink may need a file for each record.
+/// The most records in a chunk. A job can commit only between chunks, and a sink may need a file
+/// for each record.
 const CHUNK_RECORDS_MAX: usize = 8192;
 const FETCH_WAIT: Duration = Duration::from_millis(200);
 
@@ -39,13 +45,11 @@ pub struct RecordChunk {
 /// Copies a record's bytes, so that keeping it does not keep its whole fetch response.
 #[must_use]
 pub fn detach(mut record: Record) -> Record {
-    let headers = record
-        .headers
-        .iter_mut()
-        .flat_map(|header| [Some(&mut header.key), header.value.as_mut()]);
-    for bytes in headers
-        .chain([record.key.as_mut(), record.value.as_mut()])
-        .flatten()
+    let headers = record.headers.iter_mut();
+    let header_fields = headers.flat_map(|header| once(&mut header.key).chain(&mut header.value));
+    for bytes in header_fields
+        .chain(&mut record.key)
+        .chain(&mut record.value)
     {
         *bytes = bytes.to_vec().into();
     }
@@ -58,8 +62,11 @@ pub fn detach(mut record: Record) -> Record {
 pub struct TopicReader {
     consumer: Consumer<Tokio>,
     topic: TopicSnapshot,
+    /// The end of the assigned range in each partition.
     ends: Offsets,
+    /// The chunks that have been fetched and not returned yet.
     ready: VecDeque<RecordChunk>,
+    /// Present after [`TopicReader::continue_after`].
     watch: Option<DivergenceWatch>,
 }
 
@@ -241,30 +248,30 @@ impl TopicReader {
     /// # Errors
     /// Fails like [`TopicReader::next`], but not because of retention.
     pub async fn sample(&mut self) -> Result<Vec<Record>, SourceError> {
-        let filled = self
-            .topic
-            .partitions
-            .clone()
-            .into_iter()
-            .filter(|(_, range)| !range.is_empty());
+        let partitions = self.topic.partitions.clone().into_iter();
+        let filled = partitions.filter(|(_, range)| !range.is_empty());
+        let deadline = Instant::now() + SAMPLE_TIMEOUT;
+
         let mut oldest = Vec::new();
         let mut newest = Vec::new();
-        let deadline = Instant::now() + SAMPLE_TIMEOUT;
-        for (partition, range) in filled.take(SAMPLE_PARTITIONS).collect::<Vec<_>>() {
+        for (partition, range) in filled.take(SAMPLE_PARTITIONS) {
             let split = range.start.max(range.end - SAMPLE_RECORDS);
-            newest.extend(
-                self.first_records(partition, split..range.end, deadline)
-                    .await?,
-            );
-            oldest.extend(
-                self.first_records(partition, range.start..split, deadline)
-                    .await?,
-            );
+            let tail = self
+                .first_records(partition, split..range.end, deadline)
+                .await?;
+            newest.extend(tail);
+            let head = self
+                .first_records(partition, range.start..split, deadline)
+                .await?;
+            oldest.extend(head);
         }
+
         oldest.append(&mut newest);
         Ok(oldest)
     }
 
+    /// Returns the first records of `offsets`, within the share of a sample that one end of one
+    /// partition has.
     async fn first_records(
         &mut self,
         partition: i32,
@@ -274,17 +281,17 @@ impl TopicReader {
         let mut bytes_left = SAMPLE_BYTES_MAX / SAMPLE_PARTITIONS / 2;
         let mut records = Vec::new();
         self.assign(partition, offsets);
-        // Without this, a whole fetch would be decoded for a few records.
+        // Limit the fetch, or all of it would be decoded for a few records.
         self.consumer.poll_bytes_max = bytes_left;
+
         let outcome = loop {
             match self.next().await {
                 Ok(Some(chunk)) => {
-                    let sizes = chunk
+                    let payloads = chunk
                         .records
                         .iter()
-                        .flat_map(|record| [&record.key, &record.value])
-                        .flatten();
-                    bytes_left = bytes_left.saturating_sub(sizes.map(|bytes| bytes.len()).sum());
+                        .flat_map(|record| record.key.iter().chain(&record.value));
+                    bytes_left = bytes_left.saturating_sub(payloads.map(|bytes| bytes.len()).sum());
                     records.extend(chunk.records);
                 }
                 Ok(None) | Err(SourceError::Deleted { .. }) => break Ok(()),
@@ -297,12 +304,14 @@ impl TopicReader {
                 break Ok(());
             }
         };
+
         self.consumer.poll_bytes_max = POLL_BYTES_MAX;
         self.assign(partition, 0..0);
         records.truncate(SAMPLE_RECORDS as usize);
         outcome.map(|()| records)
     }
 
+    /// Fetches once, checks that the records are from the expected log, and queues them.
     async fn fetch(&mut self, wait: Duration) -> Result<(), SourceError> {
         let positions = self.consumer.positions().iter();
         let starts = Offsets::from_iter(positions.map(|((_, index), offset)| (*index, *offset)));
@@ -314,6 +323,7 @@ impl TopicReader {
             Ok(all) => all,
             Err(error) => return Err(self.explain(error).await),
         };
+
         // The fetch was by name. If the ID is the same after it, the records are from the expected topic.
         let topic = describe(self.consumer.client(), &self.topic.name).await?;
         if topic.id != self.topic.id {
@@ -324,28 +334,36 @@ impl TopicReader {
                 .check(self.consumer.client(), &topic, &starts, &all)
                 .await?;
         }
-        for mut fetched in all {
-            let end = self.ends[&fetched.partition];
-            if fetched.next_offset >= end {
-                fetched.records.retain(|record| record.offset < end);
-                self.consumer
-                    .drop_partition(&self.topic.name, fetched.partition);
-            }
-            let mut rest = fetched.records.into_iter();
-            while let Some(next) = rest.as_slice().get(CHUNK_RECORDS_MAX) {
-                self.ready.push_back(RecordChunk {
-                    partition: fetched.partition,
-                    next_offset: next.offset,
-                    records: rest.by_ref().take(CHUNK_RECORDS_MAX).collect(),
-                });
-            }
-            self.ready.push_back(RecordChunk {
-                partition: fetched.partition,
-                records: rest.collect(),
-                next_offset: fetched.next_offset.min(end),
-            });
+
+        for fetched in all {
+            self.enqueue(fetched);
         }
         Ok(())
+    }
+
+    /// Divides the fetched records of a partition's assigned range into chunks.
+    fn enqueue(&mut self, mut fetched: Fetched) {
+        let partition = fetched.partition;
+        let end = self.ends[&partition];
+        if fetched.next_offset >= end {
+            fetched.records.retain(|record| record.offset < end);
+            self.consumer.drop_partition(&self.topic.name, partition);
+        }
+
+        // Each full chunk ends at the next record, and the last chunk ends where the fetch did.
+        let mut rest = fetched.records.into_iter();
+        while let Some(next) = rest.as_slice().get(CHUNK_RECORDS_MAX) {
+            self.ready.push_back(RecordChunk {
+                partition,
+                next_offset: next.offset,
+                records: rest.by_ref().take(CHUNK_RECORDS_MAX).collect(),
+            });
+        }
+        self.ready.push_back(RecordChunk {
+            partition,
+            records: rest.collect(),
+            next_offset: fetched.next_offset.min(end),
+        });
     }
 
     /// Finds out whether a fetch failed because the topic or its records are gone.
@@ -354,6 +372,8 @@ impl TopicReader {
         if !is_out_of_range && error.error_code() != Some(ErrorCode::UnknownTopicOrPartition) {
             return error.into();
         }
+
+        // The refresh fails if the topic was deleted or replaced.
         let current = match self.refresh().await {
             Ok(current) => current,
             Err(error) => return error,

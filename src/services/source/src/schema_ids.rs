@@ -1,4 +1,9 @@
-//! The translation of schema IDs, in Confluent's wire format, for records that go to a cluster with another registry.
+//! The translation of schema IDs, in Confluent's wire format, for records that go to a cluster with
+//! another registry.
+//!
+//! A schema ID means something only in the registry that assigned it.
+//! [`SchemaTranslator::translate`] looks up a record's schemas in the source registry, registers
+//! them and their references in the target registry, and writes the target's IDs into the record.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +16,22 @@ use crate::{Record, SourceError};
 
 /// The number of cached IDs at which all are forgotten.
 const CACHED_IDS_MAX: usize = 4096;
-/// Confluent's error codes.
-const FORBIDDEN: i32 = 40301;
-const SCHEMA_NOT_FOUND: i32 = 40403;
+/// Error codes of Confluent's registry API.
+pub(crate) const FORBIDDEN: i32 = 40301;
+pub(crate) const SCHEMA_NOT_FOUND: i32 = 40403;
+/// The HTTP status with which a registry rejects an incompatible schema.
+const CONFLICT: u16 = 409;
+/// The position of the ID in a prefix or a header, after the magic byte.
+const ID_BYTES: std::ops::Range<usize> = 1..5;
 
 /// The target's version for each referenced subject and version of the source.
 type CopiedVersions = BTreeMap<(String, i32), i32>;
+
+/// A schema's ID and version in the target registry.
+struct CopiedSchema {
+    id: i32,
+    version: i32,
+}
 
 /// A translator of one registry's IDs to another's, which registers the schemas there. It blocks during requests.
 #[derive(Debug)]
@@ -33,8 +48,10 @@ fn id_header(record: &Record, is_key: bool) -> Option<usize> {
     let index = record
         .headers
         .iter()
-        .rposition(|it| it.key == schema_id_header(is_key))?;
-    split_schema_id(record.headers[index].value.as_deref()?, None).map(|_| index)
+        .rposition(|header| header.key == schema_id_header(is_key))?;
+    let value = record.headers[index].value.as_deref()?;
+    split_schema_id(value, None)?;
+    Some(index)
 }
 
 /// Returns the ID of the schema with which a record's key or value was written. Blocks.
@@ -48,17 +65,20 @@ pub fn registered_schema_id(
     record: &Record,
     is_key: bool,
 ) -> Result<Option<i32>, SourceError> {
-    let header = id_header(record, is_key).and_then(|it| record.headers[it].value.as_deref());
+    let header = id_header(record, is_key).and_then(|index| record.headers[index].value.as_deref());
     let bytes = if is_key { &record.key } else { &record.value };
-    let Some((id, payload)) = bytes.as_deref().and_then(|it| split_schema_id(it, header)) else {
+    let Some((id, payload)) = bytes
+        .as_deref()
+        .and_then(|bytes| split_schema_id(bytes, header))
+    else {
         return Ok(None);
     };
+
     match registry.schema(id) {
-        Ok(found) if is_key && header.is_none() => Ok(found
-            .schema
-            .decode(&payload, UnionStyle::Plain)
-            .is_ok()
-            .then_some(id)),
+        Ok(found) if is_key && header.is_none() => {
+            let matches_schema = found.schema.decode(&payload, UnionStyle::Plain).is_ok();
+            Ok(matches_schema.then_some(id))
+        }
         Ok(_) => Ok(Some(id)),
         Err(RegistryError::Rejected {
             error_code: SCHEMA_NOT_FOUND,
@@ -108,32 +128,39 @@ impl SchemaTranslator {
             let translated = self
                 .target_id(subject_name(topic, is_key), id)
                 .map_err(|error| match error {
-                    RegistryError::Rejected { status: 409, .. } | RegistryError::Schema(_) => {
-                        SourceError::Undecodable(format!(
-                            "cannot copy schema {id} to the other registry: {error}"
-                        ))
+                    RegistryError::Rejected {
+                        status: CONFLICT, ..
                     }
+                    | RegistryError::Schema(_) => SourceError::Undecodable(format!(
+                        "cannot copy schema {id} to the other registry: {error}"
+                    )),
                     _ => SourceError::Registry(error),
                 })?;
+
+            // Overwrite the ID where the record has it.
             let holder = match id_header(&record, is_key) {
                 Some(index) => &mut record.headers[index].value,
                 None if is_key => &mut record.key,
                 None => &mut record.value,
             };
             let mut bytes = holder.as_deref().expect("it has the ID").to_vec();
-            bytes[1..5].copy_from_slice(&translated.to_be_bytes());
+            bytes[ID_BYTES].copy_from_slice(&translated.to_be_bytes());
             *holder = Some(bytes.into());
         }
         Ok(record)
     }
 
+    /// Returns the ID that the source's schema `id` has in the target's `subject`, copying the schema if necessary.
     fn target_id(&mut self, subject: String, id: i32) -> Result<i32, RegistryError> {
         let key = (subject, id);
         if let Some(known) = self.ids.get(&key) {
             return Ok(*known);
         }
-        let (translated, _) =
-            self.copy(&key.0, self.source.source(id)?, &mut CopiedVersions::new())?;
+
+        let (subject, _) = &key;
+        let schema = self.source.source(id)?;
+        let translated = self.copy(subject, schema, &mut CopiedVersions::new())?.id;
+
         if self.ids.len() >= CACHED_IDS_MAX {
             self.ids.clear();
         }
@@ -141,37 +168,48 @@ impl SchemaTranslator {
         Ok(translated)
     }
 
-    /// Registers a schema after those that it references, unless it exists. Returns its ID and version in the target.
+    /// Registers a schema in the target unless it exists there, after the schemas that it
+    /// references.
     fn copy(
         &self,
         subject: &str,
         mut schema: SchemaSource,
         copied: &mut CopiedVersions,
-    ) -> Result<(i32, i32), RegistryError> {
+    ) -> Result<CopiedSchema, RegistryError> {
+        // Copy the referenced schemas, and point the references at the copies.
         for reference in &mut schema.references {
             let key = (reference.subject.clone(), reference.version);
             reference.subject.insert_str(0, &self.reference_prefix);
             if !copied.contains_key(&key) {
-                // Counting it first also limits the recursion.
+                // Count the schema before copying it, so that the limit also bounds the recursion.
                 copied.insert(key.clone(), 0);
                 check_limit(
                     "the number of referenced schemas",
                     copied.len(),
                     DEPENDENCIES_MAX,
                 )?;
-                let referenced = self.source.version(&key.0, Some(key.1))?.source;
-                let (_, version) = self.copy(&reference.subject, referenced, copied)?;
-                copied.insert(key.clone(), version);
+                let (source_subject, source_version) = &key;
+                let referenced = self
+                    .source
+                    .version(source_subject, Some(*source_version))?
+                    .source;
+                let copy = self.copy(&reference.subject, referenced, copied)?;
+                copied.insert(key.clone(), copy.version);
             }
             reference.version = copied[&key];
         }
+
         let mut found = self.target.lookup(subject, &schema)?;
         if found.is_none() {
             self.target.register(subject, &schema)?;
             found = self.target.lookup(subject, &schema)?;
         }
-        found.map(|it| (it.id, it.version)).ok_or_else(|| {
+        let found = found.ok_or_else(|| {
             RegistryError::InvalidResponse(format!("subject {subject} lacks the registered schema"))
+        })?;
+        Ok(CopiedSchema {
+            id: found.id,
+            version: found.version,
         })
     }
 }

@@ -30,27 +30,25 @@ impl TopicSnapshot {
     /// Fails if the topic does not exist, the user may not describe it, or a partition is unavailable.
     pub async fn load(client: &mut Client<Tokio>, name: &str) -> Result<Self, SourceError> {
         let topic = describe(client, name).await?;
-        // Not `Client::bounds`, which leaves out partitions without a leader.
-        let partitions: Vec<i32> = topic
-            .partitions
-            .iter()
-            .map(|partition| partition.index)
-            .collect();
+
+        // Request the offsets of every partition. `Client::bounds` would leave out those without a leader.
         let query = |at| {
-            partitions
-                .iter()
-                .map(|index| (Arc::clone(&topic.name), *index, at))
-                .collect::<Vec<_>>()
+            let partitions = topic.partitions.iter();
+            Vec::from_iter(
+                partitions.map(|partition| (Arc::clone(&topic.name), partition.index, at)),
+            )
         };
         let starts = Box::pin(client.offsets_or_end(&query(OffsetQuery::Earliest))).await?;
         let ends = Box::pin(client.offsets_or_end(&query(OffsetQuery::Latest))).await?;
-        let bounds = partitions.into_iter().zip(starts.into_iter().zip(ends));
+
+        let mut partitions = BTreeMap::new();
+        for ((partition, start), end) in topic.partitions.iter().zip(starts).zip(ends) {
+            partitions.insert(partition.index, start..end.max(start));
+        }
         Ok(Self {
             name: Arc::clone(&topic.name),
             id: topic.id,
-            partitions: bounds
-                .map(|(partition, (start, end))| (partition, start..end.max(start)))
-                .collect(),
+            partitions,
         })
     }
 
@@ -81,13 +79,14 @@ pub(crate) async fn describe(
     let unknown = || SourceError::UnknownTopic(name.into());
     let mut cluster = Box::pin(client.describe(Some(&[name]))).await?;
     let topic = cluster.topics.remove(name).ok_or_else(unknown)?;
-    Error::check(topic.error, None, || format!("reading topic {name}")).map_err(
-        |error| match error.error_code() {
-            Some(ErrorCode::UnknownTopicOrPartition | ErrorCode::InvalidTopicException) => {
-                unknown()
-            }
-            _ => error.into(),
-        },
-    )?;
-    Ok(topic)
+
+    let Err(error) = Error::check(topic.error, None, || format!("reading topic {name}")) else {
+        return Ok(topic);
+    };
+    match error.error_code() {
+        Some(ErrorCode::UnknownTopicOrPartition | ErrorCode::InvalidTopicException) => {
+            Err(unknown())
+        }
+        _ => Err(error.into()),
+    }
 }
