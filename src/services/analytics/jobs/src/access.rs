@@ -1,4 +1,9 @@
 //! Authorization of requests about jobs.
+//!
+//! A job is visible to its owner, to users who may read all its topics, and to administrators, who
+//! are the users with `Alter` on the cluster. Only the owner and administrators may change it. A
+//! *privileged* job uses the service's files, network or secrets, so only administrators may create
+//! or change one.
 
 use tailwater_analytics_api::JobSpec;
 use tailwater_security::Operation;
@@ -8,18 +13,20 @@ use tokio::sync::OnceCell;
 use crate::state::StoredJob;
 use crate::{JobError, JobRuntime, topics};
 
-/// The user name that the broker knows a login by.
+/// The cached result of [`principal`] for one login.
 #[derive(Default)]
 struct Principal(OnceCell<String>);
 
 /// Returns the user name that the broker knows the caller by.
 ///
-/// No Kafka request asks for that, but a new delegation token names its owner. Creating one, which expires at once, also
-/// proves that the broker lets this login delegate its permissions.
+/// No Kafka request returns that name, but a new delegation token names its owner. So this creates
+/// a token that expires at once, which also proves that the broker lets this login delegate its
+/// permissions.
 pub(crate) async fn principal(runtime: &JobRuntime, caller: &Caller) -> Result<String, JobError> {
     if !runtime.authenticates() {
         return Ok(caller.name().to_owned());
     }
+
     let request = || async {
         match Box::pin(caller.client().await?.create_token(&[], Some(1))).await {
             Ok(token) => Ok(token.owner),
@@ -32,12 +39,8 @@ pub(crate) async fn principal(runtime: &JobRuntime, caller: &Caller) -> Result<S
             ))),
         }
     };
-    caller
-        .state(Principal::default)
-        .0
-        .get_or_try_init(request)
-        .await
-        .cloned()
+    let principal = caller.state(Principal::default);
+    principal.0.get_or_try_init(request).await.cloned()
 }
 
 pub(crate) async fn is_administrator(caller: &Caller) -> Result<bool, JobError> {
@@ -50,16 +53,23 @@ pub(crate) async fn is_administrator(caller: &Caller) -> Result<bool, JobError> 
 /// Returns whether the caller may read all of `topics`.
 pub(crate) async fn may_read(caller: &Caller, topics: &[&str]) -> Result<bool, JobError> {
     let allowed = caller.topic_operations(topics).await?;
-    Ok(allowed.iter().all(|it| it.contains(&Operation::Read)))
+    Ok(allowed
+        .iter()
+        .all(|operations| operations.contains(&Operation::Read)))
 }
 
 /// Returns whether the caller may see a job's settings and status.
 pub(crate) async fn may_see(caller: &Caller, job: &StoredJob) -> Result<bool, JobError> {
+    if caller.principal() == job.definition.owner {
+        return Ok(true);
+    }
+
     let status = job.status();
     let names = topics::known(&job.settings.spec, &status);
-    Ok(caller.principal() == job.definition.owner
-        || !names.is_empty() && may_read(caller, &names).await?
-        || is_administrator(caller).await?)
+    if !names.is_empty() && may_read(caller, &names).await? {
+        return Ok(true);
+    }
+    is_administrator(caller).await
 }
 
 /// Checks that the caller may give a job these settings.
@@ -68,7 +78,7 @@ pub(crate) async fn check_settings(
     operation: &str,
     spec: &JobSpec,
 ) -> Result<(), JobError> {
-    for topic in topics::selectors(spec).filter(|it| !it.contains('*')) {
+    for topic in topics::selectors(spec).filter(|selector| !selector.contains('*')) {
         if !may_read(caller, &[topic]).await? {
             return Err(deny(
                 caller,
@@ -78,6 +88,7 @@ pub(crate) async fn check_settings(
             ));
         }
     }
+
     if spec.is_privileged() && !is_administrator(caller).await? {
         return Err(deny(
             caller,
@@ -113,6 +124,8 @@ pub(crate) async fn check_control(
     }
 }
 
+/// Records a denied operation in the audit log, and returns the error that says what the caller
+/// lacks.
 fn deny(caller: &Caller, operation: &str, spec: &JobSpec, requirement: &str) -> JobError {
     caller.audit_denial(operation, &spec.kind().to_string(), &spec.name);
     JobError::Forbidden(format!(

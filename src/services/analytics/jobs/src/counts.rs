@@ -8,8 +8,8 @@ use tailwater_analytics_api::JobStatus;
 use tailwater_source::Offsets;
 use uuid::Uuid;
 
-/// Maximum pending commits of one topic and of one job. A commit that has failed may still take effect. At a limit the oldest
-/// is forgotten.
+/// The most pending commits of one topic and of one job. There can be several, because a commit
+/// that has failed may still take effect. At a limit, the oldest commit is forgotten.
 const PENDING_PER_TOPIC_MAX: usize = 4;
 const PENDING_MAX: usize = 512;
 
@@ -26,6 +26,10 @@ pub(crate) struct RecordCounts {
 pub(crate) struct CommitId(Uuid, i64);
 
 impl CommitId {
+    fn topic_id(self) -> Uuid {
+        self.0
+    }
+
     pub(crate) fn new(topic_id: Uuid, offsets: &Offsets) -> Self {
         Self(
             topic_id,
@@ -39,25 +43,36 @@ impl CommitId {
 pub(crate) struct PendingCommits(Vec<(CommitId, RecordCounts)>);
 
 impl PendingCommits {
+    /// Adds a commit, or replaces the counts of an earlier attempt at the same commit.
     pub(crate) fn insert(&mut self, id: CommitId, counts: RecordCounts) {
-        self.0.retain(|(other, _)| *other != id);
-        let of_topic = Vec::from_iter((0..self.0.len()).filter(|&index| self.0[index].0.0 == id.0));
-        if of_topic.len() >= PENDING_PER_TOPIC_MAX {
-            self.0.remove(of_topic[0]);
-        } else if self.0.len() >= PENDING_MAX {
-            self.0.remove(0);
+        let commits = &mut self.0;
+        commits.retain(|(other, _)| *other != id);
+
+        // Make room by forgetting the topic's oldest commit, or else the job's.
+        let is_of_topic = |(other, _): &(CommitId, RecordCounts)| other.topic_id() == id.topic_id();
+        let topic_count = commits.iter().filter(|commit| is_of_topic(commit)).count();
+        if topic_count >= PENDING_PER_TOPIC_MAX
+            && let Some(oldest) = commits.iter().position(is_of_topic)
+        {
+            commits.remove(oldest);
+        } else if commits.len() >= PENDING_MAX {
+            commits.remove(0);
         }
-        self.0.push((id, counts));
+
+        commits.push((id, counts));
     }
 
     pub(crate) fn get(&self, id: CommitId) -> Option<RecordCounts> {
-        self.0.iter().find(|it| it.0 == id).map(|it| it.1)
+        let (_, counts) = self.0.iter().find(|(other, _)| *other == id)?;
+        Some(*counts)
     }
 
-    /// Counts a commit that is in the output, unless that has been done. The topic's other commits can no longer succeed.
+    /// Adds the counts of a commit that is in the output to the status, unless that has been done.
+    /// The topic's other commits can no longer succeed, so they are forgotten.
     pub(crate) fn complete(&mut self, id: CommitId, status: &mut JobStatus) {
         if let Some(counts) = self.get(id) {
-            self.0.retain(|(other, _)| other.0 != id.0);
+            self.0
+                .retain(|(other, _)| other.topic_id() != id.topic_id());
             status.records_written += counts.written;
             status.records_rejected += counts.rejected;
             status.records_overflowed += counts.overflowed;

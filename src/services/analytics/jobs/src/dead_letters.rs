@@ -1,7 +1,9 @@
 //! Writing rejected records to a dead-letter topic, each once.
 //!
-//! Dead letters are written before the output's commit, so a restarted job rejects some records again. It therefore fences
-//! earlier writers with its transactional ID, and then reads which of the records ahead of it they have sent.
+//! Dead letters are written before the output's commit, so a restarted job rejects some records
+//! again. [`DeadLetters::open`] therefore fences earlier writers with the job's transactional ID,
+//! and then reads the dead-letter topic to learn which of the records ahead of the job have already
+//! been sent.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
@@ -20,13 +22,15 @@ use uuid::Uuid;
 use crate::job_type::connect;
 use crate::{JobContext, JobError, Rejection, now_ms, shorten};
 
-/// Maximum remembered records. Only the rebuild of an index can have more ahead of it.
+/// The most dead letters of earlier sessions that are remembered. Only an index that is being
+/// rebuilt can have more of them ahead of its position.
 const SENT_MAX: usize = 4_000_000;
 /// Time allowed for a transaction's requests. The first one in a cluster waits until the coordinator's topic is created.
 pub(crate) const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for the next chunk of earlier dead letters.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The producer of the dead letters of one session.
 pub(crate) struct DeadLetters {
     topic: Arc<str>,
     producer: TransactionalProducer,
@@ -41,12 +45,14 @@ impl DeadLetters {
         topic: &str,
         positions: &Offsets,
     ) -> Result<Self, JobError> {
-        // The writers of several topics must not fence each other.
+        // Give the writer of each of several topics its own ID, so that they do not fence each
+        // other.
         let id = if context.is_one_of_several {
             Uuid::from_u128(context.id.as_u128() ^ context.topic.id.as_u128())
         } else {
             context.id
         };
+
         let producer = start_producer(&context.kafka, topic, id).await?;
         let sent = read_sent(context, topic, positions)
             .await
@@ -58,6 +64,8 @@ impl DeadLetters {
         })
     }
 
+    /// Sends and commits the rejected records of a chunk, except those that an earlier session has
+    /// sent.
     pub(crate) async fn send(
         &mut self,
         context: &JobContext,
@@ -71,20 +79,24 @@ impl DeadLetters {
             topic_id: context.topic.id,
             partition: chunk.partition,
         };
+
         let mut letters = Vec::new();
         for rejection in rejections {
-            let origin = (chunk.partition, chunk.records[rejection.index].offset);
-            if !self.sent.remove(&origin) {
-                letters
-                    .push(source.dead_letter(&chunk.records[rejection.index], &rejection.reason));
+            let record = &chunk.records[rejection.index];
+            let was_sent = self.sent.remove(&(chunk.partition, record.offset));
+            if !was_sent {
+                letters.push(source.dead_letter(record, &rejection.reason));
             }
         }
+
         let sent = self.send_splitting(&letters).await;
         sent.map_err(|error| unusable(&self.topic, error))
     }
 
-    /// Sends records in order. A transaction with too large a batch is halved, down to one record, which loses its content.
+    /// Sends records in order. A transaction whose batch is too large is aborted and retried in two
+    /// halves. A single record that is too large is sent without its content.
     async fn send_splitting(&mut self, letters: &[Record]) -> Result<(), Error> {
+        // This is a stack, so the first half is pushed last.
         let mut pending = vec![letters];
         while let Some(letters) = pending.pop().filter(|letters| !letters.is_empty()) {
             match self.commit(letters).await {
@@ -92,6 +104,7 @@ impl DeadLetters {
                 Err(error) if is_too_large(&error) => self.producer.abort().await?,
                 Err(error) => return Err(error),
             }
+
             if let [letter] = letters {
                 self.commit(&[without_content(letter.clone())]).await?;
             } else {
@@ -130,7 +143,7 @@ pub(crate) fn without_content(mut letter: Record) -> Record {
     letter.value = None;
     letter
         .headers
-        .retain(|one| one.key.starts_with(header::PREFIX.as_bytes()));
+        .retain(|field| field.key.starts_with(header::PREFIX.as_bytes()));
     letter.headers.push(Header {
         key: header::OMITTED.into(),
         value: Some("true".into()),
@@ -172,12 +185,15 @@ pub(crate) async fn start_producer(
     })
 }
 
+/// Returns the source partitions and offsets, from `positions` on, of the dead letters that this
+/// job has sent to `topic`.
 async fn read_sent(
     context: &JobContext,
     topic: &str,
     positions: &Offsets,
 ) -> Result<BTreeSet<(i32, i64)>, JobError> {
-    // Up to the high watermark: another producer's open transaction can precede this job's committed ones.
+    // Read up to the high watermark, because another producer's open transaction can precede this
+    // job's committed ones.
     let mut client = connect(&Config {
         reads_uncommitted: true,
         ..context.kafka.clone()
@@ -188,26 +204,28 @@ async fn read_sent(
     for (partition, offsets) in topic.partitions {
         reader.assign(partition, offsets);
     }
+
+    // Returns where a dead letter came from, if it is this job's and the job will read that record again.
     let origin = |record: &Record| {
-        let ids = (
-            parse_header(record, header::JOB_ID)?,
-            parse_header(record, header::TOPIC_ID)?,
-        );
+        let job_id: Uuid = parse_header(record, header::JOB_ID)?;
+        let topic_id: Uuid = parse_header(record, header::TOPIC_ID)?;
         let partition: i32 = parse_header(record, header::PARTITION)?;
         let offset: i64 = parse_header(record, header::OFFSET)?;
-        (ids == (context.id, context.topic.id)
-            && offset >= *positions.get(&partition).unwrap_or(&0))
-        .then_some((partition, offset))
+        let is_own = job_id == context.id && topic_id == context.topic.id;
+        let is_ahead = offset >= positions.get(&partition).copied().unwrap_or(0);
+        (is_own && is_ahead).then_some((partition, offset))
     };
+
     let mut sent = BTreeSet::new();
-    let stalled = |_| {
-        JobError::Unavailable("reading it timed out; check it for an open transaction".to_owned())
-    };
-    while let Some(chunk) = timeout(READ_TIMEOUT, reader.next())
-        .await
-        .map_err(stalled)?
-        .map_err(|error| JobError::Unavailable(error.to_string()))?
-    {
+    loop {
+        let Ok(next) = timeout(READ_TIMEOUT, reader.next()).await else {
+            return Err(JobError::Unavailable(
+                "reading it timed out; check it for an open transaction".to_owned(),
+            ));
+        };
+        let Some(chunk) = next.map_err(|error| JobError::Unavailable(error.to_string()))? else {
+            break;
+        };
         sent.extend(chunk.records.iter().filter_map(origin));
         if sent.len() > SENT_MAX {
             return Err(JobError::Unavailable(format!(
@@ -227,18 +245,19 @@ fn parse_header<T: FromStr>(record: &Record, name: &str) -> Option<T> {
 pub struct DeadLetterOrigin<'a> {
     /// The job's name.
     pub job: &'a str,
-    /// Its ID.
+    /// The job's ID.
     pub job_id: Uuid,
     /// The record's topic.
     pub topic: &'a str,
-    /// That topic's ID.
+    /// The ID of the record's topic.
     pub topic_id: Uuid,
     /// The record's partition.
     pub partition: i32,
 }
 
 impl DeadLetterOrigin<'_> {
-    /// Returns a copy of a record with its origin and error. It has the current time, so that retention does not remove it early.
+    /// Returns a copy of a record with headers for its origin and error. The copy has the current
+    /// time, so that retention does not remove it early.
     #[must_use]
     pub fn dead_letter(&self, record: &Record, reason: &str) -> Record {
         let mut record = record.clone();
@@ -252,14 +271,16 @@ impl DeadLetterOrigin<'_> {
             (header::TIMESTAMP, record.timestamp.to_string()),
             (header::ERROR, shorten(reason)),
         ];
-        // A producer must not be able to forge the origin.
+
+        // Remove the record's own dead-letter headers, so that a producer cannot forge the origin.
         record
             .headers
-            .retain(|one| !one.key.starts_with(header::PREFIX.as_bytes()));
+            .retain(|field| !field.key.starts_with(header::PREFIX.as_bytes()));
         record.headers.extend(added.map(|(key, value)| Header {
             key: key.into(),
             value: Some(value.into()),
         }));
+
         Record {
             timestamp: now_ms(),
             ..record

@@ -1,4 +1,8 @@
 //! The list of jobs, for other parts of the service.
+//!
+//! A [`JobDirectory`] can be created before the runtime, and is a handle to the runtime's state.
+//! Other parts use it to list jobs, to change them for a user, and to send requests to their
+//! workers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -34,7 +38,9 @@ pub struct PlacedJob {
 #[derive(Debug, Clone, Default)]
 pub struct JobDirectory {
     pub(crate) state: Arc<Mutex<ClusterState>>,
+    /// Set when the runtime is created.
     pub(crate) runtime: Arc<OnceLock<Weak<JobRuntime>>>,
+    /// The request queues of the workers on this instance, by job ID.
     workers: Arc<Mutex<BTreeMap<Uuid, mpsc::Sender<Request>>>>,
 }
 
@@ -51,15 +57,8 @@ impl JobDirectory {
     }
 
     async fn request(&self, caller: &Caller, kind: JobKind) -> Result<JobRequest, JobError> {
-        JobRequest::new(
-            self.runtime
-                .get()
-                .and_then(Weak::upgrade)
-                .ok_or(JobError::Disabled)?,
-            caller.clone(),
-            kind,
-        )
-        .await
+        let runtime = self.runtime.get().and_then(Weak::upgrade);
+        JobRequest::new(runtime.ok_or(JobError::Disabled)?, caller.clone(), kind).await
     }
 
     /// Creates a job for `caller`, with the checks and errors of the HTTP API.
@@ -87,12 +86,8 @@ impl JobDirectory {
         job: &JobSpec,
         target: Option<TargetState>,
     ) -> Result<(), JobError> {
-        Box::pin(
-            self.request(caller, job.kind())
-                .await?
-                .restart(&job.name, target),
-        )
-        .await
+        let request = self.request(caller, job.kind()).await?;
+        Box::pin(request.restart(&job.name, target)).await
     }
 
     /// Deletes a job for `caller`, with the checks and errors of the HTTP API.
@@ -100,11 +95,13 @@ impl JobDirectory {
         Box::pin(self.request(caller, kind).await?.delete(name)).await
     }
 
-    /// Adds what their databases report now to the statuses of `jobs`, within a few seconds and without checking any permission.
+    /// Asks the databases of the captures among `jobs` for their current state, and adds it to the
+    /// statuses. This takes a few seconds at most, and checks no permission.
     pub async fn refresh_sources(&self, jobs: Vec<&mut Job>) {
         let Some(runtime) = self.runtime.get().and_then(Weak::upgrade) else {
             return;
         };
+
         let mut requests = Vec::new();
         for job in jobs {
             let kind = job.spec.kind();
@@ -114,13 +111,15 @@ impl JobDirectory {
                 requests.push(runtime.processor_type(kind).refresh(stored.id, job));
             }
         }
+
+        // A job whose database does not answer in time keeps its stored status.
         let _ =
             tokio::time::timeout(OFFSETS_TIMEOUT, futures_util::future::join_all(requests)).await;
     }
 
     pub(crate) fn register_worker(&self, id: Uuid, requests: mpsc::Sender<Request>) {
         let mut workers = lock(&self.workers);
-        workers.retain(|_, it| !it.is_closed());
+        workers.retain(|_, queue| !queue.is_closed());
         workers.insert(id, requests);
     }
 
@@ -129,22 +128,25 @@ impl JobDirectory {
     /// # Errors
     /// The job is not running, or the handler fails.
     pub async fn call(&self, placed: &PlacedJob, request: String) -> Result<String, JobError> {
-        let spec = &placed.job.spec;
-        let (responder, response) = oneshot::channel();
         let stopped = || {
+            let name = &placed.job.spec.name;
+            let kind = placed.job.spec.kind();
+            let command = kind.plural();
             JobError::Unavailable(format!(
-                "{} {1} is not running; see `tailwater {2} status {1}`",
-                spec.kind(),
-                spec.name,
-                spec.kind().plural()
+                "{kind} {name} is not running; see `tailwater {command} status {name}`"
             ))
         };
+
+        let (responder, response) = oneshot::channel();
         let worker = lock(&self.workers)
             .get(&placed.id)
             .cloned()
             .ok_or_else(stopped)?;
         worker
-            .send((request, responder))
+            .send(Request {
+                json: request,
+                responder,
+            })
             .await
             .map_err(|_| stopped())?;
         response.await.map_err(|_| stopped())?
@@ -156,21 +158,22 @@ impl JobDirectory {
         let state = lock(&self.state);
         let jobs = state.jobs();
         let invalid = crate::lineage::invalid_views(&jobs);
-        let jobs = jobs
-            .into_iter()
-            .filter(|job| job.settings.spec.kind() == kind);
-        jobs.map(|job| PlacedJob {
-            id: job.id,
-            is_invalid: kind == JobKind::View && invalid.contains(&job.settings.spec.name),
-            plan: Arc::clone(&job.definition.plan),
-            topic_id: job
-                .definition
-                .own_topics
-                .get(&job.settings.spec.name)
-                .copied(),
-            is_local: state.is_local(&job),
-            job: state.describe(&job),
-        })
-        .collect()
+
+        let mut placed = Vec::new();
+        for job in &jobs {
+            let spec = &job.settings.spec;
+            if spec.kind() != kind {
+                continue;
+            }
+            placed.push(PlacedJob {
+                id: job.id,
+                is_invalid: kind == JobKind::View && invalid.contains(&spec.name),
+                plan: Arc::clone(&job.definition.plan),
+                topic_id: job.definition.own_topics.get(&spec.name).copied(),
+                is_local: state.is_local(job),
+                job: state.describe(job),
+            });
+        }
+        placed
     }
 }

@@ -37,7 +37,8 @@ pub enum JobError {
 }
 
 impl JobError {
-    /// Makes a failed check of an external system a rejection, from which a client knows that the job is unchanged.
+    /// Turns the failed check of an external system into [`JobError::Invalid`], which tells a
+    /// client that the job is unchanged.
     #[must_use]
     pub fn into_rejection(self) -> Self {
         match self {

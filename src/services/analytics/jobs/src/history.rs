@@ -1,4 +1,9 @@
 //! The identity of a topic's offsets across clusters.
+//!
+//! A link copies a topic to another cluster with the same offsets, so both copies have the same
+//! *history*. After a failover the copy takes writes of its own and begins a new history. The
+//! earlier one becomes its *ancestor*, which the topic shares up to the offsets of the failover. A
+//! sink stores its offsets under the history, so it can continue its table in the other cluster.
 
 use tailwater_analytics_api::{JobKind, JobSpec, StartPosition};
 use tailwater_client::{Client, ErrorCode, Tokio};
@@ -14,7 +19,7 @@ const ANCESTORS_MAX: usize = 8;
 /// A topic's `link.history`. Topics with the same history ID have the same records at the same offsets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicHistory {
-    /// The ID of the original topic, or one that the latest failover chose.
+    /// The ID of the original topic, or the ID that the latest failover chose.
     pub id: Uuid,
     /// The histories before the latest failovers, newest first.
     pub ancestors: Vec<Ancestor>,
@@ -30,16 +35,18 @@ pub struct Ancestor {
 }
 
 impl TopicHistory {
-    /// Returns `None` for a deleted topic, and from a broker that has no links. Apache Kafka may also reject the
-    /// request, for which Tailwater requires only DESCRIBE.
+    /// Requests a topic's history. Returns `None` for a deleted topic, from a broker that has no
+    /// links, and if the request is not authorized. Only Apache Kafka rejects it, because Tailwater
+    /// requires only `Describe`.
     pub(crate) async fn load(
         client: &mut Client<Tokio>,
         topic: &str,
     ) -> Result<Option<Self>, JobError> {
-        let text = link_config(client, topic, "link.history").await?;
+        let Some(text) = link_config(client, topic, "link.history").await? else {
+            return Ok(None);
+        };
         let invalid = || JobError::Fatal(format!("topic {topic} has an invalid link.history"));
-        text.map(|it| Self::parse(&it).ok_or_else(invalid))
-            .transpose()
+        Self::parse(&text).ok_or_else(invalid).map(Some)
     }
 
     /// Returns whether the brokers may have dropped older ancestors.
@@ -52,19 +59,21 @@ impl TopicHistory {
     fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split(';');
         let id = parts.next()?.parse().ok()?;
+
         let mut ancestors = Vec::<Ancestor>::new();
         for part in parts.take(ANCESTORS_MAX) {
             let (id, ends) = part.split_once('=')?;
             let mut ends: Vec<i64> = ends
                 .split(',')
-                .map(|it| it.parse().ok())
+                .map(|end| end.parse().ok())
                 .collect::<Option<_>>()?;
-            // A later failover may have lost records from before this one.
+            // Share no more with this ancestor than with the newer one. A later failover may have
+            // lost records from before this failover.
             if let Some(newer) = ancestors.last() {
                 ends = ends
                     .iter()
                     .zip(&newer.ends)
-                    .map(|(a, b)| *a.min(b))
+                    .map(|(end, newer_end)| *end.min(newer_end))
                     .collect();
             }
             ancestors.push(Ancestor {
@@ -80,12 +89,18 @@ impl Ancestor {
     /// Limits positions in this history to the shared records.
     #[must_use]
     pub fn shared(&self, offsets: &Offsets) -> Offsets {
-        let ends = (0..).zip(&self.ends);
-        ends.filter_map(|(partition, end)| Some((partition, *offsets.get(&partition)?.min(end))))
-            .collect()
+        let mut shared = Offsets::new();
+        for (partition, end) in (0..).zip(&self.ends) {
+            if let Some(offset) = offsets.get(&partition) {
+                shared.insert(partition, *offset.min(end));
+            }
+        }
+        shared
     }
 }
 
+/// Returns a topic's configuration value, or `None` if the topic does not exist or the request is
+/// not authorized.
 async fn link_config(
     client: &mut Client<Tokio>,
     topic: &str,
@@ -102,7 +117,8 @@ async fn link_config(
     }
 }
 
-/// Rejects a new job that would repeat or omit results if it has run in the cluster from which a link has copied its topics.
+/// Rejects a new job that may already have run in the cluster from which a link has copied its
+/// topics. Links do not copy the positions of jobs, so the job could repeat or omit results.
 pub(crate) async fn check_start(
     client: &mut Client<Tokio>,
     spec: &JobSpec,
@@ -110,23 +126,28 @@ pub(crate) async fn check_start(
     if spec.start_over {
         return Ok(());
     }
+
     let mut names = topics::resolve(client, spec).await?;
     let adds_to_output = matches!(spec.kind(), JobKind::Transform | JobKind::Pipeline);
     if adds_to_output {
         names.extend(spec.written_topics());
     }
-    // A sink continues its table, and an index has only what its topic has.
+
+    // A sink continues its table, and an index has only what its topic has. So from the earliest
+    // offset, both get the same results as in the other cluster. A view does too, unless records
+    // have been deleted.
     let always_differs = adds_to_output || spec.start == StartPosition::Latest;
     if !always_differs && spec.kind() != JobKind::View {
         return Ok(());
     }
+
     for name in names {
         if link_config(client, &name, "link.source").await?.is_some()
             && let Some(topic) = provision::find(client, &name).await?
             && topic
                 .partitions
                 .values()
-                .any(|it| it.start > 0 || always_differs && it.end > 0)
+                .any(|available| available.start > 0 || always_differs && available.end > 0)
         {
             return Err(JobError::Invalid(format!(
                 "a link has copied topic {name} from another cluster, but not the positions of jobs. If this {} ran there, delete it there; starting at `earliest` then processes the retained records again, and `latest` skips those that it had not read. To accept that, or if the job is new, set --start-over",

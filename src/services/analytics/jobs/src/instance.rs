@@ -26,17 +26,20 @@ impl InstanceFile {
     }
 
     fn try_open(directory: &Path) -> io::Result<Self> {
-        // Indexes in this directory reveal the contents of topics.
+        // Keep the directory private, because the indexes in it reveal the contents of topics.
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(directory)?;
+
         let path = directory.join("instance-id");
         let file = File::options().append(true).create(true).open(&path)?;
         file.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => io::Error::other("another instance is using it"),
             TryLockError::Error(error) => error,
         })?;
+
+        // The file is empty on the first start.
         let id = match Uuid::try_parse_ascii(&std::fs::read(&path)?) {
             Ok(id) => id,
             Err(_) => {

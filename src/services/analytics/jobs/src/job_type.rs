@@ -28,7 +28,8 @@ pub trait JobType: Send + Sync {
     /// Opens or creates the job's output. The job's previous writer in this process has been dropped.
     async fn open(&self, context: JobContext) -> Result<OpenedWriter, JobError>;
 
-    /// Deletes the local data of all jobs but those assigned to this instance, which include paused and failed ones.
+    /// Deletes the local data of all jobs that are not assigned to this instance. Paused and failed
+    /// jobs are still assigned.
     async fn retain(&self, _assigned: &BTreeSet<Uuid>) {}
 }
 
@@ -55,7 +56,8 @@ pub trait JobWriter: Send {
     /// Returns whether the writer needs a commit before it gets more records.
     fn is_full(&self) -> bool;
 
-    /// Returns whether no commit may have a record of one partition without the older records of the others.
+    /// Returns whether records must arrive in timestamp order across partitions. If so, a commit
+    /// that has a record also has the older records of all other partitions.
     fn needs_time_order(&self) -> bool {
         false
     }
@@ -128,7 +130,8 @@ pub struct Warnings {
     pub settings: Option<String>,
 }
 
-/// The early end of a write, after which the runtime commits. Without this, a slow or failing output would repeat whole chunks.
+/// The end of a write before the end of its chunk. The runtime then commits, so that a slow or
+/// failing output does not repeat whole chunks.
 #[derive(Debug)]
 pub struct Interruption {
     /// The position in [`RecordChunk::records`] of the first record that is neither written nor rejected.
@@ -142,7 +145,7 @@ pub struct Interruption {
 pub struct Rejection {
     /// The position in [`RecordChunk::records`].
     pub index: usize,
-    /// Why, as a message for the job's owner.
+    /// The reason, as a message for the job's owner.
     pub reason: String,
 }
 

@@ -1,12 +1,19 @@
 //! The runtime of everything that runs continuously: sinks, indexes, transforms and views (docs/jobs.md).
 //!
-//! Definitions, assignments, heartbeats and statuses are records in one compacted topic (`log`), from which every instance
-//! builds the same `state`. A `request` changes the definitions. The `scheduler` claims jobs and starts a `runner` for each,
-//! which logs in as the owner (`login`) and passes each of its `topics` to a [`JobWriter`] (`session`).
+//! Definitions, assignments, heartbeats and statuses are records in one compacted topic. The modules follow a
+//! job from its creation to its output:
+//!
+//! 1. `request` checks a user's request, and appends the job's definition to the topic through `log`.
+//! 2. Every instance reads the topic, and builds the same `state` from it.
+//! 3. The `scheduler` of one instance claims the job, and starts a `runner`.
+//! 4. The runner logs in as the job's owner (`login`), and opens a `session` for each of the job's `topics`.
+//! 5. A session passes the topic's records to a [`JobWriter`], and commits them.
 //!
 //! Assignment only prevents wasted work. Exactly-once delivery rests on [`JobWriter::commit`] alone, so it holds even if two
-//! instances run the same job. To add a kind of job, implement [`JobType`]. One that writes to topics is a
-//! [`ProcessorType`] instead, and runs in a worker process (`processing`).
+//! instances run the same job.
+//!
+//! To add a kind of job, implement [`JobType`]. A kind that writes to topics implements [`ProcessorType`] instead, and
+//! runs in a worker process (`processing`).
 //!
 //! ```no_run
 //! # async fn run(config: tailwater_jobs::JobsConfig, context: &tailwater_service::ServiceContext) {

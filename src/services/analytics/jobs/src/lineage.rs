@@ -1,4 +1,8 @@
 //! The graph of topics, jobs, groups and tables.
+//!
+//! An edge points in the direction in which records flow. The graph is not stored, but built from
+//! the jobs' settings when it is needed: [`of_topic`] shows the paths through a topic, and
+//! [`check_flows`] rejects settings that would make a cycle.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +18,7 @@ use tailwater_source::TopicSnapshot;
 use crate::state::StoredJob;
 use crate::{JobError, access, topics};
 
-/// Each group takes a request.
+/// The most groups whose offsets are looked up. Each group takes a request.
 const GROUPS_MAX: usize = 10_000;
 
 fn node(kind: NodeKind, name: &str) -> LineageNode {
@@ -24,38 +28,71 @@ fn node(kind: NodeKind, name: &str) -> LineageNode {
     }
 }
 
-fn job_edges<'a>(spec: &JobSpec, inputs: impl IntoIterator<Item = &'a str>) -> Vec<LineageEdge> {
-    let job = node(NodeKind::Job(spec.kind()), &spec.name);
-    let table = match (&spec.output, spec.pipeline().map(|it| &it.output)) {
-        (JobOutput::Sink(sink), _) | (_, Some(PipelineOutput::Lake(sink))) => {
-            Some(node(NodeKind::Table, &sink.destination()))
+/// The way in which edges are followed.
+#[derive(Clone, Copy)]
+enum Direction {
+    /// Towards the origin of the records.
+    Upstream,
+    /// Towards their consumers.
+    Downstream,
+}
+
+impl Direction {
+    /// Returns the node at which an edge is entered.
+    fn entry(self, edge: &LineageEdge) -> &LineageNode {
+        match self {
+            Self::Upstream => &edge.to,
+            Self::Downstream => &edge.from,
         }
-        (_, None | Some(PipelineOutput::Topic(_))) => None,
-        (_, Some(output)) => Some(node(NodeKind::External, &output.summary())),
-    };
-    let source = spec
-        .pipeline()
-        .filter(|_| spec.topic.is_empty())
-        .map(|it| node(NodeKind::External, &it.source.summary()));
-    let outputs = spec
-        .written_topics()
-        .into_iter()
-        .map(|it| node(NodeKind::Topic, &it))
-        .chain(table);
-    let inputs = inputs
-        .into_iter()
-        .map(|it| node(NodeKind::Topic, it))
-        .chain(source)
-        .map(|from| LineageEdge {
-            from,
-            to: job.clone(),
-        });
-    inputs
-        .chain(outputs.map(|to| LineageEdge {
-            from: job.clone(),
-            to,
-        }))
-        .collect()
+    }
+
+    /// Returns the node to which an edge leads.
+    fn exit(self, edge: &LineageEdge) -> &LineageNode {
+        match self {
+            Self::Upstream => &edge.from,
+            Self::Downstream => &edge.to,
+        }
+    }
+}
+
+/// Returns the edges into and out of a job that reads the topics `inputs`.
+fn job_edges<'a>(spec: &JobSpec, inputs: impl IntoIterator<Item = &'a str>) -> Vec<LineageEdge> {
+    let mut sources = Vec::from_iter(inputs.into_iter().map(|topic| node(NodeKind::Topic, topic)));
+    if let Some(pipeline) = spec.pipeline()
+        && spec.topic.is_empty()
+    {
+        sources.push(node(NodeKind::External, &pipeline.source.summary()));
+    }
+
+    let mut targets = Vec::from_iter(
+        spec.written_topics()
+            .iter()
+            .map(|topic| node(NodeKind::Topic, topic)),
+    );
+    targets.extend(destination(spec));
+
+    let job = node(NodeKind::Job(spec.kind()), &spec.name);
+    let incoming = sources.into_iter().map(|from| LineageEdge {
+        from,
+        to: job.clone(),
+    });
+    let outgoing = targets.into_iter().map(|to| LineageEdge {
+        from: job.clone(),
+        to,
+    });
+    incoming.chain(outgoing).collect()
+}
+
+/// Returns the table or the external system to which a job writes, if any.
+fn destination(spec: &JobSpec) -> Option<LineageNode> {
+    if let JobOutput::Sink(sink) = &spec.output {
+        return Some(node(NodeKind::Table, &sink.destination()));
+    }
+    match &spec.pipeline()?.output {
+        PipelineOutput::Topic(_) => None,
+        PipelineOutput::Lake(sink) => Some(node(NodeKind::Table, &sink.destination())),
+        output => Some(node(NodeKind::External, &output.summary())),
+    }
 }
 
 fn stored_edges(job: &StoredJob) -> Vec<LineageEdge> {
@@ -65,141 +102,136 @@ fn stored_edges(job: &StoredJob) -> Vec<LineageEdge> {
     )
 }
 
-/// Removes and returns the edges on all paths that leave `start`, or with `is_upstream` that lead to it, nearest first.
+/// Removes and returns the edges on all paths from `start` in one direction, nearest first.
 fn take_reachable(
     edges: &mut Vec<LineageEdge>,
     start: &LineageNode,
-    is_upstream: bool,
+    direction: Direction,
 ) -> Vec<LineageEdge> {
+    // Search breadth first. Each edge is removed when it is followed, so a cycle ends the search too.
     let mut reached = Vec::new();
     let mut frontier = BTreeSet::from([start.clone()]);
     while !frontier.is_empty() {
-        let next = Vec::from_iter(edges.extract_if(.., |it| {
-            frontier.contains(if is_upstream { &it.to } else { &it.from })
-        }));
+        let next =
+            Vec::from_iter(edges.extract_if(.., |edge| frontier.contains(direction.entry(edge))));
         frontier = next
             .iter()
-            .map(|it| {
-                if is_upstream {
-                    it.from.clone()
-                } else {
-                    it.to.clone()
-                }
-            })
+            .map(|edge| direction.exit(edge).clone())
             .collect();
         reached.extend(next);
     }
     reached
 }
 
-/// Checks that a job with these settings makes no cycle with `jobs`, and that only a view or a capture writes to its topics.
+/// Checks that a job with these settings can run beside the other `jobs`.
 pub(crate) fn check_flows(jobs: &[StoredJob], spec: &JobSpec) -> Result<(), JobError> {
-    let others = jobs.iter().filter(|it| {
-        (it.settings.spec.kind(), &it.settings.spec.name) != (spec.kind(), &spec.name)
-    });
+    let is_same_job = |other: &JobSpec| other.kind() == spec.kind() && other.name == spec.name;
+    let others = Vec::from_iter(jobs.iter().filter(|job| !is_same_job(&job.settings.spec)));
+
+    // A capture's publication is named after the job, whatever the job's kind.
+    let is_capture_with_name =
+        |other: &JobSpec| other.capture().is_some() && other.name == spec.name;
     if spec.capture().is_some()
         && others
-            .clone()
-            .map(|it| &it.settings.spec)
-            .any(|it| it.name == spec.name && it.capture().is_some())
+            .iter()
+            .any(|job| is_capture_with_name(&job.settings.spec))
     {
         return Err(JobError::Invalid(format!(
             "another job that reads a database has the name {}, and they would share a publication: use another name",
             spec.name
         )));
     }
-    let mut pairs = others
-        .clone()
-        .flat_map(|it| [(spec, &it.settings.spec), (&it.settings.spec, spec)]);
-    let conflict = |(owner, other): (&JobSpec, &JobSpec)| {
-        let (kind, owned) = match owner.kind() {
-            JobKind::View => ("view", vec![owner.name.clone()]),
-            JobKind::Cdc => ("capture", owner.written_topics()),
-            _ => return None,
-        };
-        Some((
-            kind,
-            other
-                .written_topics()
-                .into_iter()
-                .find(|it| owned.contains(it))?,
-        ))
-    };
-    if let Some((kind, topic)) = pairs.find_map(conflict) {
-        return Err(JobError::Invalid(format!(
-            "a {kind} and another job cannot both write to topic {topic}"
-        )));
+
+    for other in &others {
+        check_sole_writer(spec, &other.settings.spec)?;
+        check_sole_writer(&other.settings.spec, spec)?;
     }
+
+    // The job is part of a cycle if it is downstream of itself.
     let mut edges = job_edges(spec, topics::selectors(spec));
+    edges.extend(others.into_iter().flat_map(stored_edges));
     let job = node(NodeKind::Job(spec.kind()), &spec.name);
-    edges.extend(others.flat_map(stored_edges));
-    match take_reachable(&mut edges, &job, false)
-        .into_iter()
-        .find(|it| it.to == job)
-    {
-        Some(last) => Err(JobError::Invalid(format!(
+    let downstream = take_reachable(&mut edges, &job, Direction::Downstream);
+    if let Some(last) = downstream.iter().find(|edge| edge.to == job) {
+        return Err(JobError::Invalid(format!(
             "{} {} would make a cycle: what it writes comes back to it through {} {}",
             job.kind, job.name, last.from.kind, last.from.name
+        )));
+    }
+    Ok(())
+}
+
+/// Fails if `owner` is a view or a capture, and `other` writes to one of its topics.
+fn check_sole_writer(owner: &JobSpec, other: &JobSpec) -> Result<(), JobError> {
+    let (kind, owned) = match owner.kind() {
+        JobKind::View => ("view", vec![owner.name.clone()]),
+        JobKind::Cdc => ("capture", owner.written_topics()),
+        _ => return Ok(()),
+    };
+
+    match other
+        .written_topics()
+        .iter()
+        .find(|topic| owned.contains(topic))
+    {
+        Some(topic) => Err(JobError::Invalid(format!(
+            "a {kind} and another job cannot both write to topic {topic}"
         ))),
         None => Ok(()),
     }
 }
 
-/// Returns the views that have failed, are retrying or lack rows, and those that read such a view and are not paused.
+/// Returns the views that have failed, are retrying or lack rows, and the views that read such a view. Paused views are left out.
 pub(crate) fn invalid_views(jobs: &[StoredJob]) -> BTreeSet<String> {
+    // One pass is enough. The jobs are ordered by age, and a view is younger than the views that it reads.
     let mut invalid = BTreeSet::new();
-    // A view is younger than those that it reads.
-    for job in jobs
-        .iter()
-        .filter(|it| it.settings.spec.kind() == JobKind::View && !it.settings.is_paused)
-    {
+    for job in jobs {
         let spec = &job.settings.spec;
-        let lacks_rows = spec.on_error == ErrorPolicy::Stop
-            && job
-                .report
-                .as_ref()
-                .is_some_and(|it| it.status.failed_rows > 0);
-        if lacks_rows
-            || matches!(
-                job.reported_state(),
-                Some(JobState::Failed | JobState::Retrying)
-            )
-            || topics::selectors(spec).any(|it| invalid.contains(it))
-        {
+        if spec.kind() != JobKind::View || job.settings.is_paused {
+            continue;
+        }
+
+        let has_failed_rows = job
+            .report
+            .as_ref()
+            .is_some_and(|report| report.status.failed_rows > 0);
+        let lacks_rows = spec.on_error == ErrorPolicy::Stop && has_failed_rows;
+        let has_stopped = matches!(
+            job.reported_state(),
+            Some(JobState::Failed | JobState::Retrying)
+        );
+        let reads_invalid_view = topics::selectors(spec).any(|topic| invalid.contains(topic));
+        if lacks_rows || has_stopped || reads_invalid_view {
             invalid.insert(spec.name.clone());
         }
     }
     invalid
 }
 
+/// Returns an edge from each topic to each group that has offsets in it.
 async fn group_edges(client: &mut Client<Tokio>) -> Result<BTreeSet<LineageEdge>, JobError> {
     let groups = client.list_groups().await?;
-    let mut edges = BTreeSet::new();
     if groups.len() > GROUPS_MAX {
         return Err(JobError::Invalid(format!(
             "lineage is limited to {GROUPS_MAX} groups"
         )));
     }
+
+    let mut edges = BTreeSet::new();
     for listed in groups {
-        let partitions = match listed.kind.as_str() {
-            "share" => client
-                .share_offsets(&listed.group)
-                .await
-                .map(|it| Vec::from_iter(it.into_keys())),
-            _ => client
-                .committed(&listed.group)
-                .await
-                .map(|it| Vec::from_iter(it.into_keys())),
+        let partitions = if listed.kind == "share" {
+            let offsets = client.share_offsets(&listed.group).await;
+            offsets.map(|offsets| Vec::from_iter(offsets.into_keys()))
+        } else {
+            let offsets = client.committed(&listed.group).await;
+            offsets.map(|offsets| Vec::from_iter(offsets.into_keys()))
         };
-        let partitions = partitions.or_else(|error| {
-            if error.is_unauthorized() {
-                Ok(Vec::new())
-            } else {
-                Err(error)
-            }
-        })?;
-        edges.extend(partitions.iter().map(|it| LineageEdge {
-            from: node(NodeKind::Topic, &it.0),
+        let partitions = match partitions {
+            Err(error) if error.is_unauthorized() => continue,
+            partitions => partitions?,
+        };
+        edges.extend(partitions.iter().map(|(topic, _)| LineageEdge {
+            from: node(NodeKind::Topic, topic),
             to: node(NodeKind::Group, &listed.group),
         }));
     }
@@ -216,14 +248,18 @@ pub(crate) async fn of_topic(
         caller
             .topic_operations(&[name])
             .await
-            .map(|it| it.concat().contains(&Operation::Describe))
+            .map(|operations| operations.concat().contains(&Operation::Describe))
     };
     if !may_describe(topic).await? {
         return Err(JobError::Forbidden(format!(
             "to see its lineage, you need Describe on topic {topic}"
         )));
     }
+
+    // This fails if the topic does not exist.
     TopicSnapshot::load(&mut *caller.client().await?, topic).await?;
+
+    // Collect all edges that the caller may see.
     let mut edges = Vec::from_iter(Box::pin(group_edges(&mut *caller.client().await?)).await?);
     for job in jobs {
         if access::may_see(caller, job).await? {
@@ -234,7 +270,9 @@ pub(crate) async fn of_topic(
             }
         }
     }
-    let [upstream, downstream] =
-        [true, false].map(|it| take_reachable(&mut edges, &node(NodeKind::Topic, topic), it));
+
+    let start = node(NodeKind::Topic, topic);
+    let upstream = take_reachable(&mut edges, &start, Direction::Upstream);
+    let downstream = take_reachable(&mut edges, &start, Direction::Downstream);
     Ok(upstream.into_iter().rev().chain(downstream).collect())
 }

@@ -1,4 +1,8 @@
 //! Reading and writing the jobs topic, with the service's own credentials.
+//!
+//! The shared state changes only when records are read from the topic. [`JobLog::append`] therefore
+//! writes its records and then reads to the end, so the caller sees its own changes in their order
+//! among those of other instances.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +28,8 @@ pub(crate) struct JobLog {
     kafka: Config,
     known_brokers: KnownBrokers,
     jobs: JobDirectory,
-    /// Taken out during a call, so that a failed or cancelled call leaves no half-used client behind.
+    /// The clients are taken out during a call, so that a failed or cancelled call leaves no
+    /// half-used client behind.
     clients: Mutex<Option<LogClients>>,
 }
 
@@ -46,7 +51,8 @@ impl JobLog {
         }
     }
 
-    /// Checks that the credentials may use the topic. It logs in again, because open connections outlast a password.
+    /// Checks that the credentials may use the topic. This logs in again, because open connections
+    /// keep working after a password has changed.
     pub(crate) async fn check_access(&self) -> Result<(), JobError> {
         let mut client = connect(&self.config()).await?;
         match missing_topic_permission(&mut client, JOBS_TOPIC).await? {
@@ -77,14 +83,16 @@ impl JobLog {
     async fn try_append(&self, records: &[Record]) -> Result<(), JobError> {
         let called_at = Instant::now();
         let mut slot = self.clients.lock().await;
-        // Waiting calls share one read. Any user could otherwise delay the heartbeats with concurrent requests.
-        if records.is_empty()
-            && slot
-                .as_ref()
-                .is_some_and(|clients| clients.read_at > called_at)
-        {
+
+        // Skip the read if another has begun since this call did. Waiting calls thus share one read, or any user could
+        // delay the heartbeats with concurrent requests.
+        let is_current = slot
+            .as_ref()
+            .is_some_and(|clients| clients.read_at > called_at);
+        if records.is_empty() && is_current {
             return Ok(());
         }
+
         let mut clients = match slot.take() {
             Some(clients) => clients,
             None => LogClients {
@@ -93,18 +101,22 @@ impl JobLog {
                 read_at: called_at,
             },
         };
+
         if !records.is_empty() {
-            // A produce request could otherwise create the topic with the broker's defaults.
+            // Create the topic first if it is missing. A produce request could otherwise create it
+            // with the broker's defaults.
             self.read(&mut clients).await?;
             if clients.reader.is_none() {
                 create_state_topic(clients.producer.client(), JOBS_TOPIC, &TOPIC_CONFIGS).await?;
             }
+
             let topic = Arc::from(JOBS_TOPIC);
             for record in records {
                 clients.producer.send(&topic, Some(0), record).await?;
             }
             clients.producer.flush().await?;
         }
+
         self.read(&mut clients).await?;
         *slot = Some(clients);
         Ok(())
@@ -114,6 +126,7 @@ impl JobLog {
         self.known_brokers.append_to(self.kafka.clone())
     }
 
+    /// Applies the topic's new records to the state.
     async fn read(&self, clients: &mut LogClients) -> Result<(), JobError> {
         clients.read_at = Instant::now();
         let topic = match TopicSnapshot::load(clients.producer.client(), JOBS_TOPIC).await {
@@ -124,6 +137,8 @@ impl JobLog {
             }
             loaded => loaded?,
         };
+
+        // Build the state anew if the topic has been replaced or truncated.
         let available = topic.partitions.get(&0).cloned().unwrap_or_default();
         let start = {
             let mut state = lock(&self.jobs.state);
@@ -133,34 +148,35 @@ impl JobLog {
             }
             state.next_offset.max(available.start)
         };
+
         let reader = match &mut clients.reader {
             Some(reader) => reader,
-            none => none.insert(self.open_reader(&topic).await?),
+            unopened => unopened.insert(self.open_reader(&topic).await?),
         };
         reader.assign(0, start..available.end);
         while let Some(chunk) = reader.next().await? {
             let mut state = lock(&self.jobs.state);
-            chunk.records.iter().for_each(|record| state.apply(record));
+            for record in &chunk.records {
+                state.apply(record);
+            }
             state.next_offset = chunk.next_offset;
         }
         Ok(())
     }
 
+    /// Connects a reader, and checks that the topic is compacted.
     async fn open_reader(&self, topic: &TopicSnapshot) -> Result<TopicReader, JobError> {
         let mut client = connect(&self.config()).await?;
         let brokers = client.describe(Some(&[])).await?.brokers;
         self.known_brokers
             .update(brokers.into_values().map(|broker| broker.addr));
-        let policy = client
-            .configs(JOBS_TOPIC)
-            .await?
+
+        let configs = client.configs(JOBS_TOPIC).await?;
+        let entry = configs
             .into_iter()
             .find(|entry| entry.name == "cleanup.policy");
-        match policy
-            .and_then(|entry| entry.value)
-            .unwrap_or_default()
-            .trim()
-        {
+        let policy = entry.and_then(|entry| entry.value).unwrap_or_default();
+        match policy.trim() {
             "compact" => Ok(TopicReader::new(client, topic)),
             policy => Err(JobError::Unavailable(format!(
                 "cleanup.policy={policy} would lose jobs; set it to compact"

@@ -1,4 +1,7 @@
-//! The credentials with which a job acts as its owner: a delegation token that the service requests for them (KIP-373).
+//! The credentials with which a job acts as its owner.
+//!
+//! The service never learns the owner's password. It requests a delegation token on the owner's
+//! behalf (KIP-373), unless the job names a secret with credentials of its own.
 
 use std::time::Duration;
 
@@ -12,19 +15,26 @@ use crate::{JobError, JobRuntime, now_ms};
 
 /// The remaining lifetime at which a token is replaced.
 const RENEWAL_MARGIN_MS: i64 = 30 * 60 * 1_000;
-/// A new token takes a moment to reach all brokers, so a failed login is repeated after these delays.
+/// The delays after which a failed login is repeated. A new token takes a moment to reach all
+/// brokers.
 const LOGIN_DELAYS_MS: [u64; 3] = [100, 400, 1_000];
+
+const NEEDS_ALTER: &str = "the job's owner needs Alter on the cluster, because it uses the service's files, network or secrets";
+const NEEDS_SCRAM: &str =
+    "delegation tokens need SCRAM on the broker's listener: enable it, or use --credentials-secret";
 
 /// A connection as a job's user.
 pub(crate) struct OwnerLogin {
     pub(crate) client: Client<Tokio>,
     pub(crate) kafka: Config,
-    /// The Unix time at which the job must log in again.
+    /// When the job must log in again, in Unix milliseconds.
     pub(crate) renew_at_ms: i64,
 }
 
-/// Returns whether a job's user needs `Alter` on the cluster. The user in a `credentials_secret` does not, and the service has no
-/// login with which to check that job's owner.
+/// Returns whether the runtime must keep checking that a job's user has `Alter` on the cluster.
+///
+/// A job with a `credentials_secret` is not checked. The user in the secret does not need the
+/// permission, and the service has no login of that job's owner.
 pub(crate) fn needs_alter(runtime: &JobRuntime, spec: &JobSpec) -> bool {
     runtime.authenticates() && spec.is_privileged() && spec.credentials_secret.is_none()
 }
@@ -36,62 +46,62 @@ impl OwnerLogin {
         if allowed.contains(&Operation::Alter) {
             Ok(())
         } else {
-            Err(JobError::Forbidden("the job's owner needs Alter on the cluster, because it uses the service's files, network or secrets".to_owned()))
+            Err(JobError::Forbidden(NEEDS_ALTER.to_owned()))
         }
     }
 
+    /// Connects with the credentials of a job.
     pub(crate) async fn open(
         runtime: &JobRuntime,
         owner: &str,
         spec: &JobSpec,
     ) -> Result<Self, JobError> {
-        let (credentials, renew_at_ms) = match &spec.credentials_secret {
-            _ if !runtime.authenticates() => (None, i64::MAX),
-            Some(secret) => (Some(from_secret(runtime, secret)?), i64::MAX),
-            None => {
-                let mechanism = token_mechanism(runtime)?;
-                let DelegationToken {
-                    id,
-                    hmac,
-                    ends_ms: (expiry_ms, _),
-                    ..
-                } = token(runtime, owner).await?;
-                let credentials = SaslCredentials::Scram {
-                    mechanism,
-                    user: id,
-                    password: hmac,
-                    by_token: true,
-                };
-                (
-                    Some(credentials),
-                    expiry_ms - RENEWAL_MARGIN_MS.min((expiry_ms - now_ms()) / 2),
-                )
-            }
+        let mut renew_at_ms = i64::MAX;
+        let credentials = if !runtime.authenticates() {
+            None
+        } else if let Some(secret) = &spec.credentials_secret {
+            Some(from_secret(runtime, secret)?)
+        } else {
+            let mechanism = token_mechanism(runtime)?;
+            let token = token(runtime, owner).await?;
+            // A token with less than twice the margin left is replaced after half of that time.
+            let (expiry_ms, _) = token.ends_ms;
+            renew_at_ms = expiry_ms - RENEWAL_MARGIN_MS.min((expiry_ms - now_ms()) / 2);
+            Some(SaslCredentials::Scram {
+                mechanism,
+                user: token.id,
+                password: token.hmac,
+                by_token: true,
+            })
         };
         let kafka = runtime.kafka(credentials);
+
         let mut delays_ms = LOGIN_DELAYS_MS.into_iter();
         loop {
-            match (connect(&kafka).await, delays_ms.next()) {
-                (Ok(client), _) => {
+            let error = match connect(&kafka).await {
+                Ok(client) => {
                     return Ok(Self {
                         client,
                         kafka,
                         renew_at_ms,
                     });
                 }
-                (Err(error), None) => {
-                    return Err(JobError::Unavailable(format!(
-                        "the job cannot log in: {error}"
-                    )));
-                }
-                (Err(_), Some(delay_ms)) => sleep(Duration::from_millis(delay_ms)).await,
-            }
+                Err(error) => error,
+            };
+            let Some(delay_ms) = delays_ms.next() else {
+                return Err(JobError::Unavailable(format!(
+                    "the job cannot log in: {error}"
+                )));
+            };
+            sleep(Duration::from_millis(delay_ms)).await;
         }
     }
 }
 
+/// Reads the SASL credentials in a secret that is a client properties file.
 fn from_secret(runtime: &JobRuntime, secret: &str) -> Result<SaslCredentials, JobError> {
-    (runtime.config.load_credentials)(&runtime.config.secrets.path(secret)?).map_err(|error| {
+    let path = runtime.config.secrets.path(secret)?;
+    (runtime.config.load_credentials)(&path).map_err(|error| {
         // The error may quote the file, so it is only logged.
         tracing::warn!(secret, error, "cannot read a job's credentials");
         JobError::Unavailable(format!(
@@ -100,27 +110,34 @@ fn from_secret(runtime: &JobRuntime, secret: &str) -> Result<SaslCredentials, Jo
     })
 }
 
+/// Returns the SCRAM mechanism for a login with a token: the service's own, or else the first that
+/// the broker offers.
 fn token_mechanism(runtime: &JobRuntime) -> Result<Scram, JobError> {
     if let Some(SaslCredentials::Scram { mechanism, .. }) = runtime.config.credentials {
         return Ok(mechanism);
     }
+
     let offered = runtime
         .config
         .sasl_mechanisms
         .iter()
         .find_map(|name| Scram::from_name(name));
-    offered.ok_or_else(|| JobError::Invalid("delegation tokens need SCRAM on the broker's listener: enable it, or use --credentials-secret".to_owned()))
+    offered.ok_or_else(|| JobError::Invalid(NEEDS_SCRAM.to_owned()))
 }
 
-/// Returns a token of `owner`. The broker keeps the tokens, so restarts and retries reuse one and the service stores none.
+/// Returns a token of `owner` that is not about to expire. The broker keeps the tokens, so restarts
+/// and retries reuse one, and the service stores none.
 async fn token(runtime: &JobRuntime, owner: &str) -> Result<DelegationToken, JobError> {
     let mut client = connect(&runtime.kafka(runtime.config.credentials.clone())).await?;
+
     let is_usable = |token: &DelegationToken| {
-        token.owner == owner && token.ends_ms.0 > now_ms() + 2 * RENEWAL_MARGIN_MS
+        let (expiry_ms, _) = token.ends_ms;
+        token.owner == owner && expiry_ms > now_ms() + 2 * RENEWAL_MARGIN_MS
     };
     if let Some(token) = client.tokens().await?.into_iter().find(is_usable) {
         return Ok(token);
     }
+
     client
         .create_token_for(owner, &[], None)
         .await

@@ -1,14 +1,22 @@
-//! The reporting of records that a job has lost, and a user's acceptance of that.
+//! The warnings in a job's status about records that the job has lost, or may have lost.
+//!
+//! A certain loss is added with [`report_loss`], and stays in the status.
+//!
+//! A *missing record* is the last record that the job read from a partition, after retention or
+//! compaction has removed it. Without that record, the job cannot verify that the log is still the
+//! same. The removal is harmless if the job was running and observed it, so the status remembers it
+//! as *known*, and a restart causes no warning. Otherwise the partition is *unverified* until a
+//! user dismisses the warning.
 
 use std::collections::BTreeMap;
 
 use tailwater_analytics_api::{JobStatus, MissingRecords};
 use tailwater_source::{AcceptedLoss, Fingerprints, MissingRecord};
 
-/// Maximum size of [`MissingRecords::known`] as JSON, because a status must fit in a record. Further partitions cause a
-/// warning after a restart, until it is dismissed.
+/// The most bytes of [`MissingRecords::known`] as JSON, because a status must fit in a record. A
+/// partition that does not fit causes a warning after a restart, until a user dismisses it.
 const KNOWN_BYTES_MAX: usize = 48 << 10;
-/// The largest size of a partition in it.
+/// The most bytes that one partition takes in that JSON.
 const KNOWN_ENTRY_BYTES: usize = 32;
 /// Maximum partitions that a warning names.
 const NAMED_MAX: usize = 5;
@@ -18,7 +26,8 @@ pub(crate) fn report_loss(status: &mut JobStatus, loss: &impl ToString) {
     status.loss = Some(add_warning(status.loss.as_deref(), loss.to_string()));
 }
 
-/// Warns of each of the `records` that disappeared unobserved, once. Returns whether the status has changed.
+/// Remembers missing `records`, and warns once of each that disappeared unobserved. Returns whether
+/// the status has changed.
 pub(crate) fn report_missing(
     status: &mut JobStatus,
     topic: &str,
@@ -28,38 +37,51 @@ pub(crate) fn report_missing(
     if records.is_empty() {
         return false;
     }
+
     let MissingRecords {
         known, unverified, ..
     } = &mut **status.missing_records.get_or_insert_default();
-    let sizes = known
+    let topic_bytes = known
         .iter()
         .map(|(name, offsets)| name.len() + (1 + offsets.len()) * KNOWN_ENTRY_BYTES);
-    let mut entries_left = KNOWN_BYTES_MAX.saturating_sub(sizes.sum()) / KNOWN_ENTRY_BYTES;
+    let mut entries_left = KNOWN_BYTES_MAX.saturating_sub(topic_bytes.sum()) / KNOWN_ENTRY_BYTES;
+
     let mut has_changed = false;
-    for (
-        partition,
-        MissingRecord {
+    for (partition, record) in records {
+        let MissingRecord {
             offset,
             was_observed,
-        },
-    ) in records
-    {
-        let previous = known.get(topic).and_then(|it| it.get(&partition)).copied();
+        } = record;
+        let previous = known
+            .get(topic)
+            .and_then(|offsets| offsets.get(&partition))
+            .copied();
         if previous == Some(offset) {
             continue;
         }
+
+        // Remember the record if there is room. If there is none, only a user's acceptance prevents a new warning.
         if previous.is_some() || entries_left > 0 {
-            entries_left -= usize::from(previous.is_none());
+            if previous.is_none() {
+                entries_left -= 1;
+            }
             known
                 .entry(topic.to_owned())
                 .or_default()
                 .insert(partition, offset);
             has_changed = true;
-        } else if accepted.end_offsets.get(&partition) > Some(&offset) {
+        } else if accepted
+            .end_offsets
+            .get(&partition)
+            .is_some_and(|end| offset < *end)
+        {
             continue;
         }
+
         if !was_observed {
             tracing::warn!(topic, partition, offset, "cannot verify a job's position");
+
+            // Keep one partition more than a warning names, to show that there are others.
             if unverified.len() <= NAMED_MAX {
                 has_changed |= unverified.insert((topic.to_owned(), partition));
             }
@@ -76,7 +98,7 @@ pub(crate) fn prune_missing(status: &mut JobStatus, topic: &str, committed: &Fin
         offsets.retain(|partition, offset| {
             committed
                 .get(partition)
-                .is_some_and(|it| it.last_or_start() <= *offset)
+                .is_some_and(|fingerprint| fingerprint.last_or_start() <= *offset)
         });
         if offsets.is_empty() {
             missing.known.remove(topic);
@@ -97,38 +119,43 @@ pub(crate) fn dismiss_missing<'a>(
     status: &mut JobStatus,
     accepted: impl Iterator<Item = &'a AcceptedLoss>,
 ) {
-    if let Some(time_ms @ 1..) = accepted.map(|it| it.time_ms).max() {
-        let missing = status.missing_records.get_or_insert_default();
-        if std::mem::replace(&mut missing.dismissed_ms, time_ms) != time_ms {
-            missing.unverified.clear();
-        }
+    // Without any acceptance, the time is 0.
+    let latest_ms = accepted.map(|accepted| accepted.time_ms).max().unwrap_or(0);
+    if latest_ms <= 0 {
+        return;
+    }
+
+    let missing = status.missing_records.get_or_insert_default();
+    if missing.dismissed_ms != latest_ms {
+        missing.dismissed_ms = latest_ms;
+        missing.unverified.clear();
     }
 }
 
+/// Returns the warning about unverified partitions, if there are any.
 fn describe_missing(missing: MissingRecords) -> Option<String> {
-    let mut names = Vec::from_iter(
-        missing
-            .unverified
-            .iter()
-            .map(|(topic, partition)| format!("{topic}-{partition}")),
-    );
+    if missing.unverified.is_empty() {
+        return None;
+    }
+
+    let partitions = missing.unverified.iter();
+    let mut names =
+        Vec::from_iter(partitions.map(|(topic, partition)| format!("{topic}-{partition}")));
     if let Some(extra) = names.get_mut(NAMED_MAX) {
         *extra = "and others".to_owned();
     }
-    (!names.is_empty()).then(|| {
-        format!(
-            "cannot verify the job's position in {}: the record before it was deleted or compacted, or its lookup failed or timed out. The output is complete unless the log was also restored from a backup or truncated by an unclean election. To dismiss this, resume the job with --skip-deleted",
-            names.join(", ")
-        )
-    })
+    let names = names.join(", ");
+    Some(format!(
+        "cannot verify the job's position in {names}: the record before it was deleted or compacted, or its lookup failed or timed out. The output is complete unless the log was also restored from a backup or truncated by an unclean election. To dismiss this, resume the job with --skip-deleted"
+    ))
 }
 
-/// Prepares a status for a response, in which the loss comes first among the warnings.
+/// Joins all warnings of a status into one for a response. A certain loss comes first.
 pub(crate) fn show_loss(status: &mut JobStatus) {
     let missing = status
         .missing_records
         .take()
-        .and_then(|it| describe_missing(*it));
+        .and_then(|missing| describe_missing(*missing));
     let warnings = [status.loss.take(), status.warning.take(), missing]
         .into_iter()
         .flatten();
@@ -138,7 +165,7 @@ pub(crate) fn show_loss(status: &mut JobStatus) {
 /// Returns the first of the `current` warnings, followed by the `latest`.
 pub(crate) fn add_warning(current: Option<&str>, latest: String) -> String {
     const SEPARATOR: &str = ". Also: ";
-    match current.and_then(|it| it.split(SEPARATOR).next()) {
+    match current.and_then(|warnings| warnings.split(SEPARATOR).next()) {
         Some(first) if first != latest => format!("{first}{SEPARATOR}{latest}"),
         _ => latest,
     }

@@ -4,6 +4,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use std::sync::atomic::Ordering;
+
 use tailwater_analytics_api::{JobKind, JobSpec, JobState, JobStatus, SourceStatus};
 use tailwater_service::ServiceContext;
 
@@ -34,6 +35,7 @@ fn labels(spec: &JobSpec) -> Labels {
 impl JobMetrics {
     pub(crate) fn new(context: &ServiceContext) -> Self {
         let metrics = Self::default();
+
         context.register_metric(
             "job_lag",
             "Offsets that a job has not committed yet",
@@ -69,6 +71,8 @@ impl JobMetrics {
             "Size of a view's local state",
             metrics.state_bytes.clone(),
         );
+
+        // Only captures have these metrics.
         context.register_metric(
             "job_source_lag_bytes",
             "Size of the database's log that a capture has not committed yet",
@@ -92,49 +96,61 @@ impl JobMetrics {
         metrics
     }
 
+    /// Sets the metrics of a job from its status, and from the state of its database if it is a
+    /// capture.
     pub(crate) fn update(&self, spec: &JobSpec, status: &JobStatus, source: Option<&SourceStatus>) {
         let labels = labels(spec);
         if spec.kind() != JobKind::Cdc {
             self.lag.get_or_create(&labels).set(status.lag());
         }
-        self.failing
-            .get_or_create(&labels)
-            .set(matches!(status.state, JobState::Retrying | JobState::Failed).into());
-        for (gauges, value) in [
-            (&self.state_bytes, status.state_bytes),
-            (&self.lag_bytes, source.and_then(|it| it.lag_bytes())),
-            (
-                &self.retained_bytes,
-                source.and_then(|it| it.retained_bytes),
-            ),
-            (
-                &self.diverged_tables,
-                source.map(|it| it.diverged_tables as u64),
-            ),
-            (
-                &self.compared_time,
-                source.and_then(|it| Some(it.compared_ms?.cast_unsigned() / 1000)),
-            ),
-        ] {
-            match value {
-                Some(value) => _ = gauges.get_or_create(&labels).set(value.cast_signed()),
-                None => _ = gauges.remove(&labels),
+        let is_failing = matches!(status.state, JobState::Retrying | JobState::Failed);
+        self.failing.get_or_create(&labels).set(is_failing.into());
+
+        // These gauges exist only for the jobs that have a value for them.
+        let set_gauge = |gauges: &Family<Labels, Gauge>, value: Option<u64>| {
+            if let Some(value) = value {
+                gauges.get_or_create(&labels).set(value.cast_signed());
+            } else {
+                gauges.remove(&labels);
             }
-        }
-        for (counters, count) in [
-            (&self.late, status.records_late),
-            (&self.written, status.records_written),
-            (
-                &self.rejected,
-                status.records_rejected + status.before_buffer.as_ref().map_or(0, |it| it.0),
-            ),
-            (&self.overflowed, status.records_overflowed),
-        ] {
+        };
+        let compared_ms = source.and_then(|source| source.compared_ms);
+        set_gauge(&self.state_bytes, status.state_bytes);
+        set_gauge(
+            &self.lag_bytes,
+            source.and_then(|source| source.lag_bytes()),
+        );
+        set_gauge(
+            &self.retained_bytes,
+            source.and_then(|source| source.retained_bytes),
+        );
+        set_gauge(
+            &self.diverged_tables,
+            source.map(|source| source.diverged_tables as u64),
+        );
+        set_gauge(
+            &self.compared_time,
+            compared_ms.map(|time_ms| time_ms.cast_unsigned() / 1000),
+        );
+
+        // The status has totals, so the counters are overwritten and not incremented.
+        let set_counter = |counters: &Family<Labels, Counter>, total: u64| {
             counters
                 .get_or_create(&labels)
                 .inner()
-                .store(count, Ordering::Relaxed);
-        }
+                .store(total, Ordering::Relaxed);
+        };
+        let rejected_before_buffer = status
+            .before_buffer
+            .as_ref()
+            .map_or(0, |before_buffer| before_buffer.0);
+        set_counter(&self.late, status.records_late);
+        set_counter(&self.written, status.records_written);
+        set_counter(
+            &self.rejected,
+            status.records_rejected + rejected_before_buffer,
+        );
+        set_counter(&self.overflowed, status.records_overflowed);
     }
 
     pub(crate) fn remove(&self, spec: &JobSpec) {

@@ -1,12 +1,15 @@
-//! The proof that each key stays in one partition of its topic. Without that, its records have no order.
+//! The proof that each key stays in one partition of its topic. A key's records have no order
+//! otherwise.
 //!
-//! No keys are stored. If one hash function and partition count explain the partitions of all records, no key has moved.
+//! No keys are stored. [`Partitioners`] begins with every combination of a well-known hash function
+//! and a partition count, and drops the combinations that would have put a record into another
+//! partition. As long as one combination explains all records, no key has moved.
 
 use crc_fast::CrcAlgorithm;
 use serde::{Deserialize, Serialize};
 use tailwater_client::partition_of_key;
 
-/// The partition counts that are tried even if the topic is known to have had fewer.
+/// All partition counts up to this one are tried, even if the topic has fewer partitions.
 const COUNTS_MIN: usize = 1024;
 
 /// A hash function, with the partition count.
@@ -38,9 +41,12 @@ fn crc32(bytes: &[u8]) -> u64 {
     crc_fast::checksum(CrcAlgorithm::Crc32IsoHdlc, bytes)
 }
 
+/// Returns the 32-bit FNV-1a hash.
 fn fnv1a(bytes: &[u8]) -> u32 {
-    bytes.iter().fold(0x811c_9dc5, |hash, byte| {
-        (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
+    const OFFSET_BASIS: u32 = 0x811c_9dc5;
+    const PRIME: u32 = 0x0100_0193;
+    bytes.iter().fold(OFFSET_BASIS, |hash, byte| {
+        (hash ^ u32::from(*byte)).wrapping_mul(PRIME)
     })
 }
 
@@ -59,11 +65,17 @@ impl Partitioners {
     /// Returns the state before the first record of a topic with this many partitions.
     #[must_use]
     pub fn new(partitions: usize) -> Self {
-        let hashes = [Partitioner::Murmur2, Partitioner::Crc32, Partitioner::Fnv1a];
-        let hashed =
-            (2..=partitions.max(COUNTS_MIN) as i32).flat_map(|count| hashes.map(|it| it(count)));
+        let mut candidates = Vec::new();
+        for count in 2..=partitions.max(COUNTS_MIN) as i32 {
+            candidates.extend([
+                Partitioner::Murmur2(count),
+                Partitioner::Crc32(count),
+                Partitioner::Fnv1a(count),
+            ]);
+        }
+        candidates.push(SINGLE);
         Self {
-            candidates: hashed.chain([SINGLE]).collect(),
+            candidates,
             framing: None,
         }
     }
@@ -77,25 +89,28 @@ impl Partitioners {
         }
     }
 
-    /// Keeps the partitioners that explain a record, and returns whether the state has changed. Returns `None`, and changes
-    /// nothing, if none does.
+    /// Keeps the partitioners that explain a record, and returns whether the state has changed. If
+    /// no partitioner explains the record, returns `None` and changes nothing.
     ///
-    /// `framing` is the part of `key` that is hashed but does not identify a row, such as a schema ID. With another one,
-    /// the same row has another hash.
+    /// `framing` is the part of `key` that is hashed but does not identify a row, such as a schema
+    /// ID. With a different framing, the same row has a different hash.
     pub fn admit(&mut self, partition: i32, key: &[u8], framing: &[u8]) -> Option<bool> {
         let framing = crc32(framing);
         let first = self.framing.unwrap_or(framing);
-        let explains = |it: &Partitioner| match *it {
+        let explains = |candidate: &Partitioner| match *candidate {
             SINGLE => partition == 0,
             hashed => framing == first && hashed.partition(key) == Some(partition),
         };
-        match self.candidates.iter().copied().filter(explains).count() {
-            0 => return None,
-            count if count == self.candidates.len() && self.framing.is_some() => {
-                return Some(false);
-            }
-            _ => self.candidates.retain(explains),
+
+        let explaining = self.candidates.iter().copied().filter(explains).count();
+        if explaining == 0 {
+            return None;
         }
+        if explaining == self.candidates.len() && self.framing.is_some() {
+            return Some(false);
+        }
+
+        self.candidates.retain(explains);
         self.framing = Some(first);
         Some(true)
     }

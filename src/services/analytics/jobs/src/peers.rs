@@ -10,6 +10,7 @@ use tailwater_service::{Caller, lock};
 
 use crate::JobError;
 
+/// The number of cached clients at which all are dropped.
 const PEERS_MAX: usize = 64;
 const TIMEOUT: Duration = Duration::from_secs(25);
 
@@ -18,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(25);
 pub struct Peers {
     trust: Option<Keystore>,
     allows_insecure: bool,
-    /// By URL, without authorization.
+    /// The clients by URL. They have no credentials.
     clients: Mutex<HashMap<String, AnalyticsClient>>,
 }
 
@@ -46,10 +47,15 @@ impl Peers {
         let kind = job.spec.kind();
         let name = &job.spec.name;
         let authorization = caller.authorization();
-        let Some(url) = job.instance.as_ref().filter(|_| !was_forwarded) else {
-            return Err(JobError::Unavailable(format!(
-                "{kind} {name} is being assigned to an instance; retry, and check --analytics-advertise if this persists"
-            )));
+
+        // A request is forwarded only once, so that instances that disagree cannot pass it back and forth.
+        let url = match &job.instance {
+            Some(url) if !was_forwarded => url,
+            _ => {
+                return Err(JobError::Unavailable(format!(
+                    "{kind} {name} is being assigned to an instance; retry, and check --analytics-advertise if this persists"
+                )));
+            }
         };
         if authorization.is_some()
             && !self.allows_insecure
@@ -59,6 +65,7 @@ impl Peers {
                 "{kind} {name} is at {url}, where your credentials would be sent unencrypted: enable TLS, or accept the risk with --services-allow-insecure"
             )));
         }
+
         let mut clients = lock(&self.clients);
         if !clients.contains_key(url) {
             if clients.len() >= PEERS_MAX {

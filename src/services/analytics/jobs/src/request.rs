@@ -1,4 +1,8 @@
 //! The checks and changes of a request about jobs, for the HTTP API and for connectors.
+//!
+//! A [`JobRequest`] first reads the jobs topic to its end. It then authorizes the caller, checks
+//! the settings, and appends one record with the change. The scheduler of whichever instance has
+//! the job acts on that record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,32 +36,57 @@ const JOBS_PER_OWNER_MAX: usize = 8;
 const BODY_BYTES_MAX: usize = 32 << 10;
 /// Maximum size of a job's start offsets and fingerprints as JSON, because its definition must fit in a record.
 const START_BYTES_MAX: usize = 900_000;
-/// Time that a response waits for current end offsets. After that it has the reported ones.
+/// The time that a response waits for current end offsets. After that, it shows the offsets that
+/// the job last reported.
 pub(crate) const OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time after which a new job's remaining partitions are not looked up, so that it warns of them.
+/// The time after which a new job's remaining partitions get no fingerprint of their last record.
+/// The job then warns that it cannot verify them.
 const FINGERPRINTS_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time between checks whether a job's instance has applied a change.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(50);
 
 type Result<T> = std::result::Result<T, JobError>;
 
-/// Returns the offsets at one end of a job's only topic, or else those of each of its topics by ID.
+/// Offsets in all topics of a job, in the form in which they are stored.
+#[derive(Default)]
+pub(crate) struct StoredOffsets {
+    /// The offsets in the job's only topic. They are empty if the job can have several.
+    pub(crate) of_only_topic: Offsets,
+    /// The offsets of a job that can have several topics, by topic ID.
+    pub(crate) by_topic: BTreeMap<Uuid, Offsets>,
+}
+
+/// Returns a job's topic, unless the job has none or can have several.
+fn only_topic<'a>(spec: &JobSpec, topics: &'a [TopicSnapshot]) -> Option<&'a TopicSnapshot> {
+    if spec.has_several_topics() {
+        None
+    } else {
+        topics.first()
+    }
+}
+
+/// Returns the offsets at one end of a job's topics.
 pub(crate) fn offsets_to_store(
     spec: &JobSpec,
     topics: &[TopicSnapshot],
     position: StartPosition,
-) -> (Offsets, BTreeMap<Uuid, Offsets>) {
+) -> StoredOffsets {
     let offsets = |topic: &TopicSnapshot| match position {
         StartPosition::Earliest => topic.start_offsets(),
         StartPosition::Latest => topic.end_offsets(),
     };
-    if spec.has_several_topics() || topics.is_empty() {
-        (
-            Offsets::new(),
-            topics.iter().map(|it| (it.id, offsets(it))).collect(),
-        )
-    } else {
-        (offsets(&topics[0]), BTreeMap::new())
+
+    let mut stored = StoredOffsets::default();
+    match only_topic(spec, topics) {
+        Some(topic) => stored.of_only_topic = offsets(topic),
+        None => {
+            stored.by_topic = topics
+                .iter()
+                .map(|topic| (topic.id, offsets(topic)))
+                .collect()
+        }
     }
+    stored
 }
 
 /// Returns the fingerprints at one end of each topic, by ID.
@@ -79,6 +108,8 @@ async fn fingerprints_to_store(
                     Fingerprint::after(client, &topic.name, partition, available.clone()).await
                 }
             };
+
+            // At offset 0 there is nothing to verify.
             if fingerprint.end_offset() > 0 {
                 all.entry(topic.id)
                     .or_default()
@@ -89,11 +120,10 @@ async fn fingerprints_to_store(
     all
 }
 
+/// Fails if a job's start offsets and fingerprints are too large for the record of its definition.
 fn check_start_size(start: &impl Serialize) -> Result<()> {
-    match serde_json::to_vec(start)
-        .expect("offsets are valid JSON")
-        .len()
-    {
+    let json = serde_json::to_vec(start).expect("offsets are valid JSON");
+    match json.len() {
         ..=START_BYTES_MAX => Ok(()),
         bytes => Err(JobError::Invalid(format!(
             "the job has too many partitions: their start positions take {bytes} bytes, and the limit is {START_BYTES_MAX}. Divide the topics among several jobs"
@@ -101,6 +131,7 @@ fn check_start_size(start: &impl Serialize) -> Result<()> {
     }
 }
 
+/// Parses a JSON request body of limited size.
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
     if body.len() > BODY_BYTES_MAX {
         return Err(ServiceError::BodyTooLarge(BODY_BYTES_MAX).into());
@@ -153,12 +184,14 @@ impl JobRequest {
         })
     }
 
+    /// Checks a new job, creates the topics that belong to it, and stores its definition.
     pub(crate) async fn create(&self, mut spec: JobSpec) -> Result<()> {
         let Self {
             runtime,
             caller,
             kind,
         } = self;
+
         let prepared = self.check("create", &mut spec, None).await?;
         let owner = match spec.credentials_secret {
             Some(_) => caller.name().to_owned(),
@@ -168,12 +201,18 @@ impl JobRequest {
         let name = spec.name.clone();
         let is_limited = !access::is_administrator(caller).await?;
         self.check_room(&name, &owner, is_limited)?;
+
+        // Fail now if this instance cannot use its directory.
         runtime.instance_id().await?;
+
+        // Record where the job starts.
         let (topics, mut client) =
             Box::pin(validation::prepare(runtime, caller, id, &owner, &spec)).await?;
         let start_fingerprints = fingerprints_to_store(&mut client, &topics, spec.start).await;
-        let (start_offsets, start_offsets_by_topic) = offsets_to_store(&spec, &topics, spec.start);
-        check_start_size(&(&start_offsets, &start_offsets_by_topic, &start_fingerprints))?;
+        let start = offsets_to_store(&spec, &topics, spec.start);
+        check_start_size(&(&start.of_only_topic, &start.by_topic, &start_fingerprints))?;
+
+        // A processor's topics and first state must exist before any instance sees the job.
         let mut own_topics = BTreeMap::new();
         if kind.is_processor() {
             own_topics = Box::pin(provision::create_own_topics(
@@ -182,30 +221,22 @@ impl JobRequest {
                 &spec,
             ))
             .await?;
-            Box::pin(provision::store(
-                client,
-                spec.state_topic(id),
-                &prepared.records,
-            ))
-            .await?;
+            let state_topic = spec.state_topic(id);
+            Box::pin(provision::store(client, state_topic, &prepared.records)).await?;
         }
+
+        let connector = spec.connector.as_ref();
+        let is_paused = connector.is_some_and(|connector| connector.target != TargetState::Running);
         let mut definition = Definition {
             owner,
-            topic_id: if spec.has_several_topics() || topics.is_empty() {
-                Uuid::nil()
-            } else {
-                topics[0].id
-            },
-            start_offsets,
-            start_offsets_by_topic,
+            topic_id: only_topic(&spec, &topics).map_or(Uuid::nil(), |topic| topic.id),
+            start_offsets: start.of_only_topic,
+            start_offsets_by_topic: start.by_topic,
             start_fingerprints,
             own_topics,
             plan: prepared.plan.into(),
             initial: Arc::new(Settings {
-                is_paused: spec
-                    .connector
-                    .as_ref()
-                    .is_some_and(|it| it.target != TargetState::Running),
+                is_paused,
                 spec,
                 skip_to: Offsets::new(),
                 skip_to_by_topic: BTreeMap::new(),
@@ -213,8 +244,10 @@ impl JobRequest {
             }),
         };
         let stored = self.store_definition(id, &definition, is_limited).await;
+
+        // If another request was faster, delete the topics of this job again.
         if let Err(JobError::Conflict(_)) = stored {
-            // A view's topic may belong to the job that was faster.
+            // Keep a view's topic, which has the view's name and may belong to the other job.
             definition.own_topics.remove(&name);
             Box::pin(provision::delete_own_topics(
                 &mut *caller.client().await?,
@@ -225,6 +258,8 @@ impl JobRequest {
         stored
     }
 
+    /// Replaces a job's settings. `based_on` has the connector properties from which `spec` was
+    /// derived, if any.
     pub(crate) async fn alter(
         &self,
         job: &StoredJob,
@@ -238,21 +273,18 @@ impl JobRequest {
                 self.kind
             )));
         }
-        let records = self
+
+        let prepared = self
             .check("alter", &mut spec, Some(&job.settings.spec))
-            .await?
-            .records;
-        let (_, client) = Box::pin(validation::prepare(
-            &self.runtime,
-            &self.caller,
-            job.id,
-            &job.definition.owner,
-            &spec,
-        ))
-        .await?;
-        if !records.is_empty() {
-            Box::pin(provision::store(client, spec.state_topic(job.id), &records)).await?;
+            .await?;
+        let owner = &job.definition.owner;
+        let preparing = validation::prepare(&self.runtime, &self.caller, job.id, owner, &spec);
+        let (_, client) = Box::pin(preparing).await?;
+        if !prepared.records.is_empty() {
+            let state_topic = spec.state_topic(job.id);
+            Box::pin(provision::store(client, state_topic, &prepared.records)).await?;
         }
+
         self.change("alter", job, |settings| settings.set_spec(spec, based_on))
             .await
     }
@@ -274,17 +306,23 @@ impl JobRequest {
         .await
     }
 
+    /// Appends a new job's definition. Fails with a conflict if its name or its connector's name is
+    /// taken.
     async fn store_definition(
         &self,
         id: Uuid,
         definition: &Definition,
         is_limited: bool,
     ) -> Result<()> {
-        let (_changing, spec) = (self.runtime.changing.lock().await, &definition.initial.spec);
+        // Check again under the lock, because other requests may have created jobs meanwhile.
+        let _changing = self.runtime.changing.lock().await;
+        let spec = &definition.initial.spec;
         self.check_room(&spec.name, &definition.owner, is_limited)?;
         let check_connector = || self.runtime.state().check_connector(id, spec);
         check_connector()?;
+
         self.write("create", spec, definition.record(id)).await?;
+
         // Another instance may have created the same name first.
         let winner = self.runtime.state().find(self.kind, &spec.name);
         match winner {
@@ -293,118 +331,123 @@ impl JobRequest {
         }
     }
 
+    /// Deletes a job, and the topics that were created for it.
     pub(crate) async fn delete(&self, name: &str) -> Result<()> {
         let job = self.controlled("delete", name).await?;
-        let jobs = self.runtime.state().jobs();
-        // Another user's job must not keep the owner from deleting a view.
-        let is_dependent = |it: &&StoredJob| {
-            it.definition.owner == job.definition.owner && topics::is_named(&it.settings.spec, name)
-        };
-        if self.kind == JobKind::View
-            && let Some(reader) = jobs.iter().find(is_dependent).map(|it| &it.settings.spec)
-        {
-            return Err(JobError::Conflict(format!(
-                "{} {} reads view {name}: delete that first",
-                reader.kind(),
-                reader.name
-            )));
+        if self.kind == JobKind::View {
+            self.check_unread(&job)?;
         }
         if self.kind.is_processor() {
-            for topic in job.definition.own_topics.keys() {
-                if !self
-                    .caller
-                    .topic_operations(&[topic])
-                    .await?
-                    .concat()
-                    .contains(&Operation::Delete)
-                {
-                    return Err(JobError::Forbidden(format!(
-                        "to delete {} {name}, you need Delete on topic {topic}",
-                        self.kind
-                    )));
-                }
-            }
-            // A running job would leave a transaction open, or create the topics again.
-            self.change("pause", &job, |settings| {
-                settings.set_target(TargetState::Paused);
-                Ok(())
-            })
-            .await?;
-            self.runtime
-                .processor_type(self.kind)
-                .release(job.id, &job.settings.spec)
-                .await?;
-            Box::pin(provision::delete_own_topics(
-                &mut *self.caller.client().await?,
-                &job.definition.own_topics,
-            ))
-            .await?;
+            self.release_processor(&job).await?;
         }
         self.write("delete", &job.settings.spec, Definition::tombstone(job.id))
             .await
     }
 
-    /// Checks the settings and the caller's permissions, and completes those of a processor.
+    /// Fails if a job of the same owner reads a view. Another user's job must not keep the owner from deleting it.
+    fn check_unread(&self, view: &StoredJob) -> Result<()> {
+        let name = &view.settings.spec.name;
+        let jobs = self.runtime.state().jobs();
+        for job in &jobs {
+            let reader = &job.settings.spec;
+            if job.definition.owner == view.definition.owner && topics::is_named(reader, name) {
+                return Err(JobError::Conflict(format!(
+                    "{} {} reads view {name}: delete that first",
+                    reader.kind(),
+                    reader.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops a processor, frees what it holds in external systems, and deletes its own topics.
+    async fn release_processor(&self, job: &StoredJob) -> Result<()> {
+        let spec = &job.settings.spec;
+        let own_topics = &job.definition.own_topics;
+        for topic in own_topics.keys() {
+            let operations = self.caller.topic_operations(&[topic]).await?.concat();
+            if !operations.contains(&Operation::Delete) {
+                return Err(JobError::Forbidden(format!(
+                    "to delete {} {}, you need Delete on topic {topic}",
+                    self.kind, spec.name
+                )));
+            }
+        }
+
+        // Pause the job first. A running job would leave a transaction open, or create the topics again.
+        let pause = |settings: &mut Settings| {
+            settings.set_target(TargetState::Paused);
+            Ok(())
+        };
+        self.change("pause", job, pause).await?;
+
+        let processor_type = self.runtime.processor_type(self.kind);
+        processor_type.release(job.id, spec).await?;
+        let mut client = self.caller.client().await?;
+        Box::pin(provision::delete_own_topics(&mut client, own_topics)).await
+    }
+
+    /// Checks the settings and the caller's permissions, and completes the settings of a processor. `old` has the
+    /// previous settings of a job that exists.
     async fn check(
         &self,
         operation: &str,
         spec: &mut JobSpec,
         old: Option<&JobSpec>,
     ) -> Result<Prepared> {
-        let mut prepared = Prepared::default();
         spec.derive_topics();
+
+        // Authorize the caller before a program is parsed or a host is contacted. The planning of a view does that itself.
         if self.kind.is_processor() && self.kind != JobKind::View {
-            // The caller is authorized before a program is parsed or a host is contacted. Planning a view does that itself.
             validation::check_spec(&self.runtime, spec)?;
             access::check_settings(&self.caller, operation, spec).await?;
         }
+        // Look for conflicts before a capture is prepared, because that changes its database.
         if spec.capture().is_some() && old.is_none() {
-            // Preparing it changes the database.
             self.check_room(&spec.name, self.caller.name(), false)?;
             lineage::check_flows(&self.runtime.state().jobs(), spec)?;
         }
         if self.kind == JobKind::Cdc {
-            Box::pin(provision::check_unused(
-                &mut *self.caller.client().await?,
-                spec,
-                old,
-            ))
-            .await?;
+            let mut client = self.caller.client().await?;
+            Box::pin(provision::check_unused(&mut client, spec, old)).await?;
         }
+
+        let mut prepared = Prepared::default();
         if self.kind.is_processor() {
-            prepared = self
-                .runtime
-                .processor_type(self.kind)
-                .prepare(spec, old, &self.caller)
-                .await?;
+            let processor_type = self.runtime.processor_type(self.kind);
+            prepared = processor_type.prepare(spec, old, &self.caller).await?;
             if json!(spec).to_string().len() > BODY_BYTES_MAX {
                 return Err(JobError::Invalid(format!(
                     "the settings of a job are limited to {BODY_BYTES_MAX} bytes"
                 )));
             }
         }
+
+        // Check the completed settings, which can name further topics.
         validation::check_spec(&self.runtime, spec)?;
         access::check_settings(&self.caller, operation, spec).await?;
         if old.is_none() {
-            Box::pin(history::check_start(
-                &mut *self.caller.client().await?,
-                spec,
-            ))
-            .await?;
+            let mut client = self.caller.client().await?;
+            Box::pin(history::check_start(&mut client, spec)).await?;
         }
         let jobs = self.runtime.state().jobs();
-        lineage::check_flows(&jobs, spec).map(|()| prepared)
+        lineage::check_flows(&jobs, spec)?;
+        Ok(prepared)
     }
 
+    /// Parses the settings of a job of this request's kind.
     pub(crate) fn parse_spec(&self, body: &[u8]) -> Result<JobSpec> {
-        // Only a module may be large. Its Base64 has none of the characters that make JSON grow when it is parsed.
+        // Only a body with a WebAssembly module may be large. The module's Base64 has none of the
+        // characters that begin a JSON value, so counting those bounds the memory for parsing.
         let has_module = matches!(self.kind, JobKind::Transform | JobKind::Pipeline)
-            && body.iter().filter(|it| b",[{".contains(it)).count() < BODY_BYTES_MAX;
+            && body.iter().filter(|byte| b",[{".contains(byte)).count() < BODY_BYTES_MAX;
         let spec: JobSpec = if has_module {
             parse_any_size(body)?
         } else {
             parse(body)?
         };
+
         if spec.kind() != self.kind {
             return Err(JobError::Invalid(format!(
                 "invalid request body: missing field `{}`",
@@ -415,22 +458,20 @@ impl JobRequest {
         Ok(spec)
     }
 
+    /// Fails if the name is taken or the cluster has too many jobs. If `is_limited`, the owner's
+    /// own limit applies too.
     fn check_room(&self, name: &str, owner: &str, is_limited: bool) -> Result<()> {
         let state = self.runtime.state();
         let jobs = state.jobs();
+        let owned = jobs.iter().filter(|job| job.definition.owner == owner);
+
         if state.find(self.kind, name).is_some() {
             Err(self.already_exists(name))
         } else if jobs.len() >= JOBS_MAX {
             Err(JobError::Conflict(format!(
                 "the cluster has reached its limit of {JOBS_MAX} jobs"
             )))
-        } else if is_limited
-            && jobs
-                .iter()
-                .filter(|job| job.definition.owner == owner)
-                .count()
-                >= JOBS_PER_OWNER_MAX
-        {
+        } else if is_limited && owned.count() >= JOBS_PER_OWNER_MAX {
             Err(JobError::Conflict(format!(
                 "a user without Alter on the cluster can own at most {JOBS_PER_OWNER_MAX} jobs"
             )))
@@ -447,6 +488,7 @@ impl JobRequest {
         JobError::NotFound(format!("{} {name} does not exist", self.kind))
     }
 
+    /// Returns a job that the caller may see. Any other job seems not to exist.
     async fn visible(&self, name: &str) -> Result<StoredJob> {
         let found = self.runtime.state().find(self.kind, name);
         match found {
@@ -455,64 +497,69 @@ impl JobRequest {
         }
     }
 
+    /// Returns a job that the caller may change or delete.
     pub(crate) async fn controlled(&self, operation: &str, name: &str) -> Result<StoredJob> {
         let job = self.visible(name).await?;
         access::check_control(&self.runtime, &self.caller, operation, &job).await?;
         Ok(job)
     }
 
+    /// Returns a job as the caller may see it, with the offsets and the database state that arrive before `deadline`.
     pub(crate) async fn describe(&self, stored: &StoredJob, deadline: Instant) -> Result<Job> {
         let mut job = self.runtime.state().describe(stored);
         let invalid = lineage::invalid_views(&self.runtime.state().jobs());
-        if let Some(view) = topics::selectors(&job.spec).find(|it| invalid.contains(*it)) {
+        if let Some(view) = topics::selectors(&job.spec).find(|topic| invalid.contains(*topic)) {
             job.status.error.get_or_insert(format!(
                 "its input is out of date; see `tailwater views status {view}`"
             ));
         }
         if self.kind.is_processor() {
-            let _ = timeout_at(
-                deadline,
-                self.runtime
-                    .processor_type(self.kind)
-                    .refresh(stored.id, &mut job),
-            )
-            .await;
+            let refreshing = self
+                .runtime
+                .processor_type(self.kind)
+                .refresh(stored.id, &mut job);
+            let _ = timeout_at(deadline, refreshing).await;
         }
+
         let names = topics::known(&job.spec, &job.status);
-        let may_read = access::may_read(&self.caller, &names).await?;
-        let snapshots = Box::pin(validation::snapshots(
-            &self.caller,
-            &stored.settings.spec,
-            Some(stored.id),
-        ));
-        if !may_read {
-            // These can quote records.
-            for message in [&mut job.status.error, &mut job.status.warning]
-                .into_iter()
-                .flatten()
-            {
+        if !access::may_read(&self.caller, &names).await? {
+            // Hide the error and the warning, which can quote records.
+            for message in job.status.error.iter_mut().chain(&mut job.status.warning) {
                 *message = format!("hidden, because you may not read topic {}", job.spec.topic);
             }
-        } else if job.status.omitted_partitions == 0
-            && let Ok(Ok(topics)) = timeout_at(deadline, snapshots).await
-        {
-            for topic in &topics {
-                let start = stored.definition.start_in(topic.id);
-                set_end_offsets(&mut job.status, &job.spec, topic, &start);
-            }
-            show_loss(&mut job.status);
-            if job.status.warning.is_none() {
-                job.status.warning = topics::unmatched_warning(&job.spec, &job.status);
-            }
+        } else if job.status.omitted_partitions == 0 {
+            self.update_end_offsets(stored, &mut job, deadline).await;
         }
-        if let omitted @ 1.. = job.status.omitted_partitions {
+
+        let omitted = job.status.omitted_partitions;
+        if omitted > 0 {
             let note = format!(
                 "the lag is what the job last saw, without {omitted} partitions that lagged least"
             );
-            let warnings = Vec::from_iter(job.status.warning.take().into_iter().chain([note]));
-            job.status.warning = Some(warnings.join("; "));
+            job.status.warning = Some(match job.status.warning.take() {
+                Some(warning) => format!("{warning}; {note}"),
+                None => note,
+            });
         }
         Ok(job)
+    }
+
+    /// Replaces the end offsets that a job has reported with current ones, if those arrive before `deadline`.
+    async fn update_end_offsets(&self, stored: &StoredJob, job: &mut Job, deadline: Instant) {
+        let loading = validation::snapshots(&self.caller, &stored.settings.spec, Some(stored.id));
+        let Ok(Ok(topics)) = timeout_at(deadline, Box::pin(loading)).await else {
+            return;
+        };
+        for topic in &topics {
+            let start = stored.definition.start_in(topic.id);
+            set_end_offsets(&mut job.status, &job.spec, topic, &start);
+        }
+
+        // A topic that was recreated has just added a loss.
+        show_loss(&mut job.status);
+        if job.status.warning.is_none() {
+            job.status.warning = topics::unmatched_warning(&job.spec, &job.status);
+        }
     }
 
     pub(crate) async fn respond(&self, name: &str) -> Result<Json<Job>> {
@@ -522,6 +569,7 @@ impl JobRequest {
             .map(Json)
     }
 
+    /// Appends a change to the jobs topic, and records it in the audit log.
     async fn write(&self, operation: &str, spec: &JobSpec, record: Record) -> Result<()> {
         self.runtime.log.append(&[record]).await?;
         self.runtime.changed.notify_one();
@@ -544,13 +592,17 @@ impl JobRequest {
                 .find(self.kind, name)
                 .filter(|current| current.id == job.id)
         };
+
+        // Edit the latest settings under the lock, so that concurrent requests on this instance keep each other's changes.
         let changing = self.runtime.changing.lock().await;
-        let mut settings =
-            Settings::clone(&current().ok_or_else(|| self.not_found(name))?.settings);
+        let latest = current().ok_or_else(|| self.not_found(name))?;
+        let mut settings = Settings::clone(&latest.settings);
         edit(&mut settings)?;
         self.write(operation, &settings.spec, settings.record(job.id))
             .await?;
         drop(changing);
+
+        // The job has no reported state until its instance has applied the new settings.
         let deadline = Instant::now() + 2 * STOP_TIMEOUT;
         while Instant::now() < deadline
             && current().is_some_and(|job| job.reported_state().is_none())

@@ -1,5 +1,7 @@
 //! The HTTP API of jobs, such as `/v1/sinks`, and of their lineage.
 
+use crate::state::Settings;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::body::Bytes;
@@ -20,18 +22,19 @@ type Result<T> = std::result::Result<T, JobError>;
 
 pub(crate) fn router(runtime: &Arc<JobRuntime>) -> Router {
     let lineage = Router::new().route("/v1/lineage/{topic}", get(topic_lineage));
-    JobKind::ALL.into_iter().fold(
-        lineage.with_state((Arc::clone(runtime), JobKind::View)),
-        |router, kind| {
-            let path = |rest: &str| format!("/v1/{}{rest}", kind.plural());
-            let routes = Router::new()
-                .route(&path(""), get(list).post(create))
-                .route(&path("/{name}"), get(status).put(alter).delete(delete))
-                .route(&path("/{name}/pause"), post(pause))
-                .route(&path("/{name}/resume"), post(resume));
-            router.merge(routes.with_state((Arc::clone(runtime), kind)))
-        },
-    )
+    // A `JobRequest` needs a kind, although lineage does not depend on it.
+    let mut router = lineage.with_state((Arc::clone(runtime), JobKind::View));
+
+    for kind in JobKind::ALL {
+        let path = |rest: &str| format!("/v1/{}{rest}", kind.plural());
+        let routes = Router::new()
+            .route(&path(""), get(list).post(create))
+            .route(&path("/{name}"), get(status).put(alter).delete(delete))
+            .route(&path("/{name}/pause"), post(pause))
+            .route(&path("/{name}/resume"), post(resume));
+        router = router.merge(routes.with_state((Arc::clone(runtime), kind)));
+    }
+    router
 }
 
 async fn topic_lineage(
@@ -47,6 +50,7 @@ async fn topic_lineage(
 async fn list(request: JobRequest) -> Result<Json<Vec<Job>>> {
     let stored = request.runtime.state().jobs();
     let deadline = Instant::now() + OFFSETS_TIMEOUT;
+
     let mut jobs = Vec::new();
     for job in &stored {
         if job.settings.spec.kind() == request.kind && access::may_see(&request.caller, job).await?
@@ -54,6 +58,7 @@ async fn list(request: JobRequest) -> Result<Json<Vec<Job>>> {
             jobs.push(request.describe(job, deadline).await?);
         }
     }
+
     jobs.sort_by(|left, right| left.spec.name.cmp(&right.spec.name));
     Ok(Json(jobs))
 }
@@ -69,6 +74,7 @@ async fn create(request: JobRequest, body: Bytes) -> Result<(StatusCode, Json<Jo
             "only a request to /connectors can set `connector`".to_owned(),
         ));
     }
+
     let name = spec.name.clone();
     Box::pin(request.create(spec)).await?;
     Ok((StatusCode::CREATED, request.respond(&name).await?))
@@ -79,18 +85,19 @@ async fn alter(request: JobRequest, Path(name): Path<String>, body: Bytes) -> Re
     let mut spec = request.parse_spec(&body)?;
     let old = &job.settings.spec;
     spec.connector.clone_from(&old.connector);
-    // A request for a snapshot changes no setting.
-    if let Some(connector) = old
-        .connector
-        .as_ref()
-        .filter(|_| old.settings() != spec.settings())
+
+    // A connector's job accepts only a request for a snapshot, which changes no setting.
+    if let Some(connector) = &old.connector
+        && old.settings() != spec.settings()
     {
         return Err(JobError::Invalid(format!(
             "{} {name} belongs to a connector: use `tailwater connectors alter {}`",
             request.kind, connector.name
         )));
     }
-    Box::pin(request.alter(&job, spec, old.connector.as_ref().map(|it| &it.config))).await?;
+
+    let based_on = old.connector.as_ref().map(|connector| &connector.config);
+    Box::pin(request.alter(&job, spec, based_on)).await?;
     request.respond(&name).await
 }
 
@@ -102,33 +109,33 @@ async fn pause(request: JobRequest, Path(name): Path<String>) -> Result<Json<Job
 async fn resume(request: JobRequest, Path(name): Path<String>, body: Bytes) -> Result<Json<Job>> {
     let job = request.controlled("resume", &name).await?;
     let spec = &job.settings.spec;
-    let mut skipped = None;
+
+    // With `skip_deleted`, record the topics' current offsets. The job then accepts the losses that have happened
+    // so far, and no later ones.
+    let mut skip_to = None;
+    let mut accepted_losses = BTreeMap::new();
     if !body.is_empty() && parse::<ResumeRequest>(&body)?.skip_deleted {
         let topics = Box::pin(validation::snapshots(&request.caller, spec, Some(job.id))).await?;
-        let accepted = topics.iter().map(|it| {
-            let time_ms = now_ms();
-            let end_offsets = it.end_offsets();
-            (
-                it.id,
-                AcceptedLoss {
-                    time_ms,
-                    end_offsets,
-                },
-            )
-        });
-        let starts = offsets_to_store(spec, &topics, StartPosition::Earliest);
-        skipped = Some((starts, accepted.collect()));
+        skip_to = Some(offsets_to_store(spec, &topics, StartPosition::Earliest));
+        for topic in &topics {
+            let accepted = AcceptedLoss {
+                time_ms: now_ms(),
+                end_offsets: topic.end_offsets(),
+            };
+            accepted_losses.insert(topic.id, accepted);
+        }
     }
-    request
-        .change("resume", &job, |settings| {
-            settings.set_target(TargetState::Running);
-            if let Some((starts, accepted)) = skipped {
-                (settings.skip_to, settings.skip_to_by_topic) = starts;
-                settings.accepted_losses = accepted;
-            }
-            Ok(())
-        })
-        .await?;
+
+    let edit = |settings: &mut Settings| {
+        settings.set_target(TargetState::Running);
+        if let Some(skip_to) = skip_to {
+            settings.skip_to = skip_to.of_only_topic;
+            settings.skip_to_by_topic = skip_to.by_topic;
+            settings.accepted_losses = accepted_losses;
+        }
+        Ok(())
+    };
+    request.change("resume", &job, edit).await?;
     request.respond(&name).await
 }
 

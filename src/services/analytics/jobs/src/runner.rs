@@ -1,4 +1,16 @@
-//! The task of one job, which opens sessions for each of its topics until the job fails or is stopped.
+//! The task of one job, which opens sessions for each of its topics until the job fails or is
+//! stopped.
+//!
+//! The scheduler holds a [`RunningJob`], which shares a [`Runner`] with the job's task. The task is
+//! a stack of loops:
+//!
+//! ```text
+//!   run_while_authorized   suspends a privileged job while its owner lacks the permission
+//!     run_topics           finds the job's topics, and runs the next loop for each
+//!       run_sessions       opens a session, or a processor's worker, again whenever it ends
+//! ```
+//!
+//! Each topic has its own state, and the job shows the worst one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,10 +44,12 @@ const AUTHORIZATION_INTERVAL: Duration = Duration::from_secs(5);
 const SESSIONS_MAX: usize = 100;
 /// Maximum size of the partitions in a stored status, which must fit in a record.
 const REPORTED_BYTES_MAX: usize = 900_000;
-/// The time between requests to the database of a capture that is not running, and between looks at its state.
+/// The time between requests to the database of a capture that is not running.
 const SOURCE_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// The time between checks whether a capture is running.
 const STATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Limits those requests, so that unreachable databases leave threads for the requests of users. Others wait in FIFO order.
+/// Limits the concurrent requests to such databases, so that unreachable ones leave threads for the requests of
+/// users. Further requests wait in FIFO order.
 static SOURCE_REFRESHES: Semaphore = Semaphore::const_new(8);
 /// Time allowed for the last commit of a job that is paused or changed.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -71,7 +85,8 @@ impl RunningJob {
                 ..status
             },
         };
-        let starts = status.state == JobState::Starting;
+        let should_run = status.state == JobState::Starting;
+
         let runner = Arc::new(Runner {
             runtime: Arc::clone(runtime),
             job,
@@ -85,14 +100,16 @@ impl RunningJob {
             is_stopping: watch::Sender::new(false),
             is_topic_deleted: AtomicBool::new(false),
         });
+
         let mut task = JoinSet::new();
-        if starts {
+        if should_run {
             task.spawn(Arc::clone(&runner).run());
         }
         let mut monitor = JoinSet::new();
         if runner.job.settings.spec.capture().is_some() {
             monitor.spawn(Arc::clone(&runner).monitor_source());
         }
+
         Self {
             runner,
             task,
@@ -113,6 +130,7 @@ impl RunningJob {
         &self.runner.job
     }
 
+    /// Returns the job's status in the form in which it is stored.
     pub(crate) fn report(&self) -> Report {
         let pending = lock(&self.runner.pending);
         let mut status = lock(&self.runner.status).clone();
@@ -144,14 +162,39 @@ impl RunningJob {
 
 /// Omits the partitions that lag least, if not all fit.
 fn limit_partitions(status: &mut JobStatus) {
-    let sizes = status
-        .partitions
-        .iter()
-        .filter_map(|it| Some(serde_json::to_vec(it).ok()?.len() + 1));
+    // Assume that each partition is as large as the largest, including the comma after it.
+    let json_bytes = |progress| Some(serde_json::to_vec(progress).ok()?.len() + 1);
+    let sizes = status.partitions.iter().filter_map(json_bytes);
     let count_max = REPORTED_BYTES_MAX / sizes.max().unwrap_or(1);
     if status.partitions.len() > count_max {
-        status.partitions.sort_by_key(|it| Reverse(it.lag()));
+        status
+            .partitions
+            .sort_by_key(|progress| Reverse(progress.lag()));
         status.omitted_partitions += status.partitions.drain(count_max..).len();
+    }
+}
+
+/// The state of a job's work on one topic.
+#[derive(Clone, Default)]
+struct TopicState {
+    state: JobState,
+    error: Option<String>,
+}
+
+impl TopicState {
+    const STARTING: Self = Self {
+        state: JobState::Starting,
+        error: None,
+    };
+
+    /// Returns a number that is higher for a worse state.
+    fn severity(&self) -> u8 {
+        match self.state {
+            JobState::Starting => 1,
+            JobState::Retrying => 2,
+            JobState::Failed => 3,
+            _ => 0,
+        }
     }
 }
 
@@ -163,10 +206,11 @@ pub(crate) struct Runner {
     /// Locked before `status`.
     pending: Mutex<PendingCommits>,
     pub(crate) is_topic_deleted: AtomicBool,
-    /// The state and the error of the work on each topic. The job's are those of the worst.
-    states: Mutex<BTreeMap<String, (JobState, Option<String>)>>,
+    /// The state of the work on each topic. The job's state is the worst of them.
+    states: Mutex<BTreeMap<String, TopicState>>,
     /// What the database of a capture has said since the job stopped running. Locked after `status`.
     stopped_source: Mutex<Option<SourceStatus>>,
+    /// Has a permit for each session that may be open.
     sessions: Semaphore,
     /// Whether the job has more topics than sessions, so that each session must end after a while.
     pub(crate) takes_turns: AtomicBool,
@@ -189,19 +233,22 @@ impl Runner {
             .await;
     }
 
-    /// Waits until the counts of a commit are stored. If the job has moved, this waits until the scheduler cancels it.
+    /// Waits until the scheduler has stored the counts of a commit in the jobs topic. If the job
+    /// has moved to another instance, this waits until the scheduler cancels the job.
     pub(crate) async fn prepare_commit(&self, id: CommitId, counts: RecordCounts) {
         loop {
+            // Subscribe before checking, so that no round of the scheduler is missed.
             let reported = self.runtime.reported.notified();
             lock(&self.pending).insert(id, counts);
             let stored = self
                 .runtime
                 .state()
                 .local_report(self.job.id)
-                .and_then(|it| it.pending.get(id));
+                .and_then(|report| report.pending.get(id));
             if stored == Some(counts) {
                 return;
             }
+
             self.runtime.changed.notify_one();
             reported.await;
         }
@@ -215,29 +262,30 @@ impl Runner {
     pub(crate) fn state_of(&self, topic: &str) -> JobState {
         lock(&self.states)
             .get(topic)
-            .map_or(JobState::Starting, |it| it.0)
+            .map_or(JobState::Starting, |topic| topic.state)
     }
 
+    /// Sets the state of the work on a topic, and derives the job's state from all topics.
     pub(crate) fn set_state(&self, topic: &str, state: JobState, error: Option<String>) {
         let mut states = lock(&self.states);
-        states.insert(topic.to_owned(), (state, error));
-        let order = [JobState::Starting, JobState::Retrying, JobState::Failed];
-        let worst = states
-            .values()
-            .max_by_key(|(state, _)| order.iter().position(|it| it == state));
-        let (state, error) = worst.cloned().unwrap_or_default();
+        states.insert(topic.to_owned(), TopicState { state, error });
+        let worst = states.values().max_by_key(|topic| topic.severity());
+        let TopicState { state, error } = worst.cloned().unwrap_or_default();
+
         let mut status = lock(&self.status);
-        if (status.state, &status.error) == (state, &error) {
+        if status.state == state && status.error == error {
             return;
         }
-        let spec = &self.job.settings.spec;
-        match &error {
-            // An error can have another text at each retry. The status has the latest.
-            _ if status.state == state => {}
-            Some(error) => {
-                tracing::warn!(kind = %spec.kind(), name = spec.name, %state, error, "job stopped")
+
+        // Log only changes of the state. An error can have another text at each retry, and the status has the latest.
+        if status.state != state {
+            let spec = &self.job.settings.spec;
+            match &error {
+                Some(error) => {
+                    tracing::warn!(kind = %spec.kind(), name = spec.name, %state, error, "job stopped")
+                }
+                None => tracing::info!(kind = %spec.kind(), name = spec.name, "job is running"),
             }
-            None => tracing::info!(kind = %spec.kind(), name = spec.name, "job is running"),
         }
         status.state = state;
         status.error = error;
@@ -252,6 +300,7 @@ impl Runner {
                 *lock(&self.stopped_source) = None;
                 continue;
             }
+
             let permit = SOURCE_REFRESHES.acquire().await;
             let mut job = self.runtime.state().describe(&self.job);
             job.status.clone_from(&lock(&self.status));
@@ -265,6 +314,7 @@ impl Runner {
         }
     }
 
+    /// Runs the job until it ends, or until [`STOP_TIMEOUT`] after it was asked to stop.
     async fn run(self: Arc<Self>) {
         tokio::select! {
             () = Box::pin(self.run_while_authorized()) => {}
@@ -273,13 +323,15 @@ impl Runner {
         self.runtime.changed.notify_one();
     }
 
-    /// Runs the job, but not while its owner lacks a necessary `Alter` on the cluster, which no request of the job would notice.
+    /// Runs the job, but suspends it while its owner lacks a necessary `Alter` on the cluster. No
+    /// Kafka request of the job needs that permission, so the broker would not stop the job.
     async fn run_while_authorized(self: &Arc<Self>) {
         let spec = &self.job.settings.spec;
         let mut login = None;
         if !needs_alter(&self.runtime, spec) {
             return self.run_topics().await;
         }
+
         while !self.is_stopping() {
             let error = match self.authorize(&mut login).await {
                 Err(error) => error,
@@ -291,6 +343,8 @@ impl Runner {
                     }
                 }
             };
+
+            // Show why the job is suspended, unless it has already failed for another reason.
             if lock(&self.status).state == JobState::Failed {
                 return;
             }
@@ -300,7 +354,8 @@ impl Runner {
         }
     }
 
-    /// Completes when the owner has lost `Alter` on the cluster. An unreachable broker revokes nothing.
+    /// Completes when the owner has lost `Alter` on the cluster. An unreachable broker does not
+    /// count as that.
     async fn revoked(&self, login: &mut Option<OwnerLogin>) -> JobError {
         loop {
             sleep(AUTHORIZATION_INTERVAL).await;
@@ -310,6 +365,8 @@ impl Runner {
         }
     }
 
+    /// Checks that the owner has `Alter` on the cluster. `login` is kept for the next call unless
+    /// this one fails.
     async fn authorize(&self, login: &mut Option<OwnerLogin>) -> Result<(), JobError> {
         let mut open = self.reuse_or_open(login.take()).await?;
         open.require_alter().await?;
@@ -320,22 +377,32 @@ impl Runner {
     async fn reuse_or_open(&self, login: Option<OwnerLogin>) -> Result<OwnerLogin, JobError> {
         let owner = &self.job.definition.owner;
         let spec = &self.job.settings.spec;
-        match login.filter(|it| crate::now_ms() < it.renew_at_ms) {
+        match login.filter(|login| crate::now_ms() < login.renew_at_ms) {
             Some(open) => Ok(open),
             None => Box::pin(OwnerLogin::open(&self.runtime, owner, spec)).await,
         }
     }
 
+    /// Runs the sessions of all the job's topics until the job stops.
     async fn run_topics(self: &Arc<Self>) {
         let spec = &self.job.settings.spec;
         if let Some(buffer) = spec.buffer_topic(self.job.id) {
-            lock(&self.states)
-                .extend([&spec.topic, &buffer].map(|it| (it.clone(), (JobState::Starting, None))));
+            // A worker fills the pipeline's buffer, and a session drains it.
+            for topic in [&spec.topic, &buffer] {
+                lock(&self.states).insert(topic.clone(), TopicState::STARTING);
+            }
             tokio::join!(self.run_sessions(&spec.topic), self.run_sessions(&buffer));
-            return;
-        } else if !spec.has_several_topics() || spec.kind().is_processor() {
-            return self.run_sessions(&spec.topic).await;
+        } else if spec.has_several_topics() && !spec.kind().is_processor() {
+            self.run_several_topics().await;
+        } else {
+            // The job has one topic, or one worker that reads all of them.
+            self.run_sessions(&spec.topic).await;
         }
+    }
+
+    /// Keeps looking for the topics that the job selects, and should_run a task for each.
+    async fn run_several_topics(self: &Arc<Self>) {
+        let spec = &self.job.settings.spec;
         let mut tasks = JoinSet::new();
         let mut running = BTreeSet::new();
         let mut login = None;
@@ -343,20 +410,19 @@ impl Runner {
             while let Some(Ok(name)) = tasks.try_join_next() {
                 running.remove(&name);
             }
+
             match Box::pin(self.find_topics(&mut login)).await {
                 Ok(mut names) => {
-                    // If a topic that the job has read is no longer selected, its session reports why.
+                    // Add the topics that the job has read before. If one is no longer selected, its session reports why.
                     names.extend(
                         topics::known(spec, &lock(&self.status))
                             .into_iter()
                             .map(str::to_owned),
                     );
-                    for name in names.into_iter().filter(|it| running.insert(it.clone())) {
-                        lock(&self.states).insert(name.clone(), (JobState::Starting, None));
-                        let runner = Arc::clone(self);
-                        tasks.spawn(async move {
-                            runner.run_sessions(&name).map(|()| name.clone()).await
-                        });
+                    for name in names {
+                        if running.insert(name.clone()) {
+                            self.spawn_sessions(&mut tasks, name);
+                        }
                     }
                     self.takes_turns
                         .store(running.len() > SESSIONS_MAX, Ordering::Relaxed);
@@ -366,7 +432,19 @@ impl Runner {
             }
             let _ = timeout(DISCOVERY_INTERVAL, self.stop_requested()).await;
         }
+
+        // Let the sessions make their last commits.
         while tasks.join_next().await.is_some() {}
+    }
+
+    /// Starts a task that runs a topic's sessions, and then returns the topic's name.
+    fn spawn_sessions(self: &Arc<Self>, tasks: &mut JoinSet<String>, topic: String) {
+        lock(&self.states).insert(topic.clone(), TopicState::STARTING);
+        let runner = Arc::clone(self);
+        tasks.spawn(async move {
+            runner.run_sessions(&topic).await;
+            topic
+        });
     }
 
     /// Returns the job's current topics. `login` is kept for the next call unless this one fails.
@@ -404,6 +482,8 @@ impl Runner {
         );
     }
 
+    /// Opens one session after another for a topic, until the job stops or the topic is gone. For a
+    /// processor, a run of its worker takes the place of a session.
     async fn run_sessions(&self, topic: &str) {
         let mut backoff = BACKOFF_MIN;
         let spec = &self.job.settings.spec;
@@ -413,6 +493,8 @@ impl Runner {
             if self.is_stopping() {
                 return;
             }
+
+            // Run one session. A panic fails only this job.
             let started = Instant::now();
             let session = Box::pin(async {
                 if is_worker {
@@ -428,6 +510,7 @@ impl Runner {
             };
             let outcome = AssertUnwindSafe(session).catch_unwind().await;
             drop(permit);
+
             match outcome.unwrap_or_else(panicked) {
                 Ok(()) => backoff = BACKOFF_MIN,
                 Err(JobError::NotFound(_))
@@ -435,7 +518,8 @@ impl Runner {
                 {
                     return self.forget(topic);
                 }
-                // A pipeline's output still gets the records that are in its buffer.
+                // Fail without stopping the whole job, so that a pipeline's output still gets the
+                // records in its buffer.
                 Err(error) if is_worker && error.is_permanent() => {
                     return self.set_state(
                         topic,
@@ -443,11 +527,13 @@ impl Runner {
                         Some(shorten(&error.to_string())),
                     );
                 }
-                // Probably the writer of another of the job's topics has added columns.
+                // Retry without showing an error at first. Probably the writer of another of the
+                // job's topics has added columns.
                 Err(JobError::Conflict(_))
                     if spec.has_several_topics() && backoff < BACKOFF_MAX => {}
                 Err(error) => self.report_error(topic, &error),
             }
+
             if started.elapsed() > BACKOFF_MAX {
                 backoff = BACKOFF_MIN;
             }

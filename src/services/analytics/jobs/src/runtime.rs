@@ -56,7 +56,7 @@ pub struct JobRuntime {
     pub(crate) config: JobsConfig,
     pub(crate) log: JobLog,
     pub(crate) metrics: JobMetrics,
-    /// Makes the scheduler run before its next tick.
+    /// Wakes the scheduler before its next tick.
     pub(crate) changed: Notify,
     /// Notified after each round of the scheduler, which stores the jobs' reports.
     pub(crate) reported: Notify,
@@ -77,6 +77,7 @@ impl JobRuntime {
             sasl: config.credentials.clone(),
             ..kafka.clone()
         };
+
         let runtime = Arc::new(Self {
             log: JobLog::new(own, known_brokers.clone(), config.jobs.clone()),
             metrics: JobMetrics::new(context),
@@ -88,6 +89,7 @@ impl JobRuntime {
             kafka,
             known_brokers,
         });
+
         let jobs = &runtime.config.jobs;
         jobs.runtime.get_or_init(|| Arc::downgrade(&runtime));
         if runtime.is_enabled() {
@@ -96,6 +98,7 @@ impl JobRuntime {
         runtime
     }
 
+    /// Makes `GET /ready` fail while the service's credentials cannot use the jobs topic.
     fn register_readiness(self: &Arc<Self>, context: &ServiceContext) {
         let weak = Arc::downgrade(self);
         context.set_readiness_check(move || {
@@ -124,10 +127,12 @@ impl JobRuntime {
         }
     }
 
+    /// Returns whether the broker requires SASL.
     pub(crate) fn authenticates(&self) -> bool {
         !self.config.sasl_mechanisms.is_empty()
     }
 
+    /// Returns whether the service can log in to store jobs.
     pub(crate) fn is_enabled(&self) -> bool {
         !self.authenticates() || self.config.credentials.is_some()
     }
@@ -137,12 +142,20 @@ impl JobRuntime {
     }
 
     pub(crate) fn job_type(&self, kind: JobKind) -> &dyn JobType {
-        let found = self.config.types.iter().find(|one| one.kind() == kind);
+        let found = self
+            .config
+            .types
+            .iter()
+            .find(|job_type| job_type.kind() == kind);
         found.expect("every kind of job has a type").as_ref()
     }
 
     pub(crate) fn processor_type(&self, kind: JobKind) -> &dyn ProcessorType {
-        let found = self.config.processors.iter().find(|one| one.kind() == kind);
+        let found = self
+            .config
+            .processors
+            .iter()
+            .find(|processor| processor.kind() == kind);
         found.expect("every kind of processor has a type").as_ref()
     }
 

@@ -1,4 +1,9 @@
 //! The loop that makes the jobs running in this process match the jobs topic.
+//!
+//! There is no leader. In each [round](Scheduler::round), every instance reads the topic, sends its
+//! heartbeat, and claims the jobs that it should take over. It then starts, restarts and cancels
+//! its own jobs, and stores their statuses. If two instances claim the same job, the later claim
+//! wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,10 +27,13 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Scheduler {
     runtime: Arc<JobRuntime>,
     running: BTreeMap<Uuid, RunningJob>,
-    /// The jobs whose local data was last kept. `None` until this instance has its directory.
+    /// The jobs whose local data the last cleanup kept. It is `None` until this instance has its
+    /// directory.
     retained: Option<BTreeSet<Uuid>>,
+    /// When a round last read the topic and wrote its heartbeat and claims.
     last_sync: Instant,
-    /// Since when the topic has been readable without a break. Nobody can send heartbeats while it is unavailable.
+    /// Since when the topic has been readable without a break. No instance can send heartbeats
+    /// while the topic is unavailable, so silence before this time does not count.
     watching_since: Instant,
 }
 
@@ -45,9 +53,11 @@ impl Scheduler {
         loop {
             let error = self.round().await.err().map(|error| error.to_string());
             self.runtime.reported.notify_waiters();
+
             // Short failures are normal while the broker starts or a leader changes.
             if self.last_sync.elapsed() >= SESSION_TIMEOUT && error.is_some() {
-                // Other instances may have taken the jobs, or a user may have paused them.
+                // Cancel all jobs. Other instances may have taken them, or a user may have paused
+                // them.
                 self.cancel_all_but(&[]).await;
                 if logged != error {
                     tracing::warn!(error, "cannot run jobs; retrying");
@@ -56,40 +66,46 @@ impl Scheduler {
             } else {
                 logged = None;
             }
+
             sleep(TICK_MIN).await;
             let _ = timeout(TICK_MAX, self.runtime.changed.notified()).await;
         }
     }
 
+    /// Reads the jobs topic, acts on it, and writes what this instance has to report.
     async fn round(&mut self) -> Result<(), JobError> {
         let runtime = Arc::clone(&self.runtime);
         runtime.log.sync().await?;
         if self.last_sync.elapsed() > SESSION_TIMEOUT / 2 {
             self.watching_since = Instant::now();
         }
-        // A cluster without jobs gets no heartbeats, no topic and no directory.
+
+        // Send the heartbeat and the claims. A cluster without jobs gets no heartbeats, no topic
+        // and no directory.
         if !runtime.state().jobs().is_empty() {
             let instance = runtime.instance_id().await?;
             self.write(self.membership_changes(instance)).await?;
             let claimable = runtime.state().claimable(instance);
-            self.write(
-                claimable
-                    .into_iter()
-                    .map(|job| Claim { instance }.record(job))
-                    .collect(),
-            )
-            .await?;
+            let claims = claimable
+                .into_iter()
+                .map(|job| Claim { instance }.record(job));
+            self.write(claims.collect()).await?;
         }
         self.last_sync = Instant::now();
-        let (assigned, mut records) = {
+
+        // Run exactly the jobs that are assigned to this instance.
+        let assigned;
+        let mut records;
+        {
             let state = runtime.state();
-            (
-                Vec::from_iter(state.jobs().into_iter().filter(|job| state.is_local(job))),
-                state.garbage(),
-            )
-        };
+            assigned = Vec::from_iter(state.jobs().into_iter().filter(|job| state.is_local(job)));
+            records = state.garbage();
+        }
         self.cancel_all_but(&assigned).await;
-        records.extend(assigned.iter().filter_map(|job| self.supervise(job)));
+        for job in &assigned {
+            records.extend(self.supervise(job));
+        }
+
         self.delete_unused_data().await;
         self.write(records).await
     }
@@ -105,76 +121,77 @@ impl Scheduler {
     /// Returns this instance's heartbeat if it is due, and tombstones for the instances that have stopped sending theirs.
     fn membership_changes(&self, instance: Uuid) -> Vec<Record> {
         let state = self.runtime.state();
-        let url = &self.runtime.config.url;
-        let is_silent = |heartbeat: &Heartbeat| {
-            heartbeat.seen.max(self.watching_since).elapsed() >= SESSION_TIMEOUT
-        };
-        let dead = state
-            .instances
-            .iter()
-            .filter(|(id, (_, heartbeat))| **id != instance && is_silent(heartbeat));
-        let mut records: Vec<_> = dead.map(|(id, _)| Heartbeat::tombstone(*id)).collect();
-        let own = state
-            .instances
-            .get(&instance)
-            .filter(|_| self.retained.is_some());
-        if own.is_none_or(|(_, last)| last.seen.elapsed() >= HEARTBEAT_INTERVAL) {
-            records.push(
-                Heartbeat {
-                    url: url.clone(),
-                    seen: Instant::now(),
-                }
-                .record(instance),
-            );
+        let mut records = Vec::new();
+        for (id, heartbeat) in &state.instances {
+            let silence = heartbeat.value.seen.max(self.watching_since).elapsed();
+            if *id != instance && silence >= SESSION_TIMEOUT {
+                records.push(Heartbeat::tombstone(*id));
+            }
+        }
+
+        // The first heartbeat is always due, because the stored one is from before a restart.
+        let is_first = self.retained.is_none();
+        let last = state.instances.get(&instance);
+        if is_first || last.is_none_or(|last| last.value.seen.elapsed() >= HEARTBEAT_INTERVAL) {
+            let heartbeat = Heartbeat {
+                url: self.runtime.config.url.clone(),
+                seen: Instant::now(),
+            };
+            records.push(heartbeat.record(instance));
         }
         records
     }
 
+    /// Cancels the running jobs that are not `assigned` under the same claim as when they started.
     async fn cancel_all_but(&mut self, assigned: &[StoredJob]) {
-        let lost = self.running.extract_if(.., |id, running| {
+        let is_assigned = |running: &StoredJob| {
             assigned
                 .iter()
-                .all(|job| (job.id, job.claim_offset) != (*id, running.job().claim_offset))
-        });
+                .any(|job| job.id == running.id && job.claim_offset == running.claim_offset)
+        };
+        let lost = self
+            .running
+            .extract_if(.., |_, running| !is_assigned(running.job()));
         for (_, running) in lost.collect::<Vec<_>>() {
             self.runtime.metrics.remove(&running.job().settings.spec);
             running.cancel().await;
         }
     }
 
-    /// Starts a job, or restarts it if its settings have changed. Returns its status if that is not stored yet.
+    /// Starts a job, or restarts it if its settings have changed. Returns the record of its status
+    /// if that is not stored yet.
     fn supervise(&mut self, job: &StoredJob) -> Option<Record> {
         let start =
             |status, pending| RunningJob::start(&self.runtime, job.clone(), status, pending);
         let running = self.running.entry(job.id).or_insert_with(|| {
-            start(
-                job.status(),
-                job.report
-                    .as_ref()
-                    .map(|it| it.pending.clone())
-                    .unwrap_or_default(),
-            )
+            let pending = job.report.as_ref().map(|report| report.pending.clone());
+            start(job.status(), pending.unwrap_or_default())
         });
+
+        // The old revision makes its last commit first, which can take several rounds.
         if running.job().revision != job.revision && running.stop() {
             let last = running.report();
             *running = start(last.status, last.pending);
         }
+
         let report = running.report();
         self.runtime.metrics.update(
             &job.settings.spec,
             &report.status,
             running.source().as_ref(),
         );
-        (job.has_fenced_report || job.report.as_deref() != Some(&report))
-            .then(|| report.record(job.id))
+        let is_stored = !job.has_fenced_report && job.report.as_deref() == Some(&report);
+        (!is_stored).then(|| report.record(job.id))
     }
 
+    /// Deletes the local data of jobs that have left this instance or whose topic was deleted.
     async fn delete_unused_data(&mut self) {
         let in_use = self
             .running
             .iter()
             .filter(|(_, running)| !running.is_topic_deleted());
         let in_use: BTreeSet<Uuid> = in_use.map(|(id, _)| *id).collect();
+
         let has_directory = self.runtime.state().local_instance.is_some();
         if has_directory && self.retained.as_ref() != Some(&in_use) {
             for job_type in &self.runtime.config.types {

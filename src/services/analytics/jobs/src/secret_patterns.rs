@@ -1,4 +1,7 @@
 //! The recognition of secrets in settings.
+//!
+//! These are heuristics. [`is_secret_key`] judges a property by its name, and [`embedded_secrets`]
+//! finds passwords and tokens inside values such as URLs.
 
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -26,11 +29,15 @@ pub static REFERENCE: LazyLock<Regex> = LazyLock::new(|| regex(r"^\$\{[^{}:]+:[^
 /// A secret inside a text. Each alternative captures it in one group.
 static EMBEDDED: LazyLock<Regex> = LazyLock::new(|| {
     let forms = [
-        // Digits before a semicolon are a port, as in SQL Server's URLs.
+        // A password in a URL: `://user:PASSWORD@`. Digits before a semicolon are a port, as in SQL Server's URLs.
         r"://(?:\$\{[^{}\s]*\}|[^\s/:;$]*):(\d*[^\s/;\d][^\s/]*|\d+)@",
+        // A private key in PEM.
         r"BEGIN [A-Z ]*PRIVATE KEY(?: BLOCK)?-----((?s).+?)(?:-----END|$)",
+        // Oracle's `user/PASSWORD@`.
         r"jdbc:oracle:[a-z]+:[^\s/@]+/(\S+)@",
+        // An `Authorization` header.
         r#"authorization["']?\s*[:=]\s*["']?(?:bearer |basic |token )?([^\s"',|]+)"#,
+        // The quoted, braced or bare value of a name that denotes a secret, as in `password=SECRET`.
         &format!(
             r#"(?:(?:{WORDS}|[?&](?:sig|key))(?: *= *|"\s*:\s*)|-(?:key|token): *)(?:"((?:[^"\\]|\\.)+)"|'([^']+)'|(\{{(?:[^}}]|\}}\}})+\}}|[^\s;&"']+))"#
         ),
@@ -46,7 +53,7 @@ static AMBIGUOUS: LazyLock<[Regex; 4]> = LazyLock::new(|| {
         r#"(?:cookie|authorization)["']?\s*[:=]\s*(.+)"#,
         &format!(r"[?&][a-z._-]*(?:{WORDS}|key)=([^&\n]+)|(?:{WORDS}) *= *([^;\n]+)"),
     ]
-    .map(|it| regex(&format!("(?i){it}")))
+    .map(|pattern| regex(&format!("(?i){pattern}")))
 });
 
 /// Returns whether a property's name suggests that its value is a secret.
@@ -55,12 +62,13 @@ pub fn is_secret_key(key: &str) -> bool {
     SECRET_KEY.is_match(key) && !DESCRIPTIVE_KEY.is_match(key)
 }
 
+/// Returns the position of the first captured group of each match, unless that is a reference to a config provider.
 fn find(pattern: &Regex, text: &str) -> impl Iterator<Item = Range<usize>> {
     pattern
         .captures_iter(text)
-        .filter_map(|it| it.iter().skip(1).flatten().next())
-        .filter(|it| !REFERENCE.is_match(it.as_str()))
-        .map(|it| it.range())
+        .filter_map(|groups| groups.iter().skip(1).flatten().next())
+        .filter(|secret| !REFERENCE.is_match(secret.as_str()))
+        .map(|secret| secret.range())
 }
 
 /// Returns the positions, which can overlap, of what may be secrets in URLs, connection strings, headers and JSON.
@@ -69,12 +77,13 @@ pub fn embedded_secrets(text: &str) -> Vec<Range<usize>> {
     AMBIGUOUS
         .iter()
         .chain([&*EMBEDDED])
-        .flat_map(|it| find(it, text))
+        .flat_map(|pattern| find(pattern, text))
         .collect()
 }
 
 /// Returns whether a setting is a URL with a credential, which must not be stored with a job.
 #[must_use]
 pub fn is_url_with_credential(text: &str) -> bool {
-    text.contains("://") && find(&EMBEDDED, text).any(|it| &text[it] != "{cursor}")
+    // `{cursor}` is a placeholder in the URL of a polling source.
+    text.contains("://") && find(&EMBEDDED, text).any(|secret| &text[secret] != "{cursor}")
 }

@@ -53,16 +53,20 @@ impl Secrets {
         let contains = |directory: &PathBuf| {
             directory
                 .canonicalize()
-                .is_ok_and(|it| path.starts_with(it))
+                .is_ok_and(|directory| path.starts_with(directory))
         };
-        // A secret can be a link to any file, so nothing is allowed if they cannot be listed.
+
+        // Returns whether `path` is in the directory of secrets, or is the target of one of its
+        // links. A secret can be a link to any file, so nothing is allowed if the secrets cannot be
+        // listed.
         let has_secret = |directory: &PathBuf| match directory.read_dir() {
             Ok(mut secrets) => {
                 contains(directory)
-                    || secrets.any(|it| it.ok().is_none_or(|it| contains(&it.path())))
+                    || secrets.any(|entry| entry.ok().is_none_or(|secret| contains(&secret.path())))
             }
             Err(error) => error.kind() != std::io::ErrorKind::NotFound,
         };
+
         self.source_directories.iter().any(contains) && !self.directory.iter().any(has_secret)
     }
 

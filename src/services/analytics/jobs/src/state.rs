@@ -1,7 +1,18 @@
 //! The records of the jobs topic, and the state that they add up to.
 //!
-//! A key is `TYPE/ID` and a value is JSON. The last record of a key wins, so compaction cannot change the state. The exception is
-//! a report from an instance that has lost the job: it is ignored, and the job's instance writes its own again.
+//! A key is `TYPE/ID` and a value is JSON:
+//!
+//! | Key | Value | Written by |
+//! |---|---|---|
+//! | `job/JOB_ID` | [`Definition`] | the request that creates the job |
+//! | `settings/JOB_ID` | [`Settings`] | each request that changes the job |
+//! | `claim/JOB_ID` | [`Claim`] | the instance that takes the job |
+//! | `status/JOB_ID` | [`Report`] | the instance that has the job |
+//! | `instance/INSTANCE_ID` | [`Heartbeat`] | each live instance |
+//!
+//! The last record of a key wins, so compaction cannot change the state. The exception is a
+//! *fenced* report, which is from an instance that has lost the job. It is ignored, and the job's
+//! current instance writes its own report again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,15 +53,17 @@ pub(crate) trait Entry: Serialize + DeserializeOwned {
     }
 }
 
-/// The immutable part of a job. Of two jobs with the same name or connector, the one with the lower offset exists.
+/// The immutable part of a job. If two jobs have the same name or connector, only the one with the
+/// lower offset exists.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Definition {
     /// The name of a principal of type `User`.
     pub(crate) owner: String,
-    /// The ID of the job's topic and where the job starts in it. Nil and empty if it has several.
+    /// The ID of the job's only topic, or nil if the job can have several.
     pub(crate) topic_id: Uuid,
+    /// Where the job starts in its only topic.
     pub(crate) start_offsets: Offsets,
-    /// Where a job with several topics starts in those that existed when it was created, by topic ID.
+    /// Where a job with several topics starts in the topics that existed when it was created, by topic ID.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) start_offsets_by_topic: BTreeMap<Uuid, Offsets>,
     /// The fingerprints at those offsets, by topic ID. They apply until the job's first commit.
@@ -72,11 +85,14 @@ impl Definition {
         topic_id == self.topic_id || self.start_offsets_by_topic.contains_key(&topic_id)
     }
 
-    /// Returns where the job starts in a topic. It reads one that was created later from offset 0.
+    /// Returns where the job starts in a topic. The offsets are empty for a topic that was created
+    /// later, which the job reads from offset 0.
     pub(crate) fn start_in(&self, topic_id: Uuid) -> Offsets {
-        let only = (topic_id == self.topic_id).then_some(&self.start_offsets);
-        let start = self.start_offsets_by_topic.get(&topic_id).or(only);
-        start.cloned().unwrap_or_default()
+        match self.start_offsets_by_topic.get(&topic_id) {
+            Some(start) => start.clone(),
+            None if topic_id == self.topic_id => self.start_offsets.clone(),
+            None => Offsets::new(),
+        }
     }
 
     /// Returns the fingerprints at [`Self::start_in`].
@@ -125,17 +141,26 @@ impl Settings {
         }
     }
 
-    /// Replaces the spec, unless its connector's properties are no longer those that it was `based_on`.
+    /// Replaces the spec. Fails if the connector's properties have changed since the new spec was
+    /// `based_on` them.
     pub(crate) fn set_spec(
         &mut self,
         mut spec: JobSpec,
         based_on: Option<&ConnectorConfig>,
     ) -> Result<(), JobError> {
-        if self.spec.connector.as_ref().map(|it| &it.config) != based_on {
+        if self
+            .spec
+            .connector
+            .as_ref()
+            .map(|connector| &connector.config)
+            != based_on
+        {
             return Err(JobError::Conflict(
                 "another request has just changed the connector; retry".to_owned(),
             ));
         }
+
+        // A change of the properties neither pauses nor resumes the connector.
         if let (Some(new), Some(old)) = (&mut spec.connector, &self.spec.connector) {
             new.target = old.target;
         }
@@ -161,7 +186,7 @@ pub(crate) struct Report {
     pub(crate) pending: PendingCommits,
 }
 
-/// A live instance. Another instance deletes the entry when it is no longer rewritten.
+/// A live instance. Another instance deletes the entry once it is no longer being rewritten.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Heartbeat {
     pub(crate) url: String,
@@ -190,8 +215,15 @@ impl Entry for Heartbeat {
     const TYPE: &'static str = "instance";
 }
 
-/// The entries of one type, with their offsets.
-type Entries<T> = BTreeMap<Uuid, (i64, Arc<T>)>;
+/// An entry, with the offset of its record.
+#[derive(Debug)]
+pub(crate) struct StoredEntry<T> {
+    offset: i64,
+    pub(crate) value: Arc<T>,
+}
+
+/// The entries of one type, by the ID of their job or instance.
+type Entries<T> = BTreeMap<Uuid, StoredEntry<T>>;
 
 /// Everything that is stored about one job.
 #[derive(Debug, Clone)]
@@ -227,10 +259,15 @@ impl StoredJob {
             .as_ref()
             .map(|report| report.status.clone())
             .unwrap_or_default();
-        let state = match self.reported_state() {
-            _ if self.settings.is_paused => JobState::Paused,
-            Some(state) if state == JobState::Failed || self.instance.is_some() => return status,
-            _ => JobState::Starting,
+
+        // A report stays valid while an instance runs the job with these settings, and a failure stays in any case.
+        let is_valid = |state| state == JobState::Failed || self.instance.is_some();
+        let state = if self.settings.is_paused {
+            JobState::Paused
+        } else if self.reported_state().is_some_and(is_valid) {
+            return status;
+        } else {
+            JobState::Starting
         };
         JobStatus {
             state,
@@ -243,6 +280,7 @@ impl StoredJob {
 /// The contents of the jobs topic up to an offset.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterState {
+    /// This instance's ID, once it has one.
     pub(crate) local_instance: Option<Uuid>,
     pub(crate) topic_id: Uuid,
     pub(crate) next_offset: i64,
@@ -253,7 +291,8 @@ pub(crate) struct ClusterState {
     reports: Entries<Report>,
     /// The jobs whose last report was ignored.
     fenced_reports: BTreeSet<Uuid>,
-    /// The keys whose last value this version cannot parse. Their jobs are left to other instances.
+    /// The IDs and types of the keys whose last value this version cannot parse. Their jobs are
+    /// left to other instances.
     unreadable: BTreeSet<(Uuid, String)>,
 }
 
@@ -267,14 +306,16 @@ impl ClusterState {
         };
     }
 
+    /// Applies the next record of the topic. A record with an unknown kind of key is ignored.
     pub(crate) fn apply(&mut self, record: &Record) {
         let key = String::from_utf8_lossy(record.key.as_deref().unwrap_or_default());
-        let Some((entry_type, Ok(id))) = key
-            .split_once('/')
-            .map(|(entry_type, id)| (entry_type, id.parse()))
-        else {
+        let Some((entry_type, id)) = key.split_once('/') else {
             return;
         };
+        let Ok(id) = id.parse() else {
+            return;
+        };
+
         let stored = match entry_type {
             Definition::TYPE => store(&mut self.definitions, id, record),
             Settings::TYPE => store(&mut self.settings, id, record),
@@ -283,6 +324,7 @@ impl ClusterState {
             Heartbeat::TYPE => store(&mut self.instances, id, record),
             _ => return,
         };
+
         self.unreadable.remove(&(id, entry_type.to_owned()));
         if let Err(error) = stored {
             tracing::warn!(%key, offset = record.offset, %error, "ignoring an unreadable record of the jobs topic");
@@ -290,16 +332,20 @@ impl ClusterState {
         }
     }
 
-    /// Stores a report, unless a later claim precedes it. An instance that was suspended can write one at any time.
+    /// Stores a report, unless the job was claimed again after the claim under which the report was
+    /// written. An instance that was suspended can write such a report at any time.
     fn store_report(&mut self, id: Uuid, record: &Record) -> serde_json::Result<()> {
         let previous = self.reports.remove(&id);
         self.fenced_reports.remove(&id);
         store(&mut self.reports, id, record)?;
-        if let Some(written_under) = self.reports.get(&id).and_then(|(_, it)| it.claim_offset)
-            && self
-                .claims
-                .get(&id)
-                .is_some_and(|(current, _)| written_under < *current)
+
+        let written_under = self
+            .reports
+            .get(&id)
+            .and_then(|report| report.value.claim_offset);
+        if let Some(written_under) = written_under
+            && let Some(claim) = self.claims.get(&id)
+            && written_under < claim.offset
             && let Some(previous) = previous
         {
             self.reports.insert(id, previous);
@@ -308,6 +354,7 @@ impl ClusterState {
         Ok(())
     }
 
+    /// Returns whether this version can parse a job's definition and settings.
     fn is_readable(&self, id: Uuid) -> bool {
         [Definition::TYPE, Settings::TYPE]
             .into_iter()
@@ -317,36 +364,49 @@ impl ClusterState {
     /// Returns the jobs, oldest first.
     pub(crate) fn jobs(&self) -> Vec<StoredJob> {
         let mut definitions: Vec<_> = self.definitions.iter().collect();
-        definitions.sort_by_key(|(_, (offset, _))| *offset);
+        definitions.sort_by_key(|(_, definition)| definition.offset);
+
         let mut names = BTreeSet::new();
         let mut connectors = BTreeSet::new();
         let mut jobs = Vec::new();
-        for (&id, (offset, definition)) in definitions {
-            let spec = &definition.initial.spec;
-            if !names.insert((spec.kind(), &spec.name))
-                || spec
-                    .connector
-                    .as_ref()
-                    .is_some_and(|it| !connectors.insert(&it.name))
-                || !self.is_readable(id)
+        for (&id, definition) in definitions {
+            // Leave out a job that has lost the race for its name, or for its connector's name.
+            let spec = &definition.value.initial.spec;
+            if !names.insert((spec.kind(), &spec.name)) {
+                continue;
+            }
+            if let Some(connector) = &spec.connector
+                && !connectors.insert(&connector.name)
             {
                 continue;
             }
-            let initial = || (*offset, Arc::clone(&definition.initial));
-            let (revision, settings) = self.settings.get(&id).cloned().unwrap_or_else(initial);
-            let claimant = self.claims.get(&id).map(|(_, claim)| claim.instance);
-            jobs.push(StoredJob {
-                id,
-                definition: Arc::clone(definition),
-                settings,
-                revision,
-                instance: claimant.filter(|instance| self.instances.contains_key(instance)),
-                claim_offset: self.claims.get(&id).map(|(offset, _)| *offset),
-                report: self.reports.get(&id).map(|(_, report)| Arc::clone(report)),
-                has_fenced_report: self.fenced_reports.contains(&id),
-            });
+
+            if self.is_readable(id) {
+                jobs.push(self.assemble(id, definition));
+            }
         }
         jobs
+    }
+
+    /// Collects the entries of one job.
+    fn assemble(&self, id: Uuid, definition: &StoredEntry<Definition>) -> StoredJob {
+        let changed = self.settings.get(&id);
+        let settings = changed.map_or(&definition.value.initial, |settings| &settings.value);
+        let claim = self.claims.get(&id);
+        let claimant = claim.map(|claim| claim.value.instance);
+        StoredJob {
+            id,
+            definition: Arc::clone(&definition.value),
+            settings: Arc::clone(settings),
+            revision: changed.map_or(definition.offset, |settings| settings.offset),
+            instance: claimant.filter(|instance| self.instances.contains_key(instance)),
+            claim_offset: claim.map(|claim| claim.offset),
+            report: self
+                .reports
+                .get(&id)
+                .map(|report| Arc::clone(&report.value)),
+            has_fenced_report: self.fenced_reports.contains(&id),
+        }
     }
 
     pub(crate) fn find(&self, kind: JobKind, name: &str) -> Option<StoredJob> {
@@ -357,16 +417,19 @@ impl ClusterState {
 
     /// Fails if the connector in `spec` has another job than `id`.
     pub(crate) fn check_connector(&self, id: Uuid, spec: &JobSpec) -> Result<(), JobError> {
-        let others = self.jobs().into_iter().filter(|job| job.id != id);
-        let mut names =
-            others.filter_map(|job| Some(job.settings.spec.connector.as_ref()?.name.clone()));
-        match &spec.connector {
-            Some(own) if names.any(|it| it == own.name) => Err(JobError::Conflict(format!(
-                "Connector {} already exists",
-                own.name
-            ))),
-            _ => Ok(()),
+        let Some(own) = &spec.connector else {
+            return Ok(());
+        };
+        for job in self.jobs() {
+            let connector = job.settings.spec.connector.as_ref();
+            if job.id != id && connector.is_some_and(|other| other.name == own.name) {
+                return Err(JobError::Conflict(format!(
+                    "Connector {} already exists",
+                    own.name
+                )));
+            }
         }
+        Ok(())
     }
 
     pub(crate) fn is_local(&self, job: &StoredJob) -> bool {
@@ -375,13 +438,20 @@ impl ClusterState {
 
     /// Returns the stored report of a job that this instance has. An instance that claims the job later will read it.
     pub(crate) fn local_report(&self, id: Uuid) -> Option<&Report> {
-        let is_local = Some(self.claims.get(&id)?.1.instance) == self.local_instance;
-        is_local.then_some(&*self.reports.get(&id)?.1)
+        let claimant = self.claims.get(&id)?.value.instance;
+        if self.local_instance != Some(claimant) {
+            return None;
+        }
+        Some(&self.reports.get(&id)?.value)
     }
 
+    /// Returns a job in the form that the API shows.
     pub(crate) fn describe(&self, job: &StoredJob) -> Job {
         let instance = job.instance.and_then(|id| self.instances.get(&id));
         let mut status = job.status();
+
+        // Add what a pipeline's worker has reported to the status of the session that drains the
+        // buffer.
         let (rejected, warning) = status.before_buffer.take().unwrap_or_default();
         status.records_rejected += rejected;
         status.warning = warning
@@ -389,11 +459,12 @@ impl ClusterState {
             .chain(status.warning)
             .reduce(|first, second| format!("{first}; {second}"));
         show_loss(&mut status);
+
         Job {
             id: job.id.to_string(),
             owner: format!("User:{}", job.definition.owner),
             spec: job.settings.spec.clone(),
-            instance: instance.map(|(_, heartbeat)| heartbeat.url.clone()),
+            instance: instance.map(|heartbeat| heartbeat.value.url.clone()),
             status,
         }
     }
@@ -411,6 +482,7 @@ impl ClusterState {
                 .map(T::tombstone)
                 .collect()
         }
+
         let existing: BTreeSet<Uuid> = self.jobs().iter().map(|job| job.id).collect();
         let is_gone = |id: &Uuid| !existing.contains(id) && self.is_readable(*id);
         [
@@ -422,16 +494,24 @@ impl ClusterState {
         .concat()
     }
 
-    /// Returns the jobs that `instance` should claim, so that the instances' job counts differ by at most one.
+    /// Returns the jobs that `instance` should claim, so that the instances' job counts differ by
+    /// at most one.
+    ///
+    /// Every instance computes the same plan from the same state, and claims only its own part of
+    /// it.
     pub(crate) fn claimable(&self, instance: Uuid) -> Vec<Uuid> {
         let mut jobs = self.jobs();
         let count = |id: Uuid| jobs.iter().filter(|job| job.instance == Some(id)).count();
         let instances = self.instances.keys();
         let mut loads: BTreeMap<Uuid, usize> = instances.map(|id| (*id, count(*id))).collect();
-        // Unassigned jobs first, and then sinks, because an index that moves has to be rebuilt.
+
+        // Place the unassigned jobs first. Then move sinks before indexes, because an index that
+        // moves has to be rebuilt.
         jobs.sort_by_key(|job| (job.instance.is_some(), job.settings.spec.kind()));
         let mut claimed = Vec::new();
         for job in jobs {
+            // Give the job to the instance with the fewest jobs, unless its own instance has at
+            // most one more.
             let Some((&target, &least)) = loads.iter().min_by_key(|(_, load)| **load) else {
                 break;
             };
@@ -441,16 +521,26 @@ impl ClusterState {
                 None => {}
             }
             loads.insert(target, least + 1);
-            claimed.extend((target == instance).then_some(job.id));
+            if target == instance {
+                claimed.push(job.id);
+            }
         }
         claimed
     }
 }
 
+/// Replaces or deletes an entry. If the record's value cannot be parsed, the entry is deleted too.
 fn store<T: Entry>(entries: &mut Entries<T>, id: Uuid, record: &Record) -> serde_json::Result<()> {
     entries.remove(&id);
     if let Some(value) = &record.value {
-        entries.insert(id, (record.offset, serde_json::from_slice(value)?));
+        let value = serde_json::from_slice(value)?;
+        entries.insert(
+            id,
+            StoredEntry {
+                offset: record.offset,
+                value,
+            },
+        );
     }
     Ok(())
 }
@@ -506,8 +596,9 @@ mod tests {
             .map(|id| (*id, state.claimable(*id)))
             .collect();
         for &(instance, ref jobs) in &claims {
-            jobs.iter()
-                .for_each(|job| append(state, Claim { instance }.record(*job)));
+            for job in jobs.iter() {
+                append(state, Claim { instance }.record(*job));
+            }
         }
         claims.iter().map(|(_, jobs)| jobs.len()).collect()
     }

@@ -1,7 +1,18 @@
 //! Reading several partitions in the order of their timestamps.
 //!
-//! A key moves when partitions are added. A table keeps nothing of a deleted row, so a sink that committed the delete before it
-//! read the key's older records must search the topic for that delete.
+//! A key moves to another partition when partitions are added. A table keeps nothing of a deleted
+//! row, so a sink that commits a delete before it has read the key's older records must later
+//! search the topic for that delete. Reading in time order avoids this.
+//!
+//! [`TimeOrder`] buffers records of every partition, and releases them in *rounds*. A round ends at
+//! the *horizon*: the earliest time up to which some partition is buffered while it has more
+//! records. With these timestamps, the horizon is 4:
+//!
+//! ```text
+//!   partition 0:  1 3 4 | (more in the log)
+//!   partition 1:  2     | 6 7 (more in the log)
+//!   partition 2:  1     |     (at its end, so it holds up no other)
+//! ```
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -10,7 +21,8 @@ use tailwater_source::{Offsets, Record, RecordChunk, SourceError, TopicReader};
 
 use crate::Outputs;
 
-/// The size of the waiting records, besides one of each partition. Those beyond a partition's share are fetched again later.
+/// The most bytes of buffered records, besides one record of each partition. Records beyond a
+/// partition's share are fetched again later.
 const BUFFER_BYTES_MAX: usize = 64 << 20;
 /// The records of one round, unless a partition's share would be below the minimum.
 const ROUND_RECORDS_MAX: usize = 8192;
@@ -23,10 +35,12 @@ struct Buffer {
     next_offset: i64,
 }
 
-/// A reader of rounds: chunks that have no later record than any that is left, if timestamps ascend within each partition.
+/// A reader of rounds. If timestamps ascend within each partition, no record of a round is later
+/// than a record that is left.
 #[derive(Default)]
 pub(crate) struct TimeOrder {
-    /// The last stable offsets at one time. Nothing beyond them is read, so a partition that has reached its own holds up no other.
+    /// The last stable offsets at one time. Nothing beyond them is read, so a partition that has
+    /// reached its end holds up no other.
     ends: Offsets,
     buffers: BTreeMap<i32, Buffer>,
 }
@@ -39,41 +53,69 @@ impl TimeOrder {
         positions: &Offsets,
         wait: Duration,
     ) -> Result<Vec<RecordChunk>, SourceError> {
-        if self.ends.len() != positions.len() || self.ends == *positions {
+        // Get new end offsets when the old ones are reached, or are for other partitions.
+        if !self.has_work(positions) {
             self.ends = reader.refresh().await?.end_offsets();
-            // The caller has yet to find a new partition, or there are no records.
-            if self.ends.len() != positions.len() || self.ends == *positions {
+            // Either the caller has yet to find a new partition, or there are no records.
+            if !self.has_work(positions) {
                 tokio::time::sleep(wait).await;
                 return Ok(Vec::new());
             }
         }
-        if positions.iter().any(|it| self.needs_fetch(it)) {
-            for (partition, position) in positions {
-                let end = match self.ends.get(partition) {
-                    _ if !self.needs_fetch((partition, position)) => 0,
-                    Some(end) if position < end => *end,
-                    // The fetch finds out whether the log was truncated.
-                    _ => i64::MAX,
-                };
-                reader.assign(*partition, *position..end);
-            }
-            let chunks = reader.poll_all(wait).await?;
-            if chunks.is_empty() {
-                self.ends.clear();
-            }
-            self.keep(chunks, BUFFER_BYTES_MAX / positions.len());
+
+        if self.has_empty_buffer(positions) {
+            self.fetch(reader, positions, wait).await?;
         }
-        Ok(if positions.iter().any(|it| self.needs_fetch(it)) {
-            Vec::new()
-        } else {
-            self.take_round()
-        })
+        // Without records of every unfinished partition, the horizon is unknown.
+        if self.has_empty_buffer(positions) {
+            return Ok(Vec::new());
+        }
+        Ok(self.take_round())
     }
 
-    fn needs_fetch(&self, (partition, position): (&i32, &i64)) -> bool {
-        self.ends.get(partition) != Some(position) && !self.buffers.contains_key(partition)
+    /// Returns whether the end offsets are for the same partitions as `positions`, and have not been reached.
+    fn has_work(&self, positions: &Offsets) -> bool {
+        self.ends.len() == positions.len() && self.ends != *positions
     }
 
+    fn has_empty_buffer(&self, positions: &Offsets) -> bool {
+        positions
+            .iter()
+            .any(|(partition, position)| self.needs_fetch(*partition, *position))
+    }
+
+    /// Fetches once from the unfinished partitions that have nothing buffered.
+    async fn fetch(
+        &mut self,
+        reader: &mut TopicReader,
+        positions: &Offsets,
+        wait: Duration,
+    ) -> Result<(), SourceError> {
+        for (&partition, &position) in positions {
+            let end = match self.ends.get(&partition) {
+                // An empty range unassigns the partition.
+                _ if !self.needs_fetch(partition, position) => 0,
+                Some(&end) if position < end => end,
+                // The position is past the end. The fetch finds out whether the log was truncated.
+                _ => i64::MAX,
+            };
+            reader.assign(partition, position..end);
+        }
+
+        let chunks = reader.poll_all(wait).await?;
+        if chunks.is_empty() {
+            // Make the next poll request new end offsets.
+            self.ends.clear();
+        }
+        self.keep(chunks, BUFFER_BYTES_MAX / positions.len());
+        Ok(())
+    }
+
+    fn needs_fetch(&self, partition: i32, position: i64) -> bool {
+        self.ends.get(&partition) != Some(&position) && !self.buffers.contains_key(&partition)
+    }
+
+    /// Buffers fetched records, until a partition exceeds `share_bytes`.
     fn keep(&mut self, chunks: Vec<RecordChunk>, share_bytes: usize) {
         let mut sizes = BTreeMap::<i32, usize>::new();
         for chunk in chunks {
@@ -82,6 +124,7 @@ impl TimeOrder {
             if *bytes > share_bytes {
                 continue;
             }
+
             let mut records = chunk.records.into_iter();
             while *bytes <= share_bytes
                 && let Some(record) = records.next()
@@ -89,44 +132,49 @@ impl TimeOrder {
                 *bytes += Outputs::size_bytes(&record);
                 buffer.records.push_back(tailwater_source::detach(record));
             }
-            buffer.next_offset = records.next().map_or(chunk.next_offset, |it| it.offset);
+            buffer.next_offset = records
+                .next()
+                .map_or(chunk.next_offset, |record| record.offset);
         }
     }
 
+    /// Removes and returns the buffered records up to the horizon, but at most a share of each partition.
     fn take_round(&mut self) -> Vec<RecordChunk> {
         let share = SHARE_RECORDS_MIN.max(ROUND_RECORDS_MAX / self.buffers.len().max(1));
-        let unfinished = self.buffers.iter().filter(|(partition, it)| {
-            it.records.len() > share || self.ends.get(partition) != Some(&it.next_offset)
-        });
-        // The partition that sets it contributes its whole share, so each round makes progress.
-        let horizon = unfinished
-            .map(|(_, it)| {
-                it.records
+
+        // The partition that sets the horizon contributes its whole share, so each round makes progress.
+        let mut horizon_ms = i64::MAX;
+        for (partition, buffer) in &self.buffers {
+            let has_more = buffer.records.len() > share
+                || self.ends.get(partition) != Some(&buffer.next_offset);
+            if has_more {
+                let timestamps = buffer
+                    .records
                     .iter()
                     .take(share)
-                    .map(|it| it.timestamp)
-                    .fold(i64::MIN, i64::max)
-            })
-            .fold(i64::MAX, i64::min);
+                    .map(|record| record.timestamp);
+                horizon_ms = horizon_ms.min(timestamps.max().unwrap_or(i64::MIN));
+            }
+        }
+
         let mut round = Vec::new();
-        self.buffers.retain(|&partition, buffer| {
-            let count = buffer
-                .records
-                .iter()
-                .take(share)
-                .take_while(|it| it.timestamp <= horizon)
+        for (&partition, buffer) in &mut self.buffers {
+            let candidates = buffer.records.iter().take(share);
+            let count = candidates
+                .take_while(|record| record.timestamp <= horizon_ms)
                 .count();
             let records = buffer.records.drain(..count).collect();
+            let next_offset = buffer
+                .records
+                .front()
+                .map_or(buffer.next_offset, |record| record.offset);
             round.push(RecordChunk {
                 partition,
                 records,
-                next_offset: buffer
-                    .records
-                    .front()
-                    .map_or(buffer.next_offset, |it| it.offset),
+                next_offset,
             });
-            !buffer.records.is_empty()
-        });
+        }
+        self.buffers.retain(|_, buffer| !buffer.records.is_empty());
         round
     }
 }

@@ -8,16 +8,17 @@ use tailwater_security::Operation;
 
 use crate::JobError;
 
-/// Returns the names and patterns in a job's `topic`.
+/// Returns the names and patterns in a job's `topic`. There are none if the job reads an external system.
 pub(crate) fn selectors(spec: &JobSpec) -> impl Iterator<Item = &str> {
-    spec.topic
-        .split(',')
+    let reads_topics = match spec.kind() {
+        JobKind::Cdc => false,
+        JobKind::Pipeline => !spec.topic.is_empty(),
+        _ => true,
+    };
+    let list = reads_topics.then_some(&spec.topic);
+    list.into_iter()
+        .flat_map(|list| list.split(','))
         .map(str::trim)
-        .filter(|_| match spec.kind() {
-            JobKind::Cdc => false,
-            JobKind::Pipeline => !spec.topic.is_empty(),
-            _ => true,
-        })
 }
 
 /// Returns the topics that a job names, and the existing ones that its patterns match and the client may read. A pattern
@@ -26,23 +27,28 @@ pub(crate) async fn resolve(
     client: &mut Client<Tokio>,
     spec: &JobSpec,
 ) -> Result<BTreeSet<String>, JobError> {
-    let (patterns, named): (Vec<_>, Vec<_>) = selectors(spec).partition(|it| it.contains('*'));
+    let (patterns, named): (Vec<_>, Vec<_>) =
+        selectors(spec).partition(|selector| selector.contains('*'));
     let mut topics: BTreeSet<String> = named.into_iter().map(str::to_owned).collect();
-    if !patterns.is_empty() {
-        let cluster = Box::pin(client.describe(None)).await?;
-        let is_selected = |name: &&str| {
-            !name.starts_with('_')
-                && spec.dead_letter_topic.as_deref() != Some(name)
-                && patterns.iter().any(|pattern| matches(pattern, name))
-        };
-        let names = cluster.topics.keys().map(|name| &**name);
-        let names: Vec<&str> = names.filter(is_selected).collect();
-        if !names.is_empty() {
-            let allowed = Box::pin(client.topic_operations(&names)).await?;
-            let readable = allowed
-                .into_iter()
-                .filter(|it| it.1.contains(&Operation::Read));
-            topics.extend(readable.map(|(name, _)| name.to_string()));
+    if patterns.is_empty() {
+        return Ok(topics);
+    }
+
+    let cluster = Box::pin(client.describe(None)).await?;
+    let is_selected = |name: &&str| {
+        !name.starts_with('_')
+            && spec.dead_letter_topic.as_deref() != Some(name)
+            && patterns.iter().any(|pattern| matches(pattern, name))
+    };
+    let existing = cluster.topics.keys().map(|name| &**name);
+    let matched: Vec<&str> = existing.filter(is_selected).collect();
+    if matched.is_empty() {
+        return Ok(topics);
+    }
+
+    for (name, operations) in Box::pin(client.topic_operations(&matched)).await? {
+        if operations.contains(&Operation::Read) {
+            topics.insert(name.to_string());
         }
     }
     Ok(topics)
@@ -50,24 +56,25 @@ pub(crate) async fn resolve(
 
 /// Returns whether a job names a topic, and does not only match it with a pattern.
 pub(crate) fn is_named(spec: &JobSpec, topic: &str) -> bool {
-    selectors(spec).any(|it| it == topic)
+    selectors(spec).any(|selector| selector == topic)
 }
 
 /// Returns the topics that a job names, and those for which it has reported progress, except its buffer.
 pub(crate) fn known<'a>(spec: &'a JobSpec, status: &'a JobStatus) -> Vec<&'a str> {
-    let named = selectors(spec).filter(|it| !it.contains('*'));
+    let named = selectors(spec).filter(|selector| !selector.contains('*'));
     let matched = status
         .partitions
         .iter()
-        .filter_map(|it| it.topic.as_deref())
-        .filter(|it| !it.starts_with(STATE_TOPIC_PREFIX));
+        .filter_map(|progress| progress.topic.as_deref())
+        .filter(|topic| !topic.starts_with(STATE_TOPIC_PREFIX));
     Vec::from_iter(BTreeSet::from_iter(named.chain(matched)))
 }
 
 /// Returns a warning if a pattern matches none of the job's topics.
 pub(crate) fn unmatched_warning(spec: &JobSpec, status: &JobStatus) -> Option<String> {
     let names = known(spec, status);
-    let unmatched = selectors(spec).find(|it| !names.iter().any(|name| matches(it, name)))?;
+    let unmatched =
+        selectors(spec).find(|selector| !names.iter().any(|name| matches(selector, name)))?;
     Some(format!(
         "no topic matches {unmatched} yet; this is not a regular expression, and * is the only wildcard"
     ))
@@ -79,11 +86,20 @@ pub fn matches(pattern: &str, name: &str) -> bool {
     let Some((head, last)) = pattern.rsplit_once('*') else {
         return pattern == name;
     };
+
+    // The text before the first `*` is a prefix. Each later part takes its first occurrence, which leaves the most
+    // for the parts after it.
     let mut parts = head.split('*');
-    let rest = name.strip_prefix(parts.next().unwrap_or_default());
-    let rest =
-        rest.and_then(|rest| parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1)));
-    rest.is_some_and(|rest| rest.ends_with(last))
+    let Some(mut rest) = name.strip_prefix(parts.next().unwrap_or_default()) else {
+        return false;
+    };
+    for part in parts {
+        let Some((_, after)) = rest.split_once(part) else {
+            return false;
+        };
+        rest = after;
+    }
+    rest.ends_with(last)
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! The checks of a new or changed job, so that its creator sees mistakes at once.
 
+use std::collections::BTreeSet;
+
 use tailwater_analytics_api::{ErrorPolicy, JOBS_TOPIC, JobKind, JobSpec, STATE_TOPIC_PREFIX};
 use tailwater_client::{Client, ErrorCode, NewTopic, Tokio};
 use tailwater_security::Operation;
@@ -13,6 +15,8 @@ use crate::processing::provision;
 use crate::{JobError, JobRuntime, topics};
 
 const NAME_BYTES_MAX: usize = 100;
+/// Kafka's limit on the length of a topic's name.
+const TOPIC_NAME_BYTES_MAX: usize = 249;
 /// Maximum inputs of a processor, and maximum topics that it writes to.
 const TOPICS_MAX: usize = 32;
 const CAPTURED_TABLES_MAX: usize = 256;
@@ -40,63 +44,92 @@ pub(crate) fn check_name(what: &str, name: &str) -> Result<(), JobError> {
 /// Checks the settings that need no request.
 pub(crate) fn check_spec(runtime: &JobRuntime, spec: &JobSpec) -> Result<(), JobError> {
     check_name(&spec.kind().to_string(), &spec.name)?;
-    let written = spec.written_topics();
-    let is_internal = |topic: &String| {
-        [JOBS_TOPIC, "_schemas", "_tailwater_mqtt"].contains(&topic.as_str())
-            || topic.starts_with("__")
-            || topic.starts_with(STATE_TOPIC_PREFIX)
-    };
+
     let topics_max = if spec.kind() == JobKind::Cdc {
         CAPTURED_TABLES_MAX
     } else {
         TOPICS_MAX
     };
-    if spec.kind().is_processor() && written.len().max(topics::selectors(spec).count()) > topics_max
-    {
+    let topic_count = spec
+        .written_topics()
+        .len()
+        .max(topics::selectors(spec).count());
+    if spec.kind().is_processor() && topic_count > topics_max {
         return Err(JobError::Invalid(format!(
             "a {} can read {topics_max} topics or tables, and write to as many topics",
             spec.kind()
         )));
     }
-    let reason = match (
-        spec.on_error == ErrorPolicy::DeadLetter,
-        &spec.dead_letter_topic,
-    ) {
-        (true, None) => "the error policy dead-letter needs a dead-letter topic",
-        (false, Some(_)) => "a dead-letter topic needs the error policy dead-letter",
-        (_, Some(topic)) if topics::selectors(spec).any(|it| it == topic) => {
-            "the dead-letter topic must differ from the job's topic"
+
+    match find_mistake(runtime, spec) {
+        Some(reason) => Err(JobError::Invalid(reason.to_owned())),
+        None => Ok(()),
+    }
+}
+
+/// Returns the first rule that a job's settings break.
+fn find_mistake(runtime: &JobRuntime, spec: &JobSpec) -> Option<&'static str> {
+    let is_processor = spec.kind().is_processor();
+    let sends_dead_letters = spec.on_error == ErrorPolicy::DeadLetter;
+    match &spec.dead_letter_topic {
+        None if sends_dead_letters => {
+            return Some("the error policy dead-letter needs a dead-letter topic");
         }
-        _ if spec.kind().is_processor()
-            && (spec.name.contains("..") || spec.name.ends_with('.')) =>
-        {
-            "the name must neither contain '..' nor end with '.'"
+        Some(_) if !sends_dead_letters => {
+            return Some("a dead-letter topic needs the error policy dead-letter");
         }
-        _ if !written
-            .iter()
-            .all(|it| (1..250).contains(&it.len()) && it.bytes().all(is_legal)) =>
-        {
-            "the name of an output or a dead-letter topic must have 1 to 249 letters, digits, '.', '_' and '-'"
+        Some(topic) if topics::is_named(spec, topic) => {
+            return Some("the dead-letter topic must differ from the job's topic");
         }
-        _ if written.iter().any(is_internal) => {
-            "an output or a dead-letter topic must not be an internal topic"
-        }
-        _ if (0..written.len()).any(|it| written[..it].contains(&written[it])) => {
-            "the topics for results, late records and dead letters must all differ"
-        }
-        _ if spec.has_several_topics() && spec.kind() == JobKind::Index => {
-            "only a sink can have several topics or a pattern"
-        }
-        _ if spec.topic.contains('*') && spec.kind().is_processor() => {
-            "only a sink can have a pattern"
-        }
-        _ if topics::selectors(spec).any(str::is_empty) => "the name of a topic is empty",
-        _ if spec.credentials_secret.is_some() && !runtime.authenticates() => {
-            "the job cannot use credentials, because the service's Kafka listener has no SASL"
-        }
-        _ => return Ok(()),
-    };
-    Err(JobError::Invalid(reason.to_owned()))
+        _ => {}
+    }
+
+    // In the name of a processor's state topic, `..` follows the job's name.
+    if is_processor && (spec.name.contains("..") || spec.name.ends_with('.')) {
+        return Some("the name must neither contain '..' nor end with '.'");
+    }
+
+    // Check the topics that the job writes to.
+    let written = spec.written_topics();
+    if !written.iter().all(|topic| is_valid_topic_name(topic)) {
+        return Some(
+            "the name of an output or a dead-letter topic must have 1 to 249 letters, digits, '.', '_' and '-'",
+        );
+    }
+    if written.iter().any(|topic| is_internal(topic)) {
+        return Some("an output or a dead-letter topic must not be an internal topic");
+    }
+    if BTreeSet::from_iter(&written).len() < written.len() {
+        return Some("the topics for results, late records and dead letters must all differ");
+    }
+
+    // Check the topics that the job reads.
+    if spec.has_several_topics() && spec.kind() == JobKind::Index {
+        return Some("only a sink can have several topics or a pattern");
+    }
+    if spec.topic.contains('*') && is_processor {
+        return Some("only a sink can have a pattern");
+    }
+    if topics::selectors(spec).any(str::is_empty) {
+        return Some("the name of a topic is empty");
+    }
+
+    if spec.credentials_secret.is_some() && !runtime.authenticates() {
+        return Some(
+            "the job cannot use credentials, because the service's Kafka listener has no SASL",
+        );
+    }
+    None
+}
+
+fn is_valid_topic_name(topic: &str) -> bool {
+    (1..=TOPIC_NAME_BYTES_MAX).contains(&topic.len()) && topic.bytes().all(is_legal)
+}
+
+fn is_internal(topic: &str) -> bool {
+    [JOBS_TOPIC, "_schemas", "_tailwater_mqtt"].contains(&topic)
+        || topic.starts_with("__")
+        || topic.starts_with(STATE_TOPIC_PREFIX)
 }
 
 /// Checks that a job can run as its user, and creates its dead-letter topic and its outputs. Returns the source topics, and a
@@ -113,40 +146,33 @@ pub(crate) async fn prepare(
     if !is_processor {
         runtime.job_type(spec.kind()).validate(spec, caller).await?;
     }
+
+    // Check the permissions with the job's own login. Topics are created with the caller's.
     let mut login = Box::pin(OwnerLogin::open(runtime, owner, spec)).await?;
     if needs_alter(runtime, spec) {
         login.require_alter().await?;
     }
-    for topic in topics::selectors(spec).filter(|it| !it.contains('*')) {
+    for topic in topics::selectors(spec).filter(|selector| !selector.contains('*')) {
         require(&mut login.client, topic, &[Operation::Read]).await?;
     }
     if is_processor {
-        Box::pin(provision::check(
-            &mut login,
-            id,
-            spec,
-            runtime.config.limits,
-        ))
-        .await?;
-        Box::pin(provision::create_outputs(
-            &mut *caller.client().await?,
-            spec,
-            &topics,
-        ))
-        .await?;
+        let limits = runtime.config.limits;
+        Box::pin(provision::check(&mut login, id, spec, limits)).await?;
+        let mut client = caller.client().await?;
+        Box::pin(provision::create_outputs(&mut client, spec, &topics)).await?;
     }
+
     if let Some(dead_letter_topic) = &spec.dead_letter_topic {
-        if !is_processor || spec.buffer_topic(id).is_some() {
-            require(
-                &mut login.client,
-                dead_letter_topic,
-                &[Operation::Read, Operation::Write],
-            )
-            .await?;
+        // A session reads its dead letters back, and sends them under a transactional ID of their own. A worker does neither.
+        let has_session = !is_processor || spec.buffer_topic(id).is_some();
+        if has_session {
+            let needed = [Operation::Read, Operation::Write];
+            require(&mut login.client, dead_letter_topic, &needed).await?;
             start_producer(&login.kafka, dead_letter_topic, id).await?;
         }
+        let mut client = caller.client().await?;
         Box::pin(create_dead_letter_topic(
-            &mut *caller.client().await?,
+            &mut client,
             dead_letter_topic,
             &topics,
         ))
@@ -167,8 +193,9 @@ pub(crate) async fn snapshots(
     for name in names {
         snapshots.push(TopicSnapshot::load(&mut client, &name).await?);
     }
-    if let Some(name) = id.and_then(|it| spec.buffer_topic(it)) {
-        // Not everybody who may see a pipeline may describe its buffer.
+
+    if let Some(name) = id.and_then(|id| spec.buffer_topic(id)) {
+        // Ignore a failure, because not everybody who may see a pipeline may describe its buffer.
         snapshots.extend(TopicSnapshot::load(&mut client, &name).await);
     }
     Ok(snapshots)
@@ -184,6 +211,7 @@ pub async fn is_encrypted(client: &mut Client<Tokio>, topic: &str) -> Result<boo
     Ok(values.get(topic).is_some_and(|value| value == "true"))
 }
 
+/// Fails unless the client's user may do all `needed` operations on a topic.
 pub(crate) async fn require(
     client: &mut Client<Tokio>,
     topic: &str,
@@ -212,7 +240,7 @@ async fn check_not_compacted(client: &mut Client<Tokio>, name: &str) -> Result<(
     }
 }
 
-/// Creates the topic unless it exists.
+/// Creates a dead-letter topic, or checks the one that exists.
 pub(crate) async fn create_dead_letter_topic(
     client: &mut Client<Tokio>,
     name: &str,
@@ -233,6 +261,7 @@ pub(crate) async fn create_topic_for(
 ) -> Result<(), JobError> {
     const SIZE: &str = "max.message.bytes";
     let mut configs = vec![("cleanup.policy".to_owned(), "delete".to_owned())];
+
     // Without DescribeConfigs on the source, the broker's default applies.
     let sources: Vec<&str> = sources.iter().map(|topic| &*topic.name).collect();
     let sizes = client
@@ -245,6 +274,7 @@ pub(crate) async fn create_topic_for(
             bytes.saturating_add(HEADER_BYTES).to_string(),
         ));
     }
+
     let topic = NewTopic {
         name: name.to_owned(),
         partitions: partitions.try_into().ok(),

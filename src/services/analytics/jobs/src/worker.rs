@@ -21,7 +21,8 @@ pub struct WorkerCommand {
 /// [`WorkerCommand::settings`]. Its error is a message for the operator.
 pub type SettingsLoader = fn(&str) -> Result<(Config, Option<RegistryClient>), String>;
 
-/// A worker's brokers and credentials. It therefore does not implement `Debug`.
+/// A worker's brokers and credentials. It does not implement `Debug`, so that the credentials are
+/// never logged.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct WorkerLogin {
     /// See [`WorkerCommand::settings`].
@@ -51,11 +52,12 @@ impl WorkerLogin {
         &self,
         (kafka, registry): &(Config, Option<RegistryClient>),
     ) -> io::Result<(Config, Option<RegistryClient>)> {
-        let brokers: Result<_, String> = self.brokers.iter().map(|it| it.parse()).collect();
+        let brokers: Result<_, String> =
+            self.brokers.iter().map(|address| address.parse()).collect();
         let sasl = self.credentials.clone().map(Into::into);
         let registry = registry
             .as_ref()
-            .map(|it| it.with_credentials(sasl.as_ref()));
+            .map(|registry| registry.with_credentials(sasl.as_ref()));
         Ok((
             Config {
                 bootstrap: brokers.map_err(io::Error::other)?,

@@ -1,6 +1,11 @@
-//! The topic in which a pipeline's results wait for an external output (docs/decisions/pipelines.md).
+//! The topic in which a pipeline's results wait for an external output
+//! (docs/decisions/pipelines.md).
 //!
-//! **Invariant:** only a commit to the output deletes its records. The worker limits its size by not reading the source.
+//! The worker limits the buffer's size by not reading the source. It cannot ask the broker for the
+//! size of the undelivered records, so [`BufferUsage`] counts the bytes that were written, in
+//! *parts* of consecutive offsets. A part stops counting when the log start has passed its end.
+//!
+//! **Invariant:** only a commit to the output deletes records from the buffer.
 
 use std::ops::Range;
 
@@ -20,7 +25,7 @@ const PARTS: u64 = 32;
 
 fn bytes_max(spec: &JobSpec) -> u64 {
     spec.pipeline()
-        .and_then(|it| it.buffer_bytes)
+        .and_then(|pipeline| pipeline.buffer_bytes)
         .unwrap_or(DEFAULT_BYTES)
 }
 
@@ -34,22 +39,25 @@ pub(super) struct BufferUsage {
 }
 
 impl BufferUsage {
-    /// Takes the buffer's offsets, which must have been requested after the last commit.
+    /// Updates the parts from the buffer's offsets, which must have been requested after the last
+    /// commit.
     pub(super) fn update(&mut self, offsets: Range<i64>, spec: &JobSpec) {
+        // End a part at the current end of the log. Merge it with the previous part if that is still small.
         if self.recent_bytes > 0 {
-            let small = self
-                .parts
-                .pop_if(|it| it.1 < bytes_max(spec) / PARTS)
-                .unwrap_or_default();
-            self.parts.push((
-                offsets.end,
-                small.1 + std::mem::take(&mut self.recent_bytes),
-            ));
+            let mut bytes = std::mem::take(&mut self.recent_bytes);
+            let part_bytes = bytes_max(spec) / PARTS;
+            if let Some((_, previous_bytes)) = self.parts.pop_if(|(_, bytes)| *bytes < part_bytes) {
+                bytes += previous_bytes;
+            }
+            self.parts.push((offsets.end, bytes));
         }
-        self.parts.retain(|it| it.0 > offsets.start);
+
+        // Forget the parts that have been delivered completely.
+        self.parts.retain(|(end, _)| *end > offsets.start);
     }
 
     pub(super) fn is_full(&self, spec: &JobSpec) -> bool {
-        self.parts.iter().map(|it| it.1).sum::<u64>() + self.recent_bytes >= bytes_max(spec)
+        let part_bytes: u64 = self.parts.iter().map(|(_, bytes)| bytes).sum();
+        part_bytes + self.recent_bytes >= bytes_max(spec)
     }
 }

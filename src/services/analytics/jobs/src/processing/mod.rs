@@ -39,7 +39,7 @@ pub trait ProcessorType: Send + Sync {
     /// Returns the CPU time that one call of a [`Processor`] may take.
     fn cpu_time_max(&self) -> Duration;
 
-    /// Checks and completes the settings of a new job, or of one that has had `old` ones.
+    /// Checks and completes a job's settings. `old` has the previous settings if the job exists.
     async fn prepare(
         &self,
         spec: &mut JobSpec,
@@ -79,7 +79,8 @@ pub struct ProcessorContext {
 }
 
 impl ProcessorContext {
-    /// Returns the context for a processor with other settings that runs within this one.
+    /// Returns the context for a nested processor, which has other settings and runs within this
+    /// one.
     #[must_use]
     pub fn with_spec(&self, spec: JobSpec) -> Self {
         let mut context = self.clone();
@@ -103,12 +104,12 @@ pub type RequestHandler = Box<dyn Fn(&str) -> Result<String, JobError> + Send + 
 
 /// The part of a processor that runs in its worker. Calls may block. After an error the process ends without a commit.
 pub trait Processor {
-    /// Returns the offset of the state topic from which it needs records.
+    /// Returns the offset of the state topic from which the processor needs records.
     fn restore_offset(&self) -> i64 {
         0
     }
 
-    /// Returns whether its output stays wrong if it misses a tombstone in `topic`.
+    /// Returns whether the output stays wrong if the processor misses a tombstone in `topic`.
     fn needs_tombstones(&self, _topic: &str) -> bool {
         false
     }
@@ -116,7 +117,8 @@ pub trait Processor {
     /// Applies a record of the state topic. The key `checkpoint` is the driver's.
     fn restore(&mut self, record: &Record) -> Result<(), JobError>;
 
-    /// Prepares for input after the last restored record. Returns its handler of requests, if it takes any.
+    /// Prepares for input after the last restored record. Returns the processor's handler of
+    /// requests, if it takes any.
     fn start(&mut self, outputs: &mut Outputs) -> Result<Option<RequestHandler>, JobError>;
 
     /// Processes some of the first `records`, of which there is at least one.
@@ -133,12 +135,13 @@ pub trait Processor {
         Ok(())
     }
 
-    /// Returns whether it needs a commit before more records.
+    /// Returns whether the processor needs a commit before it gets more records.
     fn is_full(&self) -> bool {
         false
     }
 
-    /// Adds what it has held back to the next commit, and updates `status`. It may pause inputs.
+    /// Adds what the processor has held back to the next commit, and updates `status`. It may pause
+    /// inputs.
     fn flush(
         &mut self,
         inputs: &mut Inputs,

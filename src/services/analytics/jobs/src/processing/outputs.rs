@@ -1,4 +1,9 @@
 //! The records of a processor's next transaction.
+//!
+//! A processor pushes results, dead letters and changes of its state to [`Outputs`], which keeps
+//! them in memory until the driver commits. One record that the broker rejects would fail the whole
+//! transaction. So `Outputs` also knows the limits of each topic, and a processor can
+//! [`check`](Outputs::check) a result first.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +13,7 @@ use tailwater_client::{Client, Error, Record, Tokio, TransactionalProducer, part
 use uuid::Uuid;
 
 use super::buffer::RETENTION;
-use super::provision::find;
+use super::provision::{find, is_unused};
 use crate::dead_letters::without_content;
 use crate::{JobError, now_ms};
 
@@ -20,20 +25,33 @@ const DEFAULT_BATCH_BYTES: usize = 1_048_588;
 const BATCH_OVERHEAD_BYTES: usize = 100;
 const HEADER_OVERHEAD_BYTES: usize = 10;
 
+/// What is known about an output topic, as of the last refresh.
 #[derive(Default)]
 struct OutputTopic {
     id: Uuid,
     partitions: i32,
+    /// Whether the topic has never had a record, including the uncommitted ones.
     is_unused: bool,
+    /// The size of the largest record that may be sent.
     bytes_max: usize,
     cleanup_policy: String,
-    /// Whether it has the settings of a buffer.
+    /// Whether the topic has the retention settings of a buffer.
     keeps_records: bool,
-    /// How far a timestamp may be before and after the present.
-    timestamp_limits_ms: [i64; 2],
+    /// How far a timestamp may be before the present.
+    timestamp_before_max_ms: i64,
+    /// How far a timestamp may be after the present.
+    timestamp_after_max_ms: i64,
 }
 
-/// Checks that a topic can hold a TRUNCATE, which has no key and is in one partition.
+/// A record that waits for the next commit.
+struct PendingRecord {
+    topic: Arc<str>,
+    partition: i32,
+    record: Record,
+}
+
+/// Checks that a topic can hold a TRUNCATE, which has no key and is in one partition. `is_spread`
+/// says that the rows are in several.
 pub(super) fn check_truncate(
     name: &str,
     is_spread: bool,
@@ -56,7 +74,8 @@ pub(super) fn check_truncate(
 pub struct Outputs {
     pub(super) state_topic: Arc<str>,
     topics: BTreeMap<Arc<str>, OutputTopic>,
-    records: Vec<(Arc<str>, i32, Record)>,
+    records: Vec<PendingRecord>,
+    /// The size of `records`.
     bytes: usize,
     /// The results since the driver last counted them.
     pub(super) written: u64,
@@ -66,17 +85,18 @@ impl Outputs {
     /// Returns an upper bound on the size of a batch that has only this record.
     #[must_use]
     pub fn size_bytes(record: &Record) -> usize {
-        let headers = record.headers.iter().map(|it| {
-            HEADER_OVERHEAD_BYTES + it.key.len() + it.value.as_deref().map_or(0, <[u8]>::len)
+        let payload_bytes: usize = record
+            .key
+            .iter()
+            .chain(&record.value)
+            .map(|bytes| bytes.len())
+            .sum();
+        let header_bytes = record.headers.iter().map(|header| {
+            HEADER_OVERHEAD_BYTES
+                + header.key.len()
+                + header.value.as_deref().map_or(0, <[u8]>::len)
         });
-        BATCH_OVERHEAD_BYTES
-            + record
-                .key
-                .iter()
-                .chain(&record.value)
-                .map(|it| it.len())
-                .chain(headers)
-                .sum::<usize>()
+        BATCH_OVERHEAD_BYTES + payload_bytes + header_bytes.sum::<usize>()
     }
 
     pub(super) fn new(state_topic: String) -> Self {
@@ -89,19 +109,23 @@ impl Outputs {
         }
     }
 
-    /// Creates the outputs of a processor that runs within another one. Its topics need not exist.
+    /// Creates the outputs of a nested processor, which runs within another one. They are never
+    /// committed, so their topics need not exist.
     #[must_use]
     pub fn detached(names: Vec<String>) -> Self {
         let topic = || OutputTopic {
             partitions: 1,
             bytes_max: BUFFER_BYTES,
-            timestamp_limits_ms: [i64::MAX; 2],
+            timestamp_before_max_ms: i64::MAX,
+            timestamp_after_max_ms: i64::MAX,
             ..OutputTopic::default()
         };
+
+        // The state topic has an empty name.
         let topics = names
             .into_iter()
             .chain([String::new()])
-            .map(|it| (it.into(), topic()))
+            .map(|name| (name.into(), topic()))
             .collect();
         Self {
             topics,
@@ -109,7 +133,8 @@ impl Outputs {
         }
     }
 
-    /// Gives detached topics the partitions of the topic of `outer` in which their records end up.
+    /// Gives all detached topics the partition count of the topic `name` of `outer`, in which their
+    /// records end up.
     pub fn mirror(&mut self, outer: &Self, name: &str) {
         let real = &outer.topics[name];
         for topic in self.topics.values_mut() {
@@ -121,12 +146,15 @@ impl Outputs {
     /// Moves the state of detached outputs to `outer`, and returns their results with their topics.
     pub fn take_results(&mut self, outer: &mut Self) -> Vec<(Arc<str>, Record)> {
         self.bytes = 0;
-        for (.., record) in self.records.extract_if(.., |it| it.0 == self.state_topic) {
-            outer.push_uncounted(&Arc::clone(&outer.state_topic), 0, record);
+        for state in self
+            .records
+            .extract_if(.., |pending| pending.topic == self.state_topic)
+        {
+            outer.push_uncounted(&Arc::clone(&outer.state_topic), 0, state.record);
         }
         self.records
             .drain(..)
-            .map(|(topic, _, record)| (topic, record))
+            .map(|pending| (pending.topic, pending.record))
             .collect()
     }
 
@@ -134,8 +162,8 @@ impl Outputs {
     pub(super) fn bytes_for(&self, name: &str) -> u64 {
         self.records
             .iter()
-            .filter(|it| *it.0 == *name)
-            .map(|it| Self::size_bytes(&it.2) as u64)
+            .filter(|pending| *pending.topic == *name)
+            .map(|pending| Self::size_bytes(&pending.record) as u64)
             .sum()
     }
 
@@ -152,36 +180,32 @@ impl Outputs {
                 ))
             };
             let topic = find(client, name).await?.ok_or_else(missing)?;
+
             let configs = client.configs(name).await?;
             let text = |key| {
-                configs
-                    .iter()
-                    .find(|it| it.name == key)
-                    .and_then(|it| it.value.as_deref())
+                let entry = configs.iter().find(|entry| entry.name == key);
+                entry
+                    .and_then(|entry| entry.value.as_deref())
                     .unwrap_or_default()
             };
-            let limit = |key| {
-                text(key)
-                    .parse()
-                    .ok()
-                    .filter(|_| text("message.timestamp.type") == "CreateTime")
-                    .unwrap_or(i64::MAX)
+            // The limits on timestamps apply only if the broker does not replace them.
+            let timestamp_limit_ms = |key| match text("message.timestamp.type") {
+                "CreateTime" => text(key).parse().unwrap_or(i64::MAX),
+                _ => i64::MAX,
             };
+            let message_bytes_max = text("max.message.bytes")
+                .parse()
+                .unwrap_or(DEFAULT_BATCH_BYTES);
+
             let output = OutputTopic {
                 id: topic.id,
                 partitions: topic.partitions.len() as i32,
-                is_unused: topic.partitions.values().all(|it| it.end == 0),
-                bytes_max: text("max.message.bytes")
-                    .parse()
-                    .unwrap_or(DEFAULT_BATCH_BYTES)
-                    .min(BUFFER_BYTES),
-                keeps_records: RETENTION.iter().all(|it| text(it.0) == it.1),
+                is_unused: is_unused(&topic),
+                bytes_max: message_bytes_max.min(BUFFER_BYTES),
+                keeps_records: RETENTION.iter().all(|(key, value)| text(key) == *value),
                 cleanup_policy: text("cleanup.policy").to_owned(),
-                timestamp_limits_ms: [
-                    "message.timestamp.before.max.ms",
-                    "message.timestamp.after.max.ms",
-                ]
-                .map(limit),
+                timestamp_before_max_ms: timestamp_limit_ms("message.timestamp.before.max.ms"),
+                timestamp_after_max_ms: timestamp_limit_ms("message.timestamp.after.max.ms"),
             };
             self.topics.insert(topic.name, output);
         }
@@ -191,25 +215,25 @@ impl Outputs {
     pub(super) fn topic_ids(&self) -> BTreeMap<String, Uuid> {
         self.topics
             .iter()
-            .map(|(name, it)| (name.to_string(), it.id))
+            .map(|(name, topic)| (name.to_string(), topic.id))
             .collect()
     }
 
     /// Checks that a topic which was created for the job still has all its records.
     pub(super) fn check_own(&self, name: &str, id: Uuid) -> Result<(), JobError> {
         let topic = &self.topics[name];
+        let is_state = *name == *self.state_topic;
+        let is_buffer = !is_state && name.starts_with(&*self.state_topic);
+
         if topic.id != id {
             Err(JobError::Fatal(format!(
                 "topic {name} was deleted and created again; delete this job and create a new one"
             )))
-        } else if *name == *self.state_topic && topic.cleanup_policy != "compact" {
+        } else if is_state && topic.cleanup_policy != "compact" {
             Err(JobError::Fatal(format!(
                 "topic {name} would lose the job's state: set cleanup.policy=compact"
             )))
-        } else if *name != *self.state_topic
-            && name.starts_with(&*self.state_topic)
-            && !topic.keeps_records
-        {
+        } else if is_buffer && !topic.keeps_records {
             Err(JobError::Fatal(format!(
                 "topic {name} would lose undelivered records: set cleanup.policy=delete, retention.ms=-1 and retention.bytes=-1"
             )))
@@ -222,7 +246,7 @@ impl Outputs {
     pub(super) fn batch_bytes_max(&self) -> usize {
         self.topics
             .values()
-            .map(|it| it.bytes_max)
+            .map(|topic| topic.bytes_max)
             .fold(DEFAULT_BATCH_BYTES, usize::min)
             / 2
     }
@@ -234,9 +258,9 @@ impl Outputs {
     pub fn check(&self, name: &str, record: &Record) -> Result<(), String> {
         let topic = &self.topics[name];
         let bytes = Self::size_bytes(record);
-        let [before_ms, after_ms] = topic.timestamp_limits_ms;
-        if record.timestamp > 0 && !(-before_ms..=after_ms).contains(&(record.timestamp - now_ms()))
-        {
+        let allowed_skew_ms = -topic.timestamp_before_max_ms..=topic.timestamp_after_max_ms;
+
+        if record.timestamp > 0 && !allowed_skew_ms.contains(&(record.timestamp - now_ms())) {
             Err(format!(
                 "topic {name} does not accept the timestamp {} (message.timestamp.before.max.ms and .after.max.ms)",
                 record.timestamp
@@ -274,7 +298,8 @@ impl Outputs {
         self.topics[name].is_unused
     }
 
-    /// Adds a result for one of the job's topics. Its key decides its partition, or else that of its input.
+    /// Adds a result for one of the job's topics. The record's key decides its partition. A record
+    /// without a key follows the partition of its input.
     pub fn push(&mut self, name: &str, input_partition: i32, record: Record) {
         self.written += 1;
         self.push_uncounted(name, input_partition, record);
@@ -289,17 +314,15 @@ impl Outputs {
         has_content: bool,
     ) {
         let is_whole = has_content && self.check(name, &letter).is_ok();
-        self.push_uncounted(
-            name,
-            input_partition,
-            if is_whole {
-                letter
-            } else {
-                without_content(letter)
-            },
-        );
+        let letter = if is_whole {
+            letter
+        } else {
+            without_content(letter)
+        };
+        self.push_uncounted(name, input_partition, letter);
     }
 
+    /// Adds a record that does not count as a result.
     fn push_uncounted(&mut self, name: &str, input_partition: i32, record: Record) {
         let (name, topic) = self
             .topics
@@ -310,14 +333,19 @@ impl Outputs {
             Some(key) => partition_of_key(key, topic.partitions),
             None => input_partition % topic.partitions,
         };
-        self.bytes += Self::size_bytes(&record);
+
         let name = Arc::clone(name);
-        if topic.is_unused {
-            self.topics
-                .entry(Arc::clone(&name))
-                .and_modify(|it| it.is_unused = false);
+        if topic.is_unused
+            && let Some(topic) = self.topics.get_mut(&name)
+        {
+            topic.is_unused = false;
         }
-        self.records.push((name, partition, record));
+        self.bytes += Self::size_bytes(&record);
+        self.records.push(PendingRecord {
+            topic: name,
+            partition,
+            record,
+        });
     }
 
     /// Sets or deletes a key of the state topic.
@@ -345,7 +373,8 @@ impl Outputs {
         self.bytes >= BUFFER_BYTES
     }
 
-    /// Commits the records and then `checkpoint`, whose offset in the state topic it returns.
+    /// Commits the records and then `checkpoint` in one transaction. Returns the checkpoint's
+    /// offset in the state topic.
     pub(super) async fn commit(
         &mut self,
         producer: &mut TransactionalProducer,
@@ -353,10 +382,16 @@ impl Outputs {
     ) -> Result<i64, Error> {
         producer.begin()?;
         self.bytes = 0;
-        for (topic, partition, record) in self.records.drain(..) {
+        for PendingRecord {
+            topic,
+            partition,
+            record,
+        } in self.records.drain(..)
+        {
             // The commit reports failed deliveries.
             let _delivery = producer.send(&topic, Some(partition), record).await?;
         }
+
         let delivery = producer
             .send(&self.state_topic, Some(0), checkpoint)
             .await?;

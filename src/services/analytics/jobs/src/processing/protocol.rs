@@ -13,9 +13,10 @@ use crate::{JobError, Secrets, WorkerLogin};
 /// The operator's limits on each processor.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ProcessorLimits {
-    /// The size of its local state.
+    /// The most bytes of a processor's local state.
     pub state_bytes: u64,
-    /// Whether local state may come from topics that are encrypted at rest. It is not encrypted.
+    /// Whether local state, which is not encrypted, may come from topics that are encrypted at
+    /// rest.
     pub stores_encrypted_topics: bool,
 }
 
@@ -41,13 +42,17 @@ pub struct ProcessorSetup {
 }
 
 impl ProcessorSetup {
-    /// Returns the number of partitions that its input topics had when the job was created.
+    /// Returns the number of partitions that the job's input topics had when the job was created.
     #[must_use]
     pub fn initial_partitions(&self) -> usize {
-        self.inputs.values().map(|it| it.start.len().max(1)).sum()
+        self.inputs
+            .values()
+            .map(|input| input.start.len().max(1))
+            .sum()
     }
 }
 
+/// One input topic. The start applies until the job's first commit.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct InputSetup {
     pub(super) id: Uuid,
@@ -62,6 +67,7 @@ pub(super) struct InputSetup {
 pub(super) enum ToWorker {
     /// Commit and end.
     Stop,
+    /// A JSON request for the processor's [`RequestHandler`](super::RequestHandler).
     Request(String),
 }
 
@@ -73,6 +79,7 @@ pub(super) enum FromWorker {
     Progress(Box<JobStatus>),
     /// Responses have the order of the requests.
     Response(Result<String, Failure>),
+    /// The worker has ended.
     Done(Result<(), Failure>),
 }
 

@@ -1,4 +1,8 @@
 //! Creation and deletion of a processor's topics.
+//!
+//! A processor's *own* topics are its state topic, a pipeline's buffer and a view's topic. They are
+//! created with the job and deleted with it. Its other outputs are created if they are missing, and
+//! outlive the job.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,16 +26,20 @@ use crate::login::OwnerLogin;
 use crate::validation::{create_dead_letter_topic, create_topic_for, require};
 use crate::{JobError, is_encrypted, topics};
 
-/// Tombstones must outlive a worker's cache of the state.
+const SEGMENT_BYTES: (&str, &str) = ("segment.bytes", "33554432");
+const MESSAGE_BYTES: (&str, &str) = ("max.message.bytes", "8388608");
+/// The settings of a state topic. Its tombstones must outlive a worker's cache of the state.
 const STATE_CONFIGS: [(&str, &str); 3] = [
-    ("segment.bytes", "33554432"),
-    ("max.message.bytes", "8388608"),
+    SEGMENT_BYTES,
+    MESSAGE_BYTES,
     ("delete.retention.ms", "86400000"),
 ];
-/// A new topic takes a moment to reach all brokers.
+/// The time between looks for a new topic, which takes a moment to reach all brokers.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(100);
 const PROPAGATION_POLLS_MAX: usize = 100;
 
+/// Fails if a view would keep records of an encrypted topic in its local state, unless the operator
+/// allows that.
 pub(super) async fn check_encryption(
     client: &mut Client<Tokio>,
     spec: &JobSpec,
@@ -40,6 +48,7 @@ pub(super) async fn check_encryption(
     if spec.kind() != JobKind::View || limits.stores_encrypted_topics {
         return Ok(());
     }
+
     for topic in topics::selectors(spec) {
         require(client, topic, &[DescribeConfigs]).await?;
         if is_encrypted(client, topic).await? {
@@ -65,6 +74,7 @@ pub(crate) async fn check(
             spec.name
         ))
     };
+
     check_encryption(&mut login.client, spec, limits).await?;
     for topic in &spec.written_topics() {
         require(&mut login.client, topic, &[Write, DescribeConfigs]).await?;
@@ -72,13 +82,8 @@ pub(crate) async fn check(
     if spec.kind() == JobKind::View {
         require(&mut login.client, &spec.name, &[Delete]).await?;
     }
-    match require(
-        &mut login.client,
-        &state,
-        &[Read, Write, Delete, DescribeConfigs],
-    )
-    .await
-    {
+    let needed = [Read, Write, Delete, DescribeConfigs];
+    match require(&mut login.client, &state, &needed).await {
         Err(JobError::Forbidden(_)) => {
             return Err(forbidden(
                 "Create, Read, Write, Delete and DescribeConfigs on the topics",
@@ -86,18 +91,21 @@ pub(crate) async fn check(
         }
         other => other?,
     }
-    // The job's own ID would fence it if it is running.
-    let client = connect(&Config {
+
+    // Try a transactional ID with the same prefix. Using the job's own ID would fence the job if it is running.
+    let kafka = Config {
         timeout: TRANSACTION_TIMEOUT,
         ..login.kafka.clone()
-    })
-    .await?;
+    };
+    let client = connect(&kafka).await?;
     match TransactionalProducer::init(client, TransactionConfig::new(state + "-check")).await {
+        Ok(_) => Ok(()),
         Err(error) if error.is_unauthorized() => Err(forbidden("Write on the transactional IDs")),
-        other => Ok(other.map(drop)?),
+        Err(error) => Err(error.into()),
     }
 }
 
+/// Returns a topic's snapshot, or `None` if the topic does not exist.
 pub(crate) async fn find(
     client: &mut Client<Tokio>,
     name: &str,
@@ -108,95 +116,78 @@ pub(crate) async fn find(
     }
 }
 
-/// Creates those of a job's outputs, and of a view's topic for late records, that do not exist.
+/// Returns whether a topic has never had a record.
+pub(super) fn is_unused(topic: &TopicSnapshot) -> bool {
+    topic
+        .partitions
+        .values()
+        .all(|available| available.end == 0)
+}
+
+/// Creates a job's missing outputs, or a view's missing topic for late records.
 pub(crate) async fn create_outputs(
     client: &mut Client<Tokio>,
     spec: &JobSpec,
     inputs: &[TopicSnapshot],
 ) -> Result<(), JobError> {
-    if let JobOutput::View(view) = &spec.output
-        && let Some(name) = &view.late_topic
-    {
-        Box::pin(create_dead_letter_topic(client, name, inputs)).await?;
-    } else if let JobOutput::Transform(transform) = &spec.output {
-        for name in &transform.outputs {
-            if find(client, name).await?.is_none() {
-                Box::pin(create_topic_for(
-                    client,
-                    name,
-                    inputs[0].partitions.len(),
-                    inputs,
-                ))
-                .await?;
+    let names = match &spec.output {
+        JobOutput::View(view) => {
+            if let Some(name) = &view.late_topic {
+                Box::pin(create_dead_letter_topic(client, name, inputs)).await?;
             }
+            return Ok(());
         }
-    } else if let Some(PipelineOutput::Topic(name)) = spec.pipeline().map(|it| &it.output) {
+        JobOutput::Transform(transform) => transform.outputs.clone(),
+        JobOutput::Pipeline(pipeline) => match &pipeline.output {
+            PipelineOutput::Topic(name) => vec![name.clone()],
+            _ => Vec::new(),
+        },
+        JobOutput::Cdc(_) => spec.written_topics(),
+        _ => Vec::new(),
+    };
+
+    // An output has as many partitions as the first input, or one if the job reads an external system.
+    let partitions = inputs.first().map_or(1, |input| input.partitions.len());
+    for name in &names {
         if find(client, name).await?.is_none() {
-            Box::pin(create_topic_for(
-                client,
-                name,
-                inputs.first().map_or(1, |it| it.partitions.len()),
-                inputs,
-            ))
-            .await?;
-        }
-    } else if spec.kind() == JobKind::Cdc {
-        for name in &spec.written_topics() {
-            if find(client, name).await?.is_none() {
-                Box::pin(create_topic_for(client, name, 1, inputs)).await?;
-            }
+            Box::pin(create_topic_for(client, name, partitions, inputs)).await?;
         }
     }
     Ok(())
 }
 
-/// Checks that the topics which a capture gains have no records. Only a requested snapshot deletes earlier rows, if
-/// their topic can hold a TRUNCATE.
+/// Checks that the topics which a capture gains have no records, because those may be rows that no longer exist.
+/// The exception is a table for which a snapshot is requested, since the snapshot deletes the earlier rows.
 pub(crate) async fn check_unused(
     client: &mut Client<Tokio>,
     spec: &JobSpec,
     old: Option<&JobSpec>,
 ) -> Result<(), JobError> {
-    let mut known = old.map(JobSpec::written_topics).unwrap_or_default();
-    if let (JobOutput::Cdc(new), Some(JobOutput::Cdc(old))) =
-        (&spec.output, old.map(|it| &it.output))
+    let mut exempt = old.map(JobSpec::written_topics).unwrap_or_default();
+    if let JobOutput::Cdc(capture) = &spec.output
+        && let Some(JobOutput::Cdc(old_capture)) = old.map(|old| &old.output)
     {
-        let is_requested = |table: &&String| new.snapshots.get(*table) > old.snapshots.get(*table);
-        for table in Vec::from_iter(new.tables.iter().filter(is_requested)) {
-            let name = CdcSpec::topic(&spec.name, table);
-            require(client, &name, &[DescribeConfigs]).await?;
-            if let Some(topic) = find(client, &name).await?
-                && topic.partitions.values().any(|it| it.end > 0)
-            {
-                let policy = client
-                    .topic_config_values(&[&name], "cleanup.policy")
-                    .await?
-                    .remove(name.as_str())
-                    .unwrap_or_default();
-                super::outputs::check_truncate(&name, topic.partitions.len() > 1, &policy)
-                    .map_err(|reason| {
-                        JobError::Invalid(format!(
-                            "a new snapshot of {table} cannot replace its rows: {reason}"
-                        ))
-                    })?;
+        for table in &capture.tables {
+            if capture.snapshots.get(table) > old_capture.snapshots.get(table) {
+                let name = CdcSpec::topic(&spec.name, table);
+                check_replaceable(client, &name, table).await?;
+                exempt.push(name);
             }
-            known.push(name);
         }
     }
+
     let remedy = if old.is_some() {
         "add the table with `tailwater cdc snapshot`, which replaces them"
     } else {
         "delete it, or give the job another name"
     };
-    for name in spec
-        .written_topics()
-        .iter()
-        .filter(|it| !known.contains(it))
-    {
+    for name in &spec.written_topics() {
+        if exempt.contains(name) {
+            continue;
+        }
         require(client, name, &[Describe]).await?;
-        if find(client, name)
-            .await?
-            .is_some_and(|topic| topic.partitions.values().any(|it| it.end > 0))
+        if let Some(topic) = find(client, name).await?
+            && !is_unused(&topic)
         {
             return Err(JobError::Invalid(format!(
                 "topic {name} has been written to, so it may have rows that the table no longer has: {remedy}"
@@ -206,6 +197,29 @@ pub(crate) async fn check_unused(
     Ok(())
 }
 
+/// Checks that a new snapshot of `table` can delete the rows in the topic `name` with a TRUNCATE.
+async fn check_replaceable(
+    client: &mut Client<Tokio>,
+    name: &str,
+    table: &str,
+) -> Result<(), JobError> {
+    require(client, name, &[DescribeConfigs]).await?;
+    let topic = match find(client, name).await? {
+        Some(topic) if !is_unused(&topic) => topic,
+        _ => return Ok(()),
+    };
+
+    let mut policies = client
+        .topic_config_values(&[name], "cleanup.policy")
+        .await?;
+    let policy = policies.remove(name).unwrap_or_default();
+    super::outputs::check_truncate(name, topic.partitions.len() > 1, &policy).map_err(|reason| {
+        JobError::Invalid(format!(
+            "a new snapshot of {table} cannot replace its rows: {reason}"
+        ))
+    })
+}
+
 /// Creates a compacted topic, or adopts one that was never written to. Returns its ID.
 async fn create_own_topic(
     client: &mut Client<Tokio>,
@@ -213,12 +227,13 @@ async fn create_own_topic(
     configs: &[(&str, &str)],
 ) -> Result<Uuid, JobError> {
     if let Some(topic) = find(client, name).await? {
-        let is_compacted = client
+        let policies = client
             .topic_config_values(&[name], "cleanup.policy")
-            .await?
+            .await?;
+        let is_compacted = policies
             .get(name)
-            .is_some_and(|it| it.contains("compact"));
-        return if is_compacted && topic.partitions.values().all(|it| it.end == 0) {
+            .is_some_and(|policy| policy.contains("compact"));
+        return if is_compacted && is_unused(&topic) {
             Ok(topic.id)
         } else {
             Err(JobError::Invalid(format!(
@@ -226,6 +241,7 @@ async fn create_own_topic(
             )))
         };
     }
+
     Box::pin(create_state_topic(client, name, configs))
         .await
         .map_err(ServiceError::from)?;
@@ -238,18 +254,22 @@ async fn create_buffer(
     name: &str,
     state: &str,
 ) -> Result<Uuid, JobError> {
-    let state = Box::pin(client.describe(Some(&[state])))
-        .await?
+    let cluster = Box::pin(client.describe(Some(&[state]))).await?;
+    let state_partition = cluster
         .topics
-        .remove(state);
+        .get(state)
+        .and_then(|topic| topic.partitions.first());
+    let replicas = state_partition.and_then(|partition| partition.replicas.len().try_into().ok());
+
+    let configs = buffer::RETENTION
+        .into_iter()
+        .chain([SEGMENT_BYTES, MESSAGE_BYTES]);
     let topic = NewTopic {
         name: name.to_owned(),
         partitions: Some(1),
-        replicas: state.and_then(|it| it.partitions.first()?.replicas.len().try_into().ok()),
-        configs: buffer::RETENTION
-            .iter()
-            .chain(&STATE_CONFIGS[..2])
-            .map(|it| (it.0.to_owned(), it.1.to_owned()))
+        replicas,
+        configs: configs
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
             .collect(),
     };
     Box::pin(client.create_topic(&topic, false))
@@ -258,6 +278,7 @@ async fn create_buffer(
     created_id(client, name).await
 }
 
+/// Waits until a topic that was just created is visible, and returns its ID.
 async fn created_id(client: &mut Client<Tokio>, name: &str) -> Result<Uuid, JobError> {
     for _ in 0..PROPAGATION_POLLS_MAX {
         match find(client, name).await? {
@@ -278,17 +299,16 @@ pub(crate) async fn create_own_topics(
 ) -> Result<BTreeMap<String, Uuid>, JobError> {
     let mut topics = BTreeMap::new();
     if spec.kind() == JobKind::View {
-        topics.insert(
-            spec.name.clone(),
-            create_own_topic(client, &spec.name, &STATE_CONFIGS[..1]).await?,
-        );
+        let topic_id = create_own_topic(client, &spec.name, &[SEGMENT_BYTES]).await?;
+        topics.insert(spec.name.clone(), topic_id);
     }
-    topics.insert(
-        spec.state_topic(id),
-        create_own_topic(client, &spec.state_topic(id), &STATE_CONFIGS).await?,
-    );
+
+    let state = spec.state_topic(id);
+    let topic_id = create_own_topic(client, &state, &STATE_CONFIGS).await?;
+    topics.insert(state.clone(), topic_id);
+
     if let Some(name) = spec.buffer_topic(id) {
-        let topic_id = create_buffer(client, &name, &spec.state_topic(id)).await?;
+        let topic_id = create_buffer(client, &name, &state).await?;
         topics.insert(name, topic_id);
     }
     Ok(topics)
@@ -305,16 +325,19 @@ pub(crate) async fn store(
     for record in records {
         producer.send(&topic, Some(0), record).await?;
     }
-    Ok(producer.flush().await.map(drop)?)
+    producer.flush().await?;
+    Ok(())
 }
 
-/// Deletes those of `topics` that still have their IDs.
+/// Deletes `topics`, except those that have been replaced by another topic with the same name.
 pub(crate) async fn delete_own_topics(
     client: &mut Client<Tokio>,
     topics: &BTreeMap<String, Uuid>,
 ) -> Result<(), JobError> {
     for (name, id) in topics {
-        if find(client, name).await?.is_some_and(|it| it.id == *id)
+        if find(client, name)
+            .await?
+            .is_some_and(|topic| topic.id == *id)
             && let Err(error) = client.delete_topic(name).await
             && error.error_code() != Some(ErrorCode::UnknownTopicOrPartition)
         {

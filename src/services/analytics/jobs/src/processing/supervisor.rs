@@ -1,4 +1,8 @@
-//! One attempt to run a processor, in the service's process.
+//! One attempt to run a processor, as the service's process sees it.
+//!
+//! [`run`] starts a worker process and sends it the job. Three futures then run until one of them
+//! ends. The first receives the worker's statuses and responses, the second sends it requests and
+//! finally the order to stop, and the third watches its CPU time and memory.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -27,29 +31,22 @@ const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(500);
 
 type Responder = oneshot::Sender<Result<String, JobError>>;
 /// A request for a worker. Senders wait for room, and the worker's socket bounds the requests in flight.
-pub(crate) type Request = (String, Responder);
+pub(crate) struct Request {
+    pub(crate) json: String,
+    pub(crate) responder: Responder,
+}
 
 /// Runs the job's worker until the job is stopped or needs a new token.
 pub(crate) async fn run(runner: &Runner) -> Result<(), JobError> {
     let runtime = &runner.runtime;
     let job = &runner.job;
     let spec = &runner.job.settings.spec;
-    // Otherwise an instance that was fenced would fence its successor.
-    runtime.log.sync().await?;
-    let jobs = runtime.state().jobs();
-    let Some(age) = jobs
-        .iter()
-        .position(|it| (it.id, it.claim_offset) == (job.id, job.claim_offset))
-    else {
-        return Err(JobError::Unavailable(
-            "the job has moved to another instance".to_owned(),
-        ));
-    };
-    // Two instances can each accept half of a cycle.
-    lineage::check_flows(&jobs[..age], spec)?;
+    check_assignment(runner).await?;
+
     let mut login = Box::pin(OwnerLogin::open(runtime, &job.definition.owner, spec)).await?;
     let setup = Box::pin(setup(runner, &mut login)).await?;
     drop(login.client);
+
     let worker = WorkerProcess::for_job(
         runtime.config.worker.service,
         &spec.kind().to_string(),
@@ -58,6 +55,7 @@ pub(crate) async fn run(runner: &Runner) -> Result<(), JobError> {
     let mut worker = worker.map_err(|error| {
         JobError::Unavailable(format!("cannot start the job's process: {error}"))
     })?;
+
     let supervisor = Supervisor {
         runner,
         waiting: Mutex::default(),
@@ -71,29 +69,54 @@ pub(crate) async fn run(runner: &Runner) -> Result<(), JobError> {
         Err(error) = supervisor.send(sender, &setup, login.renew_at_ms) => Err(error),
         error = supervisor.enforce_limits(usage) => Ok(Err(error)),
     };
+
+    // If the connection to the worker has failed, the way in which the process ended says why.
     let exit = worker.stop().await;
-    ended.unwrap_or_else(|error| {
-        Err(match exit {
-            WorkerExit::OutOfMemory => {
-                JobError::Fatal("the job has exceeded its memory limit of 1 GiB".to_owned())
-            }
-            WorkerExit::StackOverflow => {
-                JobError::Fatal("the job has overflowed its stack".to_owned())
-            }
-            WorkerExit::Other(exit) => {
-                tracing::warn!(name = spec.name, %error, exit, "job worker ended unexpectedly");
-                JobError::Unavailable(
-                    "the job's process ended unexpectedly; see the service's log".to_owned(),
-                )
-            }
-        })
-    })
+    ended.unwrap_or_else(|error| Err(explain_exit(&spec.name, exit, &error)))
 }
 
+/// Checks against the latest state that this instance may run the job.
+async fn check_assignment(runner: &Runner) -> Result<(), JobError> {
+    // A new worker fences all others. Without this check, an instance that has lost the job would fence its successor.
+    runner.runtime.log.sync().await?;
+    let jobs = runner.runtime.state().jobs();
+    let own = &runner.job;
+    let Some(index) = jobs
+        .iter()
+        .position(|job| job.id == own.id && job.claim_offset == own.claim_offset)
+    else {
+        return Err(JobError::Unavailable(
+            "the job has moved to another instance".to_owned(),
+        ));
+    };
+
+    // Two instances can each accept half of a cycle. The younger job then fails here.
+    let older_jobs = &jobs[..index];
+    lineage::check_flows(older_jobs, &own.settings.spec)
+}
+
+/// Returns the error for a worker that has ended without saying why.
+fn explain_exit(name: &str, exit: WorkerExit, error: &io::Error) -> JobError {
+    match exit {
+        WorkerExit::OutOfMemory => {
+            JobError::Fatal("the job has exceeded its memory limit of 1 GiB".to_owned())
+        }
+        WorkerExit::StackOverflow => JobError::Fatal("the job has overflowed its stack".to_owned()),
+        WorkerExit::Other(exit) => {
+            tracing::warn!(name, %error, exit, "job worker ended unexpectedly");
+            JobError::Unavailable(
+                "the job's process ended unexpectedly; see the service's log".to_owned(),
+            )
+        }
+    }
+}
+
+/// Collects what the worker needs. Fails if an input topic has been replaced.
 async fn setup(runner: &Runner, login: &mut OwnerLogin) -> Result<ProcessorSetup, JobError> {
     let config = &runner.runtime.config;
     let job = &runner.job;
     let settings = &runner.job.settings;
+
     let mut inputs = BTreeMap::new();
     for name in topics::selectors(&settings.spec) {
         let id = TopicSnapshot::load(&mut login.client, name).await?.id;
@@ -116,6 +139,7 @@ async fn setup(runner: &Runner, login: &mut OwnerLogin) -> Result<ProcessorSetup
             },
         );
     }
+
     provision::check_encryption(&mut login.client, &settings.spec, config.limits).await?;
     Ok(ProcessorSetup {
         login: WorkerLogin::new(&config.worker, login.kafka.clone()),
@@ -133,18 +157,16 @@ async fn setup(runner: &Runner, login: &mut OwnerLogin) -> Result<ProcessorSetup
     })
 }
 
-/// Deletes the cached state of all jobs but those `assigned`.
+/// Deletes the cached state of all jobs that are not `assigned` to this instance.
 pub(crate) fn retain_state(directory: &Path, assigned: &BTreeSet<Uuid>) {
-    for entry in std::fs::read_dir(directory.join(STATE_DIRECTORY))
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
-        if entry
-            .file_name()
-            .to_string_lossy()
-            .parse()
-            .is_ok_and(|id: Uuid| !assigned.contains(&id))
+    let Ok(entries) = std::fs::read_dir(directory.join(STATE_DIRECTORY)) else {
+        return;
+    };
+    for entry in entries.flatten() {
+        let Ok(id) = entry.file_name().to_string_lossy().parse::<Uuid>() else {
+            continue;
+        };
+        if !assigned.contains(&id)
             && let Err(error) = std::fs::remove_file(entry.path())
         {
             tracing::warn!(%error, "cannot delete unused job state");
@@ -152,13 +174,18 @@ pub(crate) fn retain_state(directory: &Path, assigned: &BTreeSet<Uuid>) {
     }
 }
 
+/// What the futures that talk to one worker share.
 struct Supervisor<'a> {
     runner: &'a Runner,
+    /// The callers that wait for a response, in the order of their requests.
     waiting: Mutex<VecDeque<Responder>>,
+    /// Whether the worker has reported progress since its CPU time was last measured.
     has_progressed: AtomicBool,
 }
 
 impl Supervisor<'_> {
+    /// Sends the setup, then requests, and finally the order to stop. It returns only if the
+    /// connection fails.
     async fn send(
         &self,
         mut worker: WorkerSender<'_>,
@@ -172,32 +199,47 @@ impl Supervisor<'_> {
             .jobs
             .register_worker(setup.id, sender);
         worker.send(setup).await?;
-        let renewal = Instant::now()
-            + Duration::from_millis((renew_at_ms - now_ms()).clamp(0, u32::MAX.into()) as u64);
+
+        // Stop the worker when the job is stopped, or when its token must be replaced.
+        let renewal_delay_ms = (renew_at_ms - now_ms()).clamp(0, u32::MAX.into());
+        let renewal = Instant::now() + Duration::from_millis(renewal_delay_ms as u64);
         let mut stop = std::pin::pin!(timeout_at(renewal, self.runner.stop_requested()));
         loop {
             tokio::select! {
-                Some((request, responder)) = requests.recv() => {
-                    lock(&self.waiting).push_back(responder);
-                    worker.send(&ToWorker::Request(request)).await?;
+                Some(request) = requests.recv() => {
+                                    lock(&self.waiting).push_back(request.responder);
+                                    worker.send(&ToWorker::Request(request.json)).await?;
                 }
                 _ = &mut stop => break,
             }
         }
+
+        // The worker answers with `Done` after its last commit, which ends `receive`.
         worker.send(&ToWorker::Stop).await?;
         std::future::pending().await
     }
 
-    /// Publishes a status. Its error, if any, does not keep the worker from reading on.
+    /// Publishes a status of the worker. If the status has an error, the worker still reads on.
     fn report(&self, mut new: JobStatus) {
         let spec = &self.runner.job.settings.spec;
-        let error = new.error.take_if(|_| spec.on_error == ErrorPolicy::Stop);
+
+        // Such an error is only a warning, unless the job's error policy is to stop.
+        let error = if spec.on_error == ErrorPolicy::Stop {
+            new.error.take()
+        } else {
+            None
+        };
         new.warning = new.error.take().or(new.warning);
+
         let mut status = lock(&self.runner.status);
-        // The rest belongs to the session that reads the buffer.
+        // The status of a pipeline with a buffer belongs to the session that drains the buffer. Add
+        // only the worker's parts to it.
         if let buffer @ Some(_) = spec.buffer_topic(self.runner.job.id) {
-            new.partitions
-                .extend(status.partitions.extract_if(.., |it| it.topic == buffer));
+            new.partitions.extend(
+                status
+                    .partitions
+                    .extract_if(.., |progress| progress.topic == buffer),
+            );
             show_loss(&mut new);
             new = JobStatus {
                 before_buffer: Some((new.records_rejected, new.warning)),
@@ -206,33 +248,36 @@ impl Supervisor<'_> {
                 ..status.clone()
             };
         }
+
+        // The runner derives the state and the error from all topics, so keep them.
         *status = JobStatus {
             state: status.state,
             error: status.error.take(),
             ..new
         };
         drop(status);
-        self.runner.set_state(
-            &spec.topic,
-            if error.is_some() {
-                JobState::Retrying
-            } else {
-                JobState::Running
-            },
-            error,
-        );
+
+        let state = if error.is_some() {
+            JobState::Retrying
+        } else {
+            JobState::Running
+        };
+        self.runner.set_state(&spec.topic, state, error);
     }
 
+    /// Handles the worker's messages, and returns the outcome that it finally reports.
     async fn receive(&self, mut worker: WorkerReceiver<'_>) -> io::Result<Result<(), JobError>> {
         loop {
             match worker.receive().await?.0 {
                 FromWorker::Restoring => {}
                 FromWorker::Progress(status) => self.report(*status),
                 FromWorker::Response(response) => {
-                    // The caller may have left.
-                    let _ = lock(&self.waiting)
-                        .pop_front()
-                        .map(|it| it.send(response.map_err(Into::into)));
+                    let responder = lock(&self.waiting).pop_front();
+                    if let Some(responder) = responder {
+                        // This fails if the caller has left.
+                        let _ = responder.send(response.map_err(Into::into));
+                    }
+                    // Another thread answers requests, so a response is no sign of progress.
                     continue;
                 }
                 FromWorker::Done(outcome) => return Ok(outcome.map_err(Into::into)),
@@ -241,14 +286,16 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Completes when the worker must be killed. It counts CPU time, so a busy machine fails no job.
+    /// Completes when the worker must be killed. `usage` returns the worker's CPU time, or `None`
+    /// if the services lack the memory for it. The limit is on CPU time, so that a busy machine
+    /// fails no job.
     async fn enforce_limits(&self, usage: impl Fn() -> Option<Duration>) -> JobError {
         let limit = self
             .runner
             .runtime
             .processor_type(self.runner.job.settings.spec.kind())
             .cpu_time_max();
-        let mut at_progress = Duration::ZERO;
+        let mut used_at_progress = Duration::ZERO;
         loop {
             sleep(MEASUREMENT_INTERVAL).await;
             match usage() {
@@ -258,9 +305,9 @@ impl Supervisor<'_> {
                     );
                 }
                 Some(used) if self.has_progressed.swap(false, Ordering::Relaxed) => {
-                    at_progress = used
+                    used_at_progress = used
                 }
-                Some(used) if used > at_progress + limit => {
+                Some(used) if used > used_at_progress + limit => {
                     return JobError::Fatal(format!(
                         "the job has computed for {limit:?} without finishing a record; it may be in an endless loop"
                     ));
