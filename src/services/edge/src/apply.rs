@@ -1,4 +1,5 @@
-//! Runs `tailwater apply` on the site. As a child process, it takes no memory while the site is idle.
+//! Runs `tailwater apply` on the site. The command is a child process, so it takes no memory while
+//! the site is idle.
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};
@@ -30,31 +31,28 @@ pub(crate) struct ApplyCommand {
 impl ApplyCommand {
     pub(crate) fn new(local: &Config, client_config: Option<PathBuf>, peers: &Peers) -> Self {
         let brokers: Vec<_> = local.bootstrap.iter().map(ToString::to_string).collect();
-        let flags = [
-            ("--bootstrap", Some(OsString::from(brokers.join(",")))),
-            ("--command-config", client_config.map(OsString::from)),
-            (
-                "--registry-url",
-                peers.registry.as_ref().map(|it| OsString::from(&it.url)),
-            ),
-            (
-                "--analytics-url",
-                peers.analytics.as_ref().map(|it| OsString::from(&it.url)),
-            ),
-        ];
-        Self {
-            flags: flags
-                .into_iter()
-                .filter_map(|(flag, value)| Some([flag.into(), value?]))
-                .flatten()
-                .collect(),
+        let mut flags: Vec<OsString> = vec!["--bootstrap".into(), brokers.join(",").into()];
+        if let Some(path) = client_config {
+            flags.extend(["--command-config".into(), path.into()]);
         }
+        if let Some(registry) = &peers.registry {
+            flags.extend(["--registry-url".into(), OsString::from(&registry.url)]);
+        }
+        if let Some(analytics) = &peers.analytics {
+            flags.extend(["--analytics-url".into(), OsString::from(&analytics.url)]);
+        }
+        Self { flags }
     }
 
+    /// Applies a file from upstream.
     pub(crate) async fn apply(&self, file: &SiteFile) -> Result<()> {
         let mut flags = vec![UNTRUSTED];
-        flags.extend(file.edge.prune.then_some("--prune"));
-        flags.extend(file.edge.allow_destructive.then_some("--allow-destructive"));
+        if file.edge.prune {
+            flags.push("--prune");
+        }
+        if file.edge.allow_destructive {
+            flags.push("--allow-destructive");
+        }
         self.apply_sections(&file.sections, &flags).await
     }
 
@@ -65,13 +63,14 @@ impl ApplyCommand {
         if !ACCESS_SECTIONS.into_iter().any(is_affected) {
             return Ok(Sections::new());
         }
+
         let text = self.run(&["export"], String::new()).await?;
         let mut sections: Sections = serde_yaml_ng::from_slice(&text).map_err(io::Error::other)?;
         sections.retain(|name, _| is_affected(name));
         Ok(sections)
     }
 
-    /// Returns to the result of [`Self::export_access`].
+    /// Restores the state that [`Self::export_access`] has returned.
     pub(crate) async fn restore_access(&self, access: &Sections) -> Result<()> {
         self.apply_sections(access, &["--prune", "--allow-destructive"])
             .await
@@ -86,16 +85,15 @@ impl ApplyCommand {
         if sections.is_empty() {
             return Ok(());
         }
+
         let words = [&["--file", "-"][..], flags].concat();
-        self.run(
-            &words,
-            serde_yaml_ng::to_string(sections).map_err(io::Error::other)?,
-        )
-        .await
-        .map(drop)
+        let input = serde_yaml_ng::to_string(sections).map_err(io::Error::other)?;
+        self.run(&words, input).await?;
+        Ok(())
     }
 
-    /// Returns the standard output. The command has a timeout for each of its requests.
+    /// Runs `tailwater apply WORDS...` with `input`, and returns its standard output. This needs no
+    /// timeout, because the command has one for each of its requests.
     async fn run(&self, words: &[&str], input: String) -> Result<Vec<u8>> {
         // Unlike the binary's path, this still works after an upgrade has replaced the file.
         let mut command = Command::new("/proc/self/exe");
@@ -104,6 +102,7 @@ impl ApplyCommand {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
+
         let output = spawn_blocking(move || -> io::Result<Output> {
             let mut child = command.spawn()?;
             // This fails only if the command has exited, and its own message then says why.
@@ -118,11 +117,12 @@ impl ApplyCommand {
         if output.status.success() {
             return Ok(output.stdout);
         }
-        Err(EdgeError::Apply(
-            match String::from_utf8_lossy(&output.stderr).split_once("tailwater: ") {
-                Some((_, error)) => error.trim().replace('\n', " "),
-                None => format!("`tailwater apply` failed with {}", output.status),
-            },
-        ))
+
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let message = match stderr.split_once("tailwater: ") {
+            Some((_, error)) => error.trim().replace('\n', " "),
+            None => format!("`tailwater apply` failed with {}", output.status),
+        };
+        Err(EdgeError::Apply(message))
     }
 }

@@ -1,7 +1,15 @@
 //! How far a site has forwarded, and the records of its positions topic.
 //!
-//! Most commits write a small delta, and some a snapshot. A site that reconnects over a slow link therefore reads only
-//! the end of the topic, whether or not that has been compacted.
+//! The [`Checkpoint`] is stored upstream, in the same transaction as the forwarded records. Most
+//! commits write only a small delta, and after [`DELTAS_MAX`] of them a commit writes a snapshot:
+//!
+//! ```text
+//!   key:  snapshot  1  2  ...  64  snapshot  1  2
+//!                                  ^ a new session replays from here
+//! ```
+//!
+//! A site that reconnects over a slow link therefore reads only the end of the topic, whether or
+//! not the topic has been compacted.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +28,8 @@ const PARTITIONS_MAX: usize = 512;
 const RECENT_INCIDENTS_MAX: usize = 5;
 const SNAPSHOT_KEY: &str = "snapshot";
 
-/// The offset and hash of a forwarded record. A log that has this record is the one that was forwarded, up to there.
+/// The offset and the hash of a forwarded record. A log that has this record is, up to this offset,
+/// the log that was forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Fingerprint(i64, u64);
 
@@ -32,24 +41,17 @@ impl Fingerprint {
     pub(crate) fn of(record: &Record) -> Self {
         let mut hash = Context::new(&SHA256);
         hash.update(&record.timestamp.to_be_bytes());
-        let headers = record.headers.iter().map(|header| &header.value);
-        for bytes in [&record.key, &record.value]
-            .into_iter()
-            .chain(headers)
-            .flatten()
-        {
+        let header_values = record
+            .headers
+            .iter()
+            .filter_map(|header| header.value.as_ref());
+        for bytes in record.key.iter().chain(&record.value).chain(header_values) {
             hash.update(bytes);
         }
-        Self(
-            record.offset,
-            u64::from_be_bytes(
-                *hash
-                    .finish()
-                    .as_ref()
-                    .first_chunk()
-                    .expect("it has 32 bytes"),
-            ),
-        )
+
+        let digest = hash.finish();
+        let prefix = digest.as_ref().first_chunk().expect("it has 32 bytes");
+        Self(record.offset, u64::from_be_bytes(*prefix))
     }
 }
 
@@ -63,18 +65,24 @@ pub(crate) struct Position {
     pub(crate) offset: i64,
     /// The greatest timestamp below `offset`, in Unix milliseconds.
     pub(crate) timestamp_max: i64,
-    /// Ascending, and sparser towards the past: their distances from the last at most double from one to the next.
+    /// Fingerprints of forwarded records, in ascending order. They are sparser towards the past:
+    /// their distances from the last one at most double from one to the next. So few fingerprints
+    /// suffice, and after a rollback the site repeats at most as many records as were lost.
     pub(crate) fingerprints: Vec<Fingerprint>,
     /// The upstream partition and offset of the last forwarded record.
     pub(crate) written_at: Option<(i32, i64)>,
 }
 
 impl Position {
+    /// Appends a fingerprint, and thins out the earlier ones.
     fn add_fingerprint(&mut self, last: Fingerprint) {
+        let distance = |fingerprint: Fingerprint| last.offset().abs_diff(fingerprint.offset());
         let all = &mut self.fingerprints;
         all.push(last);
+
+        // A fingerprint is not needed if its older neighbour is less than twice as far back as its newer neighbour.
         for index in (1..all.len() - 1).rev() {
-            if last.0.abs_diff(all[index - 1].0) / 2 < last.0.abs_diff(all[index + 1].0) {
+            if distance(all[index - 1]) / 2 < distance(all[index + 1]) {
                 all.remove(index);
             }
         }
@@ -87,14 +95,18 @@ pub(crate) struct Advance {
     pub(crate) partition: i32,
     pub(crate) offset: i64,
     pub(crate) timestamp_max: i64,
+    /// The fingerprint of the last record, if there was any.
     pub(crate) last: Option<Fingerprint>,
     pub(crate) written_at: Option<(i32, i64)>,
+    /// The number of records that were left out because they had already passed this site.
     pub(crate) looped: u64,
 }
 
+/// The positions of a site, and what it could not forward exactly once.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Checkpoint {
-    /// By local topic and partition. A topic that is no longer forwarded stays, so that it can resume.
+    /// The positions by local topic and partition. A topic that is no longer forwarded stays, so
+    /// that it can resume.
     pub(crate) positions: BTreeMap<String, BTreeMap<i32, Position>>,
     pub(crate) incidents: Incidents,
     /// The number of deltas since the snapshot.
@@ -111,6 +123,7 @@ impl Checkpoint {
         self.positions.get(topic)?.get(&partition)
     }
 
+    /// Sets a position. Fails if it is new and a snapshot would become too large.
     pub(crate) fn set_position(
         &mut self,
         topic: &str,
@@ -122,6 +135,7 @@ impl Checkpoint {
         {
             return Err(EdgeError::TooManyPartitions(PARTITIONS_MAX));
         }
+
         self.positions
             .entry(topic.to_owned())
             .or_default()
@@ -145,12 +159,13 @@ impl Checkpoint {
     /// Advances existing positions, and returns the record that stores the change.
     pub(crate) fn advance(&mut self, topic: &str, advances: &[Advance]) -> Result<Record> {
         self.apply(topic, advances)?;
-        Ok(match self.deltas {
-            number @ ..=DELTAS_MAX => encode(number.to_string(), &(topic, advances)),
-            _ => self.snapshot(),
-        })
+        if self.deltas > DELTAS_MAX {
+            return Ok(self.snapshot());
+        }
+        Ok(encode(self.deltas.to_string(), &(topic, advances)))
     }
 
+    /// Applies one delta.
     fn apply(&mut self, topic: &str, advances: &[Advance]) -> Result<()> {
         self.deltas += 1;
         for advance in advances {
@@ -160,6 +175,7 @@ impl Checkpoint {
                 .and_then(|all| all.get_mut(&advance.partition));
             let position = position
                 .ok_or_else(|| EdgeError::InvalidCheckpoint(format!("no position in {topic}")))?;
+
             position.offset = advance.offset;
             position.timestamp_max = position.timestamp_max.max(advance.timestamp_max);
             position.written_at = advance.written_at.or(position.written_at);
@@ -177,6 +193,7 @@ impl Checkpoint {
             EdgeError::InvalidCheckpoint(format!("offset {}: {error}", record.offset))
         };
         let value = record.value.as_deref().unwrap_or_default();
+
         if record.key.as_deref() == Some(SNAPSHOT_KEY.as_bytes()) {
             *state = Some(serde_json::from_slice(value).map_err(invalid)?);
         } else if let Some(checkpoint) = state {

@@ -1,4 +1,10 @@
 //! Fetches the site's file, tries it, and keeps it or rolls it back.
+//!
+//! Nobody may be at the site to repair it, so a bad file must not cut it off.
+//! [`Configurator::try_revision`] therefore stores the current ACLs, quotas and broker settings,
+//! applies the file, and then checks that the site still reaches its topics and the upstream
+//! cluster. Only then does the revision become the current one. Otherwise, and after a crash in
+//! between, [`Configurator::roll_back`] restores what was stored.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -20,11 +26,19 @@ use crate::error::{EdgeError, Result};
 use crate::site::{Activity, Backoff, Site, connect, describe};
 
 const STATE_FILE: &str = "site.json";
-/// A file that failed is tried again, because the cause may have been temporary.
+/// The longest delay before a file that failed is tried again. The cause may have been temporary.
 const RETRY_DELAY_MAX: Duration = Duration::from_hours(1);
 /// The interval between attempts to fetch the first file.
 const FIRST_FETCH_INTERVAL: Duration = Duration::from_secs(2);
 
+/// A connection to the upstream cluster.
+struct Connection {
+    client: Client<Tokio>,
+    /// The end of the config topic when the wanted revision was read.
+    config_end: i64,
+}
+
+/// One version of the site's file.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Revision {
     number: i64,
@@ -47,9 +61,9 @@ pub(crate) struct Configurator {
     stored: StoredState,
     /// The parsed form of `stored.current`.
     file: SiteFile,
+    /// The latest revision that the upstream cluster has assigned.
     wanted: Option<Revision>,
-    /// The connection, and the end of the config topic when `wanted` was read.
-    upstream: Option<(Client<Tokio>, i64)>,
+    upstream: Option<Connection>,
     backoff: Backoff,
 }
 
@@ -61,11 +75,17 @@ impl Configurator {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => StoredState::default(),
                 bytes => serde_json::from_slice(&bytes?).map_err(io::Error::other)?,
             };
-            let file = SiteFile::parse(stored.current.as_ref().map_or("", |it| &it.text))?;
+            let file = SiteFile::parse(
+                stored
+                    .current
+                    .as_ref()
+                    .map_or("", |revision| &revision.text),
+            )?;
             Ok((stored, file))
         };
         let loaded = load().map_err(|error| format!("cannot read {STATE_FILE}: {error}"));
         let (stored, file) = site.report(Activity::Apply, loaded).unwrap_or_default();
+
         let this = Self {
             site,
             command,
@@ -80,20 +100,20 @@ impl Configurator {
         this
     }
 
+    /// Keeps the site at the wanted revision, for ever.
     pub(crate) async fn run(mut self) {
+        // Undo a trial that a crash has interrupted.
         self.roll_back().await;
+
         loop {
             let fetched = Box::pin(self.fetch()).await;
             let is_connected = self.site.report(Activity::Fetch, fetched).is_some();
+
             if self.backoff.is_due() {
                 if is_connected && let Some(wanted) = self.pending() {
                     let tried = Box::pin(self.try_revision(wanted.clone())).await;
-                    self.site.report(
-                        Activity::Apply,
-                        tried.map_err(|error| {
-                            format!("rejected revision {}: {error}", wanted.number)
-                        }),
-                    );
+                    let describe = |error| format!("rejected revision {}: {error}", wanted.number);
+                    self.site.report(Activity::Apply, tried.map_err(describe));
                 }
                 self.roll_back().await;
                 self.backoff.record(
@@ -101,26 +121,32 @@ impl Configurator {
                     RETRY_DELAY_MAX,
                 );
             }
-            sleep(if self.stored.current.is_some() {
+
+            let interval = if self.stored.current.is_some() {
                 self.file.edge.heartbeat
             } else {
                 FIRST_FETCH_INTERVAL
-            })
-            .await;
+            };
+            sleep(interval).await;
         }
     }
 
+    /// Returns the wanted revision, unless it is the current one.
     fn pending(&self) -> Option<Revision> {
-        self.wanted
-            .as_ref()
-            .filter(|_| self.wanted != self.stored.current)
-            .cloned()
+        if self.wanted == self.stored.current {
+            return None;
+        }
+        self.wanted.clone()
     }
 
+    /// Shows the current revision to the other tasks.
     fn publish(&self) {
         let links = downloads::links(&self.file).into_iter();
         self.site.progress().links = links.map(|(name, _)| name.clone()).collect();
-        self.site.progress().revision = self.stored.current.as_ref().map(|it| it.number);
+        self.site.progress().revision =
+            self.stored.current.as_ref().map(|revision| revision.number);
+
+        // New settings restart the forwarder, so send them only if they have changed.
         if *self.site.current_settings() != self.file.edge {
             self.site
                 .settings
@@ -131,10 +157,15 @@ impl Configurator {
     /// Updates `wanted`. On an open connection, it downloads the file only if the topic's end has moved.
     async fn fetch(&mut self) -> Result<()> {
         let name = &self.site.upstream.site;
-        let (mut client, known_end) = match self.upstream.take() {
-            Some((client, end)) => (client, Some(end)),
-            None => (connect(&self.site.upstream.config).await?, None),
+        let known_end = self
+            .upstream
+            .as_ref()
+            .map(|connection| connection.config_end);
+        let mut client = match self.upstream.take() {
+            Some(connection) => connection.client,
+            None => connect(&self.site.upstream.config).await?,
         };
+
         let end = client
             .offsets_or_end(&[(name.config_topic().into(), 0, OffsetQuery::HighWatermark)])
             .await?[0];
@@ -146,13 +177,20 @@ impl Configurator {
             });
             self.backoff = Backoff::default();
         }
-        self.upstream = Some((client, end));
+        self.upstream = Some(Connection {
+            client,
+            config_end: end,
+        });
         Ok(())
     }
 
+    /// Applies a revision, and makes it the current one if the site still works. After an error,
+    /// the caller must roll back.
     async fn try_revision(&mut self, revision: Revision) -> Result<()> {
         let file = SiteFile::parse(&revision.text)?;
         self.check_upstream(&file.edge).await?;
+
+        // Store what a rollback needs before anything changes.
         let mut undo = self.command.export_access(&file).await?;
         // After a rollback that failed, the older state is the one that worked.
         undo.extend(self.stored.undo.clone().unwrap_or_default());
@@ -161,9 +199,11 @@ impl Configurator {
             ..self.stored.clone()
         })
         .await?;
+
         self.command.apply(&file).await?;
         self.check_local(&file).await?;
         self.check_upstream(&file.edge).await?;
+
         self.store(StoredState {
             current: Some(revision),
             undo: None,
@@ -176,22 +216,25 @@ impl Configurator {
 
     /// Undoes a trial that has not succeeded, if there is one.
     async fn roll_back(&mut self) {
-        let outcome = async {
-            let Some(undo) = &self.stored.undo else {
-                return Ok(());
-            };
-            self.command.restore_access(undo).await?;
-            // This can fail for good, as after added partitions, so it is reported but not repeated.
-            let reapplied = self.command.reapply(&self.file).await;
-            self.store(StoredState {
-                undo: None,
-                ..self.stored.clone()
-            })
-            .await?;
-            reapplied
-        };
-        let outcome = outcome.await;
+        let outcome = self.undo_trial().await;
         self.site.report(Activity::Rollback, outcome);
+    }
+
+    async fn undo_trial(&mut self) -> Result<()> {
+        let Some(undo) = &self.stored.undo else {
+            return Ok(());
+        };
+        self.command.restore_access(undo).await?;
+
+        // Applying the previous file can fail for good, as after added partitions. So a failure is reported, but the
+        // rollback counts as done.
+        let reapplied = self.command.reapply(&self.file).await;
+        self.store(StoredState {
+            undo: None,
+            ..self.stored.clone()
+        })
+        .await?;
+        reapplied
     }
 
     /// Checks on new connections that the upstream topics and the registry can be reached.
@@ -201,9 +244,11 @@ impl Configurator {
         for topic in settings.forward.keys() {
             describe(&mut client, &upstream.site.data_topic(topic)).await?;
         }
+
         if let Some(url) = &settings.registry {
             if self.site.registry.is_none() {
-                return Err(EdgeError::Schema("`edge.registry` needs a registry at the site: add `registry` to its --services".to_owned()));
+                let reason = "`edge.registry` needs a registry at the site: add `registry` to its --services";
+                return Err(EdgeError::Schema(reason.to_owned()));
             }
             let registry = upstream.registry(url)?;
             spawn_blocking(move || registry.subjects())
@@ -218,6 +263,7 @@ impl Configurator {
     async fn check_local(&self, file: &SiteFile) -> Result<()> {
         let mut client = connect(&self.site.local).await?;
         downloads::check_changed(&mut client, file, &self.file).await?;
+
         let topics: Vec<_> = file.edge.forward.keys().map(String::as_str).collect();
         for (topic, allowed) in client.topic_operations(&topics).await? {
             if !allowed.contains(&Operation::Read) {
@@ -247,6 +293,7 @@ impl Configurator {
             fs::rename(new, directory.join(STATE_FILE))?;
             File::open(directory)?.sync_all()
         };
+
         spawn_blocking(write).await?.map_err(|error| {
             EdgeError::Apply(format!(
                 "cannot write to {}: {error}",

@@ -1,4 +1,5 @@
-//! Checks the links in a site's file, which its broker runs.
+//! Checks the links in a site's file. These are the site's *downloads*: its broker runs them to
+//! copy topics from other clusters.
 
 use std::io;
 
@@ -23,7 +24,8 @@ async fn status(client: &mut Client<Tokio>, link: &str) -> Result<LinkStatus> {
     Ok(serde_json::from_str(&client.link_status(link).await?).map_err(io::Error::other)?)
 }
 
-/// Checks that the links which `file` adds or changes reach their sources. Others must not block a new file.
+/// Checks that the links which `file` adds or changes reach their sources. A failing link that is
+/// unchanged must not block a new file.
 pub(crate) async fn check_changed(
     client: &mut Client<Tokio>,
     file: &SiteFile,
@@ -33,8 +35,11 @@ pub(crate) async fn check_changed(
         ACTION_CONFIG.to_owned(),
         json!(LinkAction::Sync).to_string(),
     )];
-    for link @ (name, _) in links(file) {
-        if !links(previous).contains(&link) && !status(client, name).await?.paused {
+
+    let previous_links = links(previous);
+    for (name, settings) in links(file) {
+        let is_changed = !previous_links.contains(&(name, settings));
+        if is_changed && !status(client, name).await?.paused {
             client.alter_link(name, &sync, false).await?;
         }
     }

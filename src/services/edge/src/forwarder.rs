@@ -1,4 +1,9 @@
-//! Forwards the topics in turn, each in commits of its own, so that one that fails or has a backlog blocks no other.
+//! Forwards the topics in turn. Each topic has commits of its own, so a topic that fails or has a
+//! backlog blocks no other.
+//!
+//! One turn is [`Forwarder::forward`]. It moves the positions into the local log if that has lost
+//! records, reads as much as the pacer's budget allows, checks the positions again, and commits the
+//! records upstream together with the new positions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,8 +32,14 @@ pub(crate) async fn run(site: Arc<Site>) {
     let mut changes = site.settings.subscribe();
     loop {
         let settings = Arc::clone(&changes.borrow_and_update());
-        site.progress().errors.retain(|activity, _| !matches!(activity, Activity::Forward(topic) if !settings.forward.contains_key(topic)));
-        // Being throttled would keep transactions open, and delay the heartbeats.
+
+        // Forget the errors of topics that are no longer forwarded.
+        site.progress().errors.retain(|activity, _| match activity {
+            Activity::Forward(topic) => settings.forward.contains_key(topic),
+            _ => true,
+        });
+
+        // Stay within the upstream quota too. Being throttled would keep transactions open, and delay the heartbeats.
         let rate = settings
             .bandwidth
             .unwrap_or(u64::MAX)
@@ -47,12 +58,13 @@ pub(crate) async fn run(site: Arc<Site>) {
     }
 }
 
+/// The forwarding under one version of the settings.
 struct Forwarder<'a> {
     site: &'a Site,
     settings: &'a EdgeSettings,
     pacer: Pacer,
     backoffs: BTreeMap<Activity, Backoff>,
-    /// Rotates the partition that is read first.
+    /// The number of rounds so far, which rotates the partition that is read first.
     round: usize,
 }
 
@@ -61,8 +73,17 @@ struct Connections {
     local: LogReader,
     session: Session,
     converter: Converter,
-    /// The topics whose idle partitions have been compared with their positions too.
+    /// The topics whose positions have all been compared with the log. After that, idle partitions
+    /// are not compared again.
     checked: BTreeSet<Arc<str>>,
+}
+
+/// The records that one turn has read.
+#[derive(Default)]
+struct Backlog {
+    fetched: Vec<Fetched>,
+    /// Whether committed records were left.
+    has_more: bool,
 }
 
 impl Forwarder<'_> {
@@ -79,13 +100,14 @@ impl Forwarder<'_> {
                 }
             }
             self.round = self.round.wrapping_add(1);
+
             if !has_backlog {
-                sleep(if current.is_some() {
+                let pause = if current.is_some() {
                     settings.linger
                 } else {
                     settings.linger.min(RETRY_POLL)
-                })
-                .await;
+                };
+                sleep(pause).await;
             }
         }
     }
@@ -94,6 +116,7 @@ impl Forwarder<'_> {
         self.backoffs.get(activity).is_none_or(Backoff::is_due)
     }
 
+    /// Shows the outcome of an activity in the status, and schedules its next attempt.
     fn report<T>(&mut self, activity: Activity, outcome: Result<T>) -> Option<T> {
         let delay_max = self.settings.heartbeat * RETRY_HEARTBEATS_MAX;
         self.backoffs
@@ -103,9 +126,11 @@ impl Forwarder<'_> {
         self.site.report(activity, outcome)
     }
 
+    /// Replaces broken connections. While a clone is running there are none, because each new
+    /// session would fence the clone's.
     async fn connect_if_needed(&mut self, current: &mut Option<Connections>) {
         let has_conflict = self.site.progress().clones.has_conflict();
-        current.take_if(|it| it.session.is_broken || has_conflict);
+        current.take_if(|connections| connections.session.is_broken || has_conflict);
         if current.is_none() && !has_conflict && self.is_due(&Activity::Connect) {
             let connected = Box::pin(self.connect()).await;
             *current = self.report(Activity::Connect, connected);
@@ -116,6 +141,8 @@ impl Forwarder<'_> {
         let local = LogReader::new(connect(&self.site.local).await?);
         let session = Session::open(&self.site.upstream, self.settings, self.pacer.timeout).await?;
         let converter = Converter::new(self.site, self.settings, &session.cluster_id)?;
+
+        // Without topics no turn publishes the checkpoint, so do it here.
         if self.settings.forward.is_empty() {
             self.site.progress().checkpoint = Some(Arc::clone(&session.checkpoint));
         }
@@ -127,7 +154,8 @@ impl Forwarder<'_> {
         })
     }
 
-    /// Forwards some of a topic's records, and waits as the bandwidth limit requires. Returns whether it has more.
+    /// Forwards some of a topic's records, and waits as the bandwidth limit requires. Returns
+    /// whether the topic has more records.
     async fn take_turn(
         &mut self,
         connections: &mut Connections,
@@ -138,10 +166,13 @@ impl Forwarder<'_> {
         if !self.is_due(&activity) {
             return false;
         }
+
         let started = Instant::now();
         let sent_before = connections.session.sent_bytes();
         let outcome = Box::pin(self.forward(connections, name, settings)).await;
         let sent_bytes = connections.session.sent_bytes() - sent_before;
+
+        // Adapt the size of the next commit. A slow failure counts as a timeout.
         match &outcome {
             Ok(is_full) => self
                 .pacer
@@ -151,6 +182,7 @@ impl Forwarder<'_> {
             }
             Err(_) => {}
         }
+
         let has_backlog = self.report(activity, outcome).unwrap_or(false);
         self.site.progress().checkpoint = Some(Arc::clone(&connections.session.checkpoint));
         if sent_bytes > 0 {
@@ -160,6 +192,7 @@ impl Forwarder<'_> {
         has_backlog
     }
 
+    /// Forwards one commit of a topic's records. Returns whether the topic has more.
     async fn forward(
         &self,
         connections: &mut Connections,
@@ -169,18 +202,21 @@ impl Forwarder<'_> {
         connections.session.open_topic(name).await?;
         let topic = TopicBounds::load(connections.local.client(), name).await?;
         self.correct_positions(connections, &topic).await?;
-        let (fetched, has_backlog) = self.read(connections, &topic).await?;
+
+        let Backlog { fetched, has_more } = self.read(connections, &topic).await?;
         // A clone may have been detected while this process was connecting or reading.
         if fetched.is_empty() || self.site.progress().clones.has_conflict() {
             return Ok(false);
         }
+
         let Connections {
             local,
             session,
             converter,
             ..
         } = connections;
-        // If the positions also hold after the fetch, the records are from the same logs.
+        // Check the positions again. If they also hold after the fetch, the records are from the
+        // same logs.
         let topic = TopicBounds::load(local.client(), name).await?;
         let mut chunks = Vec::new();
         for fetched in fetched {
@@ -191,13 +227,15 @@ impl Forwarder<'_> {
             }
             chunks.push(converter.convert(fetched, position, settings).await?);
         }
+
         let records: usize = chunks.iter().map(|chunk| chunk.records.len()).sum();
         session.forward(name, settings.delivery, chunks).await?;
         self.site.metrics.forwarded_records.inc_by(records as u64);
-        Ok(has_backlog)
+        Ok(has_more)
     }
 
-    /// Gives each partition a position that is in its log, and commits the changes together with their report.
+    /// Gives each partition a position that is in its log, and commits the changes together with
+    /// their incidents.
     async fn correct_positions(
         &self,
         connections: &mut Connections,
@@ -209,6 +247,8 @@ impl Forwarder<'_> {
             checked,
             ..
         } = connections;
+
+        // The checkpoint is copied only if a position changes.
         let mut checkpoint = Arc::clone(&session.checkpoint);
         let is_checked = checked.contains(&topic.name);
         for (&partition, available) in &topic.bounds {
@@ -219,20 +259,25 @@ impl Forwarder<'_> {
                 };
                 Arc::make_mut(&mut checkpoint).set_position(&topic.name, partition, first)?;
             }
-            // A replaced log can also have deleted records, so a corrected position is checked again.
-            while let Some(position) = checkpoint.position(&topic.name, partition)
-                && !(is_checked
-                    && position.topic_id == topic.id
-                    && position.offset == available.end)
-                && let Some(found) = local.check(topic, partition, position).await?
-            {
-                // Clones would otherwise keep resetting each other's positions.
+
+            // Check a corrected position again, because a replaced log can also have deleted records.
+            while let Some(position) = checkpoint.position(&topic.name, partition) {
+                let is_idle = position.topic_id == topic.id && position.offset == available.end;
+                if is_checked && is_idle {
+                    break;
+                }
+                let Some(found) = local.check(topic, partition, position).await? else {
+                    break;
+                };
+
+                // Reset only when no clone is running. Clones would keep resetting each other's positions.
                 if found.verdict == Verdict::Reset && !self.site.progress().clones.is_alone() {
                     return Err(EdgeError::AwaitingReset);
                 }
                 correct(Arc::make_mut(&mut checkpoint), topic, partition, &found)?;
             }
         }
+
         if !Arc::ptr_eq(&checkpoint, &session.checkpoint) {
             session
                 .replace_checkpoint(Arc::unwrap_or_clone(checkpoint))
@@ -244,39 +289,38 @@ impl Forwarder<'_> {
         Ok(())
     }
 
-    /// Reads up to the budget. Also returns whether committed records were left.
-    async fn read(
-        &self,
-        connections: &mut Connections,
-        topic: &TopicBounds,
-    ) -> Result<(Vec<Fetched>, bool)> {
+    /// Fetches once from each partition that has records, until the budget is used up.
+    async fn read(&self, connections: &mut Connections, topic: &TopicBounds) -> Result<Backlog> {
         let positions = &connections.session.checkpoint.positions[&*topic.name];
-        let mut ranges: Vec<_> = topic
-            .bounds
-            .iter()
-            .map(|(index, available)| (*index, positions[index].offset..available.end))
-            .collect();
-        ranges.retain(|(_, offsets)| !offsets.is_empty());
-        let first = self.round.checked_rem(ranges.len()).unwrap_or(0);
-        ranges.rotate_left(first);
-        let mut all = Vec::new();
-        let mut budget = self.pacer.budget_bytes;
-        let mut has_backlog = false;
-        for (partition, offsets) in ranges {
-            if budget == 0 {
-                return Ok((all, true));
-            }
-            if let Some(fetched) = connections
-                .local
-                .read(&topic.name, partition, offsets.clone(), budget)
-                .await?
-            {
-                budget = budget.saturating_sub(fetched.records.iter().map(memory_bytes).sum());
-                has_backlog |= fetched.next_offset < fetched.end_offset.min(offsets.end);
-                all.push(fetched);
+        let mut ranges = Vec::new();
+        for (&partition, available) in &topic.bounds {
+            let unread = positions[&partition].offset..available.end;
+            if !unread.is_empty() {
+                ranges.push((partition, unread));
             }
         }
-        Ok((all, has_backlog))
+        // Begin with another partition in each round, so that a busy one does not starve the others.
+        let first = self.round.checked_rem(ranges.len()).unwrap_or(0);
+        ranges.rotate_left(first);
+
+        let mut backlog = Backlog::default();
+        let mut budget = self.pacer.budget_bytes;
+        for (partition, offsets) in ranges {
+            if budget == 0 {
+                backlog.has_more = true;
+                break;
+            }
+            let reading = connections
+                .local
+                .read(&topic.name, partition, offsets.clone(), budget);
+            let Some(fetched) = reading.await? else {
+                continue;
+            };
+            budget = budget.saturating_sub(fetched.records.iter().map(memory_bytes).sum());
+            backlog.has_more |= fetched.next_offset < fetched.end_offset.min(offsets.end);
+            backlog.fetched.push(fetched);
+        }
+        Ok(backlog)
     }
 }
 

@@ -22,6 +22,7 @@ impl EdgeMetrics {
     pub(crate) fn new(context: &ServiceContext) -> Self {
         let metrics = Self::default();
         metrics.update(&SiteStatus::default());
+
         for (name, help, gauge) in [
             (
                 "connected",
@@ -57,6 +58,7 @@ impl EdgeMetrics {
         ] {
             context.register_metric(name, help, gauge.clone());
         }
+
         context.register_metric(
             "forwarded_records",
             "Records committed upstream",
@@ -71,16 +73,17 @@ impl EdgeMetrics {
     }
 
     pub(crate) fn update(&self, status: &SiteStatus) {
+        // A value that is unknown is shown as -1.
+        let or_unknown = |value: Option<u64>| value.map_or(-1, u64::cast_signed);
         let incidents = status.incidents.as_ref();
         self.revision.set(status.revision.unwrap_or(-1));
-        for (gauge, value) in [
-            (&self.errors, Some(status.errors.len() as u64)),
-            (&self.lag, status.lag),
-            (&self.lost, incidents.map(|it| it.lost)),
-            (&self.resets, incidents.map(|it| it.resets)),
-            (&self.looped, incidents.map(|it| it.looped)),
-        ] {
-            gauge.set(value.map_or(-1, u64::cast_signed));
-        }
+        self.errors.set(status.errors.len() as i64);
+        self.lag.set(or_unknown(status.lag));
+        self.lost
+            .set(or_unknown(incidents.map(|incidents| incidents.lost)));
+        self.resets
+            .set(or_unknown(incidents.map(|incidents| incidents.resets)));
+        self.looped
+            .set(or_unknown(incidents.map(|incidents| incidents.looped)));
     }
 }

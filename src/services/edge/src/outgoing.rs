@@ -1,4 +1,8 @@
-//! Converts local records for the upstream cluster: their headers and schema IDs.
+//! Converts local records for the upstream cluster.
+//!
+//! [`Converter::convert`] adds a header that names the site. A record that already has this site's
+//! header has *looped* back to the site, and is not forwarded again. Schema IDs are replaced with
+//! those of the upstream registry.
 
 use std::sync::{Arc, Mutex};
 
@@ -14,7 +18,8 @@ use crate::checkpoint::{Advance, Fingerprint, Position};
 use crate::error::{EdgeError, Result};
 use crate::site::Site;
 
-/// `SITE@UPSTREAM_CLUSTER_ID`, once for each site that the record has passed. Names are unique only within a fleet.
+/// The header `SITE@UPSTREAM_CLUSTER_ID`, which a record has once for each site that it has passed.
+/// It includes the cluster, because the names of sites are unique only within a fleet.
 const SITE_HEADER: &str = "tailwater.site";
 /// `TOPIC_ID/PARTITION/GENERATION/OFFSET`, which is the same in each copy of a record that is delivered at least once.
 const ORIGIN_HEADER: &str = "tailwater.origin";
@@ -28,24 +33,27 @@ pub(crate) struct Chunk {
 pub(crate) struct Converter {
     site: SiteName,
     site_header: Header,
+    /// `None` if the site has no registry.
     registries: Option<Arc<Mutex<Registries>>>,
 }
 
 enum Registries {
+    /// No upstream registry is configured, so a record with a schema ID cannot be forwarded.
     OnlyLocal(Box<RegistryClient>),
     Both(Box<SchemaTranslator>),
 }
 
 impl Registries {
-    /// Blocks during requests.
+    /// Gives a record the upstream IDs of its schemas. Blocks during requests.
     fn translate(&mut self, topic: &str, record: Record) -> Result<Record> {
         let offset = record.offset;
         let failed = |error| EdgeError::Schema(format!("offset {offset}: {error}"));
         match self {
             Self::Both(translator) => translator.translate(topic, record).map_err(failed),
             Self::OnlyLocal(registry) => {
-                let id = |is_key| registered_schema_id(registry, &record, is_key).map_err(failed);
-                match id(false)?.or(id(true)?) {
+                let value_id = registered_schema_id(registry, &record, false).map_err(failed)?;
+                let key_id = registered_schema_id(registry, &record, true).map_err(failed)?;
+                match value_id.or(key_id) {
                     Some(id) => Err(EdgeError::UntranslatedSchema(id)),
                     None => Ok(record),
                 }
@@ -78,10 +86,11 @@ impl Converter {
         Ok(Self {
             site: name.clone(),
             site_header: header(SITE_HEADER, format!("{name}@{cluster_id}")),
-            registries: registries.map(|it| Arc::new(Mutex::new(it))),
+            registries: registries.map(|registries| Arc::new(Mutex::new(registries))),
         })
     }
 
+    /// Converts the records that were fetched at `position`.
     pub(crate) async fn convert(
         &self,
         fetched: Fetched,
@@ -95,15 +104,23 @@ impl Converter {
             next_offset,
             ..
         } = fetched;
+
+        // Describe the advance before any record changes, because it is compared with the local
+        // log.
         let has_looped = |record: &Record| record.headers.contains(&self.site_header);
         let advance = Advance {
             partition,
             offset: next_offset,
-            timestamp_max: records.iter().map(|it| it.timestamp).max().unwrap_or(0),
+            timestamp_max: records
+                .iter()
+                .map(|record| record.timestamp)
+                .max()
+                .unwrap_or(0),
             last: records.last().map(Fingerprint::of),
             written_at: None,
-            looped: records.iter().filter(|it| has_looped(it)).count() as u64,
+            looped: records.iter().filter(|record| has_looped(record)).count() as u64,
         };
+
         records.retain(|record| !has_looped(record));
         for record in &mut records {
             record.headers.push(self.site_header.clone());
@@ -115,6 +132,7 @@ impl Converter {
                 record.headers.push(header(ORIGIN_HEADER, origin));
             }
         }
+
         if settings.schema_ids == SchemaIds::Translate
             && let Some(registries) = self.registries.clone()
         {

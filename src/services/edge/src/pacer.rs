@@ -1,4 +1,8 @@
-//! The size and rate of commits. All waiting is between transactions, so a bandwidth limit does not keep them open.
+//! The size and rate of commits.
+//!
+//! The *budget* is the size of the decoded records in one commit. It doubles while commits are fast
+//! and within the bandwidth limit, and shrinks when they are not. The forwarder waits only between
+//! transactions, so a bandwidth limit does not keep a transaction open.
 
 use std::time::Duration;
 
@@ -11,7 +15,7 @@ const RATIO_MAX: u64 = 16;
 const TIMEOUT_MIN: Duration = Duration::from_secs(15);
 /// Kafka's default `transaction.max.timeout.ms`.
 const TIMEOUT_MAX: Duration = Duration::from_secs(900);
-/// The share of the bandwidth that one commit should use.
+/// The time for which one commit should use the bandwidth.
 const BURST: Duration = Duration::from_secs(1);
 
 pub(crate) struct Pacer {
@@ -36,7 +40,8 @@ impl Pacer {
         Duration::from_secs_f64(sent_bytes as f64 / self.bandwidth as f64)
     }
 
-    /// Adapts the budget to a commit. `is_full` says whether the budget limited it.
+    /// Adapts the budget and the timeout to a commit. `is_full` says whether the budget limited the
+    /// commit.
     pub(crate) fn handle_commit(&mut self, sent_bytes: usize, elapsed: Duration, is_full: bool) {
         let allowed = self.time_for(sent_bytes);
         if elapsed > TIMEOUT_MIN / 2 || allowed > BURST * 2 {
@@ -44,13 +49,16 @@ impl Pacer {
         } else if is_full && elapsed < TIMEOUT_MIN / 4 && allowed < BURST {
             self.set_budget(self.budget_bytes * 2);
         }
-        // A small commit says nothing about the large record that another topic may be retrying.
+
+        // Adapt the timeout only to a large commit. A small one says nothing about the large record
+        // that another topic may be retrying.
         if sent_bytes > BUDGET_BYTES_FIRST {
             self.timeout = (elapsed * 2).clamp(TIMEOUT_MIN, TIMEOUT_MAX);
         }
     }
 
-    /// Adapts to a commit that took too long. A record that exceeds the budget cannot be split, and gets more time.
+    /// Adapts to a commit that took too long. A record that exceeds the budget cannot be split, so
+    /// the timeout grows too.
     pub(crate) fn handle_timeout(&mut self, sent_bytes: usize) {
         self.set_budget(self.budget_bytes / 4);
         if sent_bytes > BUDGET_BYTES_FIRST {

@@ -1,4 +1,7 @@
-//! Reports the site's status, and detects other processes that do so too.
+//! Reports the site's status upstream once in each heartbeat interval, and detects clones.
+//!
+//! A *clone* is another process with the same site's credentials, such as a copy of the site's
+//! disk.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,12 +22,13 @@ const QUIET_HEARTBEATS: u32 = 4;
 const NOT_ISOLATED: &str = "the upstream cluster does not enforce its ACLs";
 const CONFLICT: &str = "another process uses this site's credentials, so forwarding is paused; stop it, or enroll it under its own name";
 
-/// Detects clones by the offsets of this process's statuses: a gap means that someone else has written one. That needs
-/// no identity, which a clone would share, and no clock.
+/// Detects clones by the offsets of this process's statuses: a gap means that another process has
+/// written a status. This needs no identity, which a clone would share, and no clock.
 #[derive(Default)]
 pub(crate) struct CloneDetector {
     /// The highest offset that the next status can get without another writer.
     expected_max: Option<i64>,
+    /// The number of consecutive statuses without a gap before them.
     quiet_heartbeats: u32,
     has_seen_clone: bool,
 }
@@ -32,20 +36,29 @@ pub(crate) struct CloneDetector {
 impl CloneDetector {
     /// Records the offset of a status, or `None` if it may or may not have been written.
     fn record(&mut self, offset: Option<i64>) {
-        match offset.zip(self.expected_max) {
-            Some((offset, expected)) if offset > expected => {
-                (self.quiet_heartbeats, self.has_seen_clone) = (0, true)
+        if let Some(offset) = offset
+            && let Some(expected_max) = self.expected_max
+        {
+            if offset > expected_max {
+                self.quiet_heartbeats = 0;
+                self.has_seen_clone = true;
+            } else {
+                self.quiet_heartbeats = self.quiet_heartbeats.saturating_add(1);
             }
-            Some(_) => self.quiet_heartbeats = self.quiet_heartbeats.saturating_add(1),
-            None => {}
         }
-        self.expected_max = offset.or(self.expected_max).map(|it| it.saturating_add(1));
+
+        // A status whose fate is unknown may have taken the expected offset.
+        let last_max = offset.or(self.expected_max);
+        self.expected_max = last_max.map(|last_max| last_max.saturating_add(1));
     }
 
+    /// Returns whether several heartbeats have passed without a sign of a clone. This is false
+    /// right after a start.
     pub(crate) fn is_alone(&self) -> bool {
         self.quiet_heartbeats >= QUIET_HEARTBEATS
     }
 
+    /// Returns whether a clone has written a status recently.
     pub(crate) fn has_conflict(&self) -> bool {
         self.has_seen_clone && !self.is_alone()
     }
@@ -57,6 +70,7 @@ struct Reporter {
     upstream: Option<Producer<Tokio>>,
 }
 
+/// Reports for ever, and at once when the settings change.
 pub(crate) async fn run(site: Arc<Site>) {
     let mut changes = site.settings.subscribe();
     let mut reporter = Reporter {
@@ -64,34 +78,39 @@ pub(crate) async fn run(site: Arc<Site>) {
         local: None,
         upstream: None,
     };
+
     loop {
         let settings = Arc::clone(&changes.borrow_and_update());
         let status = Box::pin(reporter.status(&settings)).await;
         site.metrics.update(&status);
+
         let sent = Box::pin(reporter.send(&status)).await;
         let was_connected = site.metrics.connected.set(sent.is_ok().into()) == 1;
         if was_connected && let Err(error) = &sent {
             tracing::warn!(%error, "edge site cannot report to its upstream cluster");
         }
+
         _ = timeout(settings.heartbeat, changes.changed()).await;
     }
 }
 
 impl Reporter {
+    /// Checks the lag, the downloads and the site's identity, and returns the resulting status.
     async fn status(&mut self, settings: &EdgeSettings) -> SiteStatus {
-        // Read first, so that the lag is not that of an earlier revision's topics.
+        // Read the revision first, so that the lag is not that of an earlier revision's topics.
         let revision = self.site.progress().revision;
         let lag = self.measure_lag(settings).await;
         let lag = self.site.report(Activity::Measure, lag).flatten();
-        let links = self.site.progress().links.clone();
-        let checked =
-            async { downloads::check_running(self.local_client().await?, links).await }.await;
+
+        let checked = self.check_downloads().await;
         self.site.report(Activity::Download, checked);
+
         let has_conflict = self.site.progress().clones.has_conflict();
         self.site.report(
             Activity::Identity,
             if has_conflict { Err(CONFLICT) } else { Ok(()) },
         );
+
         let progress = self.site.progress();
         SiteStatus {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -103,37 +122,52 @@ impl Reporter {
             revision,
             has_conflict,
             lag,
-            incidents: progress.checkpoint.as_ref().map(|it| it.incidents.clone()),
+            incidents: progress
+                .checkpoint
+                .as_ref()
+                .map(|checkpoint| checkpoint.incidents.clone()),
             errors: progress.errors.values().take(ERRORS_MAX).cloned().collect(),
         }
+    }
+
+    async fn check_downloads(&mut self) -> Result<()> {
+        let links = self.site.progress().links.clone();
+        downloads::check_running(self.local_client().await?, links).await
     }
 
     async fn local_client(&mut self) -> Result<&mut Client<Tokio>> {
         Ok(match &mut self.local {
             Some(client) => client,
-            none => none.insert(connect(&self.site.local).await?),
+            unconnected => unconnected.insert(connect(&self.site.local).await?),
         })
     }
 
-    /// Measures the lag independently of the forwarder, so that it also grows while that is stuck.
+    /// Measures the lag independently of the forwarder, so that the lag also grows while the
+    /// forwarder is stuck.
     async fn measure_lag(&mut self, settings: &EdgeSettings) -> Result<Option<u64>> {
         let Some(checkpoint) = self.site.progress().checkpoint.clone() else {
             return Ok(None);
         };
+
         let client = self.local_client().await?;
         let mut lag = 0;
         for name in settings.forward.keys() {
             let topic = TopicBounds::load(client, name).await?;
             for (&partition, &Range { start, end }) in &topic.bounds {
-                let position = checkpoint
-                    .position(name, partition)
-                    .filter(|it| it.topic_id == topic.id && it.offset <= end);
-                lag += end.abs_diff(position.map_or(start, |it| it.offset.max(start)));
+                // A position in a log that was replaced or rolled back counts as the log start.
+                let next = match checkpoint.position(name, partition) {
+                    Some(position) if position.topic_id == topic.id && position.offset <= end => {
+                        position.offset.max(start)
+                    }
+                    _ => start,
+                };
+                lag += end.abs_diff(next);
             }
         }
         Ok(Some(lag))
     }
 
+    /// Writes a status upstream, and checks that the upstream cluster enforces its ACLs.
     async fn send(&mut self, status: &SiteStatus) -> Result<()> {
         let upstream = &self.site.upstream;
         let config = ProducerConfig {
@@ -144,20 +178,25 @@ impl Reporter {
             Some(producer) => producer,
             None => Producer::new(connect(&upstream.config).await?, config),
         };
+
         let record =
             Record::new(serde_json::to_vec(status).expect("it has no maps")).with_key("status");
         producer
             .send(&upstream.site.status_topic().into(), Some(0), &record)
             .await?;
         let delivered = producer.flush().await;
+
+        // Show the status's offset to the clone detector, even if the delivery has failed.
         let offset = delivered
             .iter()
             .flatten()
-            .map(|it| it.base_offset)
+            .map(|delivery| delivery.base_offset)
             .find(|offset| *offset >= 0);
         self.site.progress().clones.record(offset);
         delivered?;
-        // No ACL can allow a site to write its own file.
+
+        // No ACL allows a site to write its own file. If the broker says that it may, the ACLs are
+        // not enforced.
         let topic = upstream.site.config_topic();
         let allowed = Box::pin(producer.client().topic_operations(&[&topic])).await?;
         let is_open = allowed[&topic].contains(&Operation::Write);

@@ -33,10 +33,17 @@ const SERVER_OPTIONS: ServerOptions = ServerOptions {
     public_paths: &[],
 };
 
+const NEEDS_UPSTREAM: &str =
+    "the edge service needs --edge-upstream FILE, from `tailwater fleet enroll`";
+const NOT_ENROLLED: &str =
+    "edge-upstream: the file has no site's credentials; create it with `tailwater fleet enroll`";
+const NEEDS_CLIENT_CONFIG: &str = "the edge service needs --edge-client-config FILE, with a user of this site who may read its topics and apply its file";
+
 /// The service `edge`.
 #[derive(Debug)]
 pub struct EdgeService;
 
+/// The result of the validation, which is passed to the service's process.
 #[derive(Serialize, Deserialize)]
 struct Paths {
     upstream: PathBuf,
@@ -47,16 +54,17 @@ struct Paths {
 /// Reads `--edge-upstream`. The error is a message for the user.
 fn load_upstream(path: &Path) -> Result<Upstream, String> {
     let target = Target::of_file(path);
-    let loaded = target
-        .config()
-        .and_then(|config| Ok((config, target.truststore()?)));
-    let (config, trust) = loaded.map_err(|error| format!("edge-upstream: {error:#}"))?;
+    let describe = |error: &dyn std::fmt::Display| format!("edge-upstream: {error:#}");
+    let config = target.config().map_err(|error| describe(&error))?;
+    let trust = target.truststore().map_err(|error| describe(&error))?;
+
+    // The user name says which site this is.
     let site = match &config.sasl {
         Some(SaslCredentials::Scram { user, .. }) => SiteName::of_user(user),
         _ => None,
     };
     Ok(Upstream {
-        site: site.ok_or("edge-upstream: the file has no site's credentials; create it with `tailwater fleet enroll`")?,
+        site: site.ok_or(NOT_ENROLLED)?,
         config: Config {
             client_id: "tailwater-edge".to_owned(),
             request_timeout: UPSTREAM_TIMEOUT,
@@ -88,25 +96,26 @@ impl Service for EdgeService {
 
     fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
         let settings = context.settings;
-        let upstream =
-            match settings.path("edge-upstream") {
-                Some(path) => path,
-                None if !settings.is_set("services") => return Ok(None),
-                None => return Err(
-                    "the edge service needs --edge-upstream FILE, from `tailwater fleet enroll`"
-                        .to_owned(),
-                ),
-            };
+        let upstream = match settings.path("edge-upstream") {
+            Some(path) => path,
+            None if !settings.is_set("services") => return Ok(None),
+            None => return Err(NEEDS_UPSTREAM.to_owned()),
+        };
+
+        // Check the file now, so that a mistake stops the startup.
         load_upstream(&upstream)?;
+
         let client_config = settings.path("edge-client-config");
         if context.uses_sasl && client_config.is_none() {
-            return Err("the edge service needs --edge-client-config FILE, with a user of this site who may read its topics and apply its file".to_owned());
+            return Err(NEEDS_CLIENT_CONFIG.to_owned());
         }
+
         let directory = settings
             .path("edge-dir")
             .or_else(|| Some(context.data_dir?.join(self.name())));
         let directory =
             directory.ok_or("without a broker, the edge service needs --edge-dir DIR")?;
+
         serde_json::to_value(Paths {
             upstream,
             client_config,
@@ -126,17 +135,19 @@ impl Service for EdgeService {
                 reads_uncommitted: false,
                 ..client_config("edge", context.identity)
             };
+
             let command = ApplyCommand::new(&local, paths.client_config, &context.peers);
             let site = Arc::new(Site {
                 upstream: load_upstream(&paths.upstream).map_err(io::Error::other)?,
                 registry: context
                     .registry
-                    .map(|it| it.with_credentials(local.sasl.as_ref())),
+                    .map(|registry| registry.with_credentials(local.sasl.as_ref())),
                 local,
                 settings: watch::Sender::default(),
                 metrics: EdgeMetrics::new(&server),
                 progress: Mutex::default(),
             });
+
             let configurator = Configurator::open(Arc::clone(&site), command, paths.directory);
             // The tasks end only if they panic.
             tokio::select! {

@@ -1,7 +1,12 @@
-//! A site's ownership of its transactional ID.
+//! A site's ownership of its transactional ID in the upstream cluster.
 //!
-//! **Invariant:** a session fences earlier ones before it reads the checkpoint, and is not used after a failed write.
-//! Its checkpoint is therefore the committed one, whatever happened to the previous commit.
+//! [`Session::forward`] writes records and the site's new positions in one transaction. The records
+//! of a topic that is delivered at least once are written outside the transaction, but before it
+//! commits.
+//!
+//! **Invariant:** a session fences earlier sessions before it reads the checkpoint, and is not used
+//! after a failed write. Its checkpoint is therefore the committed one, whatever happened to the
+//! previous commit.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -40,6 +45,8 @@ pub(crate) struct Session {
 }
 
 impl Session {
+    /// Fences earlier sessions, and reads the checkpoint. `timeout` applies to requests and to
+    /// transactions.
     pub(crate) async fn open(
         upstream: &Upstream,
         settings: &EdgeSettings,
@@ -53,11 +60,9 @@ impl Session {
         let mut config = TransactionConfig::new(upstream.site.transactional_id());
         config.timeout = timeout;
         config.producer.compression = Compression::of(settings.compression);
-        let plain = if settings
-            .forward
-            .values()
-            .any(|it| it.delivery == Delivery::AtLeastOnce)
-        {
+
+        let mut topics = settings.forward.values();
+        let plain = if topics.any(|topic| topic.delivery == Delivery::AtLeastOnce) {
             Some(BackgroundProducer::start(
                 connect(&client).await?,
                 config.producer.clone(),
@@ -67,22 +72,15 @@ impl Session {
             None
         };
         let transactional = TransactionalProducer::init(connect(&client).await?, config).await?;
+
         let mut reader = LogReader::new(connect(&client).await?);
+        let positions_topic = upstream.site.positions_topic().into();
+        let checkpoint = read_checkpoint(&mut reader, &positions_topic, timeout).await?;
+        let cluster = reader.client().describe(Some(&[])).await?;
+
         Ok(Self {
-            checkpoint: Arc::new(
-                read_checkpoint(
-                    &mut reader,
-                    &upstream.site.positions_topic().into(),
-                    timeout,
-                )
-                .await?,
-            ),
-            cluster_id: reader
-                .client()
-                .describe(Some(&[]))
-                .await?
-                .id
-                .unwrap_or_default(),
+            checkpoint: Arc::new(checkpoint),
+            cluster_id: cluster.id.unwrap_or_default(),
             is_broken: false,
             site: upstream.site.clone(),
             reader,
@@ -93,22 +91,26 @@ impl Session {
         })
     }
 
+    /// Estimates the bytes that this session has sent upstream.
     pub(crate) fn sent_bytes(&self) -> usize {
-        self.transactional.sent_bytes()
-            + self
-                .plain
-                .as_ref()
-                .map_or(0, BackgroundProducer::sent_bytes)
-            + self.commits * COMMIT_OVERHEAD_BYTES
+        let plain_bytes = self
+            .plain
+            .as_ref()
+            .map_or(0, BackgroundProducer::sent_bytes);
+        self.transactional.sent_bytes() + plain_bytes + self.commits * COMMIT_OVERHEAD_BYTES
     }
 
-    /// Returns the partition count of a local topic's upstream topic. The first call reports if that has lost records.
+    /// Returns the partition count of a local topic's upstream topic. The first call adds an
+    /// incident if the upstream topic has lost forwarded records.
     pub(crate) async fn open_topic(&mut self, topic: &str) -> Result<i32> {
         if let Some(count) = self.partition_counts.get(topic) {
             return Ok(*count);
         }
         let name = self.site.data_topic(topic);
         let bounds = TopicBounds::load(self.reader.client(), &name).await?.bounds;
+
+        // Check that the last record that was forwarded from each partition is still below the
+        // upstream log's end.
         let mut checkpoint = Checkpoint::clone(&self.checkpoint);
         let mut has_loss = false;
         for (_, position) in checkpoint.positions.get_mut(topic).into_iter().flatten() {
@@ -123,12 +125,13 @@ impl Session {
             report_upstream_loss(&mut checkpoint, &name);
             self.replace_checkpoint(checkpoint).await?;
         }
-        Ok(*self
-            .partition_counts
-            .entry(topic.to_owned())
-            .or_insert(bounds.len() as i32))
+
+        let count = bounds.len() as i32;
+        self.partition_counts.insert(topic.to_owned(), count);
+        Ok(count)
     }
 
+    /// Commits a checkpoint without any records.
     pub(crate) async fn replace_checkpoint(&mut self, mut checkpoint: Checkpoint) -> Result<()> {
         self.begin()?;
         self.commit(checkpoint.snapshot(), checkpoint).await
@@ -144,10 +147,13 @@ impl Session {
         let count = self.open_topic(topic).await?;
         let target = Arc::<str>::from(self.site.data_topic(topic));
         self.begin()?;
-        let plain = self
-            .plain
-            .as_ref()
-            .filter(|_| delivery == Delivery::AtLeastOnce);
+
+        // Send all chunks before waiting for any.
+        let plain = if delivery == Delivery::AtLeastOnce {
+            self.plain.as_ref()
+        } else {
+            None
+        };
         let mut pending = Vec::new();
         for Chunk { records, advance } in chunks {
             let partition = (Arc::clone(&target), advance.partition % count);
@@ -157,26 +163,29 @@ impl Session {
             };
             pending.push((advance, deliveries));
         }
+
+        // Wait for the deliveries, and note where each partition's last record was written.
         let mut advances = Vec::new();
         let mut has_loss = false;
         for (mut advance, deliveries) in pending {
             let previous = self
                 .checkpoint
                 .position(topic, advance.partition)
-                .and_then(|it| it.written_at);
+                .and_then(|position| position.written_at);
             for delivery in deliveries {
                 let written = delivery.await?;
                 advance.written_at = written.offset.map(|offset| (written.partition, offset));
                 // An offset is assigned again only if the log has lost its end.
-                has_loss |=
-                    previous
-                        .zip(written.offset)
-                        .is_some_and(|((partition, last), offset)| {
-                            partition == written.partition && offset <= last
-                        });
+                if let Some((last_partition, last_offset)) = previous
+                    && let Some(offset) = written.offset
+                {
+                    has_loss |= written.partition == last_partition && offset <= last_offset;
+                }
             }
             advances.push(advance);
         }
+
+        // Commit the positions. A delta cannot hold an incident, so that takes a snapshot.
         let mut checkpoint = Checkpoint::clone(&self.checkpoint);
         let mut record = checkpoint.advance(topic, &advances)?;
         if has_loss {
@@ -186,6 +195,7 @@ impl Session {
         self.commit(record, checkpoint).await
     }
 
+    /// Begins a transaction. The session counts as broken until [`Self::commit`] succeeds.
     fn begin(&mut self) -> Result<()> {
         assert!(!self.is_broken);
         self.is_broken = true;
@@ -193,6 +203,7 @@ impl Session {
         Ok(self.transactional.begin()?)
     }
 
+    /// Commits the transaction with the `record` that stores `checkpoint`.
     async fn commit(&mut self, record: Record, checkpoint: Checkpoint) -> Result<()> {
         self.transactional
             .send_batch(&(self.site.positions_topic().into(), 0), vec![record])
@@ -211,50 +222,69 @@ fn report_upstream_loss(checkpoint: &mut Checkpoint, topic: &str) {
     ));
 }
 
-/// Reads ever more of the end of the positions topic, until that has a snapshot.
+/// Reads the checkpoint from the end of the positions topic. The window that is read doubles until it has a snapshot.
 async fn read_checkpoint(
     reader: &mut LogReader,
     topic: &Arc<str>,
     timeout: Duration,
 ) -> Result<Checkpoint> {
-    let unavailable = || EdgeError::Unavailable(format!("the end of {topic}"));
-    let Range { start, end } = TopicBounds::load(reader.client(), topic)
-        .await?
-        .bounds
-        .remove(&0)
-        .ok_or_else(unavailable)?;
+    let mut bounds = TopicBounds::load(reader.client(), topic).await?.bounds;
+    let Range { start, end } = bounds.remove(&0).ok_or_else(|| unavailable_end(topic))?;
+
     // Each commit has a record and a marker.
     let mut window = 2 * i64::from(DELTAS_MAX + 1);
     loop {
         let from = start.max(end.saturating_sub(window));
-        let mut state = None;
-        let mut offset = from;
-        let mut is_empty = true;
-        let mut last_progress = Instant::now();
-        while offset < end {
-            match reader.read(topic, 0, offset..end, READ_BYTES).await? {
-                Some(fetched) => {
-                    fetched
-                        .records
-                        .iter()
-                        .try_for_each(|record| Checkpoint::replay(&mut state, record))?;
-                    is_empty &= fetched.records.is_empty();
-                    offset = fetched.next_offset;
-                    last_progress = Instant::now();
-                }
-                None if last_progress.elapsed() > timeout => return Err(unavailable()),
-                None => {}
-            }
-        }
-        match state {
+        let replayed = replay(reader, topic, from..end, timeout).await?;
+        match replayed.checkpoint {
             Some(checkpoint) => return Ok(checkpoint),
             None if from > start => window = window.saturating_mul(2),
-            None if is_empty => return Ok(Checkpoint::default()),
-            None => {
+            None if replayed.has_records => {
                 return Err(EdgeError::InvalidCheckpoint(
                     "there is no snapshot".to_owned(),
                 ));
             }
+            // The site has never committed.
+            None => return Ok(Checkpoint::default()),
         }
     }
+}
+
+/// The contents of some offsets of the positions topic.
+#[derive(Default)]
+struct Replayed {
+    /// `None` if the offsets have no snapshot.
+    checkpoint: Option<Checkpoint>,
+    has_records: bool,
+}
+
+/// Replays `offsets` of the positions topic. Fails if no fetch makes progress within `timeout`.
+async fn replay(
+    reader: &mut LogReader,
+    topic: &Arc<str>,
+    mut offsets: Range<i64>,
+    timeout: Duration,
+) -> Result<Replayed> {
+    let mut replayed = Replayed::default();
+    let mut last_progress = Instant::now();
+    while !offsets.is_empty() {
+        let Some(fetched) = reader.read(topic, 0, offsets.clone(), READ_BYTES).await? else {
+            if last_progress.elapsed() > timeout {
+                return Err(unavailable_end(topic));
+            }
+            continue;
+        };
+
+        for record in &fetched.records {
+            Checkpoint::replay(&mut replayed.checkpoint, record)?;
+            replayed.has_records = true;
+        }
+        offsets.start = fetched.next_offset;
+        last_progress = Instant::now();
+    }
+    Ok(replayed)
+}
+
+fn unavailable_end(topic: &str) -> EdgeError {
+    EdgeError::Unavailable(format!("the end of {topic}"))
 }

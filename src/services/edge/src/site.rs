@@ -38,6 +38,7 @@ impl Upstream {
     }
 }
 
+/// The configuration and the state that the configurator, the forwarder and the reporter share.
 pub(crate) struct Site {
     pub(crate) upstream: Upstream,
     pub(crate) local: Config,
@@ -47,8 +48,10 @@ pub(crate) struct Site {
     pub(crate) progress: Mutex<Progress>,
 }
 
+/// What the tasks have found out, from which the reporter builds the status.
 #[derive(Default)]
 pub(crate) struct Progress {
+    /// The revision of the file in effect.
     pub(crate) revision: Option<i64>,
     /// The names of the links in that revision.
     pub(crate) links: Vec<String>,
@@ -90,7 +93,8 @@ impl Site {
         Arc::clone(&self.settings.borrow())
     }
 
-    /// Sets or clears the error of an activity, and logs a new one.
+    /// Sets or clears the error of an activity, and logs an error that is new. Returns the value of
+    /// a success.
     pub(crate) fn report<T>(
         &self,
         activity: Activity,
@@ -116,16 +120,14 @@ pub(crate) async fn connect(config: &Config) -> Result<Client<Tokio>> {
 
 /// Requests the metadata of a topic that must exist, bypassing the client's cache.
 pub(crate) async fn describe(client: &mut Client<Tokio>, name: &str) -> Result<Arc<Topic>> {
-    let found = Box::pin(client.describe(Some(&[name])))
-        .await?
-        .topics
-        .remove(name);
-    Error::check(found.as_ref().map_or(0, |it| it.error), None, || {
-        format!("topic {name}")
-    })?;
-    found
-        .filter(|it| !it.partitions.is_empty())
-        .ok_or_else(|| EdgeError::Unavailable(format!("topic {name}")))
+    let mut cluster = Box::pin(client.describe(Some(&[name]))).await?;
+    let unavailable = || EdgeError::Unavailable(format!("topic {name}"));
+    let topic = cluster.topics.remove(name).ok_or_else(unavailable)?;
+    Error::check(topic.error, None, || format!("topic {name}"))?;
+    if topic.partitions.is_empty() {
+        return Err(unavailable());
+    }
+    Ok(topic)
 }
 
 /// The time of the next attempt. Delays are randomized, so that a fleet does not reconnect all at once.

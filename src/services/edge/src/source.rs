@@ -17,9 +17,11 @@ use crate::checkpoint::{Fingerprint, Position};
 use crate::error::{EdgeError, Result};
 use crate::site::describe;
 
-/// Only partitions with records are fetched, so this applies to open transactions and tiered storage.
+/// How long a fetch waits. Only partitions with records are fetched, so it waits only for open
+/// transactions and tiered storage.
 const FETCH_WAIT: Duration = Duration::from_millis(100);
 
+/// A topic's identity and offsets at one time.
 pub(crate) struct TopicBounds {
     pub(crate) name: Arc<str>,
     pub(crate) id: Uuid,
@@ -172,6 +174,7 @@ impl LogReader {
         Ok(comparison)
     }
 
+    /// Returns the fingerprint of the record at an offset, or `None` if there is no record.
     async fn fingerprint_at(
         &mut self,
         topic: &str,
@@ -194,6 +197,7 @@ impl LogReader {
         from: i64,
         position: &Position,
     ) -> Result<bool> {
+        // Find the first offset with a later timestamp.
         let query = [(
             Arc::clone(topic),
             partition,
@@ -201,7 +205,9 @@ impl LogReader {
         )];
         let found = Box::pin(self.client().offsets(&query)).await?[0];
         let mut offset = found.unwrap_or(i64::MAX).max(from);
-        // The lookup also finds transaction markers and aborted records.
+
+        // The lookup also finds transaction markers and aborted records, so read on to the first
+        // committed record.
         while offset < position.offset {
             let fetched = self
                 .read(topic, partition, offset..position.offset, 1)
