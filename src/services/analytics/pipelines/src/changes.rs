@@ -1,7 +1,20 @@
-//! The check of what steps do to the changes for an output that merges or upserts, and to the decimals for a lake table.
+//! Checks what a pipeline's steps do to changes, for an output that merges or upserts, and to
+//! decimals, for a lake table.
 //!
-//! **Invariant:** each change of a source's key reaches the rows that earlier records with that key have written. No keys are
-//! stored: a result's key depends only on the source's if the steps also give it to a tombstone, which has nothing else.
+//! Such an output keeps one row for each key. Suppose that a step drops the records with `status =
+//! "closed"`. When an order is closed, the output never gets the update, and keeps the open order
+//! for ever. A step that computes a new key from the value has the same effect. [`CheckedSteps`]
+//! wraps the steps, and rejects a record whose results would leave such an outdated row.
+//!
+//! **Invariant:** each change of a source's key reaches the rows that earlier records with that key
+//! have written.
+//!
+//! No keys are stored to check that. Instead the steps are also run on a *trial tombstone*, which
+//! shares only the key with the record. If both get the same keys, those depend on nothing but the
+//! source's key.
+//!
+//! Operations have Debezium's codes: `c` is an insert, `u` an update, `d` a delete and `t` a
+//! TRUNCATE.
 
 use std::collections::BTreeSet;
 
@@ -28,8 +41,9 @@ const UNORDERED: &str = "it is a TRUNCATE, which has no order among the source's
 /// The key of a state record, which says that the source has gained a partition.
 const SEVERAL_INPUTS_KEY: &[u8] = b"several-inputs";
 
-/// The times between a record and its trial tombstone. The first changes every field of a date and a time, which exposes a key
-/// that depends on any. The second is for steps that filter out so late a record.
+/// The times between a record and its trial tombstone. The first delay changes every field of a
+/// date and a time, which exposes a key that depends on any of them. The second is for steps that
+/// filter out such a late record.
 const TOMBSTONE_DELAYS_MS: [i64; 2] = [400 * 86_400_000 + 3_661_001, 1];
 
 /// The results of one record, or the reason to reject it.
@@ -43,16 +57,21 @@ pub(crate) struct CheckedSteps {
     /// The results that have not been checked yet.
     pending: Outputs,
     rows: RowReader,
-    /// A second reader, so that each keeps its schema cached. `None` unless decimals are checked.
+    /// The reader of results, or `None` unless decimals are checked. It is separate from `rows`, so
+    /// that each reader keeps its schema cached.
     result_rows: Option<RowReader>,
+    /// Whether the output has keys, and the pipeline does not allow stale rows.
     checks_changes: bool,
     moved_keys: MovedKeys,
-    /// Whether the source is a database, where a tombstone follows each delete in the same commit. Either one then suffices.
+    /// Whether the source is a database. There a tombstone follows each delete in the same commit,
+    /// so it suffices if either reaches the output.
     is_database: bool,
-    /// Whether the database's last record has reached the output, if it was a delete.
-    has_passed: bool,
+    /// Whether the database's previous record, if it was a delete, has reached the output.
+    has_delete_passed: bool,
+    /// Whether the source has several topics or partitions.
     has_several_inputs: bool,
-    /// Whether a key that the steps have kept is known not to have been rebuilt from the value.
+    /// Whether a trial has shown that the steps keep the key, and do not merely rebuild the same
+    /// key from the value.
     is_key_verified: bool,
 }
 
@@ -69,10 +88,14 @@ impl CheckedSteps {
         let checks_changes = pipeline.output.is_keyed() && !pipeline.allow_stale_rows;
         let checks_decimals =
             matches!(pipeline.output, PipelineOutput::Lake(_)) && !pipeline.steps.is_empty();
-        if !(checks_changes || checks_decimals) || !is_database && partitions == 0 {
+        // Only databases and topics have changes.
+        let has_changes = is_database || partitions > 0;
+        if !has_changes || (!checks_changes && !checks_decimals) {
             return chain;
         }
-        let decodes_keys = matches!(&pipeline.output, PipelineOutput::Lake(it) if it.decode_keys);
+
+        let decodes_keys =
+            matches!(&pipeline.output, PipelineOutput::Lake(sink) if sink.decode_keys);
         Box::new(Self {
             chain,
             topic: topic.to_owned(),
@@ -82,13 +105,14 @@ impl CheckedSteps {
             checks_changes,
             moved_keys: MovedKeys::new(partitions, context.registry.clone(), decodes_keys),
             is_database,
-            has_passed: false,
+            has_delete_passed: false,
             is_key_verified: false,
             has_several_inputs: partitions > 1,
         })
     }
 
-    /// Runs the steps. Only their log lines reach `outputs`.
+    /// Runs the steps on one record, and returns their results. Only their log lines reach
+    /// `outputs`.
     fn run(
         &mut self,
         input: &InputPartition,
@@ -101,11 +125,11 @@ impl CheckedSteps {
         let results = self.pending.take_results(outputs);
         Ok(match processed {
             Processed::Rejected(reason) => Err(reason),
-            _ => Ok(results.into_iter().map(|it| it.1).collect()),
+            _ => Ok(results.into_iter().map(|(_, result)| result).collect()),
         })
     }
 
-    /// Returns the results for a tombstone that shares only the key with the record.
+    /// Returns the results for the trial tombstone of a record.
     fn run_tombstone(
         &mut self,
         input: &InputPartition,
@@ -132,7 +156,8 @@ impl CheckedSteps {
         Ok(row_or_empty(&mut self.rows, record)?.operation)
     }
 
-    /// Returns the reason to reject a record if a result has one of its decimals without the schema.
+    /// Returns a reason to reject a record if a result has one of the record's encoded decimals
+    /// without its schema.
     fn check_decimals(&mut self, record: &Record, results: &[Record]) -> Result<Option<String>> {
         let Some(result_rows) = &mut self.result_rows else {
             return Ok(None);
@@ -141,15 +166,20 @@ impl CheckedSteps {
         if decimals.is_empty() {
             return Ok(None);
         }
+
+        // Look for the Base64 text of a decimal among the strings in a field's JSON.
+        let has_decimal = |json: &Option<String>| {
+            let mut strings = json.iter().flat_map(|json| json.split(['"', '\\']));
+            strings.any(|string| decimals.contains(string))
+        };
         for result in results {
             let row = row_or_empty(result_rows, result)?;
-            let fields = row
+            let undeclared = row
                 .undeclared
                 .iter()
-                .map(|it| (it.as_str(), &row.fields[it]));
-            for (name, json) in fields.chain([("_value", &row.scalar)]) {
-                let mut strings = json.iter().flat_map(|it| it.split(['"', '\\']));
-                if strings.any(|it| decimals.contains(it)) {
+                .map(|name| (name.as_str(), &row.fields[name]));
+            for (name, json) in undeclared.chain([("_value", &row.scalar)]) {
+                if has_decimal(json) {
                     return Ok(Some(format!(
                         "field {name:.100} has no schema after the steps, so the table would get a decimal in Base64 (keep its name and the wrapper, which `mode: merge` removes, or capture with `decimals: string`)"
                     )));
@@ -169,7 +199,8 @@ impl CheckedSteps {
         Ok(!results.is_empty())
     }
 
-    /// Returns the reason to reject a record that has these results.
+    /// Returns a reason to reject a record if its `results` would leave an outdated row. It may
+    /// replace the results of a delete.
     fn check(
         &mut self,
         input: &InputPartition,
@@ -177,61 +208,77 @@ impl CheckedSteps {
         results: &mut Vec<Record>,
         outputs: &mut Outputs,
     ) -> Result<Option<&'static str>> {
-        let was_deleted = std::mem::take(&mut self.has_passed);
-        let keeps_key = results.iter().all(|it| it.key == record.key);
-        if keeps_key && !self.is_key_verified && record.key.is_some() && !results.is_empty() {
+        let follows_passed_delete = std::mem::take(&mut self.has_delete_passed);
+        let keeps_key = results.iter().all(|result| result.key == record.key);
+        let has_kept_key = keeps_key && record.key.is_some();
+
+        // Steps that rebuild the key from the value seem to keep it. One trial tombstone exposes them.
+        if has_kept_key && !self.is_key_verified && !results.is_empty() {
             let deletes = self.run_tombstone(input, record, outputs)?;
-            if deletes.iter().any(|it| it.key != record.key) {
+            if deletes.iter().any(|delete| delete.key != record.key) {
                 return Ok(Some(REKEYED));
             }
             self.is_key_verified = true;
         }
-        // A record that the steps leave as it is need not be decoded. A TRUNCATE has no key.
-        if keeps_key
-            && record.key.is_some()
-            && results.last().is_some_and(|it| it.value == record.value)
+
+        // A record that the steps leave as it is need not be decoded. A TRUNCATE has no key, so it does not end here.
+        if has_kept_key
+            && results
+                .last()
+                .is_some_and(|result| result.value == record.value)
         {
-            self.has_passed = self.is_database;
+            self.has_delete_passed = self.is_database;
             return Ok(None);
         }
-        Ok(match self.operation(record)?.as_deref() {
+
+        let unless = |is_safe: bool, reason| if is_safe { None } else { Some(reason) };
+        let reason = match self.operation(record)?.as_deref() {
             Some("t") if self.has_several_inputs => Some(UNORDERED),
-            Some("t") => (!self.are_all(results, "t")?).then_some(NOT_REMOVED),
+            Some("t") => unless(self.are_all(results, "t")?, NOT_REMOVED),
+            // The steps may drop a database's delete, because its tombstone follows.
             Some("d") if self.is_database && record.value.is_some() && keeps_key => {
-                self.has_passed = self.are_all(results, "d")?;
+                self.has_delete_passed = self.are_all(results, "d")?;
                 None
             }
+            // They may drop a tombstone only if the delete before it has passed, or if it has no key.
             Some("d") if record.value.is_none() => {
-                let is_done = was_deleted && results.is_empty()
+                let is_deleted = (follows_passed_delete && results.is_empty())
                     || record.key.is_none()
                     || self.are_all(results, "d")?;
-                (!is_done).then_some(NOT_REMOVED)
+                unless(is_deleted, NOT_REMOVED)
             }
             Some("d") if keeps_key && self.are_all(results, "d")? => None,
-            // In a topic, no tombstone need follow.
+            // In a topic, no tombstone need follow a delete. So use the results of one in place of the delete's.
             Some("d") if !self.is_database => {
                 let tombstone = Record {
                     value: None,
                     ..record.clone()
                 };
                 *results = self.run(input, &tombstone, outputs)?.unwrap_or_default();
-                (!self.are_all(results, "d")?).then_some(NOT_REMOVED)
+                unless(self.are_all(results, "d")?, NOT_REMOVED)
             }
-            // It is an event, which replaces no other.
+            // A plain record without a key is an event, which replaces no other.
             None if record.key.is_none() => None,
-            // An insert has no earlier row. That of a snapshot can be a repetition.
-            operation if results.is_empty() => (operation != Some("c")).then_some(DROPPED),
+            // The steps may drop only an insert, which has no earlier row. A snapshot's record can repeat a row.
+            operation if results.is_empty() => unless(operation == Some("c"), DROPPED),
             _ if keeps_key => None,
+            // The steps have changed the key. A later tombstone must get the same keys.
             _ => {
                 let deletes = self.run_tombstone(input, record, outputs)?;
-                let [ours, theirs] = [&*results, &deletes]
-                    .map(|all| BTreeSet::from_iter(all.iter().map(|it| it.key.as_deref())));
-                (ours != theirs || ours.contains(&None)).then_some(REKEYED)
+                let result_keys = keys(results);
+                let is_reached = result_keys == keys(&deletes) && !result_keys.contains(&None);
+                unless(is_reached, REKEYED)
             }
-        })
+        };
+        Ok(reason)
     }
 }
 
+fn keys(records: &[Record]) -> BTreeSet<Option<&[u8]>> {
+    records.iter().map(|record| record.key.as_deref()).collect()
+}
+
+/// Reads a record's value as a row. A value that cannot be decoded has no fields.
 fn row_or_empty(rows: &mut RowReader, record: &Record) -> Result<RowFields> {
     match rows.value(record) {
         Err(SourceError::Undecodable(_)) => Ok(RowFields::default()),
@@ -260,39 +307,42 @@ impl Processor for CheckedSteps {
         records: &[Record],
         outputs: &mut Outputs,
     ) -> Result<Processed> {
-        if input.1 > 0 && !std::mem::replace(&mut self.has_several_inputs, true) {
+        let &(_, partition) = input;
+        let record = &records[0];
+        if partition > 0 && !self.has_several_inputs {
+            self.has_several_inputs = true;
             outputs.push_state(SEVERAL_INPUTS_KEY.into(), Some(Vec::new()));
         }
-        let mut results = match self.run(input, &records[0], outputs)? {
+
+        let mut results = match self.run(input, record, outputs)? {
             Ok(results) => results,
             Err(reason) => {
-                self.has_passed = false;
+                self.has_delete_passed = false;
                 return Ok(Processed::Rejected(reason));
             }
         };
-        if self.checks_changes
-            && !self.is_database
-            && !self.moved_keys.admit(input, &records[0], outputs)?
-        {
-            let reason = format!("{} ({MOVED_REMEDY})", Partitioners::REASON);
+
+        // Check all results before any reaches the output, because a rejected record must have no effect.
+        if self.checks_changes {
+            if !self.is_database && !self.moved_keys.admit(input, record, outputs)? {
+                let reason = format!("{} ({MOVED_REMEDY})", Partitioners::REASON);
+                return Ok(Processed::Rejected(reason));
+            }
+            if let Some(reason) = self.check(input, record, &mut results, outputs)? {
+                return Ok(Processed::Rejected(reason.to_owned()));
+            }
+        }
+        if let Some(reason) = self.check_decimals(record, &results)? {
             return Ok(Processed::Rejected(reason));
         }
-        if self.checks_changes
-            && let Some(reason) = self.check(input, &records[0], &mut results, outputs)?
-        {
-            return Ok(Processed::Rejected(reason.to_owned()));
+        for result in &results {
+            if let Err(reason) = outputs.check(&self.topic, result) {
+                return Ok(Processed::Rejected(reason));
+            }
         }
-        if let Some(reason) = self.check_decimals(&records[0], &results)? {
-            return Ok(Processed::Rejected(reason));
-        }
-        if let Err(reason) = results
-            .iter()
-            .try_for_each(|it| outputs.check(&self.topic, it))
-        {
-            return Ok(Processed::Rejected(reason));
-        }
+
         for result in results {
-            outputs.push(&self.topic, input.1, result);
+            outputs.push(&self.topic, partition, result);
         }
         Ok(Processed::Records(1))
     }
@@ -316,12 +366,15 @@ pub(crate) fn describe(rows: &mut RowReader, table: &str, record: &Record) -> Re
         Some("c") => "insert",
         _ => "snapshot",
     };
-    let fields = rows.key(record)?.fields.into_iter();
-    let key = fields
-        .map(|(name, json)| format!("{name}={}", json.unwrap_or_default()))
-        .reduce(|all, it| all + "," + &it);
-    Ok(format!(
-        "the {operation} of {:.100} in {table}",
-        key.as_deref().unwrap_or("a row")
-    ))
+
+    let mut fields = Vec::new();
+    for (name, json) in rows.key(record)?.fields {
+        fields.push(format!("{name}={}", json.unwrap_or_default()));
+    }
+    let key = if fields.is_empty() {
+        "a row".to_owned()
+    } else {
+        fields.join(",")
+    };
+    Ok(format!("the {operation} of {key:.100} in {table}"))
 }

@@ -1,4 +1,8 @@
 //! The settings of the captures, transforms and sinks that do parts of a pipeline's work.
+//!
+//! A pipeline reuses the other kinds of job: a capture reads its database, a transform runs each
+//! step, and a sink writes its lake table. The functions here derive their settings from the
+//! pipeline's.
 
 use tailwater_analytics_api::{
     ChangeEncoding, ErrorPolicy, JobOutput, JobSpec, PipelineOutput, PipelineSpec, PipelineStep,
@@ -6,10 +10,12 @@ use tailwater_analytics_api::{
 };
 use tailwater_jobs::JobError;
 
+/// Returns the part of a job's settings that is specific to pipelines.
 pub(crate) fn settings(spec: &JobSpec) -> &PipelineSpec {
     spec.pipeline().expect("jobs are selected by their kind")
 }
 
+/// Returns the settings of the capture, if the pipeline's source is a database.
 pub(crate) fn capture(spec: &JobSpec) -> Option<JobSpec> {
     Some(JobSpec {
         output: JobOutput::Cdc(Box::new(spec.capture()?.clone())),
@@ -24,7 +30,8 @@ pub(crate) fn capture(spec: &JobSpec) -> Option<JobSpec> {
     })
 }
 
-/// Returns whether a table may be read again without a request. Other outputs would insert or deliver each row twice.
+/// Returns whether a table may be read again without a user's request. Any other output would
+/// insert or deliver each row twice.
 ///
 /// In a topic, only the key and the envelope mark a row as repeated, and steps can remove both.
 pub(crate) fn tolerates_repeated_rows(pipeline: &PipelineSpec) -> bool {
@@ -58,6 +65,7 @@ pub(crate) fn reword_error(mut error: JobError) -> JobError {
     error
 }
 
+/// Returns the settings of the transform that runs a step and writes to `topic`.
 pub(crate) fn transform(step: PipelineStep, topic: &str) -> TransformSpec {
     let PipelineStep {
         jq,
@@ -74,14 +82,17 @@ pub(crate) fn transform(step: PipelineStep, topic: &str) -> TransformSpec {
     }
 }
 
+/// Returns the settings of the sink that reads the buffer `topic`, if the pipeline's output is a
+/// lake table.
 pub(crate) fn sink(spec: &JobSpec, topic: &str) -> Option<JobSpec> {
     let PipelineOutput::Lake(mut sink) = settings(spec).output.clone() else {
         return None;
     };
-    // The buffer has no subject that would show that its keys have schemas.
+    // Tell the sink that the keys have schemas, because the buffer has no subject that would show
+    // it.
     sink.decode_keys |= spec
         .capture()
-        .is_some_and(|it| it.encoding == ChangeEncoding::Avro);
+        .is_some_and(|capture| capture.encoding == ChangeEncoding::Avro);
     Some(JobSpec {
         topic: topic.to_owned(),
         output: JobOutput::Sink(sink),

@@ -16,6 +16,8 @@ const TIMEOUT_MS: u64 = 30_000;
 /// A job's status shows a hanging server only when the request times out.
 const TIMEOUT_MS_MAX: u64 = 60_000;
 
+/// The settings that HTTP sources and webhooks share. The fields that end in `_secret` are names of
+/// secrets.
 pub(crate) struct HttpSettings<'a> {
     pub(crate) url: &'a str,
     pub(crate) is_url_secret: bool,
@@ -44,6 +46,7 @@ pub(crate) fn read_url(
     }
 }
 
+/// Reads the secret `name`, which has one header in each line.
 fn read_headers(name: &str, secrets: &Secrets) -> Result<Vec<(HeaderName, HeaderValue)>> {
     let parse = |line: &str| {
         let (name, value) = line.split_once(':')?;
@@ -51,14 +54,15 @@ fn read_headers(name: &str, secrets: &Secrets) -> Result<Vec<(HeaderName, Header
         value.set_sensitive(true);
         Some((name.trim().parse().ok()?, value))
     };
-    let headers: Option<_> = secrets.read(name)?.0.lines().map(parse).collect();
-    headers.map_or_else(
-        || invalid(format!("secret {name} must consist of `Name: value` lines")),
-        Ok,
-    )
+
+    match secrets.read(name)?.0.lines().map(parse).collect() {
+        Some(headers) => Ok(headers),
+        None => invalid(format!("secret {name} must consist of `Name: value` lines")),
+    }
 }
 
 impl HttpClient {
+    /// Checks the settings and reads their secrets, without connecting.
     pub(crate) fn new(settings: &HttpSettings<'_>, secrets: &Secrets) -> Result<Self> {
         let is_valid = |url: &Url| {
             matches!(url.scheme(), "http" | "https")
@@ -66,54 +70,59 @@ impl HttpClient {
                 && settings
                     .url
                     .parse::<Uri>()
-                    .is_ok_and(|it| it.host().is_some())
+                    .is_ok_and(|uri| uri.host().is_some())
         };
         let Some(url) = Url::parse(settings.url).ok().filter(is_valid) else {
             return invalid(
                 "expected an http:// or https:// URL without credentials, which belong in `headers_secret`",
             );
         };
+
+        // A secret may travel unencrypted only to this host.
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-        let is_local = host == "localhost" || host.parse().is_ok_and(|it: IpAddr| it.is_loopback());
+        let is_local = host == "localhost"
+            || host
+                .parse()
+                .is_ok_and(|address: IpAddr| address.is_loopback());
         let sends_secret = settings.is_url_secret || settings.headers_secret.is_some();
-        if url.scheme() == "http" && (settings.ca_secret.is_some() || sends_secret && !is_local) {
+        if url.scheme() == "http" && (settings.ca_secret.is_some() || (sends_secret && !is_local)) {
             return invalid(
                 "the URL must start with https:// to use a CA, or to send a secret to another host",
             );
         }
+
         let timeout_ms = settings.timeout_ms.unwrap_or(TIMEOUT_MS);
         if !(1..=TIMEOUT_MS_MAX).contains(&timeout_ms) {
             return invalid(format!(
                 "`timeout_ms` must be from 1 to {TIMEOUT_MS_MAX}, not {timeout_ms}"
             ));
         }
-        let trust = settings
-            .ca_secret
-            .map(|it| secrets.read(it))
-            .transpose()?
-            .map(Keystore::Text);
+
+        let trust = match settings.ca_secret {
+            Some(name) => Some(Keystore::Text(secrets.read(name)?)),
+            None => None,
+        };
+        let timeout = Duration::from_millis(timeout_ms);
+        let agent =
+            tailwater_security::http::agent(timeout, false, trust.as_ref()).or_else(invalid)?;
+        let headers = match settings.headers_secret {
+            Some(name) => read_headers(name, secrets)?,
+            None => Vec::new(),
+        };
+        let server = if settings.is_url_secret {
+            "the URL in `url_secret`"
+        } else {
+            url.authority()
+        };
         Ok(Self {
-            agent: tailwater_security::http::agent(
-                Duration::from_millis(timeout_ms),
-                false,
-                trust.as_ref(),
-            )
-            .or_else(invalid)?,
-            server: if settings.is_url_secret {
-                "the URL in `url_secret`"
-            } else {
-                url.authority()
-            }
-            .to_owned(),
-            headers: settings
-                .headers_secret
-                .map(|it| read_headers(it, secrets))
-                .transpose()?
-                .unwrap_or_default(),
+            agent,
+            server: server.to_owned(),
+            headers,
         })
     }
 
-    /// Sets the configured headers, and forbids redirects, which could take them to another server.
+    /// Sets the configured headers, and forbids redirects, which could take the headers to another
+    /// server.
     pub(crate) fn complete<B>(&self, mut request: RequestBuilder<B>) -> RequestBuilder<B> {
         if let Some(headers) = request.headers_mut() {
             for (name, value) in &self.headers {

@@ -1,4 +1,8 @@
 //! The part of pipelines that runs in the service.
+//!
+//! As a [`ProcessorType`], [`Pipelines`] checks a new pipeline by trying its source, its steps and
+//! its output. As a [`JobType`], it opens the external output to which a session delivers the
+//! buffer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,9 +40,11 @@ pub struct Pipelines {
     pub sinks: Arc<dyn JobType>,
 }
 
+/// Checks that the source, the steps and the output suit each other.
 fn check(spec: &JobSpec) -> Result<()> {
     let pipeline = settings(spec);
     let reason = match (&pipeline.source, &pipeline.output) {
+        // Each setting must be within its limits, and apply to this source and output.
         _ if pipeline.steps.len() > STEPS_MAX => "a pipeline has at most 8 steps",
         _ if spec.topic != pipeline.source.topics() => {
             "a pipeline has no `topic`: write `source: {topics: [NAME]}`"
@@ -52,10 +58,12 @@ fn check(spec: &JobSpec) -> Result<()> {
         }
         _ if pipeline
             .buffer_bytes
-            .is_some_and(|it| it < BUFFER_BYTES_MIN) =>
+            .is_some_and(|bytes| bytes < BUFFER_BYTES_MIN) =>
         {
             "`buffer_bytes` must be at least 1048576"
         }
+
+        // An output with keys needs the changes of each key in order.
         (_, PipelineOutput::Lake(sink)) if sink.order_by_timestamp => {
             "a pipeline cannot order partitions by timestamp: use a sink"
         }
@@ -67,12 +75,16 @@ fn check(spec: &JobSpec) -> Result<()> {
         (PipelineSource::Database(cdc), output) if cdc.tables.len() > 1 && output.is_keyed() => {
             "the keys of several tables would collide in this output: use one pipeline for each table"
         }
+
+        // A table must be able to read the values.
         (PipelineSource::Database(cdc), PipelineOutput::Postgres(_) | PipelineOutput::Lake(_))
-            if (cdc.encoding, cdc.decimals)
-                == (ChangeEncoding::SchemalessJson, DecimalMode::Precise) =>
+            if cdc.encoding == ChangeEncoding::SchemalessJson
+                && cdc.decimals == DecimalMode::Precise =>
         {
             "precise decimals cannot be read without their schema: set `decimals: string`, or another encoding"
         }
+
+        // The settings are stored in the jobs topic, so they must have no credentials.
         (PipelineSource::Http(http), _)
             if http.url.as_deref().is_some_and(is_url_with_credential) =>
         {
@@ -83,9 +95,12 @@ fn check(spec: &JobSpec) -> Result<()> {
         {
             "the webhook's `url` contains a credential, which would be stored in a topic: use `url_secret` or `headers_secret`"
         }
+
+        // An MQTT server has one session for each client ID.
         (PipelineSource::Mqtt(source), PipelineOutput::Mqtt(output))
             if source.client_id.is_some()
-                && (&source.url, &source.client_id) == (&output.url, &output.client_id) =>
+                && source.url == output.url
+                && source.client_id == output.client_id =>
         {
             "the output would discard the source's session: give it another `client_id`"
         }
@@ -109,13 +124,15 @@ impl Pipelines {
                 output: JobOutput::Transform(Box::new(derived::transform(step, &spec.name))),
                 ..spec.clone()
             };
-            if step.jq.is_some() == (step.wasm.is_some() || step.module.is_some()) {
+            let has_wasm = step.wasm.is_some() || step.module.is_some();
+            if step.jq.is_some() == has_wasm {
                 return invalid(format!("step {number} needs either `jq` or `wasm`"));
             }
-            let stored = old
-                .and_then(|old| old.steps.iter().find(|it| it.wasm == step.wasm))
-                .cloned()
-                .map(as_job);
+
+            // Prepare the step as a transform. An old step with the same module stands for the transform's old settings.
+            let old_step =
+                old.and_then(|old| old.steps.iter().find(|old_step| old_step.wasm == step.wasm));
+            let stored = old_step.cloned().map(as_job);
             let mut job = as_job(step);
             match self
                 .transforms
@@ -127,6 +144,8 @@ impl Pipelines {
                 }
                 other => prepared.records.extend(other?.records),
             }
+
+            // Take the completed settings back.
             let JobOutput::Transform(transform) = job.output else {
                 unreachable!("a job keeps its kind")
             };
@@ -146,6 +165,41 @@ impl Pipelines {
         }
         *steps_mut(spec) = steps;
         Ok(prepared)
+    }
+
+    /// Checks that the source can be opened.
+    async fn check_source(&self, spec: &JobSpec) -> Result<()> {
+        let source = settings(spec).source.clone();
+        let secrets = self.secrets.clone();
+        let open = move || {
+            sources::open(&source, Uuid::nil(), &secrets, Value::Null, Value::Null).map(drop)
+        };
+        on_thread(open).await
+    }
+
+    /// Checks that the output can be opened, and that a new capture does not upsert into a table that has rows.
+    async fn check_output(
+        &self,
+        spec: &JobSpec,
+        old: Option<&JobSpec>,
+        caller: &Caller,
+    ) -> Result<()> {
+        // Do not try an unchanged output, so that other settings can be changed while it is down.
+        let output = &settings(spec).output;
+        if old.is_none_or(|old| settings(old).output != *output) {
+            self.validate(spec, caller).await?;
+        }
+
+        let is_new_capture = old.is_none() && spec.capture().is_some();
+        if is_new_capture
+            && output.is_keyed()
+            && let PipelineOutput::Postgres(table) = output
+        {
+            let table = table.clone();
+            let secrets = self.secrets.clone();
+            on_thread(move || outputs::check_empty(&table, &secrets)).await?;
+        }
+        Ok(())
     }
 }
 
@@ -174,32 +228,17 @@ impl ProcessorType for Pipelines {
     ) -> Result<Prepared> {
         check(spec)?;
         let mut prepared = self.prepare_steps(spec, old.map(settings), caller).await?;
-        let source = settings(spec).source.clone();
-        let secrets = self.secrets.clone();
-        on_thread(move || {
-            sources::open(&source, Uuid::nil(), &secrets, Value::Null, Value::Null).map(drop)
-        })
-        .await
-        .map_err(JobError::into_rejection)?;
-        // Other settings can be changed while the output is down.
-        if old.is_none_or(|it| settings(it).output != settings(spec).output) {
-            self.validate(spec, caller)
-                .await
-                .map_err(JobError::into_rejection)?;
-        }
-        let output = &settings(spec).output;
-        if old.is_none()
-            && spec.capture().is_some()
-            && output.is_keyed()
-            && let PipelineOutput::Postgres(table) = output
+        self.check_source(spec)
+            .await
+            .map_err(JobError::into_rejection)?;
+        self.check_output(spec, old, caller)
+            .await
+            .map_err(JobError::into_rejection)?;
+
+        // Prepare a capture last, because that changes its database.
+        if let Some(mut job) = derived::capture(spec)
+            && let Some(cdc) = spec.capture_mut()
         {
-            let table = table.clone();
-            let secrets = self.secrets.clone();
-            on_thread(move || outputs::check_empty(&table, &secrets))
-                .await
-                .map_err(JobError::into_rejection)?;
-        }
-        if let (Some(mut job), Some(cdc)) = (derived::capture(spec), spec.capture_mut()) {
             let old = old.and_then(derived::capture);
             let own = self
                 .captures
@@ -217,18 +256,26 @@ impl ProcessorType for Pipelines {
         let Some(spec) = derived::capture(&job.spec) else {
             return;
         };
-        // They stay unknown if this is cancelled.
+
+        // Clear the values that the database will supply, so that they stay unknown if this call is
+        // cancelled.
         let source = job.status.source.get_or_insert_default();
         source.end_position = None;
         source.retained_bytes = None;
         source.unread_bytes = None;
+
         let mut capture = Job {
             spec,
             ..job.clone()
         };
         self.captures.refresh(id, &mut capture).await;
         job.status = capture.status;
-        for warning in job.status.source.iter_mut().flat_map(|it| &mut it.warnings) {
+        for warning in job
+            .status
+            .source
+            .iter_mut()
+            .flat_map(|source| &mut source.warnings)
+        {
             *warning = derived::reword(warning);
         }
     }
@@ -243,6 +290,7 @@ impl ProcessorType for Pipelines {
                 tracing::warn!(job = %spec.name, ?outcome, "the MQTT session remains until it expires");
             }
         }
+
         match derived::capture(spec) {
             Some(capture) => self
                 .captures

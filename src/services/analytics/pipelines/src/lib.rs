@@ -37,7 +37,8 @@
 //!     }
 //! }
 //!
-//! let (mut source, mut output) = (Countdown(3), Concatenation(Vec::new()));
+//! let mut source = Countdown(3);
+//! let mut output = Concatenation(Vec::new());
 //! while let Some(Item::Record(record)) = source.read()? {
 //!     output.write(&[record])?;
 //!     source.advance();
@@ -65,6 +66,7 @@ pub use sources::{Item, Source};
 
 type Result<T, E = JobError> = std::result::Result<T, E>;
 
+/// Returns the error for invalid settings.
 fn invalid<T>(reason: impl Into<String>) -> Result<T> {
     Err(JobError::Invalid(reason.into()))
 }
@@ -81,6 +83,7 @@ async fn on_thread<T: Send + 'static>(
         let _ = sender.send(work());
     });
     started.map_err(|error| JobError::Unavailable(format!("cannot start a thread: {error}")))?;
+
     receiver
         .await
         .map_err(|_| tailwater_service::ServiceError::Internal)?

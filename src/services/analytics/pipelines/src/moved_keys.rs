@@ -20,6 +20,7 @@ pub(crate) struct MovedKeys {
     registry: Option<RegistryClient>,
     decodes_keys: bool,
     partitioners: BTreeMap<Arc<str>, Partitioners>,
+    /// The decoders that find the framing of a key, by topic.
     decoders: BTreeMap<Arc<str>, ChangeDecoder>,
 }
 
@@ -49,7 +50,8 @@ impl MovedKeys {
         Ok(())
     }
 
-    /// Returns `false` if the record's key may have moved.
+    /// Returns `false` if the record's key may have moved between partitions. Adds any change of
+    /// the state to `outputs`.
     pub(crate) fn admit(
         &mut self,
         (topic, partition): &InputPartition,
@@ -59,6 +61,7 @@ impl MovedKeys {
         let Some(key) = &record.key else {
             return Ok(true);
         };
+
         let framing = self
             .decoders
             .entry(Arc::clone(topic))
@@ -68,6 +71,7 @@ impl MovedKeys {
             .partitioners
             .entry(Arc::clone(topic))
             .or_insert_with(|| Partitioners::new(self.initial_partitions));
+
         let has_changed = state.admit(*partition, key, &framing);
         if has_changed == Some(true) {
             outputs.push_state(

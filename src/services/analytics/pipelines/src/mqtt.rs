@@ -1,4 +1,9 @@
-//! The blocking MQTT 5 client of the MQTT source and output.
+//! The blocking MQTT 5 client of the MQTT source and output. Sections are those of the MQTT 5.0
+//! specification.
+//!
+//! [`MqttServer`] has the checked settings, and opens an [`MqttConnection`]. A codec library parses
+//! the packets, but [`PacketDecoder`] frames them itself. That way one oversized or malformed
+//! message can be skipped and acknowledged, and does not end the connection at each redelivery.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -23,19 +28,31 @@ pub(crate) const REPLY_TO: &str = "reply-to";
 
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_S: u16 = 60;
-/// This is not sent as Maximum Packet Size, with which the server would discard larger messages silently.
+/// The size of the largest packet that is read. It is not sent as Maximum Packet Size, with which
+/// the server would discard larger messages silently.
 const PACKET_BYTES_MAX: usize = 8 << 20;
 /// The Receive Maximum, which limits the messages of one commit.
 const UNACKNOWLEDGED_MAX: u16 = 8192;
 const PUBLISH_TYPE: u8 = 3;
+/// The bits of a PUBLISH packet's first byte that hold its QoS.
+const QOS_MASK: u8 = 0b110;
+/// The most bytes of a Variable Byte Integer (section 1.5.5).
+const VARINT_BYTES_MAX: usize = 4;
+const DEFAULT_PORT: u16 = 1883;
+const DEFAULT_TLS_PORT: u16 = 8883;
 
-/// Returns whether every server accepts a string. They may disconnect for control characters and noncharacters (section 1.5.4).
+/// Returns whether every server accepts a string. A server may disconnect for control characters
+/// and noncharacters (section 1.5.4).
 pub(crate) fn is_valid_string(text: &str) -> bool {
     let is_noncharacter = |code: u32| code & 0xFFFE == 0xFFFE || (0xFDD0..=0xFDEF).contains(&code);
     u16::try_from(text.len()).is_ok()
-        && !text.contains(|it: char| it.is_control() || is_noncharacter(u32::from(it)))
+        && !text.contains(|character: char| {
+            character.is_control() || is_noncharacter(u32::from(character))
+        })
 }
 
+/// The settings that the MQTT source and output share. The fields that end in `_secret` are names
+/// of secrets.
 pub(crate) struct MqttSettings<'a> {
     pub(crate) url: &'a str,
     pub(crate) client_id: Option<&'a str>,
@@ -67,34 +84,48 @@ impl MqttServer {
                 "expected the URL mqtt://[USER@]HOST[:PORT] or mqtts://[USER@]HOST[:PORT]; a password belongs in `password_secret`",
             );
         };
+
+        // A password may travel unencrypted only to this host.
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-        let is_local = host == "localhost" || host.parse().is_ok_and(|it: IpAddr| it.is_loopback());
+        let is_local = host == "localhost"
+            || host
+                .parse()
+                .is_ok_and(|address: IpAddr| address.is_loopback());
         let has_tls = url.scheme() == "mqtts";
-        let needs_tls = settings.ca_secret.or(settings.certificate_secret).is_some()
-            || settings.password_secret.is_some() && !is_local;
+        let has_tls_settings =
+            settings.ca_secret.is_some() || settings.certificate_secret.is_some();
+        let needs_tls = has_tls_settings || (settings.password_secret.is_some() && !is_local);
         if needs_tls && !has_tls {
             return invalid(
                 "the URL must start with mqtts:// to use a CA or a certificate, or to send a password to another host",
             );
-        } else if settings
+        }
+        if settings
             .client_id
-            .is_some_and(|it| it.is_empty() || !is_valid_string(it))
+            .is_some_and(|id| id.is_empty() || !is_valid_string(id))
         {
             return invalid("`client_id` must have 1 to 65535 bytes, without control characters");
         }
-        let read = |name: Option<&str>| name.map(|it| secrets.read(it)).transpose();
+
+        let read = |name: Option<&str>| name.map(|name| secrets.read(name)).transpose();
         let tls = ClientTls {
             trust: read(settings.ca_secret)?.map(Keystore::Text),
+            // One secret has both the certificate and its key.
             identity: read(settings.certificate_secret)?
-                .map(|it| (Keystore::Text(it.clone()), Keystore::Text(it))),
+                .map(|pem| (Keystore::Text(pem.clone()), Keystore::Text(pem))),
             ..ClientTls::default()
         };
         if has_tls {
             tls.load().map_err(JobError::Invalid)?;
         }
+
         Ok(Self {
             host: host.to_owned(),
-            port: url.port().unwrap_or(if has_tls { 8883 } else { 1883 }),
+            port: url.port().unwrap_or(if has_tls {
+                DEFAULT_TLS_PORT
+            } else {
+                DEFAULT_PORT
+            }),
             user: percent_decode_str(url.username())
                 .decode_utf8_lossy()
                 .into_owned(),
@@ -106,16 +137,17 @@ impl MqttServer {
     /// Opens a connection, and sends no packet yet.
     pub(crate) fn open(&self) -> Result<MqttConnection> {
         let mut transport =
-            Transport::connect(&self.host, self.port).map_err(|it| self.failed(it))?;
+            Transport::connect(&self.host, self.port).map_err(|error| self.failed(error))?;
         if let Some(tls) = &self.tls {
-            transport
-                .handshake(&self.host, tls.load().map_err(|it| self.failed(it))?)
-                .map_err(|it| {
-                    self.failed(format!(
-                        "TLS failed: {it}; check the host name and `ca_secret`"
-                    ))
-                })?;
+            let config = tls.load().map_err(|error| self.failed(error))?;
+            let failed = |error| {
+                self.failed(format!(
+                    "TLS failed: {error}; check the host name and `ca_secret`"
+                ))
+            };
+            transport.handshake(&self.host, config).map_err(failed)?;
         }
+
         Ok(MqttConnection {
             server: self.clone(),
             transport,
@@ -130,6 +162,8 @@ impl MqttServer {
         JobError::Unavailable(format!("MQTT server {}:{}: {error}", self.host, self.port))
     }
 
+    /// Returns the error for a packet that the caller did not expect, or for a timeout if there is
+    /// none.
     pub(crate) fn unexpected(&self, incoming: Option<&Incoming>) -> JobError {
         match incoming {
             Some(Incoming::Packet(Packet::Disconnect(packet))) => {
@@ -145,7 +179,8 @@ impl MqttServer {
 #[derive(Debug, PartialEq)]
 pub(crate) enum Incoming {
     Packet(Packet),
-    /// A message that is too large or has malformed properties. Its publisher is at fault, so the connection remains usable.
+    /// A message that is too large or has malformed properties, with its packet ID. The message's
+    /// publisher is at fault, so the connection remains usable.
     Unreadable {
         id: Option<NonZeroU16>,
         reason: String,
@@ -163,7 +198,7 @@ pub(crate) struct MqttConnection {
 }
 
 impl MqttConnection {
-    /// Resumes or creates a session. An expiry of 0 discards an existing one.
+    /// Resumes or creates a session. An expiry of 0 discards an existing session.
     pub(crate) fn connect(&mut self, client_id: &str, session_expiry_s: u32) -> Result<()> {
         let MqttServer { user, password, .. } = &self.server;
         let connect = Connect {
@@ -173,14 +208,16 @@ impl MqttConnection {
             receive_max: NonZeroU16::new(UNACKNOWLEDGED_MAX),
             client_id: client_id.into(),
             username: (!user.is_empty()).then(|| user.as_str().into()),
-            password: password.as_ref().map(|it| it.0.clone().into()),
+            password: password.as_ref().map(|secret| secret.0.clone().into()),
             ..Connect::default()
         };
+
         self.send([connect.into()])?;
         match self.receive(Instant::now() + RESPONSE_TIMEOUT)? {
             Some(Incoming::Packet(Packet::ConnectAck(connack))) => self.connack = connack,
             other => return Err(self.server.unexpected(other.as_ref())),
         }
+
         if self.was_rejected() {
             let reason = self.connack.reason_code;
             return Err(self
@@ -213,6 +250,7 @@ impl MqttConnection {
             Ok(()) => format!("the packet exceeds the server's limit of {limit} bytes"),
             Err(error) => format!("the packet cannot be encoded: {error}"),
         };
+
         self.unsent.truncate(start);
         Err(reason)
     }
@@ -220,12 +258,14 @@ impl MqttConnection {
     /// Sends the enqueued packets, and then `packets`.
     pub(crate) fn send(&mut self, packets: impl IntoIterator<Item = Packet>) -> Result<()> {
         for packet in packets {
-            self.enqueue(packet).map_err(|it| self.server.failed(it))?;
+            self.enqueue(packet)
+                .map_err(|reason| self.server.failed(reason))?;
         }
+
         if !self.unsent.is_empty() {
             self.transport
                 .send(&self.unsent.split())
-                .map_err(|it| self.server.failed(it))?;
+                .map_err(|error| self.server.failed(error))?;
             self.last_sent = Instant::now();
         }
         Ok(())
@@ -238,13 +278,16 @@ impl MqttConnection {
                 .decoder
                 .decode(&mut self.transport.received)
                 .map_err(|Malformed| self.server.failed("its response is not valid MQTT 5"))?;
-            if incoming.is_some()
-                || !self
-                    .transport
-                    .fill(deadline)
-                    .map_err(|it| self.server.failed(it))?
-            {
+            if incoming.is_some() {
                 return Ok(incoming);
+            }
+
+            let has_new_bytes = self
+                .transport
+                .fill(deadline)
+                .map_err(|error| self.server.failed(error))?;
+            if !has_new_bytes {
+                return Ok(None);
             }
         }
     }
@@ -264,12 +307,15 @@ struct PacketDecoder {
 impl PacketDecoder {
     /// Removes the first packet from `received`, if it is complete.
     fn decode(&mut self, received: &mut BytesMut) -> Result<Option<Incoming>, Malformed> {
+        // Discard the rest of an oversized message.
         let skipped = self.bytes_to_skip.min(received.len());
         received.advance(skipped);
         self.bytes_to_skip -= skipped;
+
+        // The fixed header is one byte, and then the length of the remaining packet.
         let mut rest = received.get(1..).unwrap_or_default();
         let Some(length) = take_varint(&mut rest) else {
-            return if received.len() < 5 {
+            return if received.len() <= VARINT_BYTES_MAX {
                 Ok(None)
             } else {
                 Err(Malformed)
@@ -279,13 +325,18 @@ impl PacketDecoder {
         if received.len() < size.min(PACKET_BYTES_MAX) {
             return Ok(None);
         }
+
+        // Take the packet, or the start of an oversized one.
         let mut frame = received.split_to(size.min(PACKET_BYTES_MAX));
         self.bytes_to_skip = size - frame.len();
         let header = PublishHeader::parse(&frame);
-        // The codec rejects this valid value, which a message has in its last second.
-        if let Some(index) = header.as_ref().and_then(|it| it.zero_expiry_index) {
+
+        // Raise a Message Expiry Interval of 0. The codec rejects this valid value, which a message
+        // has in its last second.
+        if let Some(index) = header.as_ref().and_then(|header| header.zero_expiry_index) {
             frame[index] = 1;
         }
+
         let reason = if size > PACKET_BYTES_MAX {
             format!("the message has {size} bytes, and the limit is {PACKET_BYTES_MAX}")
         } else if let Ok(Some((packet, _))) = Codec::default().decode(&mut frame) {
@@ -293,6 +344,9 @@ impl PacketDecoder {
         } else {
             "the message is malformed".to_owned()
         };
+
+        // Only a message can be skipped. Any other packet that cannot be decoded ends the
+        // connection.
         let id = header.ok_or(Malformed)?.id;
         Ok(Some(Incoming::Unreadable { id, reason }))
     }
@@ -306,26 +360,38 @@ struct PublishHeader {
 }
 
 impl PublishHeader {
+    /// Returns `None` if the frame is not a PUBLISH packet, or ends before its packet ID.
     fn parse(frame: &[u8]) -> Option<Self> {
-        let (first, mut rest) = frame.split_first().filter(|it| it.0 >> 4 == PUBLISH_TYPE)?;
+        let (first, mut rest) = frame.split_first()?;
+        if first >> 4 != PUBLISH_TYPE {
+            return None;
+        }
+
+        // Skip the remaining length and the topic name. Only a message with a QoS above 0 has a packet ID.
         take_varint(&mut rest)?;
         take_string(&mut rest)?;
-        let has_qos = first & 0b110 != 0;
+        let id = if first & QOS_MASK == 0 {
+            None
+        } else {
+            NonZeroU16::new(rest.try_get_u16().ok()?)
+        };
+
+        let zero_expiry = find_expiry(rest).filter(|expiry| expiry.starts_with(&[0; 4]));
         Some(Self {
-            id: NonZeroU16::new(if has_qos { rest.try_get_u16().ok()? } else { 0 }),
-            zero_expiry_index: find_expiry(rest)
-                .filter(|it| it.starts_with(&[0; 4]))
-                .map(|it| frame.len() - it.len()),
+            id,
+            zero_expiry_index: zero_expiry.map(|expiry| frame.len() - expiry.len()),
         })
     }
 }
 
-/// Skips properties up to the value of the Message Expiry Interval.
+/// Skips properties up to the value of the Message Expiry Interval, and returns the rest of the
+/// frame from there.
 fn find_expiry(mut rest: &[u8]) -> Option<&[u8]> {
     let length = take_varint(&mut rest)?;
     let payload_bytes = rest.len().checked_sub(length)?;
     while rest.len() > payload_bytes {
         match rest.get_u8() {
+            // Message Expiry Interval
             0x02 => return Some(rest),
             // Payload Format Indicator
             0x01 => rest.split_off(..1),
@@ -339,16 +405,21 @@ fn find_expiry(mut rest: &[u8]) -> Option<&[u8]> {
     None
 }
 
+/// Takes a Variable Byte Integer: 7 bits in each byte, least significant first. The high bit says that a byte follows.
 fn take_varint(rest: &mut &[u8]) -> Option<usize> {
-    let last = rest.iter().take(4).position(|it| *it < 0x80)?;
+    let last = rest
+        .iter()
+        .take(VARINT_BYTES_MAX)
+        .position(|byte| *byte < 0x80)?;
     let digits = rest.split_off(..=last)?;
     Some(
         digits
             .iter()
-            .rfold(0, |sum, it| (sum << 7) | usize::from(it & 0x7F)),
+            .rfold(0, |sum, digit| (sum << 7) | usize::from(digit & 0x7F)),
     )
 }
 
+/// Takes bytes that follow their 16-bit length.
 fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = rest.try_get_u16().ok()?;
     rest.split_off(..usize::from(length))

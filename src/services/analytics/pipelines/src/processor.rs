@@ -1,4 +1,10 @@
-//! The worker of a pipeline, which commits the position of its source together with the results of its steps.
+//! The worker of a pipeline, which commits the position of its source together with the results of
+//! its steps.
+//!
+//! If the source is topics, the steps alone are the [`Processor`], and the driver gives them
+//! records. Any other source is read by an [`ExternalPipeline`]. That is either a [`Source`], whose
+//! items go through the steps as they are read, or a nested capture, whose changes are collected
+//! and go through the steps just before each commit.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -30,18 +36,20 @@ pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
     let topic = spec
         .buffer_topic(setup.id)
         .unwrap_or_else(|| spec.written_topics().remove(0));
-    let programs = settings(spec)
-        .steps
-        .iter()
-        .map(|it| derived::transform(it.clone(), &topic))
+
+    let steps = settings(spec).steps.iter();
+    let programs = steps
+        .map(|step| derived::transform(step.clone(), &topic))
         .collect();
     let chain = tailwater_transforms::open_chain(context, programs, vec![topic.clone()]);
     let chain = CheckedSteps::wrap(context, chain, &topic);
     if let PipelineSource::Topics(_) = settings(spec).source {
         return Ok(chain);
     }
+
     let reader = match derived::capture(spec) {
         Some(mut capture) => {
+            // Unless the user has chosen, do not read tables again by default if the output would repeat their rows.
             if let Some(cdc) = capture.capture_mut()
                 && !derived::tolerates_repeated_rows(settings(spec))
             {
@@ -55,6 +63,7 @@ pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
         }
         None => Reader::Restoring(setup.secrets.clone()),
     };
+
     let steps = Steps {
         chain,
         changes: spec
@@ -74,17 +83,21 @@ pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
     }))
 }
 
+/// The record of an [`ExternalPipeline`] in the state topic.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct State {
+    /// See [`Source::position`]. It is null for a capture, which has records of its own.
     position: Value,
     /// See [`Source::observation`].
     #[serde(default)]
     observation: Value,
+    /// See [`Steps::next_offset`].
     next_offset: i64,
     /// The source's last warning.
     warning: Option<String>,
 }
 
+/// The source of an [`ExternalPipeline`].
 enum Reader {
     /// A capture, and what it has written since the last commit.
     Capture(Box<dyn Processor>, Outputs),
@@ -96,70 +109,89 @@ enum Reader {
 /// The steps, with the error policy.
 struct Steps {
     chain: Box<dyn Processor>,
-    /// `None` unless the source is a database.
+    /// The reader that describes a rejected change. It is `None` unless the source is a database.
     changes: Option<RowReader>,
     id: Uuid,
     spec: JobSpec,
     /// The number of items so far, which steps see as the offset.
     next_offset: i64,
-    /// The rejections since the last commit, and the last reason.
+    /// The number of rejections since the last commit.
     rejected: u64,
+    /// The reason for the last of those rejections.
     warning: Option<String>,
 }
 
 impl Steps {
-    /// Processes an item. If this fails, the item has had no effect.
+    /// Processes an item from `origin`, which is a table or the pipeline's name. If this fails, the item has had no
+    /// effect.
     fn apply(&mut self, origin: Arc<str>, item: Item, outputs: &mut Outputs) -> Result<()> {
-        let (mut record, mut rejection) = match item {
-            Item::Record(record) => (record, None),
-            Item::Rejected(reason) => (Record::default(), Some(reason)),
-        };
+        let input = (origin, 0);
+        match item {
+            Item::Record(record) => {
+                let record = self.stamp(record);
+                let processed =
+                    self.chain
+                        .process(&input, std::slice::from_ref(&record), outputs)?;
+                if let Processed::Rejected(reason) = processed {
+                    self.reject(&input, &record, &reason, true, outputs)?;
+                }
+            }
+            Item::Rejected(reason) => {
+                let placeholder = self.stamp(Record::default());
+                self.reject(&input, &placeholder, &reason, false, outputs)?;
+            }
+        }
+        self.next_offset += 1;
+        Ok(())
+    }
+
+    /// Gives a record the next offset, and the current time unless it has a timestamp.
+    fn stamp(&self, mut record: Record) -> Record {
         record.offset = self.next_offset;
         if record.timestamp <= 0 {
             record.timestamp = tailwater_service::now_ms().cast_signed();
         }
-        let input = (origin, 0);
-        let has_content = rejection.is_none();
-        if has_content
-            && let Processed::Rejected(reason) =
-                self.chain
-                    .process(&input, std::slice::from_ref(&record), outputs)?
-        {
-            rejection = Some(reason);
-        }
-        if let Some(reason) = rejection {
-            let (subject, remedy) = match &mut self.changes {
-                Some(changes) => (describe(changes, &input.0, &record)?, REMEDY),
-                None => (
-                    format!("record {} of the source", record.offset),
-                    "to get past it, set --on-error to skip or dead-letter",
-                ),
+        record
+    }
+
+    /// Applies the error policy to a record. Unless it `has_content`, the record stands for data that the source could
+    /// not read.
+    fn reject(
+        &mut self,
+        (origin, _): &InputPartition,
+        record: &Record,
+        reason: &str,
+        has_content: bool,
+        outputs: &mut Outputs,
+    ) -> Result<()> {
+        let subject = match &mut self.changes {
+            Some(changes) => describe(changes, origin, record)?,
+            None => format!("record {} of the source", record.offset),
+        };
+        let message = format!("cannot process {subject}: {reason:.600}");
+        if self.spec.on_error == ErrorPolicy::Stop {
+            let remedy = if self.changes.is_some() {
+                REMEDY
+            } else {
+                "to get past it, set --on-error to skip or dead-letter"
             };
-            let message = format!("cannot process {subject}: {reason:.600}");
-            if self.spec.on_error == ErrorPolicy::Stop {
-                return Err(JobError::Fatal(format!("{message}; {remedy}")));
-            }
-            if let Some(topic) = &self.spec.dead_letter_topic {
-                // No topic has such a name, so a replay cannot reach an unrelated one.
-                let source = format!("pipeline:{}", input.0);
-                let origin = DeadLetterOrigin {
-                    job: &self.spec.name,
-                    job_id: self.id,
-                    topic: &source,
-                    topic_id: Uuid::nil(),
-                    partition: 0,
-                };
-                outputs.push_dead_letter(
-                    topic,
-                    0,
-                    origin.dead_letter(&record, &reason),
-                    has_content,
-                );
-            }
-            self.rejected = self.rejected + 1;
-            self.warning = Some(message);
+            return Err(JobError::Fatal(format!("{message}; {remedy}")));
         }
-        self.next_offset += 1;
+
+        if let Some(topic) = &self.spec.dead_letter_topic {
+            // No topic has such a name, so a replay cannot reach an unrelated topic.
+            let source = format!("pipeline:{origin}");
+            let origin = DeadLetterOrigin {
+                job: &self.spec.name,
+                job_id: self.id,
+                topic: &source,
+                topic_id: Uuid::nil(),
+                partition: 0,
+            };
+            outputs.push_dead_letter(topic, 0, origin.dead_letter(record, reason), has_content);
+        }
+        self.rejected += 1;
+        self.warning = Some(message);
         Ok(())
     }
 }
@@ -170,6 +202,7 @@ struct ExternalPipeline {
     topic: String,
     reader: Reader,
     steps: Steps,
+    /// The state that was last restored or flushed.
     stored: State,
 }
 
@@ -187,6 +220,7 @@ impl Processor for ExternalPipeline {
     fn start(&mut self, outputs: &mut Outputs) -> Result<Option<RequestHandler>> {
         self.steps.next_offset = self.stored.next_offset;
         self.steps.chain.start(outputs)?;
+
         match &mut self.reader {
             Reader::Capture(capture, changes) => {
                 return capture.start(changes).map_err(reword_error);
@@ -219,6 +253,7 @@ impl Processor for ExternalPipeline {
             Reader::Restoring(_) => unreachable!("the job has started"),
             Reader::Source(source) => source,
         };
+
         let origin = Arc::from(self.steps.spec.name.as_str());
         while !outputs.is_full() && Instant::now() < deadline {
             match source.read()? {
@@ -238,8 +273,10 @@ impl Processor for ExternalPipeline {
         outputs: &mut Outputs,
         status: &mut JobStatus,
     ) -> Result<()> {
-        let (position, observation, warning) = match &mut self.reader {
-            // Its position is after all its changes. An error here prevents the commit, unlike one in `poll`.
+        let mut state = State::default();
+        match &mut self.reader {
+            // The capture's position is after all its changes, so they must all pass the steps before the commit. An
+            // error here prevents the commit, unlike an error in `poll`.
             Reader::Capture(capture, changes) => {
                 capture
                     .flush(inputs, changes, status)
@@ -248,22 +285,21 @@ impl Processor for ExternalPipeline {
                 for (table, record) in changes.take_results(outputs) {
                     self.steps.apply(table, Item::Record(record), outputs)?;
                 }
-                (Value::Null, Value::Null, None)
             }
             Reader::Restoring(_) => unreachable!("the job has started"),
-            Reader::Source(source) => (source.position(), source.observation(), source.warning()),
-        };
-        let state = State {
-            position,
-            observation,
-            warning,
-            next_offset: self.steps.next_offset,
-        };
-        if state.warning != self.stored.warning {
-            status.warning = state.warning.clone().or(status
-                .warning
-                .take()
-                .filter(|it| Some(it) != self.stored.warning.as_ref()));
+            Reader::Source(source) => {
+                state.position = source.position();
+                state.observation = source.observation();
+                state.warning = source.warning();
+            }
+        }
+        state.next_offset = self.steps.next_offset;
+
+        // Show a new warning of the source. If the source no longer has one, remove only the source's own.
+        if state.warning != self.stored.warning
+            && (state.warning.is_some() || status.warning == self.stored.warning)
+        {
+            status.warning.clone_from(&state.warning);
         }
         if state != self.stored {
             outputs.push_state(
@@ -272,11 +308,14 @@ impl Processor for ExternalPipeline {
             );
             self.stored = state;
         }
+
         status.records_rejected += std::mem::take(&mut self.steps.rejected);
         if let Some(rejection) = self.steps.warning.take() {
-            // The source's warning may be about lost records.
-            let source = self.stored.warning.as_ref().map(|it| format!("{it}; "));
-            status.warning = Some(source.unwrap_or_default() + &rejection);
+            // Keep the source's warning too, because it may be about lost records.
+            status.warning = Some(match &self.stored.warning {
+                Some(source) => format!("{source}; {rejection}"),
+                None => rejection,
+            });
         }
         self.steps.chain.flush(inputs, outputs, status)
     }

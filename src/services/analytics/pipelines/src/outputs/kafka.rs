@@ -1,4 +1,8 @@
-//! A topic of another cluster. Transactions fence an instance that was suspended, whose old records would replace newer ones.
+//! The output that writes to a topic of another cluster.
+//!
+//! Each batch is one transaction. The transactions do not store offsets, so delivery is at least
+//! once. They fence an instance that was suspended, whose old records would otherwise replace newer
+//! ones.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +38,11 @@ pub(super) struct RemoteTopic {
 
 /// The treatment of records with schema IDs.
 enum SchemaIds {
+    /// The IDs are copied unchanged.
     Keep,
+    /// A record with an ID that this local registry knows is rejected.
     Reject(RegistryClient),
+    /// The IDs are replaced with those of the other cluster's registry.
     Translate(Box<SchemaTranslator>),
 }
 
@@ -45,8 +52,9 @@ impl SchemaIds {
             Self::Keep => Ok(record),
             Self::Translate(translator) => translator.translate(topic, record),
             Self::Reject(registry) => {
-                let id = |is_key| registered_schema_id(registry, &record, is_key);
-                match id(false)?.or(id(true)?) {
+                let value_id = registered_schema_id(registry, &record, false)?;
+                let key_id = registered_schema_id(registry, &record, true)?;
+                match value_id.or(key_id) {
                     None => Ok(record),
                     Some(id) => Err(SourceError::Undecodable(format!(
                         "schema ID {id} can mean another schema in that cluster: set the output's `registry`, or `keep_schema_ids` if both clusters have the same IDs"
@@ -57,10 +65,12 @@ impl SchemaIds {
     }
 }
 
+/// Checks the settings of the other cluster's registry, and returns its client if there is one.
 fn remote_registry(spec: &KafkaOutput, secrets: &Secrets) -> Result<Option<RegistryClient>> {
-    let read = |name: &Option<String>| name.as_ref().map(|it| secrets.read(it)).transpose();
+    let read = |name: &Option<String>| name.as_ref().map(|name| secrets.read(name)).transpose();
     let login = read(&spec.registry_secret)?;
     let ca = read(&spec.registry_ca_secret)?;
+
     let url = match &spec.registry {
         None if login.is_none() && ca.is_none() => return Ok(None),
         None => return invalid("`registry_secret` and `registry_ca_secret` need `registry`"),
@@ -75,7 +85,8 @@ fn remote_registry(spec: &KafkaOutput, secrets: &Secrets) -> Result<Option<Regis
         }
         Some(url) => url,
     };
-    let credentials = match login.as_ref().map(|it| it.0.split_once(':')) {
+
+    let credentials = match login.as_ref().map(|Secret(login)| login.split_once(':')) {
         None => None,
         Some(None) => return invalid("`registry_secret` must contain USER:PASSWORD"),
         Some(Some((user, password))) => Some(SaslCredentials::Plain {
@@ -83,6 +94,7 @@ fn remote_registry(spec: &KafkaOutput, secrets: &Secrets) -> Result<Option<Regis
             password: Secret(password.to_owned()),
         }),
     };
+
     match RegistryClient::new(url, ca.map(Keystore::Text).as_ref()) {
         Ok(client) => Ok(Some(client.with_credentials(credentials.as_ref()))),
         Err(error) => invalid(error.to_string()),
@@ -96,10 +108,12 @@ fn failed(spec: &KafkaOutput, error: impl std::fmt::Display) -> JobError {
     ))
 }
 
+/// Runs a future on the output's thread, which has entered the service's runtime.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     Handle::current().block_on(Box::pin(future))
 }
 
+/// Sends and commits records in one transaction.
 async fn send(
     producer: &mut TransactionalProducer,
     topic: &Arc<str>,
@@ -126,28 +140,29 @@ impl RemoteTopic {
             (Some(own), None) if !spec.keep_schema_ids => SchemaIds::Reject(own),
             _ => SchemaIds::Keep,
         };
-        let file = spec
-            .config_secret
-            .as_ref()
-            .map(|it| secrets.read(it).and_then(|_| secrets.path(it)))
-            .transpose()?;
-        // The error may quote the file.
+
+        // Reading the secret first gives a clear error if it is missing.
+        let mut file = None;
+        if let Some(name) = &spec.config_secret {
+            secrets.read(name)?;
+            file = Some(secrets.path(name)?);
+        }
+        // Do not show the parser's error, which may quote the file.
         let Ok(config) = Target::named(&spec.bootstrap, file.as_deref(), &[]).config() else {
             return invalid(
                 "`bootstrap` must be HOST:PORT,..., and `config_secret` a valid client properties file",
             );
         };
-        let mut client = block_on(Client::connect(
-            Tokio,
-            Config {
-                timeout: TIMEOUT,
-                ..config
-            },
-        ))
-        .map_err(|it| failed(spec, it))?;
-        let topic = block_on(TopicSnapshot::load(&mut client, &spec.topic))
-            .map_err(|it| failed(spec, it))?
-            .name;
+
+        // Check that the topic exists.
+        let config = Config {
+            timeout: TIMEOUT,
+            ..config
+        };
+        let mut client =
+            block_on(Client::connect(Tokio, config)).map_err(|error| failed(spec, error))?;
+        let snapshot = block_on(TopicSnapshot::load(&mut client, &spec.topic));
+        let topic = snapshot.map_err(|error| failed(spec, error))?.name;
         Ok(Self {
             spec: spec.clone(),
             topic,
@@ -165,12 +180,11 @@ impl Output for RemoteTopic {
                 "`registry` needs an analytics service with a schema registry of its own",
             );
         }
+
         let client = self.client.take().expect("an output starts once");
         let config = TransactionConfig::new(format!("tailwater-pipeline-{id}"));
-        self.producer = Some(
-            block_on(TransactionalProducer::init(client, config))
-                .map_err(|it| failed(&self.spec, it))?,
-        );
+        let producer = block_on(TransactionalProducer::init(client, config));
+        self.producer = Some(producer.map_err(|error| failed(&self.spec, error))?);
         Ok(None)
     }
 
@@ -181,27 +195,33 @@ impl Output for RemoteTopic {
     fn write(&mut self, records: &[Record]) -> Result<Written> {
         let converted = records
             .iter()
-            .map(|it| self.schema_ids.apply(&self.topic, it.clone()));
+            .map(|record| self.schema_ids.apply(&self.topic, record.clone()));
         let records: Vec<_> = match converted.collect() {
             Ok(records) => records,
             Err(SourceError::Undecodable(reason)) => return Ok(Written::Rejected(reason)),
             Err(error) => return Err(failed(&self.spec, error)),
         };
+
         let producer = self.producer.as_mut().expect("the output has started");
         let Err(error) = block_on(send(producer, &self.topic, &records)) else {
             return Ok(Written::Records(records.len()));
         };
-        match (block_on(producer.abort()), error.error_code()) {
-            (
-                Ok(()),
-                Some(
-                    ErrorCode::MessageTooLarge
+
+        // A rejection must have had no effect, so the abort has to succeed too.
+        let is_aborted = block_on(producer.abort()).is_ok();
+        let blames_record = matches!(
+            error.error_code(),
+            Some(
+                ErrorCode::MessageTooLarge
                     | ErrorCode::RecordListTooLarge
                     | ErrorCode::InvalidRecord
-                    | ErrorCode::InvalidTimestamp,
-                ),
-            ) => Ok(Written::Rejected(error.to_string())),
-            _ => Err(failed(&self.spec, error)),
+                    | ErrorCode::InvalidTimestamp
+            )
+        );
+        if is_aborted && blames_record {
+            Ok(Written::Rejected(error.to_string()))
+        } else {
+            Err(failed(&self.spec, error))
         }
     }
 }

@@ -1,4 +1,9 @@
 //! The outputs other than local topics and lake tables.
+//!
+//! Each external system implements the blocking trait [`Output`]. [`OutputWriter`] makes an output
+//! the writer of the session that drains the pipeline's buffer. It runs each call on a thread,
+//! where a [`Batcher`] divides the records into batches and isolates the ones that the system
+//! rejects.
 
 mod column;
 mod kafka;
@@ -23,7 +28,7 @@ pub(crate) use self::postgres::check_empty;
 use crate::derived::settings;
 use crate::{Result, on_thread};
 
-/// This bounds what a crash repeats.
+/// The time between commits, which bounds what a crash repeats.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(500);
 const BATCH_RECORDS_MAX: usize = 4096;
 const BATCH_BYTES: usize = 4 << 20;
@@ -33,15 +38,17 @@ const BATCH_BYTES: usize = 4 << 20;
 pub enum Written {
     /// This many of the first records are done.
     Records(usize),
-    /// One of the records is unacceptable for this reason, and none has had an effect. The pipeline tries fewer records, and
-    /// applies its error policy to a single one.
+    /// One of the records is unacceptable for this reason, and no record has had an effect. The
+    /// pipeline then tries fewer records, and applies its error policy once a single record is
+    /// rejected.
     Rejected(String),
 }
 
-/// An external system to which a pipeline writes. Calls may block for a limited time, and after an error it is opened again.
+/// An external system to which a pipeline writes. Calls may block for a limited time. After an
+/// error, the output is opened again.
 ///
-/// An output with only [`write`](Self::write) gets each record at least once. One that stores the offset atomically with its
-/// records gets each exactly once.
+/// An output that implements only [`write`](Self::write) gets each record at least once. An output
+/// that stores the offset atomically with its records gets each record exactly once.
 pub trait Output: Send {
     /// Prepares for the pipeline with this ID. Returns the offset of the last commit, at first 0, if the output stores that.
     ///
@@ -71,7 +78,8 @@ pub trait Output: Send {
     }
 }
 
-/// Checks the settings, and creates an output that does not disturb a running one until it is started.
+/// Checks the settings, and creates an output. It does not disturb a running output until it is
+/// started. Returns `None` for a topic or a lake table.
 pub(crate) fn open(
     spec: &PipelineOutput,
     capture: Option<&CdcSpec>,
@@ -92,7 +100,8 @@ pub(crate) fn open(
 /// An output, and the search for the records that it rejects.
 struct Batcher {
     output: Box<dyn Output>,
-    /// Halved after a rejection, and doubled after a success.
+    /// The most records in the next batch. The number is halved after a rejection, and doubled
+    /// after a success.
     batch_records: usize,
     stores_offset: bool,
     stops_at_rejection: bool,
@@ -158,6 +167,7 @@ impl Batcher {
 pub(crate) struct OutputWriter {
     /// `None` during a call, and after an error.
     batcher: Option<Batcher>,
+    /// The offset in the buffer at which the output was opened.
     offset: i64,
 }
 
@@ -170,6 +180,7 @@ impl OutputWriter {
             context.registry.clone(),
         )?
         .expect("it is neither a topic nor a lake table");
+
         let stored = output.start(context.id)?;
         let batcher = Batcher {
             batch_records: output.records_max(),
@@ -177,13 +188,16 @@ impl OutputWriter {
             stores_offset: stored.is_some(),
             stops_at_rejection: context.stops_at_rejection(),
         };
-        // Each commit deletes its records from the buffer.
+
+        // An output that stores no offset continues at the buffer's start, because each commit
+        // deletes its records from there.
         Ok(Self {
             batcher: Some(batcher),
             offset: stored.unwrap_or(context.topic.partitions[&0].start),
         })
     }
 
+    /// Runs blocking `work` on a thread, which owns the batcher meanwhile.
     async fn call<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(&mut Batcher) -> Result<T> + Send + 'static,

@@ -1,4 +1,8 @@
-//! One MQTT message with QoS 1 for each record, in order.
+//! The output that publishes one MQTT message with QoS 1 for each record, in order.
+//!
+//! A batch of messages is in flight at once, and the server accepts or rejects each.
+//! [`Output::write`] can report only one outcome for a prefix of its records, so the outcomes of a
+//! batch are kept, and later calls are answered from them.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU16;
@@ -35,6 +39,12 @@ enum Delivery {
     Rejected(String),
 }
 
+/// A record of the last batch.
+struct Attempt {
+    offset: i64,
+    delivery: Delivery,
+}
+
 pub(super) struct MqttPublisher {
     server: MqttServer,
     client_id: Option<String>,
@@ -43,8 +53,8 @@ pub(super) struct MqttPublisher {
     connection: Option<MqttConnection>,
     /// The size of the next batch. It starts at 1 and doubles, so that retries isolate a message that causes errors.
     batch_records: usize,
-    /// The offsets and results of the last batch, so that the search for a rejected record publishes nothing again.
-    deliveries: VecDeque<(i64, Delivery)>,
+    /// The last batch, so that the search for a rejected record publishes nothing again.
+    attempts: VecDeque<Attempt>,
 }
 
 impl MqttPublisher {
@@ -58,6 +68,7 @@ impl MqttPublisher {
                 "{topic:?} is not an MQTT topic name with at most one {PLACEHOLDER}"
             ));
         }
+
         let settings = MqttSettings {
             url: &spec.url,
             client_id: spec.client_id.as_deref(),
@@ -72,7 +83,7 @@ impl MqttPublisher {
             retain: spec.retain,
             connection: None,
             batch_records: 1,
-            deliveries: VecDeque::new(),
+            attempts: VecDeque::new(),
         })
     }
 
@@ -82,6 +93,7 @@ impl MqttPublisher {
             self.client_id.as_deref().expect("the output has started"),
             0,
         )?;
+
         if connection.connack.max_qos == QoS::AtMostOnce {
             return Err(self.server.failed("it does not support QoS 1"));
         } else if self.retain && !connection.connack.retain_available {
@@ -90,16 +102,17 @@ impl MqttPublisher {
         Ok(connection)
     }
 
+    /// Returns the MQTT topic for a record, or `None` if its key does not make a valid one.
     fn topic_of(&self, record: &Record) -> Option<String> {
         if !self.topic.contains(PLACEHOLDER) {
             return Some(self.topic.clone());
         }
-        let name = self
-            .topic
-            .replace(PLACEHOLDER, as_string(record.key.as_deref()?)?);
-        // A key must not select the server's control topics.
-        (is_valid_name(&name) && name.starts_with('$') == self.topic.starts_with('$'))
-            .then_some(name)
+
+        let key = as_string(record.key.as_deref()?)?;
+        let name = self.topic.replace(PLACEHOLDER, key);
+        // A key must not select the server's control topics, which start with `$`.
+        let is_allowed = name.starts_with('$') == self.topic.starts_with('$');
+        (is_valid_name(&name) && is_allowed).then_some(name)
     }
 
     fn to_message(&self, record: &Record, id: u16) -> Result<Packet, String> {
@@ -117,45 +130,57 @@ impl MqttPublisher {
         }))
     }
 
-    /// Publishes some of the first records, and fills `deliveries`, whose indexes are the packet IDs minus 1.
+    /// Publishes some of the first records, and waits for their outcomes. It fills `attempts`, whose indexes are the
+    /// packet IDs minus 1.
     fn publish(&mut self, records: &[Record]) -> Result<()> {
-        // Nothing sends PINGREQ between calls.
-        let mut connection = self
+        // Nothing sends PINGREQ between calls, so the server may have closed an idle connection.
+        let mut connection = match self
             .connection
             .take()
-            .filter(|it| !it.is_idle())
-            .map_or_else(|| self.connect(), Ok)?;
-        for (id, record) in (1..=connection.connack.receive_max.get())
-            .zip(records)
-            .take(self.batch_records)
+            .filter(|connection| !connection.is_idle())
         {
+            Some(connection) => connection,
+            None => self.connect()?,
+        };
+
+        // Send the batch, up to the first record that cannot become a message.
+        let packet_ids = 1..=connection.connack.receive_max.get();
+        for (id, record) in packet_ids.zip(records).take(self.batch_records) {
+            let offset = record.offset;
             let enqueued = self
                 .to_message(record, id)
-                .and_then(|it| connection.enqueue(it));
+                .and_then(|message| connection.enqueue(message));
             if let Err(reason) = enqueued {
-                self.deliveries
-                    .push_back((record.offset, Delivery::Rejected(reason)));
+                self.attempts.push_back(Attempt {
+                    offset,
+                    delivery: Delivery::Rejected(reason),
+                });
                 break;
             }
-            self.deliveries
-                .push_back((record.offset, Delivery::InFlight));
+            self.attempts.push_back(Attempt {
+                offset,
+                delivery: Delivery::InFlight,
+            });
         }
         connection.send([])?;
+
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         while self
-            .deliveries
+            .attempts
             .iter()
             .rev()
-            .any(|it| it.1 == Delivery::InFlight)
+            .any(|attempt| attempt.delivery == Delivery::InFlight)
         {
             match connection.receive(deadline)? {
                 Some(Incoming::Packet(Packet::PublishAck(ack))) => {
                     self.acknowledge(ack.packet_id, ack.reason_code)?
                 }
+                // A disconnect names no message, so it rejects one only if that was alone in the
+                // batch.
                 Some(Incoming::Packet(Packet::Disconnect(packet)))
-                    if self.deliveries.len() == 1 && REJECTIONS.contains(&packet.reason_code) =>
+                    if self.attempts.len() == 1 && REJECTIONS.contains(&packet.reason_code) =>
                 {
-                    self.deliveries[0].1 = Delivery::Rejected(format!(
+                    self.attempts[0].delivery = Delivery::Rejected(format!(
                         "the MQTT server disconnects with {:?}",
                         packet.reason_code
                     ));
@@ -164,26 +189,32 @@ impl MqttPublisher {
                 other => return Err(self.server.unexpected(other.as_ref())),
             }
         }
+
         self.connection = Some(connection);
         self.batch_records = IN_FLIGHT_MAX.min(2 * self.batch_records);
         Ok(())
     }
 
+    /// Records the outcome of one message. Fails if the reason is not the message's fault.
     fn acknowledge(&mut self, id: NonZeroU16, reason: PublishAckReason) -> Result<()> {
-        let Some((_, delivery @ Delivery::InFlight)) =
-            self.deliveries.get_mut(usize::from(id.get()) - 1)
+        let attempt = self.attempts.get_mut(usize::from(id.get()) - 1);
+        let Some(Attempt {
+            delivery: delivery @ Delivery::InFlight,
+            ..
+        }) = attempt
         else {
             return Err(self
                 .server
                 .failed(format!("it acknowledges the unknown packet {id}")));
         };
+
         let rejected = || Delivery::Rejected(format!("the MQTT server responded with {reason:?}"));
         *delivery = match reason {
             PublishAckReason::Success | PublishAckReason::NoMatchingSubscribers => {
                 Delivery::Accepted
             }
             PublishAckReason::PayloadFormatInvalid => rejected(),
-            // With a fixed topic these would reject every record, so they are retried.
+            // With a fixed topic these reasons would reject every record, so they are retried.
             PublishAckReason::NotAuthorized | PublishAckReason::TopicNameInvalid
                 if self.topic.contains(PLACEHOLDER) =>
             {
@@ -199,18 +230,20 @@ impl MqttPublisher {
     }
 }
 
+/// Returns bytes as text, if every server accepts that text.
 fn as_string(bytes: &[u8]) -> Option<&str> {
-    str::from_utf8(bytes).ok().filter(|it| is_valid_string(it))
+    str::from_utf8(bytes)
+        .ok()
+        .filter(|text| is_valid_string(text))
 }
 
 /// Converts the headers that MQTT can represent, except the gateway's own.
 fn properties_of(record: &Record) -> PublishProperties {
     let mut properties = PublishProperties::default();
     for header in &record.headers {
-        match (
-            as_string(&header.key),
-            header.value.as_deref().and_then(as_string),
-        ) {
+        let name = as_string(&header.key);
+        let text = header.value.as_deref().and_then(as_string);
+        match (name, text) {
             (Some(CORRELATION_ID), _) => properties.correlation_data.clone_from(&header.value),
             (Some(CONTENT_TYPE), Some(text)) => properties.content_type = Some(text.into()),
             (Some(REPLY_TO), Some(text)) if is_valid_name(text) => {
@@ -238,24 +271,22 @@ impl Output for MqttPublisher {
     }
 
     fn write(&mut self, records: &[Record]) -> Result<Written> {
-        let done = self
-            .deliveries
+        // Forget the attempts that earlier calls have reported, and publish only when no outcome is left.
+        let reported = self
+            .attempts
             .iter()
-            .take_while(|it| it.0 != records[0].offset)
+            .take_while(|attempt| attempt.offset != records[0].offset)
             .count();
-        self.deliveries.drain(..done);
-        if self.deliveries.is_empty() {
+        self.attempts.drain(..reported);
+        if self.attempts.is_empty() {
             self.publish(records)?;
         }
-        Ok(match &self.deliveries[0].1 {
-            Delivery::Rejected(reason) => Written::Rejected(reason.clone()),
-            _ => Written::Records(
-                self.deliveries
-                    .iter()
-                    .take(records.len())
-                    .take_while(|it| it.1 == Delivery::Accepted)
-                    .count(),
-            ),
-        })
+
+        if let Delivery::Rejected(reason) = &self.attempts[0].delivery {
+            return Ok(Written::Rejected(reason.clone()));
+        }
+        let attempts = self.attempts.iter().take(records.len());
+        let accepted = attempts.take_while(|attempt| attempt.delivery == Delivery::Accepted);
+        Ok(Written::Records(accepted.count()))
     }
 }

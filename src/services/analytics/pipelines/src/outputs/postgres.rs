@@ -1,7 +1,11 @@
-//! A PostgreSQL table.
+//! The output that applies records to a PostgreSQL table, exactly once.
 //!
-//! **Invariant:** each transaction first locks the pipeline's row of `tailwater_offsets` and checks its offset, and it moves that
-//! offset past the records that it has applied.
+//! A batch runs as one PL/pgSQL block with an exception handler. If a record is at fault, the
+//! handler undoes only that block and reports the reason, so the transaction keeps the earlier
+//! batches.
+//!
+//! **Invariant:** each transaction first locks the pipeline's row of `tailwater_offsets` and checks
+//! its offset, and it moves that offset past the records that it has applied.
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde_json::{Value, json};
@@ -16,13 +20,15 @@ use super::BATCH_RECORDS_MAX;
 use super::statements::StatementBuilder;
 use crate::{Output, Result, Written, invalid};
 
-/// Triggers expect the usual search path. The timeouts release the locks of an instance that is gone.
+/// The settings of the connection. Triggers expect the usual search path. The timeouts release the
+/// locks of an instance that is gone.
 const SETTINGS: &str = r#"SET search_path = "$user", public; SET row_security = on; SET statement_timeout = '25s';
     SET idle_in_transaction_session_timeout = '60s';
     SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'"#;
 /// The SQLSTATEs of failures of the server, the transaction or the role. A type or a trigger can reject a record with any other.
 const SERVER_ERRORS: &str = "^(08|2[58]|40|5[3578]|72|F0|HV|XX00[12]|42501)";
-/// Those of missing or wrong definitions, which a record can cause only with a type such as `regclass`. 42601 is bad syntax.
+/// The SQLSTATEs of missing or wrong definitions, which a record can cause only with a type such as
+/// `regclass`. 42601 is bad syntax.
 const DEFINITION_ERRORS: &str = "^(3F|42(?!601|501))";
 
 pub(super) struct PostgresTable {
@@ -31,6 +37,7 @@ pub(super) struct PostgresTable {
     /// The quoted name of `tailwater_offsets`.
     offsets: String,
     id: Uuid,
+    /// The offset that this instance expects in `tailwater_offsets`.
     committed: i64,
     is_in_transaction: bool,
 }
@@ -48,6 +55,8 @@ impl PostgresTable {
                 spec.table
             ));
         };
+
+        // Connect with the code of captures, which takes a capture's settings.
         let login = json!({"postgres": spec.url, "password_secret": spec.password_secret, "ca_secret": spec.ca_secret, "tables": []});
         let login =
             serde_json::from_value(login).expect("a capture's other settings have defaults");
@@ -65,26 +74,34 @@ impl PostgresTable {
             committed: 0,
             is_in_transaction: false,
         };
+
         output.connection.execute(SETTINGS)?;
         output.load_columns()?;
-        // Even with IF NOT EXISTS, this needs the permission to create tables.
-        if output.connection.value(&format!(
-            "to_regclass({}) IS NULL",
-            escape_literal(&output.offsets)
-        ))? {
+        output.create_offsets_table()?;
+        Ok(output)
+    }
+
+    /// Creates `tailwater_offsets` if it is missing.
+    fn create_offsets_table(&mut self) -> Result<()> {
+        // Look first, because even with IF NOT EXISTS the statement needs the permission to create tables.
+        let offsets = &self.offsets;
+        let is_missing: bool = self
+            .connection
+            .value(&format!("to_regclass({}) IS NULL", escape_literal(offsets)))?;
+        if is_missing {
             let create = format!(
-                "CREATE TABLE IF NOT EXISTS {} (pipeline uuid PRIMARY KEY, next_offset bigint NOT NULL)",
-                output.offsets
+                "CREATE TABLE IF NOT EXISTS {offsets} (pipeline uuid PRIMARY KEY, next_offset bigint NOT NULL)"
             );
-            output.connection.execute(&create).map_err(|error| {
+            self.connection.execute(&create).map_err(|error| {
                 JobError::Unavailable(format!(
                     "{error}; run `{create}`, and grant SELECT, INSERT and UPDATE on it"
                 ))
             })?;
         }
-        Ok(output)
+        Ok(())
     }
 
+    /// Reads the table's columns from the catalog, and checks that they suit the mode.
     fn load_columns(&mut self) -> Result<()> {
         let StatementBuilder {
             table,
@@ -104,9 +121,10 @@ impl PostgresTable {
              WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
             escape_literal(table)
         ))?;
+
         if columns.is_empty() {
             invalid(format!("table {table} does not exist: create it first"))
-        } else if *mode == PostgresMode::Upsert && !columns.iter().any(|it| it.is_key) {
+        } else if *mode == PostgresMode::Upsert && !columns.iter().any(|column| column.is_key) {
             invalid(format!(
                 "table {table} has no primary key, which the mode upsert needs"
             ))
@@ -119,6 +137,7 @@ impl PostgresTable {
         }
     }
 
+    /// Locks the pipeline's row of `tailwater_offsets`, and returns its offset.
     fn lock_offset(&mut self) -> Result<Value> {
         self.connection.value(&format!(
             "(SELECT next_offset FROM {} WHERE pipeline = '{}' FOR UPDATE)",
@@ -126,11 +145,14 @@ impl PostgresTable {
         ))
     }
 
+    /// Begins a transaction unless one is open. Fails if another instance has committed meanwhile.
     fn begin(&mut self) -> Result<()> {
-        if std::mem::replace(&mut self.is_in_transaction, true) {
+        if self.is_in_transaction {
             return Ok(());
         }
-        // A deferred constraint would fail the commit without naming a record.
+        self.is_in_transaction = true;
+
+        // Check all constraints at once. A deferred one would fail the commit without naming a record.
         self.connection
             .execute("BEGIN; SET CONSTRAINTS ALL IMMEDIATE")?;
         if self.lock_offset()? != self.committed {
@@ -139,11 +161,14 @@ impl PostgresTable {
                 self.offsets
             )));
         }
+
+        // The table may have been altered since the last transaction.
         self.load_columns()
     }
 }
 
-/// Checks that a table can become the copy of another one, whose first snapshot deletes nothing.
+/// Checks that a table is empty, so that it can become the copy of another one. A first snapshot
+/// deletes no rows.
 pub(crate) fn check_empty(spec: &PostgresOutput, secrets: &Secrets) -> Result<()> {
     let mut output = PostgresTable::new(spec, None, secrets, None)?;
     let table = &output.statements.table;
@@ -161,23 +186,22 @@ pub(crate) fn check_empty(spec: &PostgresOutput, secrets: &Secrets) -> Result<()
 impl Output for PostgresTable {
     fn start(&mut self, id: Uuid) -> Result<Option<i64>> {
         self.id = id;
-        // A suspended instance may hold the lock.
+        // End the connections of earlier instances, because a suspended one may hold the lock.
         self.connection.execute(&format!(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'tailwater-{id}' AND usename = current_user;
              SET application_name = 'tailwater-{id}';
              INSERT INTO {} VALUES ('{id}', 0) ON CONFLICT DO NOTHING",
             self.offsets
         ))?;
-        self.committed = self
-            .lock_offset()?
-            .as_i64()
-            .filter(|it| *it >= 0)
-            .ok_or_else(|| {
-                JobError::Fatal(format!(
-                    "{} has no valid offset for pipeline {id}",
-                    self.offsets
-                ))
-            })?;
+
+        let stored = self.lock_offset()?.as_i64().filter(|offset| *offset >= 0);
+        let Some(offset) = stored else {
+            return Err(JobError::Fatal(format!(
+                "{} has no valid offset for pipeline {id}",
+                self.offsets
+            )));
+        };
+        self.committed = offset;
         Ok(Some(self.committed))
     }
 
@@ -191,11 +215,14 @@ impl Output for PostgresTable {
             Err(SourceError::Undecodable(reason)) => return Ok(Written::Rejected(reason)),
             other => other?,
         };
+
+        // A block cannot return a value, so its handler leaves the reason for a rejection in a
+        // setting. It raises again the errors that are not a record's fault.
         let names_objects = self
             .statements
             .columns
             .iter()
-            .any(|it| it.output_function.starts_with("reg"));
+            .any(|column| column.output_function.starts_with("reg"));
         let block = format!(
             "#variable_conflict use_column\nBEGIN {statements} PERFORM set_config('tailwater.rejection', '', true);
              EXCEPTION WHEN OTHERS OR assert_failure THEN
@@ -205,6 +232,7 @@ impl Output for PostgresTable {
         );
         self.connection
             .execute(&format!("DO {}", escape_literal(&block)))?;
+
         let reason: String = self
             .connection
             .value("current_setting('tailwater.rejection')")?;

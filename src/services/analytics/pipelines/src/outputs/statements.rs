@@ -1,4 +1,14 @@
-//! Records as PL/pgSQL statements. Names come from the catalog, and values are escaped literals that the server parses.
+//! Records as PL/pgSQL statements. Names come from the catalog, and values are escaped literals
+//! that the server parses.
+//!
+//! In the mode `upsert`, a record becomes one of these:
+//!
+//! | Record | Statement |
+//! |---|---|
+//! | A whole row | `INSERT ... ON CONFLICT DO UPDATE` |
+//! | A row without some columns | `UPDATE`, and an `INSERT` if that finds no row |
+//! | A delete or a tombstone | `DELETE ... WHERE` the key matches |
+//! | A TRUNCATE | `DELETE` of all rows |
 
 use std::collections::BTreeSet;
 
@@ -10,6 +20,7 @@ use tailwater_table::{RowFields, RowReader, check_unchanged};
 use super::BATCH_BYTES;
 use super::column::{Cell, Column, Result, rejected};
 
+/// Joins the texts that `show` returns for the cells.
 fn join<'a>(
     cells: impl IntoIterator<Item = &'a Cell<'a>>,
     separator: &str,
@@ -22,12 +33,16 @@ fn equation(cell: &Cell<'_>) -> String {
     format!("{} = {}", cell.name, cell.literal)
 }
 
-/// A statement in three parts. Consecutive inserts with the same head are combined, unless a key repeats.
+/// A statement in three parts, so that consecutive inserts with the same head can share one head and one tail.
 #[derive(Default)]
 struct Statement {
+    /// The text up to `VALUES`, or all of a statement that cannot be combined.
     head: String,
+    /// The values of the inserted row.
     row: String,
+    /// The `ON CONFLICT` clause.
     tail: String,
+    /// The row's primary key as a condition. One upsert must not have the same key twice.
     key: Option<String>,
 }
 
@@ -66,18 +81,23 @@ impl StatementBuilder {
         }
     }
 
-    /// Returns the statements for some of the first `records`, and the number of those.
+    /// Returns the statements for some of the first `records`, and the number of records that they
+    /// cover.
     pub(super) fn build(&mut self, records: &[Record]) -> Result<(String, usize)> {
+        // Begin with PL/pgSQL's empty statement, so that each real one can first end its
+        // predecessor.
         let mut sql = "NULL".to_owned();
         let mut last = Statement::default();
+
+        // These are the keys of the rows in the statement that is being built.
         let mut keys = BTreeSet::new();
         let mut count = 0;
+
         while count < records.len() && sql.len() < BATCH_BYTES {
             let next = self.statement(&records[count])?;
-            if next.head == last.head
-                && !next.row.is_empty()
-                && next.key.as_ref().is_none_or(|it| !keys.contains(it))
-            {
+            let repeats_key = next.key.as_ref().is_some_and(|key| keys.contains(key));
+            let can_combine = next.head == last.head && !next.row.is_empty() && !repeats_key;
+            if can_combine {
                 sql.push(',');
             } else {
                 sql.extend([&last.tail, ";", &next.head]);
@@ -86,22 +106,28 @@ impl StatementBuilder {
             sql.push_str(&next.row);
             keys.extend(next.key.clone());
             last = next;
-            count = count + 1;
+            count += 1;
         }
         Ok((format!("{sql}{};", last.tail), count))
     }
 
+    /// Converts one record, by Debezium's code for its operation. A plain record has none.
     fn statement(&mut self, record: &Record) -> Result<Statement> {
         let row = self.rows.value(record)?;
         self.check_placeholders(record, &row)?;
+
         match (row.operation.as_deref(), self.mode) {
             (None | Some("r" | "c"), _) | (Some("u"), PostgresMode::Upsert) => {
-                // Only a source with the same key deletes the old row when that key changes.
+                // Compare the record's key with the primary key, unless it is a plain record
+                // without one. Only a source with the same key deletes the old row when that key
+                // changes.
                 let needs_key =
                     record.key.is_some() || row.operation.is_some() || self.capture.is_some();
-                let key = (needs_key && self.mode == PostgresMode::Upsert)
-                    .then(|| self.rows.key(record))
-                    .transpose()?;
+                let key = if needs_key && self.mode == PostgresMode::Upsert {
+                    Some(self.rows.key(record)?)
+                } else {
+                    None
+                };
                 self.write_row(key.as_ref(), &row)
             }
             (Some("d"), PostgresMode::Upsert) => {
@@ -125,20 +151,32 @@ impl StatementBuilder {
         }
     }
 
+    /// Rejects a row with Debezium's placeholder for an unchanged value, unless an upsert can keep the old value.
     fn check_placeholders(&self, record: &Record, row: &RowFields) -> Result<()> {
-        let mut unchanged = row.fields.iter().filter(|it| it.1.is_none()).map(|it| it.0);
-        let is_change = row.operation.is_some()
-            || self
-                .capture
-                .as_ref()
-                .is_some_and(|it| it.postgres.is_some());
+        let mut unchanged = row
+            .fields
+            .iter()
+            .filter(|(_, json)| json.is_none())
+            .map(|(name, _)| name);
+        let is_from_postgres = self
+            .capture
+            .as_ref()
+            .is_some_and(|capture| capture.postgres.is_some());
+        let is_change = row.operation.is_some() || is_from_postgres;
         if is_change && self.mode == PostgresMode::Upsert {
             return check_unchanged(record, unchanged);
         }
-        unchanged.next().map_or(Ok(()), |name| rejected(format!("field {name:.100} has Debezium's placeholder for an unchanged value: remove the field in a step, or add the header __tailwater.unchanged with the value [] to store that text")))
+
+        match unchanged.next() {
+            Some(name) => rejected(format!(
+                "field {name:.100} has Debezium's placeholder for an unchanged value: remove the field in a step, or add the header __tailwater.unchanged with the value [] to store that text"
+            )),
+            None => Ok(()),
+        }
     }
 
-    /// Converts a field of `row`.
+    /// Converts a field of `row`. Rejects Base64 text that the column would store as if it were the
+    /// value.
     fn cell<'a>(&self, column: &'a Column, json: &str, row: &RowFields) -> Result<Cell<'a>> {
         let name = &column.name;
         let has_text = json.contains('"');
@@ -152,24 +190,28 @@ impl StatementBuilder {
             && self
                 .capture
                 .as_ref()
-                .is_some_and(|it| it.decimals == DecimalMode::Precise)
+                .is_some_and(|capture| capture.decimals == DecimalMode::Precise)
         {
             return rejected(format!(
                 "field {name} has no schema after the steps, so it could be a decimal in Base64: keep its schema, or set `decimals: string`"
             ));
         }
+
         column.cell(json, row.is_typed || self.capture.is_some())
     }
 
     /// Converts a record's key, which must be exactly the primary key so that deletes find their rows.
     fn key_cells(&self, key: &RowFields) -> Result<Vec<Cell<'_>>> {
-        let primary = Vec::from_iter(self.columns.iter().filter(|it| it.is_key));
+        let primary = Vec::from_iter(self.columns.iter().filter(|column| column.is_key));
         let mismatch = || {
-            let names = Vec::from_iter(primary.iter().map(|it| it.name.as_str())).join(", ");
+            let names =
+                Vec::from_iter(primary.iter().map(|column| column.name.as_str())).join(", ");
             format!(
                 "its key does not consist of the table's primary key ({names}), so outdated rows would stay: give the source and the table the same key"
             )
         };
+
+        // A key that is not an object counts as one field.
         let cells = primary.iter().map(|column| {
             let field = key.fields.get(&column.name).and_then(Option::as_ref);
             match field.or(key.scalar.as_ref()) {
@@ -182,24 +224,31 @@ impl StatementBuilder {
         cells.collect()
     }
 
+    /// Converts a row's fields, and adds the fields of its `key` that the row lacks.
     fn row_cells(&self, key: Option<&RowFields>, row: &RowFields) -> Result<Vec<Cell<'_>>> {
         let table = &self.table;
         let mut cells = Vec::new();
         for (name, json) in &row.fields {
-            let Some(column) = self.columns.iter().find(|it| it.name == *name) else {
+            let Some(column) = self.columns.iter().find(|column| column.name == *name) else {
                 return rejected(format!(
                     "table {table} has no column {name:.100}: add it, or remove the field in a step"
                 ));
             };
-            if let Some(json) = json.as_ref().filter(|_| !column.is_generated) {
+            if let Some(json) = json
+                && !column.is_generated
+            {
                 cells.push(self.cell(column, json, row)?);
             }
         }
         if cells.is_empty() {
             return rejected("its value is not a JSON object with at least one field");
         }
-        for cell in key.map_or(Ok(Vec::new()), |it| self.key_cells(it))? {
-            match cells.iter().find(|it| it.name == cell.name) {
+
+        let Some(key) = key else {
+            return Ok(cells);
+        };
+        for cell in self.key_cells(key)? {
+            match cells.iter().find(|own| own.name == cell.name) {
                 None => cells.push(cell),
                 Some(own) if own.literal == cell.literal => {}
                 Some(own) => {
@@ -213,52 +262,62 @@ impl StatementBuilder {
         Ok(cells)
     }
 
+    /// Returns the statement that inserts or upserts a row.
     fn write_row(&self, key: Option<&RowFields>, row: &RowFields) -> Result<Statement> {
         let table = &self.table;
         let cells = self.row_cells(key, row)?;
         let mut insert = Statement {
             head: format!(
                 "INSERT INTO {table} AS target ({}) OVERRIDING SYSTEM VALUE VALUES ",
-                join(&cells, ",", |it| it.name.clone())
+                join(&cells, ",", |cell| cell.name.clone())
             ),
-            row: format!("({})", join(&cells, ",", |it| it.literal.clone())),
+            row: format!("({})", join(&cells, ",", |cell| cell.literal.clone())),
             ..Statement::default()
         };
         if self.mode == PostgresMode::Insert {
             return Ok(insert);
         }
-        let keys = || cells.iter().filter(|it| it.column.is_key);
-        if let Some(column) = self
-            .columns
-            .iter()
-            .find(|column| column.is_key && !keys().any(|it| it.column.name == column.name))
-        {
+
+        // An upsert needs the whole primary key.
+        let keys = || cells.iter().filter(|cell| cell.column.is_key);
+        let is_missing =
+            |column: &&Column| column.is_key && !keys().any(|cell| cell.column.name == column.name);
+        if let Some(column) = self.columns.iter().find(is_missing) {
             return rejected(format!(
                 "it lacks the field {} of the table's primary key",
                 column.name
             ));
         }
+
         let updated = || {
             cells
                 .iter()
-                .filter(|it| !it.column.is_key && !it.column.is_identity)
+                .filter(|cell| !cell.column.is_key && !cell.column.is_identity)
         };
         let action = match updated().next() {
             None => "NOTHING".to_owned(),
-            Some(_) => format!(
-                "UPDATE SET {}",
-                join(updated(), ",", |it| format!("{0} = excluded.{0}", it.name))
-            ),
+            Some(_) => {
+                let assignments = join(updated(), ",", |cell| {
+                    format!("{0} = excluded.{0}", cell.name)
+                });
+                format!("UPDATE SET {assignments}")
+            }
         };
-        insert.tail = format!(
-            " ON CONFLICT ({}) DO {action}",
-            join(keys(), ",", |it| it.name.clone())
-        );
+        let key_names = join(keys(), ",", |cell| cell.name.clone());
+        insert.tail = format!(" ON CONFLICT ({key_names}) DO {action}");
         let condition = insert.key.insert(join(keys(), " AND ", equation));
-        if cells.len() >= self.columns.iter().filter(|it| !it.is_generated).count() {
+        if cells.len()
+            >= self
+                .columns
+                .iter()
+                .filter(|column| !column.is_generated)
+                .count()
+        {
             return Ok(insert);
         }
-        // An insert checks the constraints on a partial row before it finds the conflict.
+
+        // Try an update first for a partial row. An insert would check the constraints on it before
+        // it finds the conflict.
         let update = match updated().next() {
             None => format!("PERFORM FROM {table}"),
             Some(_) => format!("UPDATE {table} SET {}", join(updated(), ",", equation)),

@@ -1,4 +1,4 @@
-//! One `POST` for each record, in order.
+//! The output that sends one HTTP `POST` for each record, in order.
 
 use std::time::Duration;
 
@@ -50,6 +50,7 @@ impl Webhook {
         })
     }
 
+    /// Sends one request. Its `Idempotency-Key` is the same each time that the record is delivered.
     fn post(&self, record: &Record, body: &[u8]) -> Result<StatusCode, ureq::Error> {
         let is_json = serde_json::from_slice::<IgnoredAny>(body).is_ok();
         let mut request = self
@@ -62,6 +63,7 @@ impl Webhook {
                 "application/octet-stream"
             })
             .header("Idempotency-Key", format!("{}-{}", self.id, record.offset));
+
         if let Some(key) = &record.key {
             request = request.header(
                 "Tailwater-Key",
@@ -71,8 +73,9 @@ impl Webhook {
         if record.value.is_none() {
             request = request.header("Tailwater-Tombstone", "true");
         }
+
         let mut response = self.client.complete(request).send(body)?;
-        // This only lets the connection be used again.
+        // Read the body only so that the connection can be used again.
         let _ = response
             .body_mut()
             .with_config()
@@ -90,11 +93,10 @@ impl Output for Webhook {
 
     fn write(&mut self, records: &[Record]) -> Result<Written> {
         let record = &records[0];
-        let mut delays_ms = RETRY_DELAYS_MS.into_iter();
         if record
             .key
             .as_ref()
-            .is_some_and(|it| it.len() > KEY_BYTES_MAX)
+            .is_some_and(|key| key.len() > KEY_BYTES_MAX)
         {
             return Ok(Written::Rejected(format!(
                 "its key exceeds the {KEY_BYTES_MAX} bytes that fit a header; remove it in a step"
@@ -102,25 +104,35 @@ impl Output for Webhook {
         }
         let body = match self.values.value(record) {
             Err(SourceError::Undecodable(reason)) => return Ok(Written::Rejected(reason)),
-            other => other?.map(|it| it.bytes).unwrap_or_default(),
+            other => other?.map(|value| value.bytes).unwrap_or_default(),
         };
+
+        let mut delays_ms = RETRY_DELAYS_MS.into_iter();
         loop {
-            let (error, is_occasional) = match self.post(record, &body) {
+            let is_occasional;
+            let error = match self.post(record, &body) {
                 Ok(status) if status.is_success() => return Ok(Written::Records(1)),
                 Ok(status) if REJECTIONS.contains(&status.as_u16()) => {
                     return Ok(Written::Rejected(format!(
                         "the webhook responded with {status}"
                     )));
                 }
-                Ok(status) => (self.client.failed(status), status.is_server_error()),
-                Err(error) => (
-                    self.client.failed(&error),
-                    matches!(error, ureq::Error::Io(_)),
-                ),
+                Ok(status) => {
+                    is_occasional = status.is_server_error();
+                    self.client.failed(status)
+                }
+                Err(error) => {
+                    is_occasional = matches!(error, ureq::Error::Io(_));
+                    self.client.failed(error)
+                }
             };
-            std::thread::sleep(Duration::from_millis(
-                delays_ms.next().filter(|_| is_occasional).ok_or(error)?,
-            ));
+
+            match delays_ms.next() {
+                Some(delay_ms) if is_occasional => {
+                    std::thread::sleep(Duration::from_millis(delay_ms))
+                }
+                _ => return Err(error),
+            }
         }
     }
 }

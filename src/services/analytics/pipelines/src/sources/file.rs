@@ -1,4 +1,8 @@
-//! The lines of files. Each round scans the directory, and then reads every file up to the size that it had.
+//! The source that reads the lines of files.
+//!
+//! It works in rounds. Each round scans the directory, which finds the known files again even if
+//! they have been rotated (see `rotation`), and then reads every file up to the size that the scan
+//! saw. The position is the list of files with their offsets.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -20,13 +24,19 @@ const SCAN_AGE_MAX: Duration = Duration::from_secs(10);
 /// The time without changes after which a rotated file's last line needs no line break.
 const SETTLED_SECONDS: i64 = 60;
 
+/// The next line of a file, or a part of a line that is too long.
+#[derive(Clone, Copy)]
+struct Line {
+    /// The size, including any line break.
+    bytes: usize,
+    /// Whether the line goes on after these bytes.
+    continues: bool,
+}
+
 /// The effect of moving past an item.
 enum Advance {
-    Bytes {
-        count: usize,
-        is_in_long_line: bool,
-    },
-    /// The positions without the files that are lost.
+    Line(Line),
+    /// The positions after a scan, without the files that are lost.
     Files(Vec<FilePosition>),
 }
 
@@ -35,11 +45,13 @@ pub(super) struct FileTail {
     files: Vec<FilePosition>,
     /// The directory at the last scan.
     version: Option<DirectoryVersion>,
-    /// The index of the file that is being read.
+    /// The index of the file that is being read. It is past the last file when a scan is next.
     current: usize,
-    /// Empty, or that file's bytes around its offset, which is at `consumed`.
+    /// Bytes of that file around its offset, or none.
     chunk: Bytes,
+    /// The position in `chunk` of the file's offset.
     consumed: usize,
+    /// What [`Source::advance`] does for the item that was just read.
     next: Option<Advance>,
     scanned: Option<Instant>,
     warning: Option<String>,
@@ -61,6 +73,7 @@ impl FileTail {
                 spec.path
             ));
         };
+
         let directory = Directory {
             path: Path::new("/").join(parent),
             pattern: pattern.to_owned(),
@@ -77,6 +90,7 @@ impl FileTail {
             scanned: None,
             warning: None,
         };
+
         tail.directory
             .resolve(&tail.directory.path)
             .map_err(|error| tail.failed(&error))?;
@@ -96,12 +110,12 @@ impl FileTail {
         ))
     }
 
-    /// Updates the fingerprint of the current file, which would be too slow after each line.
+    /// Updates the fingerprint of the bytes before the current file's offset. Doing that after each
+    /// line would be too slow.
     fn update_context(&mut self) {
         if !self.chunk.is_empty() {
-            self.files[self.current].context = fingerprint(
-                &self.chunk[self.consumed.saturating_sub(CONTEXT_BYTES)..self.consumed],
-            );
+            let context = &self.chunk[self.consumed.saturating_sub(CONTEXT_BYTES)..self.consumed];
+            self.files[self.current].context = fingerprint(context);
         }
     }
 
@@ -111,118 +125,156 @@ impl FileTail {
         self.consumed = 0;
     }
 
-    fn line_bytes(&self) -> Option<usize> {
-        self.chunk[self.consumed..]
+    /// Returns the next line if the chunk has its line break.
+    fn buffered_line(&self) -> Option<Line> {
+        let index = self.chunk[self.consumed..]
             .iter()
-            .position(|it| *it == b'\n')
-            .map(|it| it + 1)
+            .position(|byte| *byte == b'\n')?;
+        Some(Line {
+            bytes: index + 1,
+            continues: false,
+        })
     }
 
-    /// Returns the size of the current file's next line or part of a line, and whether the line goes on after that.
-    fn next_line(&mut self) -> io::Result<Option<(usize, bool)>> {
-        if let Some(count) = self.line_bytes() {
-            return Ok(Some((count, false)));
+    /// Returns the current file's next line, or `None` if the file has no complete one.
+    fn next_line(&mut self) -> io::Result<Option<Line>> {
+        if let Some(line) = self.buffered_line() {
+            return Ok(Some(line));
         }
+
+        // Read a new chunk. If the file no longer is as the scan saw it, the round is interrupted.
         self.drop_chunk();
         let file = &self.files[self.current];
-        let wanted = file
-            .entry
-            .bytes
-            .saturating_sub(file.offset)
-            .min(VALUE_BYTES_MAX as u64) as usize;
+        let unread_bytes = file.entry.bytes.saturating_sub(file.offset);
+        let wanted = unread_bytes.min(VALUE_BYTES_MAX as u64) as usize;
         if wanted == 0 {
             return Ok(None);
         }
-        let content = self
-            .directory
-            .read(&file.entry, file, wanted)?
-            .filter(|it| it.len() == file.context_bytes() + wanted);
-        self.chunk = content.ok_or(ErrorKind::Interrupted)?.into();
+        let content = self.directory.read(&file.entry, file, wanted)?;
+        let complete = content.filter(|content| content.len() == file.context_bytes() + wanted);
+        self.chunk = complete.ok_or(ErrorKind::Interrupted)?.into();
         self.consumed = file.context_bytes();
-        let is_settled = !self.directory.selects(&file.entry)
-            && file.entry.modified.0
-                < tailwater_service::now_ms().cast_signed() / 1000 - SETTLED_SECONDS;
-        Ok(match self.line_bytes() {
-            Some(count) => Some((count, false)),
-            None if wanted == VALUE_BYTES_MAX => Some((wanted, true)),
-            None => is_settled.then_some((wanted, false)),
-        })
+
+        if let Some(line) = self.buffered_line() {
+            return Ok(Some(line));
+        }
+        if wanted == VALUE_BYTES_MAX {
+            return Ok(Some(Line {
+                bytes: wanted,
+                continues: true,
+            }));
+        }
+
+        // The file ends without a line break. Wait for one, unless the file was rotated and is no longer written to.
+        let (modified_s, _) = file.entry.modified;
+        let now_s = tailwater_service::now_ms().cast_signed() / 1000;
+        let is_settled =
+            !self.directory.selects(&file.entry) && modified_s < now_s - SETTLED_SECONDS;
+        Ok(is_settled.then_some(Line {
+            bytes: wanted,
+            continues: false,
+        }))
     }
 
     /// Moves past the NULs with which a truncated file starts if its writer lacks `O_APPEND`. Returns whether there were any.
     fn skip_hole(&mut self) -> bool {
         let (before, after) = self.chunk.split_at(self.consumed);
-        if before.last().is_some_and(|it| *it != 0) {
+        if before.last().is_some_and(|byte| *byte != 0) {
             return false;
         }
-        let count = after.iter().take_while(|it| **it == 0).count();
+
+        let count = after.iter().take_while(|byte| **byte == 0).count();
         self.files[self.current].offset += count as u64;
         self.consumed += count;
         count > 0
     }
 
-    fn next_item(&mut self) -> io::Result<Option<Item>> {
-        if self.current == self.files.len()
-            && self.scanned.is_none_or(|it| it.elapsed() >= SCAN_INTERVAL)
-        {
-            let scan = self.directory.scan(
-                &self.files,
-                self.version.as_ref(),
-                self.scanned.is_some_and(|it| it.elapsed() < SCAN_AGE_MAX),
-            )?;
-            (self.scanned, self.warning) =
-                (Some(Instant::now()), scan.warning.or(self.warning.take()));
-            self.version = Some(scan.version);
-            self.next = Some(Advance::Files(scan.files));
-            if !scan.losses.is_empty() {
-                return Ok(Some(Item::Rejected(scan.losses.join("; "))));
-            }
-            self.advance();
+    /// Scans the directory. If lines are lost, returns an item for that, and the round begins only once the error
+    /// policy has moved past the item.
+    fn begin_round(&mut self) -> io::Result<Option<Item>> {
+        let is_recent = self
+            .scanned
+            .is_some_and(|scanned| scanned.elapsed() < SCAN_AGE_MAX);
+        let scan = self
+            .directory
+            .scan(&self.files, self.version.as_ref(), is_recent)?;
+        self.scanned = Some(Instant::now());
+        if scan.warning.is_some() {
+            self.warning = scan.warning;
         }
+        self.version = Some(scan.version);
+
+        self.next = Some(Advance::Files(scan.files));
+        if !scan.losses.is_empty() {
+            return Ok(Some(Item::Rejected(scan.losses.join("; "))));
+        }
+        self.advance();
+        Ok(None)
+    }
+
+    fn next_item(&mut self) -> io::Result<Option<Item>> {
+        let is_round_over = self.current == self.files.len();
+        let is_scan_due = self
+            .scanned
+            .is_none_or(|scanned| scanned.elapsed() >= SCAN_INTERVAL);
+        if is_round_over
+            && is_scan_due
+            && let Some(loss) = self.begin_round()?
+        {
+            return Ok(Some(loss));
+        }
+
         while self.current < self.files.len() {
-            let Some((count, is_in_long_line)) = self.next_line()? else {
-                self.drop_chunk();
-                self.current += 1;
-                continue;
-            };
-            if self.skip_hole() {
-                break;
+            if let Some(line) = self.next_line()? {
+                return Ok(self.item_for(line));
             }
-            self.next = Some(Advance::Bytes {
-                count,
-                is_in_long_line,
-            });
-            let file = &self.files[self.current];
-            if file.is_in_long_line {
-                self.advance();
-                break;
-            } else if is_in_long_line {
-                return Ok(Some(Item::Rejected(format!(
-                    "the line at byte {} of {} exceeds {VALUE_BYTES_MAX} bytes",
-                    file.offset, file.entry.name
-                ))));
-            }
-            let line = &self.chunk[self.consumed..][..count];
-            let line = line
-                .strip_suffix(b"\r\n")
-                .or(line.strip_suffix(b"\n"))
-                .unwrap_or(line);
-            let headers = vec![Header {
-                key: "file".into(),
-                value: Some(file.entry.name.clone().into()),
-            }];
-            return Ok(Some(Item::Record(Record {
-                headers,
-                ..Record::new(Bytes::copy_from_slice(line))
-            })));
+            self.drop_chunk();
+            self.current += 1;
         }
         Ok(None)
+    }
+
+    /// Returns the item for the current file's next line, or skips bytes that make no item and returns `None`.
+    fn item_for(&mut self, line: Line) -> Option<Item> {
+        if self.skip_hole() {
+            return None;
+        }
+        self.next = Some(Advance::Line(line));
+
+        // The first part of a line that is too long is rejected, and the other parts are skipped.
+        let file = &self.files[self.current];
+        if file.is_in_long_line {
+            self.advance();
+            return None;
+        }
+        if line.continues {
+            return Some(Item::Rejected(format!(
+                "the line at byte {} of {} exceeds {VALUE_BYTES_MAX} bytes",
+                file.offset, file.entry.name
+            )));
+        }
+
+        let text = &self.chunk[self.consumed..][..line.bytes];
+        let text = text
+            .strip_suffix(b"\r\n")
+            .or(text.strip_suffix(b"\n"))
+            .unwrap_or(text);
+        let headers = vec![Header {
+            key: "file".into(),
+            value: Some(file.entry.name.clone().into()),
+        }];
+        Some(Item::Record(Record {
+            headers,
+            ..Record::new(Bytes::copy_from_slice(text))
+        }))
     }
 }
 
 impl Source for FileTail {
     fn read(&mut self) -> Result<Option<Item>> {
         match self.next_item() {
+            // A rotation has interfered. End the round, so that the next scan finds the files
+            // again.
             Err(error) if error.kind() == ErrorKind::Interrupted => {
                 self.current = self.files.len();
                 Ok(None)
@@ -233,15 +285,15 @@ impl Source for FileTail {
 
     fn advance(&mut self) {
         match self.next.take().expect("an item has been read") {
-            Advance::Files(files) => (self.files, self.current) = (files, 0),
-            Advance::Bytes {
-                count,
-                is_in_long_line,
-            } => {
+            Advance::Files(files) => {
+                self.files = files;
+                self.current = 0;
+            }
+            Advance::Line(line) => {
                 let file = &mut self.files[self.current];
-                file.offset = file.offset + count as u64;
-                file.is_in_long_line = is_in_long_line;
-                self.consumed += count;
+                file.offset += line.bytes as u64;
+                file.is_in_long_line = line.continues;
+                self.consumed += line.bytes;
             }
         }
     }
@@ -256,13 +308,10 @@ impl Source for FileTail {
     }
 
     fn warning(&self) -> Option<String> {
-        self.warning.clone().or_else(|| {
-            self.files.is_empty().then(|| {
-                format!(
-                    "no uncompressed file matches {} yet",
-                    self.directory.pattern
-                )
-            })
-        })
+        if self.warning.is_none() && self.files.is_empty() {
+            let pattern = &self.directory.pattern;
+            return Some(format!("no uncompressed file matches {pattern} yet"));
+        }
+        self.warning.clone()
     }
 }

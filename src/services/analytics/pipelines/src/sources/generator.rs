@@ -1,4 +1,5 @@
-//! Records from templates. The position is their count.
+//! The source that renders records from templates at a fixed rate. Its position is the number of
+//! records so far.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use tailwater_client::Record;
 
 use crate::{Item, Result, Source, invalid};
 
-/// The longest delay that it makes up for with a burst.
+/// The longest delay that the generator makes up for with a burst.
 const BURST: Duration = Duration::from_secs(1);
 
 pub(super) struct Generator {
@@ -43,17 +44,21 @@ impl Generator {
 
 impl Source for Generator {
     fn read(&mut self) -> Result<Option<Item>> {
-        let record = || Record {
-            key: self.key.as_ref().map(|it| it.render(self.next).into()),
+        if self.next >= self.count || Instant::now() < self.due {
+            return Ok(None);
+        }
+        Ok(Some(Item::Record(Record {
+            key: self
+                .key
+                .as_ref()
+                .map(|template| template.render(self.next).into()),
             ..Record::new(self.value.render(self.next))
-        };
-        Ok((self.next < self.count && Instant::now() >= self.due)
-            .then(record)
-            .map(Item::Record))
+        })))
     }
 
     fn advance(&mut self) {
         self.next += 1;
+        // Give up the part of any delay that exceeds a burst.
         self.due += self.interval + self.due.elapsed().saturating_sub(BURST);
     }
 

@@ -28,10 +28,12 @@ pub enum Item {
     Rejected(String),
 }
 
-/// An external system from which a pipeline reads. It runs in the job's worker process, and may block for a limited time.
+/// An external system from which a pipeline reads. It runs in the job's worker process, and may
+/// block for a limited time.
 ///
-/// Its position is committed atomically with the results of the items before it, and it is opened again with that position.
-/// Delivery is therefore exactly once if a position always leads to the same items.
+/// The source's position is committed atomically with the results of the items before it, and the
+/// source is opened again with that position. Delivery is therefore exactly once if a position
+/// always leads to the same items.
 pub trait Source {
     /// Returns the item at the position without moving past it, or `None` if there is none yet.
     ///
@@ -64,7 +66,8 @@ pub trait Source {
     }
 }
 
-/// Checks the settings, and creates a source that has read nothing yet. The first position is null.
+/// Checks the settings, and creates a source at a stored `position` and `observation`, which are
+/// null at first. Returns `None` for topics and databases.
 pub(crate) fn open(
     spec: &PipelineSource,
     id: Uuid,
@@ -99,6 +102,7 @@ pub(crate) fn end_mqtt_session(spec: &MqttSource, id: Uuid, secrets: &Secrets) -
     mqtt::MqttSubscriber::new(spec, id, secrets, mqtt::Position::default())?.end_session()
 }
 
+/// Parses a stored position or observation. Null gives the default.
 fn parse<T: DeserializeOwned + Default>(position: Value) -> Result<T> {
     serde_json::from_value(position)
         .map(Option::unwrap_or_default)
@@ -111,6 +115,7 @@ pub(crate) fn damaged(error: impl std::fmt::Display) -> JobError {
     ))
 }
 
+/// Returns the first 128 bits of the SHA-256 of `bytes`, in hexadecimal.
 fn fingerprint(bytes: &[u8]) -> String {
     hex::encode(&digest(&SHA256, bytes).as_ref()[..16])
 }

@@ -1,4 +1,9 @@
-//! The messages of a persistent session on an MQTT server, which are acknowledged after their commit.
+//! The source that reads the messages of a persistent session on an MQTT server.
+//!
+//! The server queues the messages while the pipeline is away, and sends them again until they are
+//! acknowledged. The source acknowledges a message only after its commit, so delivery is at least
+//! once. The position has no offset. It records whether a session should exist, so that the source
+//! notices if the server has lost the session and its queue.
 
 use std::num::NonZeroU16;
 use std::time::{Duration, Instant};
@@ -27,13 +32,14 @@ const SESSION_EXPIRY_S: u32 = 7 * 24 * 3600;
 const FILTERS_MAX: usize = 100;
 const READ_WAIT: Duration = Duration::from_millis(20);
 
+/// What the source knows about its session on the server.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum SessionState {
     #[default]
     Absent,
     Active,
-    /// The error policy has yet to get past the loss.
+    /// The server has lost the session, and the error policy has yet to get past that.
     Lost,
 }
 
@@ -41,7 +47,8 @@ enum SessionState {
 #[serde(deny_unknown_fields)]
 pub(super) struct Position {
     session: SessionState,
-    /// CONNECT replaces a lost session, so only one CONNACK reports the loss. This counts those that may have been missed.
+    /// The number of CONNECTs whose CONNACK may have been missed. CONNECT replaces a lost session,
+    /// so only one CONNACK reports the loss.
     unconfirmed_connects: u32,
     /// Whether a session was resumed after such a CONNECT.
     is_uncertain: bool,
@@ -50,11 +57,19 @@ pub(super) struct Position {
 /// The progress of a connection.
 #[derive(Clone, Copy, PartialEq)]
 enum Phase {
-    /// `unconfirmed_connects` must be committed first. That also keeps a fenced instance from taking the session over.
+    /// `unconfirmed_connects` must be committed before CONNECT is sent. That also keeps a fenced
+    /// instance from taking the session over.
     AwaitingCommit,
     ReadyToConnect,
     AwaitingSuback,
     Subscribed,
+}
+
+/// A message that the pipeline has not moved past yet.
+struct Received {
+    item: Item,
+    /// A message with QoS 0 has no packet ID.
+    packet_id: Option<NonZeroU16>,
 }
 
 pub(super) struct MqttSubscriber {
@@ -66,8 +81,7 @@ pub(super) struct MqttSubscriber {
     phase: Phase,
     /// The time of a PINGREQ after which nothing has arrived.
     pinged: Option<Instant>,
-    /// The item that was just read, with its packet ID.
-    current: Option<(Item, Option<NonZeroU16>)>,
+    current: Option<Received>,
     /// The packet IDs of the items since the last commit.
     uncommitted: Vec<NonZeroU16>,
 }
@@ -84,12 +98,13 @@ impl MqttSubscriber {
         } else if let Some(filter) = spec
             .filters
             .iter()
-            .find(|it| !is_valid_filter(it) || !is_valid_string(it))
+            .find(|filter| !is_valid_filter(filter) || !is_valid_string(filter))
         {
             return invalid(format!("{filter:?} is not an MQTT topic filter"));
         } else if spec.session_expiry_s == Some(0) {
             return invalid("`session_expiry_s` must be at least 1");
         }
+
         let settings = MqttSettings {
             url: &spec.url,
             client_id: spec.client_id.as_deref(),
@@ -120,6 +135,7 @@ impl MqttSubscriber {
         connection.send([Disconnect::default().into()])
     }
 
+    /// Resumes or creates the session, notes whether it was lost, and subscribes.
     fn connect(&mut self) -> Result<()> {
         let connection = self.connection.as_mut().expect("`read` has opened it");
         let position = &mut self.position;
@@ -127,17 +143,23 @@ impl MqttSubscriber {
             &self.client_id,
             self.spec.session_expiry_s.unwrap_or(SESSION_EXPIRY_S),
         );
+
+        // A CONNACK has arrived for this CONNECT, even if it is a rejection.
         if outcome.is_ok() || connection.was_rejected() {
             position.unconfirmed_connects -= 1;
         }
         outcome?;
+
+        // After a missed CONNACK, a session that is present may be the replacement of a lost one.
         let has_missed_connack = std::mem::take(&mut position.unconfirmed_connects) > 0;
         match position.session {
             SessionState::Absent => position.session = SessionState::Active,
             _ if connection.connack.session_present => position.is_uncertain |= has_missed_connack,
             _ => position.session = SessionState::Lost,
         }
-        // A resumed session may lack the subscriptions. Repeating them loses nothing, and repeats no retained message.
+
+        // Subscribe each time, because a resumed session may lack the subscriptions. Repeating them
+        // loses nothing, and repeats no retained message.
         let options = SubscriptionOptions {
             qos: QoS::AtLeastOnce,
             retain_handling: RetainHandling::AtSubscribeNew,
@@ -152,18 +174,19 @@ impl MqttSubscriber {
                 .spec
                 .filters
                 .iter()
-                .map(|it| (it.as_str().into(), options))
+                .map(|filter| (filter.as_str().into(), options))
                 .collect(),
         })])
     }
 
-    /// Handles at most one packet.
+    /// Keeps the connection alive, and handles at most one packet.
     fn receive(&mut self) -> Result<()> {
         let connection = self.connection.as_mut().expect("`read` has opened it");
         if connection.is_idle() {
             connection.send([Packet::PingRequest])?;
             self.pinged.get_or_insert_with(Instant::now);
         }
+
         let is_subscribed = self.phase == Phase::Subscribed;
         let wait = if is_subscribed {
             READ_WAIT
@@ -171,24 +194,31 @@ impl MqttSubscriber {
             RESPONSE_TIMEOUT
         };
         match connection.receive(Instant::now() + wait)? {
+            // Silence is normal, unless a SUBACK or the response to a ping is overdue.
             None if is_subscribed
-                && self.pinged.is_none_or(|it| it.elapsed() < RESPONSE_TIMEOUT) =>
+                && self
+                    .pinged
+                    .is_none_or(|pinged| pinged.elapsed() < RESPONSE_TIMEOUT) =>
             {
                 return Ok(());
             }
             Some(Incoming::Unreadable { id, reason }) => {
-                self.current = Some((Item::Rejected(reason), id))
+                self.current = Some(Received {
+                    item: Item::Rejected(reason),
+                    packet_id: id,
+                })
             }
             Some(Incoming::Packet(Packet::Publish(message))) if message.qos != QoS::ExactlyOnce => {
-                let id = message.packet_id;
-                self.current = Some((Item::Record(to_record(*message)), id));
+                let packet_id = message.packet_id;
+                let item = Item::Record(to_record(*message));
+                self.current = Some(Received { item, packet_id });
             }
             Some(Incoming::Packet(Packet::SubscribeAck(suback)))
                 if suback.status.len() == self.spec.filters.len() =>
             {
                 let mut results = self.spec.filters.iter().zip(suback.status);
                 if let Some((filter, reason)) =
-                    results.find(|it| it.1 != SubscribeAckReason::GrantedQos1)
+                    results.find(|(_, reason)| *reason != SubscribeAckReason::GrantedQos1)
                 {
                     return Err(self.server.failed(format!(
                         "cannot subscribe to {filter} with QoS 1: {reason:?}"
@@ -204,34 +234,32 @@ impl MqttSubscriber {
     }
 }
 
+/// Converts a message. Its topic becomes the key, and its properties become headers.
 fn to_record(message: Publish) -> Record {
     let properties = message.properties.unwrap_or_default();
-    let common = [
-        (
-            CONTENT_TYPE,
-            properties.content_type.map(|it| it.into_bytes()),
-        ),
-        (CORRELATION_ID, properties.correlation_data),
-        (
-            REPLY_TO,
-            properties.response_topic.map(|it| it.into_bytes()),
-        ),
-    ];
-    let user = properties
-        .user_properties
-        .into_iter()
-        .map(|(name, value)| (name.into_bytes(), value.into_bytes()));
+    let mut headers = Vec::new();
+    let mut add = |key: Bytes, value: Bytes| {
+        headers.push(Header {
+            key,
+            value: Some(value),
+        })
+    };
+    if let Some(content_type) = properties.content_type {
+        add(CONTENT_TYPE.into(), content_type.into_bytes());
+    }
+    if let Some(correlation_data) = properties.correlation_data {
+        add(CORRELATION_ID.into(), correlation_data);
+    }
+    if let Some(response_topic) = properties.response_topic {
+        add(REPLY_TO.into(), response_topic.into_bytes());
+    }
+    for (name, value) in properties.user_properties {
+        add(name.into_bytes(), value.into_bytes());
+    }
+
     Record {
         key: Some(message.topic.into_bytes()),
-        headers: common
-            .into_iter()
-            .filter_map(|(name, value)| Some((Bytes::from(name), value?)))
-            .chain(user)
-            .map(|(key, value)| Header {
-                key,
-                value: Some(value),
-            })
-            .collect(),
+        headers,
         ..Record::new(message.payload)
     }
 }
@@ -241,10 +269,13 @@ impl Source for MqttSubscriber {
         if self.connection.is_none() {
             self.connection = Some(self.server.open()?);
             self.position.unconfirmed_connects += 1;
+
+            // Before the first session there is nothing to lose, so no commit is needed.
             if self.position.session != SessionState::Absent {
                 self.phase = Phase::AwaitingCommit;
             }
         }
+
         match self.phase {
             Phase::AwaitingCommit => return Ok(None),
             Phase::ReadyToConnect => self.connect()?,
@@ -253,20 +284,20 @@ impl Source for MqttSubscriber {
         if self.current.is_none() {
             self.receive()?;
         }
-        Ok(if self.position.session == SessionState::Lost {
+
+        // A lost session is reported before any message of the new one.
+        if self.position.session == SessionState::Lost {
             let reason = "the MQTT server has lost the session, so messages may be missing";
-            Some(Item::Rejected(reason.to_owned()))
-        } else {
-            self.current.as_ref().map(|it| it.0.clone())
-        })
+            return Ok(Some(Item::Rejected(reason.to_owned())));
+        }
+        Ok(self.current.as_ref().map(|received| received.item.clone()))
     }
 
     fn advance(&mut self) {
         if self.position.session == SessionState::Lost {
             self.position.session = SessionState::Active;
-        } else {
-            self.uncommitted
-                .extend(self.current.take().and_then(|it| it.1));
+        } else if let Some(received) = self.current.take() {
+            self.uncommitted.extend(received.packet_id);
         }
     }
 
@@ -278,13 +309,17 @@ impl Source for MqttSubscriber {
         if self.phase == Phase::AwaitingCommit {
             self.phase = Phase::ReadyToConnect;
         }
+
         let acks = self.uncommitted.drain(..).map(|packet_id| {
             Packet::PublishAck(PublishAck {
                 packet_id,
                 ..PublishAck::default()
             })
         });
-        self.connection.as_mut().map_or(Ok(()), |it| it.send(acks))
+        match &mut self.connection {
+            Some(connection) => connection.send(acks),
+            None => Ok(()),
+        }
     }
 
     fn warning(&self) -> Option<String> {

@@ -1,4 +1,8 @@
-//! The responses of a URL.
+//! The source that requests a URL at intervals. Each response becomes a record.
+//!
+//! With a *cursor*, the source follows pages: it takes a value from each response and puts it in
+//! place of `{cursor}` in the next URL. The last page has no new cursor, so it is requested again,
+//! and makes a record only when it has changed.
 
 use std::io::Read as _;
 
@@ -22,7 +26,8 @@ const INTERVAL_MS_MIN: u64 = 100;
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Position {
     cursor: String,
-    /// The Unix time of the last response, so that a restart causes no extra request.
+    /// The time of the last response in Unix milliseconds, so that a restart causes no extra
+    /// request.
     polled_ms: u64,
     /// The fingerprint of that response, if the source has a cursor.
     page: String,
@@ -43,14 +48,21 @@ impl HttpPoller {
         let (address, query) = url.split_once('?').unwrap_or((&url, ""));
         if address.contains(PLACEHOLDER)
             || query.contains(PLACEHOLDER) != spec.cursor.is_some()
-            || spec.cursor.as_ref().is_some_and(|it| !it.starts_with('/'))
+            || spec
+                .cursor
+                .as_ref()
+                .is_some_and(|pointer| !pointer.starts_with('/'))
         {
             return invalid(format!(
                 "a cursor needs both a JSON pointer in `cursor`, such as /next, and {PLACEHOLDER} in the URL's query"
             ));
-        } else if spec.interval_ms.is_some_and(|it| it < INTERVAL_MS_MIN) {
+        } else if spec
+            .interval_ms
+            .is_some_and(|interval_ms| interval_ms < INTERVAL_MS_MIN)
+        {
             return invalid(format!("`interval_ms` must be at least {INTERVAL_MS_MIN}"));
         }
+
         let settings = HttpSettings {
             url: &url.replace(PLACEHOLDER, ""),
             is_url_secret: spec.url_secret.is_some(),
@@ -70,24 +82,22 @@ impl HttpPoller {
     /// Returns the body of a response, up to one byte beyond the limit.
     fn get(&self) -> Result<Vec<u8>> {
         let client = &self.client;
-        let mut body = Vec::new();
-        let url = self.url.replace(
-            PLACEHOLDER,
-            &utf8_percent_encode(&self.position.cursor, NON_ALPHANUMERIC).to_string(),
-        );
-        let response = client
-            .complete(client.agent.get(url))
-            .call()
-            .map_err(|it| client.failed(it))?;
+        let cursor = utf8_percent_encode(&self.position.cursor, NON_ALPHANUMERIC).to_string();
+        let url = self.url.replace(PLACEHOLDER, &cursor);
+        let request = client.complete(client.agent.get(url));
+        let response = request.call().map_err(|error| client.failed(error))?;
         if !response.status().is_success() {
             return Err(client.failed(response.status()));
         }
-        response
+
+        let mut body = Vec::new();
+        let mut reader = response
             .into_body()
             .into_reader()
-            .take(VALUE_BYTES_MAX as u64 + 1)
+            .take(VALUE_BYTES_MAX as u64 + 1);
+        reader
             .read_to_end(&mut body)
-            .map_err(|it| client.failed(it))?;
+            .map_err(|error| client.failed(error))?;
         Ok(body)
     }
 }
@@ -98,7 +108,7 @@ fn find_cursor(body: &[u8], pointer: &str) -> Result<Option<String>, String> {
         .map_err(|error| format!("the response is not JSON: {error}"))?;
     match json
         .pointer(pointer)
-        .filter(|it| !it.is_null() && **it != "")
+        .filter(|cursor| !cursor.is_null() && **cursor != "")
         .map(setting_text)
     {
         Some(cursor) if cursor.len() > CURSOR_BYTES_MAX => {
@@ -110,8 +120,8 @@ fn find_cursor(body: &[u8], pointer: &str) -> Result<Option<String>, String> {
 
 impl Source for HttpPoller {
     fn read(&mut self) -> Result<Option<Item>> {
-        if now_ms().abs_diff(self.position.polled_ms) < self.spec.interval_ms.unwrap_or(INTERVAL_MS)
-        {
+        let interval_ms = self.spec.interval_ms.unwrap_or(INTERVAL_MS);
+        if now_ms().abs_diff(self.position.polled_ms) < interval_ms {
             return Ok(None);
         }
         let body = self.get()?;
@@ -119,19 +129,22 @@ impl Source for HttpPoller {
             polled_ms: now_ms(),
             ..self.position.clone()
         };
-        let mut is_new = !body.is_empty();
+
         if body.len() > VALUE_BYTES_MAX {
             let reason = format!("the response exceeds {VALUE_BYTES_MAX} bytes");
-            // Without its cursor, a page cannot be skipped.
-            return if self.spec.cursor.is_some() {
-                Err(self.client.failed(reason))
-            } else {
-                Ok(Some(Item::Rejected(reason)))
-            };
-        } else if is_new && let Some(pointer) = &self.spec.cursor {
-            if let Some(cursor) =
-                find_cursor(&body, pointer).map_err(|it| self.client.failed(it))?
-            {
+            // A page cannot be skipped, because it has the cursor of the next one.
+            if self.spec.cursor.is_some() {
+                return Err(self.client.failed(reason));
+            }
+            return Ok(Some(Item::Rejected(reason)));
+        }
+
+        // An empty response makes no record, and neither does the same page again.
+        let mut is_new = !body.is_empty();
+        if is_new && let Some(pointer) = &self.spec.cursor {
+            let cursor =
+                find_cursor(&body, pointer).map_err(|reason| self.client.failed(reason))?;
+            if let Some(cursor) = cursor {
                 self.next.cursor = cursor;
             }
             self.next.page = fingerprint(&body);
@@ -139,8 +152,9 @@ impl Source for HttpPoller {
         }
         if !is_new {
             self.advance();
+            return Ok(None);
         }
-        Ok(is_new.then(|| Item::Record(Record::new(body))))
+        Ok(Some(Item::Record(Record::new(body))))
     }
 
     fn advance(&mut self) {

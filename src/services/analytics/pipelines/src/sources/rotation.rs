@@ -1,7 +1,21 @@
 //! The identity of files across renames, copies and truncation.
 //!
-//! A file is known by its inode and by the bytes before its offset. The inode alone would miss a truncated file that has grown
-//! again, and a new file that reuses it.
+//! Logs are rotated in two ways, and the unread lines must be found after either:
+//!
+//! ```text
+//!   before                  after a rename            after a copy and a truncation
+//!   app.log  inode 1  ab|c  app.log.1  inode 1  ab|c  app.log.1  inode 2  ab|c
+//!                           app.log    inode 2  |d    app.log    inode 1  |d
+//! ```
+//!
+//! A file is therefore known by its inode and by its *context*, which is the bytes before its
+//! offset. The inode alone would miss a truncated file that has grown again, and a new file that
+//! reuses the inode.
+//!
+//! [`Directory::scan`] compares the stored positions with a listing. It finds the file that
+//! continues each position, adds new files and the rotations that were missed, and reports lines
+//! that are lost. A file is *selected* if its name matches the source's pattern. Rotated files are
+//! usually not selected, but are still read to their end.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
@@ -34,14 +48,31 @@ pub(super) struct Entry {
 }
 
 impl Entry {
+    /// Compares the inodes, and the creation times if both are known.
     fn is_same_file(&self, other: &Self) -> bool {
+        if let Some(created_us) = self.created_us
+            && let Some(other_created_us) = other.created_us
+            && created_us != other_created_us
+        {
+            return false;
+        }
         self.inode == other.inode
-            && self
-                .created_us
-                .zip(other.created_us)
-                .is_none_or(|it| it.0 == it.1)
     }
 
+    /// Returns the entry of a regular file.
+    fn new(name: String, metadata: &fs::Metadata) -> Self {
+        let created = metadata.created().ok();
+        let since_epoch = created.and_then(|created| created.duration_since(UNIX_EPOCH).ok());
+        Self {
+            name,
+            inode: metadata.ino(),
+            created_us: since_epoch.map(|duration| duration.as_micros() as u64),
+            bytes: metadata.len(),
+            modified: (metadata.mtime(), metadata.mtime_nsec()),
+        }
+    }
+
+    /// Returns the name up to its first separator, such as `app` for `app-2.log`.
     fn stem(&self) -> Option<&str> {
         self.name.split(['.', '-', '_']).next()
     }
@@ -49,20 +80,23 @@ impl Entry {
     /// Returns whether the names differ only in numbers and compression, as `app.9.log` and `app.10.log.gz` do.
     fn is_in_series_of(&self, other: &Self) -> bool {
         fn parts(name: &str) -> impl Iterator<Item = &str> {
-            let plain = COMPRESSED.iter().find_map(|it| name.strip_suffix(it));
+            let plain = COMPRESSED
+                .iter()
+                .find_map(|suffix| name.strip_suffix(suffix));
             plain
                 .unwrap_or(name)
                 .split(char::is_numeric)
-                .filter(|it| !it.is_empty())
+                .filter(|part| !part.is_empty())
         }
         parts(&self.name).eq(parts(&other.name))
     }
 
     fn is_compressed(&self) -> bool {
-        COMPRESSED.iter().any(|it| self.name.ends_with(it))
+        COMPRESSED.iter().any(|suffix| self.name.ends_with(suffix))
     }
 
-    /// Returns whether it has a name such as `app.log.1` or `app.log-20260101` for the `original` `app.log`.
+    /// Returns whether this file has a name such as `app.log.1` or `app.log-20260101` for the
+    /// `original` `app.log`.
     fn is_rotation_of(&self, original: &str) -> bool {
         matches!(
             self.name.strip_prefix(original).map(str::as_bytes),
@@ -114,11 +148,12 @@ impl Change<'_> {
             && self
                 .found
                 .as_ref()
-                .is_some_and(|it| it.name == old.name && it.bytes < old.bytes)
+                .is_some_and(|found| found.name == old.name && found.bytes < old.bytes)
     }
 }
 
-/// A directory as it was last listed. If only its time changes, an entry has come and gone.
+/// A directory as it was last listed. If only its time changes, an entry has been created and
+/// removed again.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct DirectoryVersion {
     /// Unix seconds and nanoseconds.
@@ -130,7 +165,7 @@ pub(super) struct DirectoryVersion {
 /// The result of comparing positions with the directory.
 #[derive(Default)]
 pub(super) struct Scan {
-    /// In the order in which to read them.
+    /// The new positions, in the order in which to read them.
     pub(super) files: Vec<FilePosition>,
     /// Why lines are, or may well be, lost.
     pub(super) losses: Vec<String>,
@@ -145,6 +180,7 @@ pub(super) struct Directory {
     pub(super) secrets: Secrets,
 }
 
+/// Treats a listed file that has disappeared as a race with a rotation.
 fn raced(error: io::Error) -> io::Error {
     if error.kind() == ErrorKind::NotFound {
         ErrorKind::Interrupted.into()
@@ -158,6 +194,30 @@ fn read_at(mut file: &File, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
     file.seek(SeekFrom::Start(offset))?;
     file.take(bytes as u64).read_to_end(&mut content)?;
     Ok(content)
+}
+
+/// Returns the entries that can be copies of a position's file, oldest first: those with its name or a rotation of
+/// its name that are not known files. A position without a context cannot be recognized in a copy.
+fn possible_copies<'a>(
+    position: &FilePosition,
+    entries: &'a [Entry],
+    known: &[FilePosition],
+) -> Vec<&'a Entry> {
+    if position.offset == 0 {
+        return Vec::new();
+    }
+
+    let name = &position.entry.name;
+    let is_known = |entry: &Entry| {
+        known
+            .iter()
+            .any(|other| other.entry.inode == entry.inode && other.entry.modified == entry.modified)
+    };
+    let is_copy =
+        |entry: &&Entry| (entry.name == *name || entry.is_rotation_of(name)) && !is_known(entry);
+    let mut copies = Vec::from_iter(entries.iter().filter(is_copy));
+    copies.sort_by_key(|entry| entry.modified);
+    copies
 }
 
 impl Directory {
@@ -177,7 +237,7 @@ impl Directory {
         matches_pattern(&self.pattern, &entry.name)
     }
 
-    /// Returns the regular files, by name.
+    /// Returns the regular files, sorted by name.
     fn list(&self) -> io::Result<Vec<Entry>> {
         let mut entries = Vec::new();
         for (count, entry) in fs::read_dir(&self.path)?.enumerate() {
@@ -186,6 +246,7 @@ impl Directory {
                     "the directory has more than {ENTRIES_MAX} entries"
                 )));
             }
+
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             let is_selected = matches_pattern(&self.pattern, &name);
@@ -193,27 +254,19 @@ impl Directory {
                 _ if is_selected && entry.file_name() != *name => {
                     return Err(io::Error::other(format!("the name {name} is not UTF-8")));
                 }
-                Ok(it) if it.is_file() => entries.push(Entry {
-                    name,
-                    inode: it.ino(),
-                    created_us: it
-                        .created()
-                        .ok()
-                        .and_then(|it| it.duration_since(UNIX_EPOCH).ok())
-                        .map(|it| it.as_micros() as u64),
-                    bytes: it.len(),
-                    modified: (it.mtime(), it.mtime_nsec()),
-                }),
+                Ok(metadata) if metadata.is_file() => entries.push(Entry::new(name, &metadata)),
                 Err(error) if is_selected && error.kind() != ErrorKind::NotFound => {
                     return Err(error);
                 }
                 _ => {}
             }
         }
+
         entries.sort_by(|left, right| left.name.cmp(&right.name));
         Ok(entries)
     }
 
+    /// Opens a listed file. Fails if its name now belongs to another file.
     fn open(&self, entry: &Entry) -> io::Result<File> {
         let file = self
             .resolve(&self.path.join(&entry.name))
@@ -226,7 +279,8 @@ impl Directory {
         }
     }
 
-    /// Returns whether `original` still has the end of `copy`, as it does until it is truncated.
+    /// Returns whether `original` still has the end of `copy` at the same place, as it does until
+    /// it is truncated.
     fn is_prefix(&self, copy: &Entry, original: &Entry) -> io::Result<bool> {
         let bytes = copy.bytes.min(CONTEXT_BYTES as u64);
         let end = |entry| read_at(&self.open(entry)?, copy.bytes - bytes, bytes as usize);
@@ -243,13 +297,36 @@ impl Directory {
         let file = self.open(entry)?;
         let context = position.context_bytes();
         let read = |bytes| read_at(&file, position.offset - context as u64, bytes);
-        // The check comes last, in case the file is rewritten meanwhile.
+
+        // Read the context again after the content, in case the file is rewritten meanwhile.
         let content = read(context + bytes)?;
         let found = read(context)?;
-        Ok(
-            (content.starts_with(&found) && fingerprint(&found) == position.context)
-                .then_some(content),
-        )
+        let is_intact = content.starts_with(&found) && fingerprint(&found) == position.context;
+        Ok(is_intact.then_some(content))
+    }
+
+    /// Returns whether a file has the context of a position.
+    fn continues(&self, entry: &Entry, position: &FilePosition) -> io::Result<bool> {
+        Ok(!entry.is_compressed() && self.read(entry, position, 0)?.is_some())
+    }
+
+    /// Returns the entry that is the position's own file, under any name.
+    fn find_same<'a>(&self, position: &FilePosition, entries: &'a [Entry]) -> Option<&'a Entry> {
+        let old = &position.entry;
+        let is_same = |entry: &&Entry| {
+            if position.offset > 0 {
+                return entry.inode == old.inode;
+            }
+            // Without a context to compare, only the creation time or the name tells a renamed file from one that reuses
+            // the inode.
+            entry.is_same_file(old)
+                && (entry.created_us.is_some() || self.selects(entry) || entry.stem() == old.stem())
+        };
+        // A link and its target are the same file. Prefer the name that is selected.
+        entries
+            .iter()
+            .filter(is_same)
+            .min_by_key(|entry| !self.selects(entry))
     }
 
     /// Returns the file that continues a position: the same one under any name, or its copy if it was truncated.
@@ -263,42 +340,27 @@ impl Directory {
         if position.offset == old.bytes && entries.contains(old) {
             return Ok(Some(old.clone()));
         }
-        let is_copy = |it: &&Entry| {
-            position.offset > 0
-                && (it.name == old.name || it.is_rotation_of(&old.name))
-                && !known.iter().any(|other| {
-                    (other.entry.inode, other.entry.modified) == (it.inode, it.modified)
-                })
-        };
-        let mut copies = Vec::from_iter(entries.iter().filter(is_copy));
-        copies.sort_by_key(|it| it.modified);
-        // Without content to compare, only the name and the creation time tell a renamed file from one that reuses the inode.
-        let is_same = |it: &&Entry| match position.offset {
-            0 => {
-                it.is_same_file(old)
-                    && (it.created_us.is_some() || self.selects(it) || it.stem() == old.stem())
-            }
-            _ => it.inode == old.inode,
-        };
-        // A link and its target are the same file.
-        let same = entries
-            .iter()
-            .filter(is_same)
-            .min_by_key(|it| !self.selects(it));
-        let continues = |it: &Entry| {
-            io::Result::Ok(!it.is_compressed() && self.read(it, position, 0)?.is_some())
-        };
+
+        // Try the file itself first, and then its possible copies, newest first.
+        let same = self.find_same(position, entries);
+        let copies = possible_copies(position, entries, known);
         for entry in same.into_iter().chain(copies.iter().rev().copied()) {
-            if !continues(entry)? {
+            if !self.continues(entry, position)? {
                 continue;
             }
-            // After a truncation, a file can start with the same bytes again, such as a header.
-            let is_renamed = entry.is_same_file(old) && entry.name != old.name;
-            for &copy in copies
-                .iter()
-                .filter(|it| !is_renamed && it.inode != entry.inode && it.modified > old.modified)
-            {
-                if continues(copy)? && !self.is_prefix(copy, entry)? {
+            if entry.is_same_file(old) && entry.name != old.name {
+                // The file was renamed.
+                return Ok(Some(entry.clone()));
+            }
+
+            // After a truncation, a file can start with the same bytes again, such as a header. A newer copy that has the
+            // context but differs later is then the real continuation.
+            for &copy in &copies {
+                let is_newer_file = copy.inode != entry.inode && copy.modified > old.modified;
+                if is_newer_file
+                    && self.continues(copy, position)?
+                    && !self.is_prefix(copy, entry)?
+                {
                     return Ok(Some(copy.clone()));
                 }
             }
@@ -309,74 +371,90 @@ impl Directory {
 
     /// Returns whether a file was both created and rotated after the last change of the `known` ones.
     fn is_rotation_of_unknown(&self, entry: &Entry, known: &[FilePosition]) -> bool {
-        let mut originals = entry.name.char_indices().map(|it| &entry.name[..it.0]);
-        let known = || known.iter().map(|it| &it.entry);
-        known()
-            .map(|it| it.modified)
-            .max()
-            .is_some_and(|it| it < entry.modified)
-            && (known().all(|it| !self.selects(it)) && known().any(|it| entry.is_in_series_of(it))
-                || originals.any(|name| {
-                    entry.is_rotation_of(name)
-                        && matches_pattern(&self.pattern, name)
-                        && known().all(|it| it.name != name)
-                }))
+        let known = || known.iter().map(|position| &position.entry);
+        let last_change = known().map(|old| old.modified).max();
+        if last_change.is_none_or(|last_change| entry.modified <= last_change) {
+            return false;
+        }
+
+        // If only rotated files are known, the entry can continue their series.
+        if known().all(|old| !self.selects(old)) && known().any(|old| entry.is_in_series_of(old)) {
+            return true;
+        }
+
+        // Otherwise its name must begin with a selected name that no known file has.
+        let mut prefixes = entry
+            .name
+            .char_indices()
+            .map(|(index, _)| &entry.name[..index]);
+        prefixes.any(|original| {
+            entry.is_rotation_of(original)
+                && matches_pattern(&self.pattern, original)
+                && known().all(|old| old.name != original)
+        })
     }
 
     /// Returns whether `entry` has lines that were written to a selected name after the last scan.
     fn is_missed(&self, entry: &Entry, change: &Change) -> io::Result<bool> {
         let old = &change.position.entry;
+        if entry.modified <= old.modified {
+            return Ok(false);
+        }
+
         let is_rotation = entry.is_rotation_of(&old.name);
-        Ok(entry.modified > old.modified
-            && match &change.found {
-                None => is_rotation,
-                Some(new) if new.name != old.name => is_rotation || entry.is_in_series_of(new),
-                // A file of which nothing has been read can have been copied and truncated unnoticed.
-                Some(new) => {
-                    is_rotation
-                        && change.position.offset == 0
-                        && (entry.is_compressed() || !self.is_prefix(entry, new)?)
-                }
-            })
+        let is_missed = match &change.found {
+            None => is_rotation,
+            Some(new) if new.name != old.name => is_rotation || entry.is_in_series_of(new),
+            // A file of which nothing has been read can have been copied and truncated unnoticed.
+            Some(new) => {
+                is_rotation
+                    && change.position.offset == 0
+                    && (entry.is_compressed() || !self.is_prefix(entry, new)?)
+            }
+        };
+        Ok(is_missed)
     }
 
     /// Reports a file that is gone, and has no copy.
     fn report_gone(&self, position: &FilePosition, is_recent: bool, scan: &mut Scan) {
         let old = &position.entry;
         let gone = format!("{} was truncated or removed", old.name);
-        match (self.selects(old), is_recent) {
-            _ if position.offset < old.bytes => scan.losses.push(format!(
-                "{gone} with {} unread bytes",
-                old.bytes - position.offset
-            )),
-            (true, false) => scan.losses.push(format!("{gone} {UNOBSERVED}")),
-            (true, true) => {
-                scan.warning =
-                    Some(gone + " without a copy, so lines from its last moments may be missing")
-            }
+        if position.offset < old.bytes {
+            let unread_bytes = old.bytes - position.offset;
+            scan.losses
+                .push(format!("{gone} with {unread_bytes} unread bytes"));
+        } else if !self.selects(old) {
             // A rotated file seldom gets more lines, and its removal is routine.
-            (false, false) => scan.warning = Some(format!("{gone} {UNOBSERVED}")),
-            (false, true) => {}
+            if !is_recent {
+                scan.warning = Some(format!("{gone} {UNOBSERVED}"));
+            }
+        } else if is_recent {
+            scan.warning =
+                Some(gone + " without a copy, so lines from its last moments may be missing");
+        } else {
+            scan.losses.push(format!("{gone} {UNOBSERVED}"));
         }
     }
 
-    /// Returns an event that can be harmless or have lost lines, given the files that are `ignored`.
+    /// Returns a warning about a change that can be harmless or can have lost lines. `ignored` has
+    /// the files that the scan will not read.
     fn suspicious_event(&self, change: &Change, ignored: &[Entry]) -> Option<String> {
         let old = &change.position.entry;
         let new = change.found.as_ref()?;
         let is_renamed = new.name != old.name;
-        let is_related = |it: &&Entry| {
-            it.modified > old.modified
-                && (it.is_rotation_of(&old.name)
-                    || (is_renamed || change.position.offset == 0) && it.stem() == old.stem())
+        let matches_by_stem = is_renamed || change.position.offset == 0;
+        let is_related = |other: &&Entry| {
+            let has_related_name =
+                other.is_rotation_of(&old.name) || (matches_by_stem && other.stem() == old.stem());
+            other.modified > old.modified && has_related_name
         };
+
         let event = match ignored.iter().find(is_related) {
             Some(other) => &format!("may have been rotated to {}", other.name),
-            None if is_renamed => self
-                .path
-                .join(&old.name)
-                .is_symlink()
-                .then_some("was linked to one or more other files")?,
+            None if is_renamed && self.path.join(&old.name).is_symlink() => {
+                "was linked to one or more other files"
+            }
+            None if is_renamed => return None,
             None if !new.is_same_file(old) => "was replaced",
             None if new.bytes == old.bytes && !change.has_successor => {
                 "was modified without growing"
@@ -393,23 +471,36 @@ impl Directory {
         unobserved_since: Option<&DirectoryVersion>,
     ) -> io::Result<Scan> {
         let metadata = fs::metadata(&self.path)?;
-        let files = Vec::from_iter(entries.iter().map(|it| (&it.name, it.inode, it.created_us)));
-        // Subdirectories, sockets and the like also change the directory's time.
+        let files = Vec::from_iter(
+            entries
+                .iter()
+                .map(|entry| (&entry.name, entry.inode, entry.created_us)),
+        );
+        // Include the names of all entries, because subdirectories, sockets and the like also
+        // change the directory's time.
         let mut names = fs::read_dir(&self.path)?
             .take(ENTRIES_MAX)
-            .map(|it| Ok(it?.file_name()))
+            .map(|entry| Ok(entry?.file_name()))
             .collect::<io::Result<Vec<_>>>()?;
         names.sort();
         let version = DirectoryVersion {
             modified: (metadata.mtime(), metadata.mtime_nsec()),
             files: fingerprint(&serde_json::to_vec(&(files, names))?),
         };
-        let has_free_name = entries.iter().all(|it| it.name != self.pattern);
-        let warning = unobserved_since
-            .filter(|old| {
-                has_free_name && old.files == version.files && old.modified != version.modified
-            })
-            .map(|_| format!("a file may have been created and removed {UNOBSERVED}"));
+
+        // If the directory's time has changed but its contents have not, something was created and removed. That cannot
+        // have been a selected file if the pattern is the name of an existing one.
+        let mut warning = None;
+        let has_free_name = entries.iter().all(|entry| entry.name != self.pattern);
+        if let Some(old) = unobserved_since
+            && has_free_name
+            && old.files == version.files
+            && old.modified != version.modified
+        {
+            warning = Some(format!(
+                "a file may have been created and removed {UNOBSERVED}"
+            ));
+        }
         Ok(Scan {
             warning,
             version,
@@ -424,16 +515,18 @@ impl Directory {
         version: Option<&DirectoryVersion>,
         is_recent: bool,
     ) -> io::Result<Scan> {
-        let mut entries = self.list()?;
-        let mut scan = self.begin_scan(&entries, version.filter(|_| !is_recent))?;
-        let listed = entries.clone();
+        let listed = self.list()?;
+        let unobserved_since = if is_recent { None } else { version };
+        let mut scan = self.begin_scan(&listed, unobserved_since)?;
+
+        // Find the file that continues each known position.
+        let mut unclaimed = listed.clone();
         let mut changes = Vec::new();
-        let mut ignored = Vec::new();
         for position in known {
-            let found = self.locate(position, &entries, known)?;
+            let found = self.locate(position, &unclaimed, known)?;
             match found.clone() {
                 Some(entry) => {
-                    entries.retain(|it| it.inode != entry.inode);
+                    unclaimed.retain(|other| other.inode != entry.inode);
                     scan.files.push(FilePosition {
                         entry,
                         ..position.clone()
@@ -449,19 +542,16 @@ impl Directory {
                 });
             }
         }
-        // A listing can miss a file that is being renamed or copied.
-        let key = |it: Entry| (it.name, it.inode);
-        if scan.files.len() < known.len()
-            && !self
-                .list()?
-                .into_iter()
-                .map(key)
-                .eq(listed.into_iter().map(key))
-        {
+
+        // A listing can miss a file that is being renamed or copied, so confirm that a file is gone.
+        if scan.files.len() < known.len() && self.has_changed_since(&listed)? {
             return Err(ErrorKind::Interrupted.into());
         }
-        entries.sort_by_key(|it| (it.modified, !self.selects(it)));
-        for entry in entries {
+
+        // Add the selected files that are new, and the rotations that were missed, oldest first.
+        unclaimed.sort_by_key(|entry| (entry.modified, !self.selects(entry)));
+        let mut ignored = Vec::new();
+        for entry in unclaimed {
             let mut is_missed = !is_recent && self.is_rotation_of_unknown(&entry, known);
             for change in &mut changes {
                 if self.is_missed(&entry, change)? {
@@ -469,15 +559,22 @@ impl Directory {
                     change.has_successor = true;
                 }
             }
+
             if is_missed && entry.is_compressed() {
                 scan.losses
                     .push(format!("{} was compressed before it was read", entry.name));
-            } else if entry.is_compressed() || !is_missed && !self.selects(&entry) {
+            } else if entry.is_compressed() || (!is_missed && !self.selects(&entry)) {
                 ignored.push(entry);
-            } else if !scan.files.iter().any(|it| it.entry.inode == entry.inode) {
+            } else if !scan
+                .files
+                .iter()
+                .any(|file| file.entry.inode == entry.inode)
+            {
                 scan.files.push(FilePosition::at_start(entry));
             }
         }
+
+        // Report the changes that no copy or rotation explains.
         for change in &changes {
             if change.is_truncated() {
                 self.report_gone(change.position, is_recent, &mut scan);
@@ -485,13 +582,23 @@ impl Directory {
                 scan.warning = self.suspicious_event(change, &ignored);
             }
         }
-        scan.files.sort_by_key(|it| self.selects(&it.entry));
-        if scan.files.len() <= FILES_MAX {
-            Ok(scan)
-        } else {
-            Err(io::Error::other(format!(
+
+        // Read the rotated files first, because they have the older lines.
+        scan.files.sort_by_key(|file| self.selects(&file.entry));
+        if scan.files.len() > FILES_MAX {
+            return Err(io::Error::other(format!(
                 "more than {FILES_MAX} files match; remove those that have been read"
-            )))
+            )));
         }
+        Ok(scan)
+    }
+
+    /// Returns whether the directory now has other names or inodes than those `listed`.
+    fn has_changed_since(&self, listed: &[Entry]) -> io::Result<bool> {
+        fn identity(entry: &Entry) -> (&str, u64) {
+            (&entry.name, entry.inode)
+        }
+        let current = self.list()?;
+        Ok(current.iter().map(identity).ne(listed.iter().map(identity)))
     }
 }
