@@ -1,6 +1,5 @@
 //! Conversion of keys and values in Confluent's wire format to JSON.
 
-use crate::schema_ids::{FORBIDDEN, SCHEMA_NOT_FOUND};
 use std::borrow::Cow;
 
 use tailwater_client::Record;
@@ -10,6 +9,7 @@ use tailwater_schema::{
 use tailwater_service::Caller;
 
 use crate::SourceError;
+use crate::schema_ids::{FORBIDDEN, SCHEMA_NOT_FOUND};
 
 /// A key or value.
 #[derive(Debug, Clone)]

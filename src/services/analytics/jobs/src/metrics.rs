@@ -1,10 +1,10 @@
 //! The metrics of the jobs that are assigned to this instance.
 
+use std::sync::atomic::Ordering;
+
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use std::sync::atomic::Ordering;
-
 use tailwater_analytics_api::{JobKind, JobSpec, JobState, JobStatus, SourceStatus};
 use tailwater_service::ServiceContext;
 

@@ -1,6 +1,5 @@
 //! The HTTP API of jobs, such as `/v1/sinks`, and of their lineage.
 
-use crate::state::Settings;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -16,6 +15,7 @@ use tailwater_source::AcceptedLoss;
 use tokio::time::Instant;
 
 use crate::request::{JobRequest, OFFSETS_TIMEOUT, offsets_to_store, parse};
+use crate::state::Settings;
 use crate::{JobError, JobRuntime, access, lineage, now_ms, validation};
 
 type Result<T> = std::result::Result<T, JobError>;
