@@ -1,4 +1,7 @@
 //! JSON views of connections, partitions and links for the admin API.
+//!
+//! The `admin` crate does not know the server's types. [`views`] therefore gives it callbacks, each
+//! of which queries the running server and converts the result.
 
 use std::cmp::Reverse;
 use std::sync::{Mutex, PoisonError};
@@ -19,30 +22,37 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
         partitions,
     } = running.shard_queries();
     let links = running.links();
-    let node = running.node_status();
-    let measured = node.clone();
     let collector = running.metrics_collector();
     let topics_max = collector.limits().topics_max;
     let collector = Mutex::new(collector);
-    let joining = node.clone();
+
+    // Each callback owns a handle to the node's status. A standalone broker has no such status.
+    let node = running.node_status();
+    let node_for_gauges = node.clone();
+    let node_for_catch_up = node.clone();
+
     BrokerViews {
         metrics: Box::new(move || {
             let mut collector = collector.lock().unwrap_or_else(PoisonError::into_inner);
             broker_metrics::families(&collector.collect())
         }),
         cluster_gauges: Box::new(move || {
-            json!(measured.as_ref().map(|node| cluster_gauges(&node.gauges)))
+            json!(
+                node_for_gauges
+                    .as_ref()
+                    .map(|node| cluster_gauges(&node.gauges))
+            )
         }),
         is_fenced: Box::new(move || node.as_ref().is_some_and(|node| !node.is_ready())),
         replicas_catching_up: Box::new(move || {
-            joining
+            node_for_catch_up
                 .as_ref()
                 .map_or(0, |node| node.replicas_catching_up())
         }),
         links: Box::new(move || link_rows(&links.local_statuses(), topics_max)),
         connections: Box::new(move || connections.take().iter().map(connection).collect()),
         partitions: Box::new(move || {
-            let to_json = |(shard, of): &(u16, _)| partition(*shard, of);
+            let to_json = |(shard, stats): &(u16, _)| partition(*shard, stats);
             partitions.take().iter().map(to_json).collect()
         }),
     }
@@ -70,43 +80,59 @@ fn cluster_gauges(gauges: &ClusterGauges) -> Value {
 
 /// Returns a row for each link, and for the `topics_max` topics with the worst state.
 fn link_rows(links: &[LinkStatus], topics_max: usize) -> Vec<Value> {
-    let topics = links
-        .iter()
-        .flat_map(|link| link.topics.iter().map(move |topic| (&link.link, topic)));
-    let mut topics = Vec::from_iter(topics.filter(|(_, of)| of.state != TopicState::Promoted));
-    topics.sort_by_cached_key(|(_, of)| Reverse((of.problem.is_some(), of.lag_records())));
-    let topics = topics.into_iter().take(topics_max).map(|(link, of)| {
-        json!({
+    let mut rows = Vec::new();
+    for link in links {
+        let is_stalled = link.problem.is_some() || link.groups_problem.is_some();
+        let warnings = link.topics.iter().filter(|topic| topic.note.is_some());
+        rows.push(json!({
+            "link": link.link,
+            "topic": "",
+            "stalled": u8::from(is_stalled),
+            "warnings": warnings.count(),
+        }));
+    }
+
+    // Rank the topics that are not promoted yet: those with a problem first, then by their lag.
+    let mut topics = Vec::new();
+    for link in links {
+        for topic in &link.topics {
+            if topic.state != TopicState::Promoted {
+                topics.push((&link.link, topic));
+            }
+        }
+    }
+    topics.sort_by_cached_key(|(_, topic)| Reverse((topic.problem.is_some(), topic.lag_records())));
+
+    for (link, topic) in topics.into_iter().take(topics_max) {
+        let is_stalled = topic.problem.is_some() || topic.state != TopicState::Following;
+        rows.push(json!({
             "link": link,
-            "topic": of.topic,
-            "lag_records": of.lag_records(),
-            "lag_seconds": of.lag_ms().map(|ms| ms as f64 / 1e3),
-            "stalled": u8::from(of.problem.is_some() || of.state != TopicState::Following),
-        })
-    });
-    let links = links.iter().map(|of| {
-        let is_stalled = of.problem.is_some() || of.groups_problem.is_some();
-        let warnings = of.topics.iter().filter(|it| it.note.is_some()).count();
-        json!({"link": of.link, "topic": "", "stalled": u8::from(is_stalled), "warnings": warnings})
-    });
-    links.chain(topics).collect()
+            "topic": topic.topic,
+            "lag_records": topic.lag_records(),
+            "lag_seconds": topic.lag_ms().map(|ms| ms as f64 / 1e3),
+            "stalled": u8::from(is_stalled),
+        }));
+    }
+    rows
 }
 
-fn partition(shard: u16, of: &PartitionStats) -> Value {
+fn partition(shard: u16, stats: &PartitionStats) -> Value {
     let mut view = json!({
-        "partition": of.name,
+        "partition": stats.name,
         "shard": shard,
-        "records": of.end,
-        "size_bytes": of.size,
-        "bytes_in": of.appended,
-        "bytes_out": of.read,
+        "records": stats.end,
+        "size_bytes": stats.size,
+        "bytes_in": stats.appended,
+        "bytes_out": stats.read,
     });
-    if let Some(replication) = of.replication {
+
+    if let Some(replication) = stats.replication {
         view["leader"] = json!(replication.leader);
         view["isr_size"] = json!(replication.isr_size);
         view["follower_lag_max"] = json!(replication.follower_lag_max);
     }
-    if let Some(remote) = of.remote {
+
+    if let Some(remote) = stats.remote {
         view["remote_bytes"] = json!(remote.bytes);
         view["remote_segments"] = json!(remote.segments);
         view["remote_end_offset"] = json!(remote.end_offset);
@@ -118,7 +144,7 @@ fn partition(shard: u16, of: &PartitionStats) -> Value {
     view
 }
 
-fn connection(of: &ConnectionInfo) -> Value {
+fn connection(info: &ConnectionInfo) -> Value {
     let ConnectionInfo {
         shard,
         peer,
@@ -130,7 +156,8 @@ fn connection(of: &ConnectionInfo) -> Value {
         received,
         sent,
         held,
-    } = of;
+    } = info;
+
     json!({
         "peer": peer.map(|peer| peer.to_string()),
         "client": &**client,

@@ -1,4 +1,6 @@
-//! The commands of every edition: `serve`, `doctor`, `tune`, `keys`, `config` and `verify`. The flags of `serve`, which
+//! The commands of every edition: `serve`, `doctor`, `tune`, `keys`, `config` and `verify`.
+//!
+//! [`augment`] defines the commands and [`run`] dispatches them. The flags of `serve`, which
 //! `doctor` and `tune` also accept, are generated from the configuration keys.
 
 use std::path::PathBuf;
@@ -90,6 +92,7 @@ fn doctor_command(service_keys: &'static [Key]) -> Command {
         .help(
             "Client properties file; also checks the SCRAM iteration counts on the running broker",
         );
+
     CommandLine::augment(
         ReportFormat::augment_args(Command::new("doctor"))
             .about(about)
@@ -112,7 +115,7 @@ fn verify_command() -> Command {
     Target::augment_args(command)
         .about("Verify the checksums and indexes of a data directory (offline) or a bucket")
         .mut_arg("bootstrap", |arg| {
-            arg.help("The bucket's running cluster, which knows where diskless topics must end")
+            arg.help("Brokers of the cluster that uses the bucket, to check that diskless topics lack no acknowledged records")
         })
         .arg(
             Arg::new("dir")
@@ -144,15 +147,20 @@ fn run_verify(matches: &ArgMatches) -> Result<(), String> {
     let cluster_id: Option<uuid::Uuid> = matches.get_one("cluster-id").copied();
     let keys = KeyArgs::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
     let target = Target::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
+
     let conflict = |message| {
         verify_command()
             .error(clap::error::ErrorKind::ArgumentConflict, message)
             .exit()
     };
+
+    // An argument that contains `://` is a bucket's URL. Anything else is a data directory.
     match dir.to_str().filter(|text| text.contains("://")) {
         Some(_) if wal_dir.is_some() => conflict("--wal-dir applies only to a data directory"),
         Some(url) => verify_bucket::verify(url, cluster_id, &keys, target, is_json(matches)),
-        None if target.is_explicit() => conflict("a cluster applies only to a bucket URL"),
+        None if target.is_explicit() => {
+            conflict("options that name a cluster, such as -b, apply only to a bucket URL")
+        }
         None if cluster_id.is_some() => conflict("--cluster-id applies only to a bucket URL"),
         None => verify::verify(&dir, wal_dir.as_deref(), &keys, is_json(matches)),
     }

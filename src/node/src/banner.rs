@@ -1,4 +1,11 @@
-//! The startup banner.
+//! The startup banner, which [`startup_banner`] formats as one line for each subject:
+//!
+//! ```text
+//!   tailwater VERSION on ADDRESS (advertised as ADDRESS)
+//!     shards    2 on CPUs 0,1
+//!     engine    ENGINE, poll park
+//!     ...
+//! ```
 
 use std::net::IpAddr;
 
@@ -15,14 +22,45 @@ pub(crate) fn startup_banner(
     without_effect: &[String],
 ) -> String {
     let info = running.info();
+
+    // The first listener completes the heading, and each further listener gets its own line.
+    let mut listeners = info.listeners.iter();
+    let first_listener = listeners.next().map(listener).unwrap_or_default();
+    let mut banner = format!("tailwater {} on {first_listener}", version());
+    for other in listeners {
+        banner += &format!("  listener  on {}", listener(other));
+    }
+    if let Some(cluster_info) = &info.cluster {
+        banner += &cluster(cluster_info);
+    }
+
+    banner += &runtime_lines(running);
+    banner += &storage_lines(running);
+
+    if let Some(url) = admin {
+        banner += &format!("  admin     {url}\n");
+    }
+    banner += &service_lines(service_urls);
+    if !without_effect.is_empty() {
+        banner += &format!("  no effect {}\n", without_effect.join(", "));
+    }
+    banner += &format!("{}  recovered {}\n", build_line(), info.recovery);
+    banner
+}
+
+/// Formats the lines about the shards, the I/O engine and the memory budget.
+fn runtime_lines(running: &RunningServer) -> String {
+    let info = running.info();
+
     let cpus: Vec<String> = info.cpus.iter().map(usize::to_string).collect();
     let placement = if info.is_pinned {
         format!("on CPUs {}", cpus.join(","))
     } else {
         "without CPU pinning".to_owned()
     };
+    let mut lines = format!("  shards    {} {placement}\n", cpus.len());
+
     let engine = running.engine().name();
-    let skipped_engines = skipped_engine_lines(running.skipped_engines());
     let poll = match info.poll {
         PollMode::Park => "park".to_owned(),
         PollMode::Adaptive { spin } => format!("adaptive, {} us", spin.as_micros()),
@@ -31,41 +69,31 @@ pub(crate) fn startup_banner(
     let napi = info
         .napi_busy_poll_us
         .map_or_else(String::new, |us| format!(", NAPI busy polling {us} us"));
-    let admin = admin.map_or_else(String::new, |at| format!("  admin     {at}\n"));
-    let build = build_line();
-    let services = service_lines(service_urls);
-    let without_effect = match without_effect {
-        [] => String::new(),
-        names => format!("  no effect {}\n", names.join(", ")),
-    };
+    let skipped_engines = skipped_engine_lines(running.skipped_engines());
+    lines += &format!("  engine    {engine}, poll {poll}{napi}\n");
+
+    // `skipped_engines` continues an indented line, and ends with the next line's indentation.
+    lines += &format!("  {skipped_engines}memory    {}\n", info.memory);
+    lines
+}
+
+/// Formats the lines about the data directory, the staging directory and the bucket.
+fn storage_lines(running: &RunningServer) -> String {
+    let info = running.info();
+    let data_dir = info.data_dir.display();
     let in_memory = info.in_memory_bytes.map_or_else(String::new, |bytes| {
         format!(", in memory, at most {} MiB, deleted on exit", bytes >> 20)
     });
     let encrypted = if info.is_encrypted { ", encrypted" } else { "" };
-    let bucket = info.remote_url.as_ref();
-    let bucket = bucket.map_or_else(String::new, |url| format!("  bucket    {url}{encrypted}\n"));
-    let mut listeners = info.listeners.iter();
-    let first = listeners.next().map(listener).unwrap_or_default();
-    let others = listeners.map(|info| format!("  listener  on {}", listener(info)));
-    let others: String = others.chain(info.cluster.iter().map(cluster)).collect();
-    format!(
-        "tailwater {} on {first}\
-         {others}  \
-         shards    {} {placement}\n  \
-         engine    {engine}, poll {poll}{napi}\n  \
-         {skipped_engines}\
-         memory    {}\n  \
-         data      {}{in_memory}{encrypted} (cluster {})\n  \
-         staging   {}\n\
-         {bucket}{admin}{services}{without_effect}{build}  recovered {}\n",
-        version(),
-        info.cpus.len(),
-        info.memory,
-        info.data_dir.display(),
-        info.cluster_id.as_deref().unwrap_or("not joined yet"),
-        info.staging,
-        info.recovery,
-    )
+    let cluster_id = info.cluster_id.as_deref().unwrap_or("not joined yet");
+
+    let mut lines =
+        format!("  data      {data_dir}{in_memory}{encrypted} (cluster {cluster_id})\n");
+    lines += &format!("  staging   {}\n", info.staging);
+    if let Some(url) = &info.remote_url {
+        lines += &format!("  bucket    {url}{encrypted}\n");
+    }
+    lines
 }
 
 /// Formats a cluster node's ID, rack, cluster listener and voters.
@@ -84,6 +112,7 @@ fn cluster(info: &ClusterInfo) -> String {
     let voters: Vec<String> = voters
         .map(|voter| format!("{}@{}", voter.node_id, voter.address))
         .collect();
+
     format!(
         "  node      {}{rack}; accepts clients once it has joined the cluster\n  \
          cluster   on {addr} (advertised as {}; {})\n  \
@@ -101,6 +130,7 @@ fn skipped_engine_lines(skipped: &[SkippedEngine]) -> String {
     let has_same_reason = |first: &SkippedEngine, second: &SkippedEngine| {
         first.reason.to_string() == second.reason.to_string()
     };
+
     let mut lines = String::new();
     for group in skipped.chunk_by(has_same_reason) {
         let names: Vec<&str> = group.iter().map(|skipped| skipped.engine.name()).collect();
@@ -123,6 +153,7 @@ fn listener(info: &ListenerInfo) -> String {
         "PLAINTEXT" => String::new(),
         name => format!("; {name}"),
     };
+
     let shard = |(shard, info): (usize, &ShardInfo)| {
         let ShardInfo {
             id,
@@ -132,6 +163,7 @@ fn listener(info: &ListenerInfo) -> String {
         format!("  shard {shard:<3} broker {id} on {addr} (advertised as {advertised})\n")
     };
     let direct: String = info.shards.iter().enumerate().map(shard).collect();
+
     format!(
         "{} ({advertised}{protocol})\n{}{direct}",
         info.addr,
@@ -141,6 +173,8 @@ fn listener(info: &ListenerInfo) -> String {
 
 /// Returns a warning line if a listener binds a wildcard address, as in a container, but advertises a loopback address.
 fn loopback_warning(info: &ListenerInfo) -> String {
+    // With `shard-direct` the listener advertises nothing itself, so check the first shard's
+    // address.
     let (address, key) = match (&info.advertised, info.shards.first()) {
         (Some(address), _) => (address, "advertise"),
         (None, Some(shard)) => (&shard.advertised, "advertise-shards"),
@@ -149,6 +183,7 @@ fn loopback_warning(info: &ListenerInfo) -> String {
     if !info.addr.ip().is_unspecified() || !is_loopback_address(address) {
         return String::new();
     }
+
     let variable = key.replace('-', "_").to_uppercase();
     format!(
         "  clients   on this machine only; for remote clients, set --{key} or TAILWATER_{variable} to an address they can reach\n"

@@ -13,18 +13,26 @@ pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
     let totals = report.totals.as_ref();
     let lag = report.lag.as_ref();
     let is_complete = totals.is_some() && lag.is_some();
-    let omitted = [
-        ("topic", totals.map(|totals| totals.topics_omitted)),
-        ("partition", totals.map(|totals| totals.partitions_omitted)),
-        ("group", lag.map(|lag| lag.omitted)),
-        (
-            "client_metric",
-            totals
-                .map(|totals| totals.clients.values().map(|it| it.omitted).sum())
-                .filter(|count| *count > 0),
-        ),
-    ];
-    let omitted = omitted.map(|(kind, count)| Some(([kind.to_owned()], count?)));
+
+    // Count the series that a limit has left out.
+    let mut omitted = Vec::new();
+    if let Some(totals) = totals {
+        omitted.push(("topic", totals.topics_omitted));
+        omitted.push(("partition", totals.partitions_omitted));
+    }
+    if let Some(lag) = lag {
+        omitted.push(("group", lag.omitted));
+    }
+    if let Some(totals) = totals {
+        let client_metrics = totals.clients.values().map(|client| client.omitted).sum();
+        if client_metrics > 0 {
+            omitted.push(("client_metric", client_metrics));
+        }
+    }
+    let omitted = omitted
+        .into_iter()
+        .map(|(kind, count)| ([kind.to_owned()], count));
+
     let mut families = vec![
         MetricFamily::gauge(
             "tailwater_metrics_complete",
@@ -35,7 +43,7 @@ pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
             "tailwater_metrics_omitted",
             "Topics, partitions, or pairs of group and topic that have no series of their own because of a limit.",
         )
-        .samples(["kind"], omitted.into_iter().flatten()),
+        .samples(["kind"], omitted),
         MetricFamily::gauge("tailwater_memory_limit_bytes", "The value of --memory.")
             .value(Some(report.memory_limit_bytes)),
         MetricFamily::gauge(
@@ -54,6 +62,8 @@ pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
         )
         .value(report.disk.map(|disk| disk.free_bytes)),
     ];
+
+    // The remaining families are absent if a shard did not respond in time.
     if let Some(totals) = totals {
         families.extend(broker(totals));
         families.extend(topics(totals));
@@ -61,8 +71,10 @@ pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
         families.extend(partitions(totals));
         families.extend(tiered_storage(totals));
     }
-    families.extend(lag.into_iter().flat_map(consumer_lag));
-    families.extend(lag.into_iter().flat_map(share_groups));
+    if let Some(lag) = lag {
+        families.extend(consumer_lag(lag));
+        families.extend(share_groups(lag));
+    }
     families
 }
 
@@ -70,7 +82,9 @@ fn broker(totals: &BrokerTotals) -> [MetricFamily; 6] {
     let memory = totals.memory.iter();
     let memory = memory.map(|(pool, bytes)| ([(*pool).to_owned()], *bytes));
     let errors = totals.errors.iter();
-    let errors = errors.map(|((api, code), n)| ([api.name().to_owned(), error_name(*code)], *n));
+    let errors =
+        errors.map(|((api, code), count)| ([api.name().to_owned(), error_name(*code)], *count));
+
     let gauge = MetricFamily::gauge;
     [
         gauge("tailwater_connections", "Open client connections.").value(Some(totals.connections)),
@@ -85,7 +99,7 @@ fn broker(totals: &BrokerTotals) -> [MetricFamily; 6] {
         .samples(["api", "error"], errors),
         MetricFamily::counter(
             "tailwater_share_gaps",
-            "Times that a share group passed records that were deleted or compacted before it had consumed them.",
+            "Times that a share group skipped records because they were deleted or compacted before it consumed them.",
         )
         .value(Some(totals.share_gaps)),
     ]
@@ -96,6 +110,7 @@ fn topics(totals: &BrokerTotals) -> [MetricFamily; 5] {
         let sample = |topic: &TopicSeries| ([topic.name.to_string()], value(topic));
         family.samples(["topic"], totals.topics.iter().map(sample))
     };
+
     let counter = MetricFamily::counter;
     let gauge = MetricFamily::gauge;
     [
@@ -162,10 +177,14 @@ fn partitions(totals: &BrokerTotals) -> [MetricFamily; 3] {
 
 fn tiered_storage(totals: &BrokerTotals) -> [MetricFamily; 8] {
     let by_topic = |name, help, value: fn(RemoteTotals) -> SampleValue| {
-        let sample =
-            |topic: &TopicSeries| topic.remote.map(|it| ([topic.name.to_string()], value(it)));
+        let sample = |topic: &TopicSeries| {
+            topic
+                .remote
+                .map(|remote| ([topic.name.to_string()], value(remote)))
+        };
         MetricFamily::gauge(name, help).samples(["topic"], totals.topics.iter().filter_map(sample))
     };
+
     [
         by_topic(
             "tailwater_topic_remote_size_bytes",
@@ -215,6 +234,7 @@ fn consumer_lag(lag: &ConsumerLag) -> [MetricFamily; 3] {
     let groups = || lag.groups.iter();
     let records = groups().filter_map(|lag| Some((labels(lag), lag.records?)));
     let seconds = groups().filter_map(|lag| Some((labels(lag), lag.age?.as_secs_f64())));
+
     [
         MetricFamily::gauge(
             "tailwater_consumer_lag_records",
@@ -238,11 +258,15 @@ fn share_groups(lag: &ConsumerLag) -> [MetricFamily; 4] {
     let by_group = |family: MetricFamily, value: fn(&ShareProgress) -> u64| {
         family.samples(
             ["group", "topic"],
-            lag.shares
-                .iter()
-                .map(|it| ([it.group.to_string(), it.topic.to_string()], value(it))),
+            lag.shares.iter().map(|share| {
+                (
+                    [share.group.to_string(), share.topic.to_string()],
+                    value(share),
+                )
+            }),
         )
     };
+
     let counter = MetricFamily::counter;
     let gauge = MetricFamily::gauge;
     [
@@ -251,28 +275,28 @@ fn share_groups(lag: &ConsumerLag) -> [MetricFamily; 4] {
                 "tailwater_share_lag_records",
                 "Offsets that a share group has not finished.",
             ),
-            |it| it.lag,
+            |share| share.lag,
         ),
         by_group(
             gauge(
                 "tailwater_share_in_flight_records",
                 "Records that the members of a share group hold.",
             ),
-            |it| it.in_flight,
+            |share| share.in_flight,
         ),
         by_group(
             counter(
                 "tailwater_share_redeliveries",
                 "Deliveries of records after their first.",
             ),
-            |it| it.redeliveries,
+            |share| share.redeliveries,
         ),
         by_group(
             gauge(
                 "tailwater_share_pending_dead_letters",
                 "Records that wait for the dead-letter topic.",
             ),
-            |it| it.pending_dead_letters,
+            |share| share.pending_dead_letters,
         ),
     ]
 }
@@ -289,6 +313,7 @@ fn clients(totals: &BrokerTotals) -> MetricFamily {
                 )
             })
     });
+
     MetricFamily::gauge(
         "tailwater_client_metric",
         "The latest value that a client has pushed (KIP-714).",

@@ -16,6 +16,9 @@ use uuid::Uuid;
 use crate::doctor::CheckInputs;
 
 /// Lets clients discover `admin` through the server that will be started with `config`.
+///
+/// Both get the same random instance ID, so a client can check that an admin API belongs to this
+/// process.
 pub(crate) fn advertise(
     admin: &Admin,
     uses_tls: bool,
@@ -35,7 +38,8 @@ pub(crate) fn advertise(
     });
 }
 
-/// Returns the callback that collects this node's part of a bundle.
+/// Returns the callback that collects this node's part of a diagnostics bundle: its recent log
+/// lines, its configuration without secrets, and the results of the host checks.
 pub(crate) fn collector(
     settings: &Settings,
     config: &ServerConfig,
@@ -48,7 +52,7 @@ pub(crate) fn collector(
     )
 }
 
-/// The levels of this process's log, for the server.
+/// The adapter through which the server reads and changes this process's log levels.
 #[derive(Debug)]
 pub(crate) struct ProcessLoggers(pub(crate) Arc<Levels>);
 
@@ -58,7 +62,7 @@ impl Loggers for ProcessLoggers {
     }
 
     fn set(&self, logger: &str, level: Option<LevelFilter>) {
-        // Logged first, because the change may silence this event.
+        // Log before the change, because the new level may silence this event.
         let to = level.map_or("default".to_owned(), |level| level.to_string());
         tracing::info!(target: STATE_TARGET, logger, to, "log level changed");
         self.0.set(logger, level);

@@ -21,7 +21,7 @@ const BINARY_ONLY_PREFIXES: [&str; 7] = [
     "services",
 ];
 
-/// An embedded server, with what must live as long as it does.
+/// An embedded server, together with the resources that must live as long as the server.
 #[derive(Debug)]
 pub struct EmbeddedServer {
     /// The server.
@@ -57,10 +57,13 @@ pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError
     let mut config = boot::server_config(&settings)?;
     let admin_address = boot::admin_address(&settings)?;
     let guard = boot::admin_auth(&settings, &config).map_err(EmbeddedError::Settings)?;
+
     for Warning { key, reason } in settings.warnings() {
         tracing::warn!(?key, %reason, "configuration warning");
     }
     logging::log_build();
+
+    // Start the admin API first, because the server needs its bound address to advertise it.
     let uses_tls = guard.tls.is_some();
     let admin = admin_address.map(|address| {
         Admin::start(address, version(), guard)
@@ -70,9 +73,10 @@ pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError
     if let Some(admin) = &admin {
         diagnostics::advertise(admin, uses_tls, None, &mut config);
     }
+
     let running =
         Server::start_embedded(config).map_err(|error| EmbeddedError::Start(error.to_string()))?;
-    // An embedded broker has no banner that would say this.
+    // Log the skipped engines, because an embedded broker prints no banner that would list them.
     for skipped in running.skipped_engines() {
         tracing::warn!(
             engine = skipped.engine.name(),
@@ -81,6 +85,7 @@ pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError
             "preferred I/O engine not used"
         );
     }
+
     if let Some(admin) = &admin {
         admin.status().set_views(admin_views::views(&running));
         admin.status().set_serving(running.metrics());
@@ -94,6 +99,7 @@ pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError
 
 /// Loads the settings, with defaults that leave most of the host to the program.
 fn settings(pairs: &[(String, String)]) -> Result<Settings, SettingsError> {
+    // Load the other keys first, because the error for a binary-only key is built by `Settings`.
     let is_binary_only = |(name, _): &(String, String)| {
         let mut prefixes = BINARY_ONLY_PREFIXES.iter();
         prefixes.any(|prefix| name.starts_with(prefix))
@@ -104,12 +110,15 @@ fn settings(pairs: &[(String, String)]) -> Result<Settings, SettingsError> {
         let reason = "not available in an embedded broker: remove it, or run `tailwater serve`";
         return Err(settings.bad(name, value, &Source::Builder, reason.to_owned()));
     }
+
+    // Default to a free port, little memory and one unpinned shard.
     settings.put_default("listen", "127.0.0.1:0");
     settings.put_default("memory", "256MiB");
     if !settings.is_set("cpus") {
         settings.put_default("shards", "1");
         settings.put_default("no-cpu-pinning", "true");
     }
+
     let settings = boot::normalize(settings)?;
     if !settings.is_set("data-dir") && !in_memory::is_enabled(&settings)? {
         let reason = "an embedded broker needs either data-dir or in-memory";

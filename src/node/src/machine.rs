@@ -2,9 +2,12 @@
 
 use tailwater_shards as shards;
 
+/// The upper bound of the default memory budget, unless the shards need more.
 const MEMORY_BYTES_MAX: u64 = 4 << 30;
-/// The memory with which a shard of a cluster node accepts a request of the default `socket.request.max.bytes`.
+/// The memory that a shard of a cluster node needs to accept a request of the default
+/// `socket.request.max.bytes`.
 const SHARD_MEMORY_BYTES: u64 = 640 << 20;
+/// The default memory budget if the size of the host's memory cannot be determined.
 const MEMORY_BYTES_UNKNOWN: u64 = 1 << 30;
 
 /// Returns the CPUs that this process may run on, or CPU 0 if they cannot be determined.
@@ -42,9 +45,12 @@ pub(crate) fn memory_bytes_default(shards: usize) -> u64 {
         .into_iter()
         .flatten()
         .min();
-    least.map_or(MEMORY_BYTES_UNKNOWN, |bytes| {
-        (bytes / 2).min(MEMORY_BYTES_MAX.max(SHARD_MEMORY_BYTES * shards as u64))
-    })
+    let Some(available_bytes) = least else {
+        return MEMORY_BYTES_UNKNOWN;
+    };
+
+    let budget_bytes_max = MEMORY_BYTES_MAX.max(SHARD_MEMORY_BYTES * shards as u64);
+    (available_bytes / 2).min(budget_bytes_max)
 }
 
 /// File descriptors reserved for the broker as a whole, such as for io_uring rings and the data directory's `root`
@@ -58,23 +64,24 @@ const SHARD_RESERVED_FILES: u64 = 224;
 /// The size of a WAL file. Files are larger if the WAL would otherwise have more than seven.
 const WAL_FILE_BYTES: u64 = 64 << 20;
 
-/// Raises the open file limit as far as permitted, unless the broker is embedded. Returns the number of connections that
-/// the limit allows, and the limit itself. That number leaves enough file descriptors for the logs.
-pub(crate) fn connections_max(shards: usize, wal_bytes: u64, is_embedded: bool) -> (usize, u64) {
+/// Returns the process's open file limit, after raising it as far as permitted. An embedded broker
+/// leaves the limit as its program has set it.
+pub(crate) fn open_file_limit(is_embedded: bool) -> u64 {
     let limit = if is_embedded {
         shards::open_files_limit()
     } else {
         shards::raise_open_files()
     };
-    let limit = limit.unwrap_or(u64::MAX);
-    (connections_within(limit, shards, wal_bytes), limit)
+    limit.unwrap_or(u64::MAX)
 }
 
-/// Returns the number of connections that an open file limit of `limit` allows.
+/// Returns the number of connections that an open file limit of `limit` allows, after reserving
+/// file descriptors for the logs.
 pub(crate) fn connections_within(limit: u64, shards: usize, wal_bytes: u64) -> usize {
-    let of_shard = SHARD_RESERVED_FILES + wal_bytes.div_ceil(WAL_FILE_BYTES);
-    let kept = BROKER_RESERVED_FILES.saturating_add(of_shard.saturating_mul(shards as u64));
-    usize::try_from(limit.saturating_sub(kept)).unwrap_or(usize::MAX)
+    let files_per_shard = SHARD_RESERVED_FILES + wal_bytes.div_ceil(WAL_FILE_BYTES);
+    let reserved =
+        BROKER_RESERVED_FILES.saturating_add(files_per_shard.saturating_mul(shards as u64));
+    usize::try_from(limit.saturating_sub(reserved)).unwrap_or(usize::MAX)
 }
 
 fn read(path: &str) -> Option<String> {

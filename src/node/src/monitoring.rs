@@ -7,10 +7,12 @@ use tailwater_terminal::version;
 
 /// The admin thread, if anything needs it, and the exporter. Dropping it stops both.
 pub(crate) struct Monitoring {
-    // Declared first, so that its last export still has the admin thread.
+    // The exporter is declared first so that it is dropped first: its last export needs the admin
+    // thread.
     exporter: Option<OtlpExporter>,
     otlp: Option<OtlpConfig>,
     admin: Option<Admin>,
+    /// The admin thread if only the exporter needs it, because the admin API is disabled.
     without_listener: Option<AdminThread>,
 }
 
@@ -21,19 +23,24 @@ impl Monitoring {
         auth: AdminAuth,
         otlp: Option<OtlpConfig>,
     ) -> Result<Self, String> {
-        let admin = address.map(|address| {
-            Admin::start(address, version(), auth)
-                .map_err(|error| format!("cannot start the admin API on {address}: {error}"))
-        });
-        let without_listener =
-            (address.is_none() && otlp.is_some()).then(|| AdminThread::without_listener(version()));
+        let mut admin = None;
+        let mut without_listener = None;
+        if let Some(address) = address {
+            let started = Admin::start(address, version(), auth)
+                .map_err(|error| format!("cannot start the admin API on {address}: {error}"))?;
+            admin = Some(started);
+        } else if otlp.is_some() {
+            // The exporter reads the metrics through the admin thread.
+            let started = AdminThread::without_listener(version())
+                .map_err(|error| format!("cannot start the admin thread: {error}"))?;
+            without_listener = Some(started);
+        }
+
         Ok(Self {
             exporter: None,
             otlp,
-            admin: admin.transpose()?,
-            without_listener: without_listener
-                .transpose()
-                .map_err(|error| format!("cannot start the admin thread: {error}"))?,
+            admin,
+            without_listener,
         })
     }
 
@@ -58,7 +65,9 @@ impl Monitoring {
 
     /// Starts the exporter, if it is configured. The broker must have been marked as serving.
     pub(crate) fn start_exporter(&mut self) -> Result<(), String> {
-        if let Some((config, status)) = self.otlp.take().zip(self.status()) {
+        if let Some(config) = self.otlp.take()
+            && let Some(status) = self.status()
+        {
             let started = OtlpExporter::start(config, &status);
             self.exporter =
                 Some(started.map_err(|error| format!("cannot start the OTLP exporter: {error}"))?);

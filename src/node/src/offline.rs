@@ -11,6 +11,8 @@ use crate::machine;
 pub(crate) fn run_on_shard<T: Send + 'static>(
     work: impl AsyncFnOnce() -> T + Send + 'static,
 ) -> Result<T, String> {
+    // `shards::run` takes a closure that every shard may call. There is only one shard here, so
+    // that shard takes the work out of a mutex.
     let (sender, receiver) = mpsc::channel();
     let work = Arc::new(Mutex::new(Some((work, sender))));
     let config = shards::RunConfig::new(vec![machine::usable_cpus()[0]]);
@@ -24,6 +26,7 @@ pub(crate) fn run_on_shard<T: Send + 'static>(
                 .expect("the receiver outlives the shard");
         }
     });
+
     running.map_err(to_message)?.join().map_err(to_message)?;
     receiver
         .try_recv()

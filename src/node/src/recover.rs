@@ -1,4 +1,8 @@
-//! `tailwater cluster recover`: shows what one node has of its cluster, and forms a new quorum from it.
+//! `tailwater cluster recover`: forms a new quorum from one surviving node, after most voters have
+//! lost their disks.
+//!
+//! [`Recover::run`] first does a dry run and prints the partitions that may lose records. It
+//! changes the data directory only if no other node is running and the user confirms.
 
 #![allow(
     clippy::disallowed_types,
@@ -36,13 +40,13 @@ const COLUMNS: [Column; 5] = [
 /// The arguments of `cluster recover`.
 #[derive(Debug, Args)]
 pub struct Recover {
-    /// Data directory of the surviving node, which must be stopped. Among several, choose the highest metadata version
+    /// Data directory of the surviving node, which must be stopped. If several survive, choose the one with the highest metadata version
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
     /// WAL directory, if the node has a separate one
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
-    /// Do not verify the data directory, which reads all of it, and recover even if it is damaged
+    /// Skip the verification, which reads the whole data directory, and recover even if the data is damaged
     #[arg(long)]
     skip_verify: bool,
     #[command(flatten)]
@@ -69,6 +73,8 @@ impl Recover {
                     .map_err(anyhow::Error::msg)??,
             )
         };
+
+        // Begin with a dry run, to show the user what the recovery would lose.
         let survivor = recover(true)?;
         if !self.skip_verify {
             check_intact(config.clone())?;
@@ -79,41 +85,46 @@ impl Recover {
                 "warning: the records were not verified; once the node runs, `tailwater cluster status` lists the damage that it finds"
             );
         }
+
+        // Another node that still runs would go on as a second cluster.
         let id = survivor.node_id;
-        let brokers = survivor
-            .image
-            .cluster()
-            .into_iter()
-            .flat_map(|it| it.brokers());
-        let others: Vec<_> = brokers.filter(|broker| broker.identity.id != id).collect();
-        others.iter().copied().try_for_each(check_stopped)?;
-        let ids: Vec<_> = others.iter().map(|broker| broker.identity.id).collect();
+        let mut other_ids = Vec::new();
+        if let Some(cluster) = survivor.image.cluster() {
+            for broker in cluster.brokers().filter(|broker| broker.identity.id != id) {
+                check_stopped(broker)?;
+                other_ids.push(broker.identity.id);
+            }
+        }
+
         let steps = [
             format!("make node {id} the only voter, with new epochs and producer IDs"),
-            format!("unregister the nodes {ids:?}, and reject them until they are wiped"),
+            format!("unregister the nodes {other_ids:?}, and reject them until they are wiped"),
             "acknowledge writes with one replica, whatever min.insync.replicas is, until a second is back".to_owned(),
             "take over the bucket, if there is one, unless the node starts with --set remote.storage.conflict=detach".to_owned(),
         ];
         if confirm(&steps)? {
             recover(false)?;
-            if survivor
-                .image
-                .topics()
-                .flat_map(|topic| &topic.states)
-                .any(|state| !state.replicas.contains(&id))
-            {
-                notice!(
-                    "warning: wipe no intact disk before you have rescued the partitions that node {id} lacks; see \"Recover a lost quorum\" in docs/cluster.md"
-                );
-            }
-            notice!(
-                "recovered: start node {id} as before, start the others with empty data directories, and run `tailwater cluster add-voter` for each"
-            );
+            print_next_steps(&survivor);
         }
         Ok(())
     }
 }
 
+fn print_next_steps(survivor: &Survivor) {
+    let id = survivor.node_id;
+    let mut partitions = survivor.image.topics().flat_map(|topic| &topic.states);
+    if partitions.any(|state| !state.replicas.contains(&id)) {
+        notice!(
+            "warning: do not wipe any intact disk until you have rescued the partitions that node {id} lacks; see \"Recover a lost quorum\" in docs/cluster.md"
+        );
+    }
+
+    notice!(
+        "recovered: start node {id} as before, start the others with empty data directories, and run `tailwater cluster add-voter` for each"
+    );
+}
+
+/// Fails if the verification of the data directory finds a problem.
 fn check_intact(config: StorageConfig) -> anyhow::Result<()> {
     notice!("verifying the data directory; --skip-verify saves that time");
     let report =
@@ -126,8 +137,12 @@ fn check_intact(config: StorageConfig) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Fails if something accepts connections at the broker's cluster listener.
 fn check_stopped(broker: &BrokerRegistration) -> anyhow::Result<()> {
-    let (id, Endpoint { host, port, .. }) = (broker.identity.id, &broker.identity.cluster_endpoint);
+    let id = broker.identity.id;
+    let Endpoint { host, port, .. } = &broker.identity.cluster_endpoint;
+
+    // A host name that does not resolve counts as stopped.
     let mut addresses = (host.as_str(), *port)
         .to_socket_addrs()
         .into_iter()
@@ -140,29 +155,37 @@ fn check_stopped(broker: &BrokerRegistration) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Describes the records of a partition that node `node_id` lacks. Returns `None` if the node has
+/// all committed records.
 fn loss(state: &PartitionState, node_id: i32) -> Option<&'static str> {
     if !state.replicas.contains(&node_id) {
-        return Some("all: no replica here, so it stays offline");
+        return Some("all: no replica here, so the partition stays offline");
     }
-    let is_complete = state.isr.contains(&node_id) || state.elr.contains(&node_id);
-    (!is_complete).then_some("the newest: this replica was not in sync")
+
+    // A replica in the ISR or among the eligible leader replicas (ELR) has all committed records.
+    if state.isr.contains(&node_id) || state.elr.contains(&node_id) {
+        return None;
+    }
+    Some("the newest: this replica was not in sync")
 }
 
+/// Prints the partitions that may lose records, followed by a summary.
 fn print_losses(Survivor { node_id, image }: &Survivor, is_json: bool) -> io::Result<()> {
     let mut rows: Vec<Row> = Vec::new();
     for topic in image.topics() {
         for (index, state) in topic.states.iter().enumerate() {
-            rows.extend(loss(state, *node_id).map(|loss| {
-                vec![
+            if let Some(loss) = loss(state, *node_id) {
+                rows.push(vec![
                     json!(&*topic.name),
                     json!(index),
                     json!(&state.replicas[..]),
                     json!(&state.isr[..]),
                     json!(loss),
-                ]
-            }));
+                ]);
+            }
         }
     }
+
     let mut out = TerminalSafe::stdout(io::stdout().lock());
     if is_json {
         let report = json!({"node": node_id, "metadata_version": image.version(), "losses": json_rows(&COLUMNS, &rows)});
@@ -170,6 +193,7 @@ fn print_losses(Survivor { node_id, image }: &Survivor, is_json: bool) -> io::Re
     } else if !rows.is_empty() {
         out.write_all(table(&COLUMNS, &rows, None).as_bytes())?;
     }
+
     let total = image.partition_count();
     notice!(
         "at metadata version {}, node {node_id} had all committed records for {} of {}",

@@ -45,10 +45,13 @@ pub(crate) fn check_readable(
         keys: keys.cloned(),
         ..remote.clone()
     };
+
     let check = async move || -> Result<(), BackupError> {
         if !remote.is_read_only {
             return Ok(Bucket::cluster_ids(&remote).await.map(drop)?);
         }
+
+        // A read-only broker gets its topics from the metadata backup.
         let cluster_id = choose_cluster(&remote, remote.source_cluster_id).await?;
         let not_found = BackupError::NotFound(remote.url.clone());
         let backup = MetadataBackup::load_latest(&Bucket::new(remote, cluster_id)).await?;
@@ -65,9 +68,12 @@ pub(crate) fn check_before_first_startup(config: &ServerConfig) -> Result<(), St
     let Some(remote) = &config.remote else {
         return Ok(());
     };
+
+    // Only a data directory that a broker has used has a root file.
     if config.data_dir.join("root").exists() {
         return Ok(());
     }
+
     if remote.is_read_only {
         return check_readable(remote, config.encryption.as_ref())
             .map_err(|reason| format!("cannot serve --read-only: {reason}"));

@@ -1,4 +1,9 @@
-//! `tailwater restore URL`: rebuilds a data directory or a topic from a bucket, and reports what it recovered.
+//! `tailwater restore URL`: rebuilds a data directory or a topic from a bucket, and reports what it
+//! recovered.
+//!
+//! [`Restore::run`] has two targets. With `--data-dir` it writes a new data directory through
+//! [`restore`]. With `--topic` alone it produces that topic's records to a running cluster through
+//! [`restore_topic`].
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -36,13 +41,13 @@ const COLUMNS: [Column; 8] = [
     Column("aborted", "open transactions that were aborted"),
 ];
 
-/// The limit of every restore from journals.
-const UNVERIFIED_END: &str = "the end of diskless topics is unverified: the bucket does not show whether something else has deleted its newest journal objects. If their cluster still runs, `tailwater verify URL -b HOST:PORT` finds out";
+/// The notice after every restore of a diskless topic.
+const UNVERIFIED_END: &str = "the end of diskless topics is unverified: the bucket does not show whether something else has deleted its newest journal objects. If their cluster still runs, `tailwater verify URL -b HOST:PORT` checks this";
 
 /// The arguments of `restore`.
 #[derive(Debug, Args)]
 pub struct Restore {
-    /// The lost cluster's --remote-storage URL. Without --topic, a cluster that still uses it can no longer upload afterwards
+    /// The lost cluster's --remote-storage URL. Without --topic, the restore takes over the bucket, so the old cluster can no longer upload to it
     url: String,
     /// Data directory to create. It must be empty or hold an interrupted restore
     #[arg(long, value_name = "DIR", required_unless_present_any = ["dry_run", "topic"])]
@@ -72,7 +77,7 @@ pub struct Restore {
     cluster_id: Option<Uuid>,
     #[command(flatten)]
     keys: KeyArgs,
-    /// End a diskless partition at a missing or corrupt journal object, and lose its later records for good
+    /// End a diskless partition at a missing or corrupt journal object, and lose its later records permanently
     #[arg(long)]
     accept_journal_loss: bool,
     /// Show what would be restored, without writing anything. Needs no --data-dir
@@ -97,6 +102,7 @@ impl Restore {
             keys: keys.clone(),
             ..RemoteConfig::new(store, self.url.clone())
         };
+
         if let (Some(topic), None) = (&self.topic, &self.data_dir) {
             return self.copy_to_cluster(remote, topic.clone());
         }
@@ -104,6 +110,7 @@ impl Restore {
             let message = "a running cluster can receive one topic at a time: pass --topic, and no --data-dir";
             return Err(Usage(message.to_owned()).into());
         }
+
         let config = RestoreConfig {
             storage: StorageConfig {
                 wal_dir: self.wal_dir.clone(),
@@ -118,29 +125,30 @@ impl Restore {
             cluster_id: self.cluster_id,
             is_dry_run: self.dry_run,
         };
+
         let progress = Progress::waiting("reading the bucket");
         let report =
             run_on_shard(async move || restore(config).await).map_err(|error| anyhow!(error))??;
         drop(progress);
+
         let text = if self.format.is_json() {
             format!("{:#}\n", self.to_json(&report))
         } else {
-            table(
-                &COLUMNS,
-                &Vec::from_iter(listed_partitions(&report).map(row)),
-                None,
-            )
+            let rows = Vec::from_iter(listed_partitions(&report).map(row));
+            table(&COLUMNS, &rows, None)
         };
         TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?;
         self.print_summary(&report, is_encrypted);
         Ok(())
     }
 
+    /// Produces the records of `topic` to the running cluster, and prints the report.
     fn copy_to_cluster(&self, remote: RemoteConfig, topic: String) -> anyhow::Result<()> {
         let name = self.new_name.clone().unwrap_or_else(|| topic.clone());
         let target = self.target.clone();
         let cluster_id = self.cluster_id;
         let is_dry_run = self.dry_run;
+
         let progress = Progress::waiting("copying the records");
         let copy = async move || -> anyhow::Result<(Vec<Row>, bool)> {
             let backup = TopicBackup::open(remote, cluster_id, &topic).await?;
@@ -149,6 +157,7 @@ impl Restore {
         };
         let (rows, is_diskless) = run_on_shard(copy).map_err(|error| anyhow!(error))??;
         drop(progress);
+
         let columns = &restore_topic::COLUMNS;
         let text = if self.format.is_json() {
             let partitions = json_rows(columns, &rows);
@@ -158,6 +167,7 @@ impl Restore {
             table(columns, &rows, None)
         };
         TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?;
+
         if is_diskless {
             notice!("{UNVERIFIED_END}");
         }
@@ -202,6 +212,7 @@ impl Restore {
             path_word(data_dir),
             self.node_id
         );
+
         if self.topic.is_none() {
             command += &format!(" --remote-storage {}", shell_word(&self.url));
         }
@@ -218,12 +229,15 @@ impl Restore {
         command
     }
 
+    /// Prints what the table does not show, and what the user has to do next.
     fn print_summary(&self, report: &RestoreReport, is_encrypted: bool) {
         notice!(
             "cluster {}, metadata last changed at {}",
             BASE64_URL_SAFE_NO_PAD.encode(report.cluster_id),
             format_time(report.backup_time_ms)
         );
+
+        // Explain the partitions that were restored without records.
         let sources = listed_partitions(report).map(|restored| restored.source);
         let empty = sources
             .filter(|source| *source == RestoreSource::None)
@@ -243,6 +257,8 @@ impl Restore {
                 counted(not_uploaded, "partition")
             );
         }
+
+        // Warn about the diskless partitions that may have lost their newest records.
         for restored in &report.partitions {
             if let Some(damage) = &restored.journal_damage {
                 let topic = &restored.topic;
@@ -256,10 +272,16 @@ impl Restore {
         if listed_partitions(report).any(|restored| restored.source == RestoreSource::Diskless) {
             notice!("{UNVERIFIED_END}");
         }
-        let Some(data_dir) = self.data_dir.as_ref().filter(|_| !self.dry_run) else {
-            notice!("dry run: nothing was changed");
-            return;
+
+        let data_dir = match &self.data_dir {
+            Some(data_dir) if !self.dry_run => data_dir,
+            _ => {
+                notice!("dry run: nothing was changed");
+                return;
+            }
         };
+
+        // Report how the restore made offsets and transactions agree with the restored records.
         notice!(
             "{} lowered to the end of the restored records",
             counted(report.clamped_offsets, "committed offset")
@@ -267,7 +289,7 @@ impl Restore {
         let aborted: u64 = report
             .partitions
             .iter()
-            .map(|it| it.aborted_transactions)
+            .map(|restored| restored.aborted_transactions)
             .sum();
         if aborted > 0 {
             notice!(
@@ -275,6 +297,7 @@ impl Restore {
                 counted(aborted, "transaction")
             );
         }
+
         self.print_next_steps(data_dir, replication_factor(report), is_encrypted);
     }
 
@@ -289,17 +312,20 @@ impl Restore {
         notice!(
             "the old cluster can no longer write to the bucket; stop it if it is still running"
         );
-        match (self.cluster, replicas) {
-            (false, 1) => {}
-            (false, _) => notice!(
-                "the old cluster had {replicas} replicas; to get them back, restore with --cluster"
-            ),
-            (true, 1) => notice!(
+
+        // Say how the topics get their replicas back.
+        if self.cluster && replicas == 1 {
+            notice!(
                 "start the other voters with empty data directories; the topics had one replica, so then run `tailwater cluster rebalance --replication-factor 3`"
-            ),
-            (true, _) => notice!(
+            );
+        } else if self.cluster {
+            notice!(
                 "start the other voters with empty data directories; the topics need {replicas} voters to get all their replicas back"
-            ),
+            );
+        } else if replicas != 1 {
+            notice!(
+                "the old cluster had {replicas} replicas; to get them back, restore with --cluster"
+            );
         }
     }
 }

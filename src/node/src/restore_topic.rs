@@ -28,7 +28,8 @@ pub(crate) const COLUMNS: [Column; 6] = [
 
 const TIMESTAMP_TYPE: (&str, &str) = ("message.timestamp.type", "CreateTime");
 const UNLIMITED_MS: &str = "9223372036854775807";
-/// The values with which a topic accepts and keeps old timestamps. They replace its overrides during the copy.
+/// The topic settings with which a topic accepts and keeps old timestamps. They replace the topic's
+/// own overrides during the copy.
 const COPY_CONFIGS: [(&str, &str); 2] = [
     TIMESTAMP_TYPE,
     ("message.timestamp.before.max.ms", UNLIMITED_MS),
@@ -50,15 +51,16 @@ struct TopicCopy {
     /// `None` in a dry run.
     producer: Option<Producer<Thread>>,
     partitions: Vec<PartitionProgress>,
-    /// The timestamp below which the target's retention deletes records, and the number of such records.
+    /// The target's retention deletes the records whose timestamps are below this time.
     expired_before_ms: i64,
+    /// The number of copied records that are older than `expired_before_ms`.
     expired_records: u64,
 }
 
 /// A topic that is ready for the copy.
 struct TargetTopic {
     configs: Overrides,
-    /// The changes to its configuration that follow the copy.
+    /// The configuration changes to apply after the copy.
     changes: Vec<ConfigChange>,
 }
 
@@ -66,8 +68,9 @@ impl TargetTopic {
     /// Returns the age from which records are deleted, if there is one.
     fn retention_ms(&self) -> Option<i64> {
         let policy = self.configs.get("cleanup.policy");
-        let limit: i64 = self.configs.get("retention.ms")?.parse().ok()?;
-        (limit >= 0 && policy.is_none_or(|it| it.contains("delete"))).then_some(limit)
+        let deletes = policy.is_none_or(|policy| policy.contains("delete"));
+        let retention_ms: i64 = self.configs.get("retention.ms")?.parse().ok()?;
+        (deletes && retention_ms >= 0).then_some(retention_ms)
     }
 }
 
@@ -87,20 +90,21 @@ pub(crate) async fn copy_topic(
         expired_before_ms: target.retention_ms().map_or(0, |ms| wall_clock_ms() - ms),
         expired_records: 0,
     };
+
     let mut sink =
         |record: BackupRecord<'_>| copy.send(&record).map_err(|error| format!("{error:#}"));
-    let read = backup
-        .read_committed(&mut sink)
-        .await
-        .map_err(anyhow::Error::from);
-    let open_transactions = match read.and_then(|open| copy.finish(&target.changes).map(|()| open))
-    {
+    let copied = match backup.read_committed(&mut sink).await {
+        Ok(open_transactions) => copy.finish(&target.changes).map(|()| open_transactions),
+        Err(error) => Err(error.into()),
+    };
+    let open_transactions = match copied {
         Err(error) if !is_dry_run => bail!(
             "{error:#}; topic {name} is incomplete, so run `tailwater topics delete {}` before you try again",
             shell_word(name)
         ),
         other => other?,
     };
+
     if open_transactions > 0 {
         notice!(
             "left out {} without a commit marker in the bucket",
@@ -127,11 +131,14 @@ fn prepare_topic(
         Err(error) if error.code() == Some(ErrorCode::UnknownTopicOrPartition.code()) => {}
         _ => return check_existing(client, backup, name),
     }
+
     let mut configs = backup.configs.clone();
     // These name the old cluster's brokers and racks.
     configs.retain(|key, _| !key.ends_with(".throttled.replicas") && key != LEADER_RACK_CONFIG);
     // Clients cannot set the hidden overrides of links.
     configs.retain(|key, _| !key.starts_with("link."));
+
+    // Create the topic with `COPY_CONFIGS`, and note the changes that will undo them.
     let changes =
         COPY_CONFIGS.map(
             |(key, value)| match configs.insert(key.to_owned(), value.to_owned()) {
@@ -139,15 +146,18 @@ fn prepare_topic(
                 None => ConfigChange::Reset(key.to_owned()),
             },
         );
-    // The backup can be larger than the local log was.
+    // Set the partition's size limit only after the copy, because the backup can be larger than the
+    // local log was.
     let limit = configs.remove_entry(PARTITION_LIMIT_CONFIG);
     let limit = limit.map(|(key, value)| ConfigChange::Set(key, value));
     let changes = Vec::from_iter(changes.into_iter().chain(limit));
-    // Brokers authorize a change before they look for its topic.
+    // Validate the changes now, so that a missing permission is found before the copy. Brokers
+    // authorize a change before they look for its topic.
     match block_on(client.alter_configs(name, &changes, true)) {
         Err(error) if error.code() == Some(ErrorCode::UnknownTopicOrPartition.code()) => {}
-        result => result.with_context(|| format!("the configuration of {name} could not be set after the copy, so nothing was restored"))?,
+        result => result.with_context(|| format!("nothing was restored, because the cluster would reject setting the configuration of {name} after the copy"))?,
     }
+
     let topic = NewTopic {
         name: name.to_owned(),
         partitions: Some(backup.partitions),
@@ -161,6 +171,8 @@ fn prepare_topic(
     Ok(TargetTopic { configs, changes })
 }
 
+/// Checks that an existing topic can receive the copy: it has the same number of partitions, is
+/// empty, and keeps the producer's timestamps.
 fn check_existing(
     client: &mut BlockingClient,
     backup: &TopicBackup,
@@ -174,6 +186,7 @@ fn check_existing(
         counted(count, "partition"),
         backup.partitions
     );
+
     let bounds = block_on(client.bounds(&topic))?;
     ensure!(
         bounds.len() == count,
@@ -183,17 +196,19 @@ fn check_existing(
         bounds.values().all(|(_, end)| *end == 0),
         "topic {name} exists and is not empty; choose another name with --as"
     );
+
     let (key, value) = TIMESTAMP_TYPE;
     let configs = block_on(client.configs(name))?;
     ensure!(
         configs
             .iter()
-            .all(|it| it.name != key || it.value.as_deref() == Some(value)),
+            .all(|config| config.name != key || config.value.as_deref() == Some(value)),
         "topic {name} would replace the timestamps; set {key}={value} until it is restored"
     );
+
     let values = configs
         .into_iter()
-        .filter_map(|it| Some((it.name, it.value?)));
+        .filter_map(|config| Some((config.name, config.value?)));
     Ok(TargetTopic {
         configs: values.collect(),
         changes: Vec::new(),
@@ -205,28 +220,30 @@ fn new_producer(client: BlockingClient, backup: &TopicBackup) -> Producer<Thread
         compression: Compression::of(Codec::Lz4),
         ..ProducerConfig::default()
     };
-    if let Some(Ok(limit)) = backup
-        .configs
-        .get("max.message.bytes")
-        .map(|it| it.parse::<usize>())
-    {
-        // This leaves room for the framing.
+
+    let message_bytes_max = backup.configs.get("max.message.bytes");
+    if let Some(Ok(limit)) = message_bytes_max.map(|text| text.parse::<usize>()) {
+        // Fill batches to half of the topic's limit, which leaves room for the framing.
         config.batch_bytes_max = config.batch_bytes_max.min(limit / 2);
     }
     Producer::new(client, config)
 }
 
 impl TopicCopy {
+    /// Counts a record and, except in a dry run, produces it to the partition that it came from.
     fn send(&mut self, found: &BackupRecord<'_>) -> anyhow::Result<()> {
         let progress = &mut self.partitions[usize::try_from(found.partition)?];
-        self.expired_records +=
-            u64::from((0..self.expired_before_ms).contains(&found.timestamp_ms));
+        if (0..self.expired_before_ms).contains(&found.timestamp_ms) {
+            self.expired_records += 1;
+        }
         progress.records += 1;
         progress.first_offset.get_or_insert(found.offset);
         progress.last_offset = Some(found.offset);
+
         let Some(producer) = &mut self.producer else {
             return Ok(());
         };
+
         let owned = |bytes: &[u8]| bytes.to_vec().into();
         let headers = found.record.headers.map(|header| Header {
             key: owned(header.key),
@@ -239,10 +256,12 @@ impl TopicCopy {
             value: found.record.value.map(owned),
             headers: headers.collect(),
         };
+
         let delivered = block_on(producer.send(&self.name, Some(found.partition), &record))?;
         check_delivered(&mut self.partitions, &delivered)
     }
 
+    /// Waits for the remaining acknowledgements, and then applies the topic's final configuration.
     fn finish(&mut self, changes: &[ConfigChange]) -> anyhow::Result<()> {
         let Some(producer) = &mut self.producer else {
             return Ok(());
@@ -255,23 +274,26 @@ impl TopicCopy {
     }
 
     fn rows(&self) -> Vec<Row> {
-        let row = |(index, it): (usize, &PartitionProgress)| -> Row {
+        let row = |(index, progress): (usize, &PartitionProgress)| -> Row {
+            // The copy starts at offset 0, so the offsets are unchanged if the old ones had no gaps.
+            let has_same_offsets = progress
+                .last_offset
+                .is_none_or(|last| last + 1 == progress.records);
             vec![
                 (&*self.name).into(),
                 index.into(),
-                it.records.into(),
-                it.first_offset.into(),
-                it.last_offset.into(),
-                it.last_offset
-                    .is_none_or(|last| last + 1 == it.records)
-                    .into(),
+                progress.records.into(),
+                progress.first_offset.into(),
+                progress.last_offset.into(),
+                has_same_offsets.into(),
             ]
         };
         self.partitions.iter().enumerate().map(row).collect()
     }
 }
 
-/// Fails if another producer's records lie among the restored ones, where compaction would replace them by older values.
+/// Counts acknowledged batches, and fails if another producer has written between them. Compaction
+/// would replace that producer's records by the older values that are restored after them.
 fn check_delivered(
     partitions: &mut [PartitionProgress],
     batches: &[Delivered],

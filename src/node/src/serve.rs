@@ -1,4 +1,8 @@
-//! Runs a broker that has the process to itself: it sets up logging, signal handlers and the panic hook.
+//! Runs a broker that has the process to itself: it sets up logging, signal handlers and the panic
+//! hook.
+//!
+//! [`Node::configure`] validates the settings, [`Node::start`] recovers the data directory and
+//! opens the listeners, and [`RunningNode::join`] waits for the shutdown.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -20,6 +24,9 @@ use crate::diagnostics::{self, ProcessLoggers};
 use crate::monitoring::Monitoring;
 use crate::offline::run_on_shard;
 use crate::{admin_views, banner, boot, doctor, panic_hook, remote_storage, secure};
+
+/// By the shells' convention, a process that a signal ends exits with this plus the signal's number.
+const SIGNAL_EXIT_CODE_BASE: i32 = 128;
 
 /// A broker with a valid configuration, before it starts.
 pub struct Node {
@@ -75,15 +82,21 @@ impl Node {
     pub fn configure(line: &CommandLine, secure: bool) -> Result<Self, String> {
         let mut settings = boot::settings(line)?;
         let memory_dir = boot::in_memory::create_dir(&mut settings)?;
-        if secure {
+
+        // `--secure` adds settings, so it comes before their conversion.
+        let secure = if secure {
             check_root_file(&settings)?;
-        }
-        let secure = secure.then(|| secure::prepare(&mut settings)).transpose()?;
+            Some(secure::prepare(&mut settings)?)
+        } else {
+            None
+        };
+
         let mut config = boot::server_config(&settings)?;
         if let Some(secure) = &secure {
             let user = &mut config.security.services_user;
             user.clone_from(&secure.services_user);
         }
+
         Ok(Self {
             admin_address: boot::admin_address(&settings)?,
             admin_auth: boot::admin_auth(&settings, &config)?,
@@ -109,25 +122,33 @@ impl Node {
         if log_config.format == LogFormat::Json {
             logging::log_build();
         }
+
+        // Prepare the process: panics, core dumps and signals.
         panic_hook::abort_on_panic();
         logging::log_warnings(&self.settings);
         secure::exclude_secrets_from_core_dump(&self.settings, &self.config, &self.admin_auth);
         let is_starting = exit_on_signal_during_startup().map_err(to_message)?;
         remote_storage::check_before_first_startup(&self.config)?;
         let signals = signals().map_err(to_message)?;
+
         let uses_tls = self.admin_auth.tls.is_some();
         let scheme = if uses_tls { "https" } else { "http" };
         let without_effect = boot::without_effect(&self.config);
+
+        // Start the admin API before the server, so that it answers health checks during recovery.
         let mut monitoring = Monitoring::start(self.admin_address, self.admin_auth, self.otlp)?;
         if let Some(admin) = monitoring.admin() {
             let collector = diagnostics::collector(&self.settings, &self.config, log.recent);
             diagnostics::advertise(admin, uses_tls, Some(collector), &mut self.config);
         }
+
         let dirs_in_memory = dirs_in_memory(&self.config);
         let server = Server::start(self.config).map_err(to_message)?;
         for dir in dirs_in_memory {
             tracing::warn!(dir = %dir.display(), "directory is on an in-memory file system, so a reboot loses records that were acknowledged with acks=all");
         }
+
+        // From here on, a signal starts a graceful shutdown instead of ending the process.
         if self.stops_on_hangup {
             signals.handle().add_signal(SIGHUP).map_err(to_message)?;
         }
@@ -139,8 +160,10 @@ impl Node {
         )
         .map_err(to_message)?;
         is_starting.store(false, Ordering::SeqCst);
+
         if let Some(status) = monitoring.status() {
-            // The views come first, because they tell whether a cluster node is ready.
+            // Set the views before reporting "serving", because they tell whether a cluster node is
+            // ready.
             status.set_views(admin_views::views(&server));
             status.set_serving(server.metrics());
             if let Some((_, url)) = self.service_urls.iter().find(|(name, _)| name == "console") {
@@ -148,6 +171,7 @@ impl Node {
             }
         }
         monitoring.start_exporter()?;
+
         Ok(RunningNode {
             admin_url: monitoring
                 .admin_address()
@@ -206,7 +230,11 @@ impl RunningNode {
 fn exit_on_signal_during_startup() -> std::io::Result<Arc<AtomicBool>> {
     let is_starting = Arc::new(AtomicBool::new(true));
     for signal in [SIGTERM, SIGINT] {
-        register_conditional_shutdown(signal, 128 + signal, Arc::clone(&is_starting))?;
+        register_conditional_shutdown(
+            signal,
+            SIGNAL_EXIT_CODE_BASE + signal,
+            Arc::clone(&is_starting),
+        )?;
     }
     Ok(is_starting)
 }
@@ -227,6 +255,7 @@ fn listen(
     let handle = signals.handle();
     handle.add_signal(SIGTERM)?;
     handle.add_signal(SIGINT)?;
+
     std::thread::Builder::new()
         .name("signals".to_owned())
         .spawn(move || {
@@ -235,7 +264,7 @@ fn listen(
                 if signal == SIGUSR1 {
                     log_counters(&counters);
                 } else if is_stopping {
-                    std::process::exit(128 + SIGINT);
+                    std::process::exit(SIGNAL_EXIT_CODE_BASE + SIGINT);
                 } else {
                     is_stopping = true;
                     if let Some(status) = &status {
@@ -248,16 +277,20 @@ fn listen(
     Ok(handle)
 }
 
-/// Logs the counter totals as one multi-line event.
-/// Returns the data directory and the WAL directory, as far as they are in memory without `--in-memory`.
+/// Returns the directories that are on an in-memory file system, among the data directory and the
+/// WAL directory. The data directory is left out if the user asked for that with `--in-memory`.
 fn dirs_in_memory(config: &ServerConfig) -> Vec<PathBuf> {
-    let data_dir = config.in_memory_bytes.is_none().then_some(&config.data_dir);
-    let dirs = data_dir.into_iter().chain(&config.wal_dir);
-    dirs.filter(|dir| doctor::is_in_memory(dir))
-        .cloned()
-        .collect()
+    let mut dirs = Vec::new();
+    if config.in_memory_bytes.is_none() {
+        dirs.push(config.data_dir.clone());
+    }
+    dirs.extend(config.wal_dir.clone());
+
+    dirs.retain(|dir| doctor::is_in_memory(dir));
+    dirs
 }
 
+/// Logs the counter totals as one multi-line event.
 fn log_counters(counters: &Counters) {
     tracing::info!(target: COUNTERS_TARGET, "counters since startup:\n{counters}");
 }

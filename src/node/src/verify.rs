@@ -30,16 +30,19 @@ pub(crate) fn verify(
             dir.display()
         ));
     }
+
     let report = run(StorageConfig {
         wal_dir: wal_dir.map(Path::to_owned),
         encryption: keys.load()?,
         ..StorageConfig::new(dir)
     })?;
+
     if is_json {
         print_line!("{:#}", to_json(&report))
     } else {
         print_text(&report)
     }
+
     match report.problems.len() {
         0 => Ok(()),
         count => Err(format!("{} found", counted(count, "problem"))),
@@ -57,7 +60,7 @@ fn to_json(report: &VerifyReport) -> Value {
         "checkpoints": report.checkpoints,
         "partitions": report.partitions,
         "problem_count": report.problems.len(),
-        "problems": Vec::from_iter(report.problems.iter().map(|it| one_line(&it.to_string()))),
+        "problems": Vec::from_iter(report.problems.iter().map(|problem| one_line(&problem.to_string()))),
     })
 }
 
@@ -73,6 +76,7 @@ fn print_text(report: &VerifyReport) {
         counted(report.checkpoints, "checkpoint"),
         counted(report.partitions, "partition"),
     );
+
     for problem in &report.problems {
         print_line!("{}", one_line(&problem.to_string()));
     }
@@ -90,23 +94,26 @@ fn progress_bar() -> impl Fn(u64, u64) + Clone + Send + Sync {
     }
 }
 
+/// Verifies the directory on a new shard, and shows a progress bar meanwhile.
 fn run(config: StorageConfig) -> Result<VerifyReport, String> {
     let show_progress = progress_bar();
     run_on_shard(async move || {
-        // A wrong key or an unsupported format is not corruption.
-        // The report covers any other error.
+        // Fail at once for a wrong key or an unsupported format, because neither is corruption. The
+        // report covers any other error.
         if let Err(error @ (StorageError::MasterKey { .. } | StorageError::Foreign { .. })) =
             check_keys(&config).await
         {
             return Err(error.to_string());
         }
-        // The set of topics does not depend on any setting, so the defaults suffice.
-        let known = |replay: &MetadataReplay| {
+
+        // Replay the metadata log to learn which topics must exist. The set of topics does not
+        // depend on any setting, so the defaults suffice.
+        let known_topics = |replay: &MetadataReplay| {
             let settings = Arc::new(BrokerSettings::default());
             let snapshot = replay.snapshot.as_deref();
             let state = MetadataState::replay(settings, snapshot, &replay.entries);
             Ok(recovery_topics(&state.map_err(|error| error.to_string())?))
         };
-        Ok(verify_with_progress(&config, known, show_progress).await)
+        Ok(verify_with_progress(&config, known_topics, show_progress).await)
     })?
 }

@@ -1,4 +1,8 @@
 //! `tailwater verify URL`: checks a cluster's objects in a bucket and prints the results.
+//!
+//! [`check`] verifies every object, and then looks for missing objects in two ways. The newest
+//! metadata backup says which partitions should have objects. The running cluster, if the user
+//! names it, says how far each diskless partition must reach (see [`crate::verify_ends`]).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +27,7 @@ const PARTITIONS_SHOWN: usize = 10;
 /// The results of a check.
 struct Findings {
     report: BucketReport,
-    /// The further reasons why a restore would fail or lose records.
+    /// The reasons why a restore would fail or lose records, other than those in `report`.
     backup_problems: Vec<String>,
     /// One line for each tiered or compacted topic that has partitions without objects.
     empty_topics: Vec<String>,
@@ -41,7 +45,7 @@ impl Findings {
         let problems = self.report.problems.iter().map(ToString::to_string);
         problems
             .chain(self.backup_problems.iter().cloned())
-            .map(|it| one_line(&it))
+            .map(|problem| one_line(&problem))
             .collect()
     }
 }
@@ -63,11 +67,13 @@ pub(crate) fn verify(
     };
     let checked = run_on_shard(async move || check(config, cluster_id, &target).await)?;
     let findings = checked.map_err(|error| format!("{error:#}"))?;
+
     if is_json {
         print_line!("{:#}", to_json(&findings))
     } else {
         print_text(&findings)
     }
+
     match findings.problem_count() {
         0 => Ok(()),
         count => Err(format!("{} found", counted(count, "problem"))),
@@ -109,6 +115,7 @@ fn print_text(findings: &Findings) {
             counted(report.journal_batches, "record batch")
         );
     }
+
     for name in report.orphans.iter().take(ORPHANS_SHOWN) {
         print_line!("orphaned, or still being uploaded: {}", one_line(name));
     }
@@ -121,12 +128,16 @@ fn print_text(findings: &Findings) {
     for name in &findings.unverified_topics {
         print_line!("the end of diskless topic {} is unverified", one_line(name));
     }
-    match (findings.problem_count(), findings.unverified_topics.len()) {
-        (0, 0) => print_line!("no problems found"),
-        (0, _) => print_line!(
+
+    if findings.problem_count() > 0 {
+        return;
+    }
+    if findings.unverified_topics.is_empty() {
+        print_line!("no problems found");
+    } else {
+        print_line!(
             "the objects are intact, but only the running cluster knows whether the newest are missing; name it with -b HOST:PORT"
-        ),
-        _ => {}
+        );
     }
 }
 
@@ -138,32 +149,43 @@ async fn check(
 ) -> anyhow::Result<Findings> {
     let cluster_id = choose_cluster(&config, cluster_id).await?;
     let bucket = Bucket::new(config, cluster_id);
+
+    // Learn from the metadata backup which topics the bucket should hold.
     let mut empty_topics = Vec::new();
     let mut diskless = Vec::new();
     let backup_problem = match load_metadata(&bucket).await {
         Ok(Some((backup, state))) => {
             empty_topics = find_empty_topics(&bucket, &backup, &state).await?;
             let topics = state.image().topics();
-            diskless.extend(topics.filter(|it| it.config.is_diskless).cloned());
+            diskless.extend(topics.filter(|topic| topic.config.is_diskless).cloned());
             None
         }
         Ok(None) => {
             Some("there is no metadata backup, so the cluster cannot be restored".to_owned())
         }
-        // The report will have these.
+        // The verification below reports corrupt and missing objects.
         Err(BackupError::Remote(RemoteError::Corrupt { .. } | RemoteError::Missing { .. })) => None,
         Err(error @ BackupError::Invalid { .. }) => Some(error.to_string()),
         Err(error) => return Err(error.into()),
     };
+
+    // Request the high watermarks before reading the objects, so that the objects must reach them.
     let watermarks = if target.is_explicit() {
         HighWatermarks::load(target, cluster_id)?
     } else {
         HighWatermarks::default()
     };
-    // A topic leaves the backup before its objects are deleted, which may happen during the check.
-    let is_deleted = async |topic| matches!(load_metadata(&bucket).await, Ok(Some((_, state))) if state.image().topic_by_id(topic).is_none());
+
+    // Verify the objects. A topic may be deleted meanwhile, and then leaves the backup before its
+    // objects are deleted.
+    let is_deleted = async |topic| match load_metadata(&bucket).await {
+        Ok(Some((_, state))) => state.image().topic_by_id(topic).is_none(),
+        _ => false,
+    };
     let report = bucket.verify_with_deletions(&is_deleted).await?;
-    // This comes last, so that the leaders of a new topic have had time to write their manifests.
+
+    // Look for missing manifests only now, so that the leaders of a new topic have had time to write
+    // them.
     let mut backup_problems = Vec::from_iter(backup_problem);
     for topic in &diskless {
         let absent = bucket
@@ -177,23 +199,32 @@ async fn check(
             ));
         }
     }
+
+    // Report the diskless partitions that end below their high watermarks.
     for (topic, problems) in watermarks.problems(&report.end_offsets) {
-        // A lost backup also omits a topic, so only the cluster can tell.
+        // A topic is also absent from the backup if the newest backup was lost, so ask the cluster
+        // whether the topic still exists.
         if !is_deleted(topic).await || HighWatermarks::load(target, cluster_id)?.contains(topic) {
             backup_problems.extend(problems);
         }
     }
+
+    // Account for the diskless topics that could not be compared with the cluster.
     let mut unverified_topics = Vec::new();
-    for topic in diskless.iter().filter(|it| !watermarks.contains(it.id)) {
+    for topic in diskless
+        .iter()
+        .filter(|topic| !watermarks.contains(topic.id))
+    {
         let name = topic.name.to_string();
         if !target.is_explicit() {
             unverified_topics.push(name);
         } else if HighWatermarks::is_hidden(target, &name, topic.id)? {
             backup_problems.push(format!(
-                "diskless topic {name} cannot be compared with the cluster without Describe and DescribeConfigs on it"
+                "diskless topic {name} cannot be compared with the cluster without Describe and DescribeConfigs permissions on it"
             ));
         }
     }
+
     Ok(Findings {
         report,
         backup_problems,
@@ -230,6 +261,7 @@ fn describe_partitions(indexes: &[i32]) -> String {
     if indexes.len() > shown.len() {
         shown.push("...".to_owned());
     }
+
     format!(
         "{}: {}",
         counted(indexes.len(), "partition"),

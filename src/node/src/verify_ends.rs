@@ -24,7 +24,8 @@ struct TopicWatermarks {
 }
 
 impl HighWatermarks {
-    /// Requests them from the cluster `cluster_id`, and fails if `target` is another one. Blocks.
+    /// Requests the high watermarks from `target`, and fails if that is not the cluster
+    /// `cluster_id`. Blocks.
     pub(crate) fn load(target: &Target, cluster_id: Uuid) -> anyhow::Result<Self> {
         let mut client = target.connect()?;
         let cluster = block_on(client.describe(None))?;
@@ -32,12 +33,17 @@ impl HighWatermarks {
         let expected = BASE64_URL_SAFE_NO_PAD.encode(cluster_id);
         ensure!(
             found == expected,
-            "the bucket belongs to cluster {expected}, but the brokers to cluster {found}; check the URL and -b"
+            "the bucket belongs to cluster {expected}, but the brokers belong to cluster {found}; check the URL and -b"
         );
+
         let names = Vec::from_iter(cluster.topics.keys().map(|name| &**name));
         let modes = block_on(client.topic_config_values(&names, "storage.mode"))?;
         let is_diskless = |name: &str| modes.get(name).is_some_and(|mode| mode == "diskless");
-        let diskless = cluster.topics.values().filter(|it| is_diskless(&it.name));
+        let diskless = cluster
+            .topics
+            .values()
+            .filter(|topic| is_diskless(&topic.name));
+
         let topics = diskless.map(|topic| {
             let offsets = high_watermarks(&mut client, topic);
             let name = Arc::clone(&topic.name);
@@ -51,15 +57,16 @@ impl HighWatermarks {
         let cluster = block_on(target.connect()?.describe(Some(&[name])))?;
         let denied = ErrorCode::TopicAuthorizationFailed.code();
         let topic = cluster.topics.get(name);
-        Ok(topic.is_some_and(|it| it.id == id || it.error == denied))
+        Ok(topic.is_some_and(|topic| topic.id == id || topic.error == denied))
     }
 
-    /// Returns whether the cluster has shown a topic.
+    /// Returns whether the cluster has reported `topic` as a diskless topic.
     pub(crate) fn contains(&self, topic: Uuid) -> bool {
         self.0.contains_key(&topic)
     }
 
-    /// Describes where the bucket's `end_offsets` fall short or cannot be compared, with each problem's topic ID.
+    /// Returns the problems by topic ID: the partitions whose `end_offsets` in the bucket are below
+    /// their high watermarks, and the topics that cannot be compared.
     pub(crate) fn problems(
         &self,
         end_offsets: &BTreeMap<TopicPartition, i64>,
@@ -67,12 +74,16 @@ impl HighWatermarks {
         let mut problems = BTreeMap::<_, Vec<_>>::new();
         for (&id, TopicWatermarks { name, offsets }) in &self.0 {
             let mut add = |problem| problems.entry(id).or_default().push(problem);
-            let offsets = offsets.as_deref().unwrap_or_else(|error| {
-                add(format!(
-                    "diskless topic {name} is unavailable, as after a takeover that found records missing; see the brokers' logs: {error}"
-                ));
-                &[]
-            });
+            let offsets = match offsets {
+                Ok(offsets) => offsets,
+                Err(error) => {
+                    add(format!(
+                        "diskless topic {name} is unavailable, as after a takeover that found records missing; see the brokers' logs: {error}"
+                    ));
+                    continue;
+                }
+            };
+
             for (index, &high_watermark) in (0..).zip(offsets) {
                 let end = end_offsets.get(&TopicPartition::new(id, index));
                 let end = end.copied().unwrap_or(0);
@@ -90,6 +101,11 @@ impl HighWatermarks {
 
 fn high_watermarks(client: &mut BlockingClient, topic: &Topic) -> Result<Vec<i64>, Error> {
     let query = |index| (Arc::clone(&topic.name), index, OffsetQuery::HighWatermark);
-    let queries = Vec::from_iter(topic.partitions.iter().map(|it| query(it.index)));
+    let queries = Vec::from_iter(
+        topic
+            .partitions
+            .iter()
+            .map(|partition| query(partition.index)),
+    );
     block_on(client.offsets_or_end(&queries))
 }

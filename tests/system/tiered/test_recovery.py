@@ -323,7 +323,7 @@ def test_recover_quorum_from_a_stale_node(deployment):
         node.kill()
     shutil.rmtree(lost.data)
 
-    deployment.cli.run("cluster", "recover", "--data-dir", survivor.data, "--yes", says="wipe no intact disk")
+    deployment.cli.run("cluster", "recover", "--data-dir", survivor.data, "--yes", says="wipe any intact disk")
     survivor.start_and_wait()
     intact.start_and_wait("--restored-from-backup")
     lost.start_and_wait()

@@ -14,23 +14,27 @@ const PER_IP_OVERRIDES: &str = "max.connections.per.ip.overrides";
 
 /// Replaces unsupported values in `settings`. Invalid values are left for later validation to reject.
 pub(super) fn clamp_values(settings: &mut Settings) {
-    let replacements = settings.broker_pairs().filter_map(|(name, value, source)| {
-        let replacement = replacement(BrokerSettings::base_name(name)?, value.trim())?;
-        Some((name.to_owned(), replacement, source.clone()))
-    });
-    for (name, value, source) in replacements.collect::<Vec<_>>() {
-        settings.warn(
-            &name,
-            &format!("the value is not supported as written; using {value}"),
-        );
+    let mut replacements = Vec::new();
+    for (name, value, source) in settings.broker_pairs() {
+        if let Some(key) = BrokerSettings::base_name(name)
+            && let Some(supported) = replacement(key, value.trim())
+        {
+            replacements.push((name.to_owned(), supported, source.clone()));
+        }
+    }
+
+    for (name, value, source) in replacements {
+        let reason = format!("the value is not supported as written; using {value}");
+        settings.warn(&name, &reason);
         settings.put(&name, value, source);
     }
+
+    // Limits for single addresses are unsupported. Drop them if that is safe, and otherwise leave
+    // them for validation to reject.
     let text = |name| settings.value(name).map(|(value, _)| value);
     if text(PER_IP_OVERRIDES).is_some_and(|overrides| only_raise(overrides, text(PER_IP))) {
-        settings.warn(
-            PER_IP_OVERRIDES,
-            &format!("ignored: {PER_IP} applies to every address"),
-        );
+        let reason = format!("ignored: {PER_IP} applies to every address");
+        settings.warn(PER_IP_OVERRIDES, &reason);
         settings.remove(PER_IP_OVERRIDES);
     }
 }
@@ -43,19 +47,24 @@ fn only_raise(overrides: &str, limit: Option<&str>) -> bool {
     let Some(limit @ 1..) = limit.map_or(Some(i32::MAX), number) else {
         return false;
     };
+
+    // An entry that cannot be parsed is `None`, which compares as lower than any limit.
     let mut limits = items(overrides)
         .map(|item| number(item.rsplit_once(':')?.1))
         .peekable();
     limits.peek().is_some() && limits.all(|value| value >= Some(limit))
 }
 
+/// Returns the value to use instead of `value`, or `None` to leave `value` as it is.
 fn replacement(key: &str, value: &str) -> Option<String> {
     let within = |min: i64, max: i64| {
         let number: i64 = value.parse().ok()?;
-        (!(min..=max).contains(&number)).then(|| number.clamp(min, max).to_string())
+        let clamped = number.clamp(min, max);
+        (clamped != number).then(|| clamped.to_string())
     };
     let is_positive = || value.parse::<i32>().is_ok_and(|number| number > 0);
     let is = |word: &str| value.eq_ignore_ascii_case(word);
+
     match key {
         "log.retention.ms" => within(-1, i64::MAX),
         "connections.max.reauth.ms"
@@ -75,6 +84,7 @@ fn replacement(key: &str, value: &str) -> Option<String> {
         "transaction.two.phase.commit.enable" if is("true") => Some("false".to_owned()),
         "ssl.enabled.protocols" => without(value, &["SSLv2Hello", "SSLv3", "TLSv1", "TLSv1.1"]),
         "sasl.enabled.mechanisms" => without(value, &["GSSAPI"]),
+        // Convert the class names of Kafka's built-in assignors to their short names.
         "group.consumer.assignors" if value.contains('.') => {
             let names = items(value).map(|name| {
                 match name.strip_prefix("org.apache.kafka.coordinator.group.assignor.") {
@@ -89,11 +99,15 @@ fn replacement(key: &str, value: &str) -> Option<String> {
     }
 }
 
-/// Returns the list without its `unsupported` items, if it has some and others remain.
+/// Returns `list` without its `unsupported` items. Returns `None` if that would remove no item, or
+/// every item.
 fn without(list: &str, unsupported: &[&str]) -> Option<String> {
     let (dropped, kept): (Vec<_>, Vec<_>) =
         items(list).partition(|item| unsupported.contains(item));
-    (!dropped.is_empty() && !kept.is_empty()).then(|| kept.join(","))
+    if dropped.is_empty() || kept.is_empty() {
+        return None;
+    }
+    Some(kept.join(","))
 }
 
 #[cfg(test)]

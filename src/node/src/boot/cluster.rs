@@ -1,4 +1,8 @@
 //! The settings of a cluster node: its voters, its cluster listener and its timing.
+//!
+//! Setting `voters` makes a broker a cluster node. [`cluster_config`] takes the node's own address
+//! from its entry in that list, unless `cluster-advertise` is set, and listens on that address's
+//! port by default.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -19,6 +23,15 @@ const ELECTION_TIMEOUT: &str = "controller.quorum.election.timeout.ms";
 /// Kafka's keys that have an effect only in a cluster.
 pub(super) const TIMING_KEYS: [&str; 3] = [HEARTBEAT_INTERVAL, SESSION_TIMEOUT, ELECTION_TIMEOUT];
 
+/// The keys without a default that are an error for a standalone broker.
+const CLUSTER_ONLY_KEYS: [&str; 5] = [
+    "cluster-listen",
+    "cluster-advertise",
+    "cluster-secret-file",
+    "cluster-secondary-secret-file",
+    "cluster-ca",
+];
+
 /// The range of the timing keys, in ms.
 const TIMING_MS_MIN: u64 = 10;
 const TIMING_MS_MAX: u64 = 3_600_000;
@@ -38,30 +51,25 @@ pub(crate) fn cluster_config(settings: &Settings) -> Result<Option<ClusterConfig
     };
     let convert = switch("convert-to-cluster")?;
     let restored_from_backup = switch("restored-from-backup")?;
+
     let Some(voters) = settings.parse("voters", voters)? else {
-        let values = [
-            "cluster-listen",
-            "cluster-advertise",
-            "cluster-secret-file",
-            "cluster-secondary-secret-file",
-            "cluster-ca",
-        ];
-        let values = values.map(|name| (name, settings.value(name).is_some()));
-        let switches = [
-            ("convert-to-cluster", convert),
-            ("restored-from-backup", restored_from_backup),
-        ];
-        return match values
-            .into_iter()
-            .chain(switches)
-            .find(|(_, is_set)| *is_set)
-        {
-            Some((name, _)) => {
-                Err(settings.reject(name, "this setting requires voters".to_owned()))
+        // This is a standalone broker, so reject the settings that only a cluster node uses.
+        let requires_voters =
+            |name| Err(settings.reject(name, "this setting requires voters".to_owned()));
+        for name in CLUSTER_ONLY_KEYS {
+            if settings.value(name).is_some() {
+                return requires_voters(name);
             }
-            None => Ok(None),
-        };
+        }
+        if convert {
+            return requires_voters("convert-to-cluster");
+        }
+        if restored_from_backup {
+            return requires_voters("restored-from-backup");
+        }
+        return Ok(None);
     };
+
     let node_id = required(settings, "node-id", |text| number(text, 0, i32::MAX))?;
     if convert && !matches!(&voters[..], [only] if only.node_id == node_id) {
         let reason = format!(
@@ -69,6 +77,7 @@ pub(crate) fn cluster_config(settings: &Settings) -> Result<Option<ClusterConfig
         );
         return Err(settings.reject("voters", reason));
     }
+
     let advertise = own_address(settings, node_id, &voters)?;
     let listen = match settings.parse("cluster-listen", parse_cluster_listen_address)? {
         Some(listen) if listen.port() == 0 => {
@@ -80,6 +89,7 @@ pub(crate) fn cluster_config(settings: &Settings) -> Result<Option<ClusterConfig
         None => default_listen(&advertise)
             .map_err(|reason| settings.reject("cluster-listen", reason))?,
     };
+
     let mut config = ClusterConfig {
         convert,
         restored_from_backup,
@@ -99,6 +109,7 @@ pub(crate) fn voters(text: &str) -> Result<Vec<Voter>, String> {
         let in_item = |reason| format!("in `{item}`, {reason}");
         let node_id = number(id, 0, i32::MAX).map_err(in_item)?;
         let address = address(at).map_err(in_item)?;
+
         if voters.iter().any(|other| other.node_id == node_id) {
             return Err(format!("node ID {node_id} appears twice"));
         }
@@ -107,11 +118,13 @@ pub(crate) fn voters(text: &str) -> Result<Vec<Voter>, String> {
         }
         voters.push(Voter { node_id, address });
     }
+
     let first = voters.first().ok_or("expected ID@HOST:PORT,...")?;
     check_reachable(&first.address, &voters)?;
     Ok(voters)
 }
 
+/// Parses the `HOST:PORT` at which a node is reached.
 fn address(text: &str) -> Result<Address, String> {
     match cluster_advertised(text)? {
         (_, 0) => Err("other nodes need a fixed port".to_owned()),
@@ -133,6 +146,7 @@ fn check_reachable(own: &Address, voters: &[Voter]) -> Result<(), String> {
     else {
         return Ok(());
     };
+
     let (local, remote) = if is_loopback(&own.host) {
         (own, other)
     } else {
@@ -143,7 +157,8 @@ fn check_reachable(own: &Address, voters: &[Voter]) -> Result<(), String> {
     ))
 }
 
-/// Returns the address at which other nodes reach this one.
+/// Returns the address at which other nodes reach this node: `cluster-advertise`, or else the
+/// node's entry in `voters`.
 fn own_address(
     settings: &Settings,
     node_id: i32,
@@ -163,6 +178,7 @@ fn own_address(
             None => Ok(own),
         }
     })?;
+
     let listed = voters.iter().find(|voter| voter.node_id == node_id);
     let own = explicit.or_else(|| listed.map(|voter| voter.address.clone()));
     own.ok_or_else(|| {
@@ -171,6 +187,8 @@ fn own_address(
     })
 }
 
+/// Returns the default of `cluster-listen`: the advertised address if that is a loopback address,
+/// and otherwise its port on all interfaces.
 fn default_listen(advertise: &Address) -> Result<SocketAddr, String> {
     if is_loopback(&advertise.host) {
         parse_listen_address(&advertise.to_string())
@@ -182,6 +200,8 @@ fn default_listen(advertise: &Address) -> Result<SocketAddr, String> {
     }
 }
 
+/// Returns the address that binds all interfaces, for IPv6 if `host` is an IPv6 address and
+/// otherwise for IPv4.
 fn wildcard_for(host: &str) -> IpAddr {
     match host.parse::<Ipv6Addr>() {
         Ok(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -189,6 +209,7 @@ fn wildcard_for(host: &str) -> IpAddr {
     }
 }
 
+/// Applies the timing keys that are set, and checks that enough heartbeats fit in a session.
 fn set_timing(settings: &Settings, config: &mut ClusterConfig) -> Result<(), SettingsError> {
     for (name, time) in [
         (HEARTBEAT_INTERVAL, &mut config.heartbeat_interval),
@@ -200,11 +221,14 @@ fn set_timing(settings: &Settings, config: &mut ClusterConfig) -> Result<(), Set
             *time = Duration::from_millis(ms.map_err(|reason| settings.reject(name, reason))?);
         }
     }
+
     let heartbeat = config.heartbeat_interval;
     let session = config.session_timeout;
     if session >= heartbeat * HEARTBEATS_PER_SESSION_MIN {
         return Ok(());
     }
+
+    // Attribute the error to a key that the user has set.
     let name = match settings.value(SESSION_TIMEOUT) {
         Some(_) => SESSION_TIMEOUT,
         None => HEARTBEAT_INTERVAL,
@@ -215,8 +239,9 @@ fn set_timing(settings: &Settings, config: &mut ClusterConfig) -> Result<(), Set
     Err(settings.reject(name, reason))
 }
 
-/// Makes a node that other hosts reach serve clients at the same host name, unless its addresses are set. The default
-/// of a standalone broker, loopback, would send the clients of other nodes to the wrong machine.
+/// Makes a node that other hosts reach serve clients under the same host name, unless its client
+/// addresses are set. A standalone broker's default is loopback, which would send the clients of
+/// other nodes to the wrong machine.
 ///
 /// # Errors
 /// Same as [`cluster_config`].
@@ -225,16 +250,16 @@ pub(super) fn default_client_addresses(settings: &mut Settings) -> Result<(), Se
     let Some(Address { host, .. }) = own.filter(|own| !is_loopback(&own.host)) else {
         return Ok(());
     };
+
     let (listen, source) = settings.value("listen").expect("the key has a default");
-    let bound = parse_listen_address(
-        listen
-            .split_once("://")
-            .map_or(listen, |(_, address)| address),
-    );
-    // With several listeners there is no single address, and each needs its own advertised one.
-    let Ok(mut bound) = bound else {
+    let address = listen
+        .split_once("://")
+        .map_or(listen, |(_, address)| address);
+    // Parsing fails for a list of listeners. Each of those needs its own advertised address.
+    let Ok(mut bound) = parse_listen_address(address) else {
         return Ok(());
     };
+
     if *source == Source::Default {
         bound.set_ip(wildcard_for(&host));
         settings.put("listen", bound.to_string(), Source::Default);
@@ -250,7 +275,8 @@ pub(super) fn default_client_addresses(settings: &mut Settings) -> Result<(), Se
     Ok(())
 }
 
-/// Rejects a node on the network that would advertise only loopback addresses without being told to.
+/// Rejects a node that other hosts reach, if all its client listeners are on loopback and
+/// `advertise` is not set.
 ///
 /// # Errors
 /// Same as [`cluster_config`].
@@ -265,6 +291,7 @@ pub(super) fn check_client_addresses(
     if is_loopback(&cluster.advertise.host) || !listeners.iter().all(is_local) {
         return Ok(());
     }
+
     let reason = "clients of the other nodes would be sent to this loopback address; listen on an address that they can reach, or set advertise";
     Err(settings.reject("listen", reason.to_owned()))
 }

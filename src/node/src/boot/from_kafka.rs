@@ -38,6 +38,8 @@ pub(super) const TRANSLATED_KEYS: &[&str] = &[
 /// # Errors
 /// A setting is invalid. The error names the key, its value and its source.
 pub(super) fn translate(settings: &mut Settings) -> Result<(), SettingsError> {
+    // A list of several controllers describes a cluster. A single one describes a standalone
+    // broker.
     if items(text(settings, VOTERS).unwrap_or_default()).count() > 1 {
         settings.translate_key(VOTERS, "voters", |text| Ok(text.to_owned()))?;
     }
@@ -45,10 +47,12 @@ pub(super) fn translate(settings: &mut Settings) -> Result<(), SettingsError> {
     if settings.value("voters").is_some() {
         translate_controller_listener(settings)?;
     }
+
     settings.translate_key("broker.rack", "rack", |text| Ok(text.to_owned()))?;
     settings.translate_key(REMOTE_TASK_INTERVAL, "remote-task-interval", |text| {
         number(text, 1, i64::MAX).map(|ms| format!("{ms}ms"))
     })?;
+
     // As in Kafka, `broker.id=-1` means unset, and `log.dirs` overrides `log.dir`.
     if text(settings, "broker.id") == Some("-1") || settings.value("node.id").is_some() {
         check_ids(settings)?;
@@ -57,6 +61,7 @@ pub(super) fn translate(settings: &mut Settings) -> Result<(), SettingsError> {
     if settings.value("log.dirs").is_some() {
         settings.remove("log.dir");
     }
+
     for id in ["node.id", "broker.id"] {
         settings.translate_key(id, "node-id", |text| Ok(text.trim().to_owned()))?;
     }
@@ -70,14 +75,17 @@ fn text<'a>(settings: &'a Settings, name: &str) -> Option<&'a str> {
     settings.value(name).map(|(text, _)| text.trim())
 }
 
+/// Rejects a `broker.id` that differs from `node.id`.
 fn check_ids(settings: &Settings) -> Result<(), SettingsError> {
-    match (text(settings, "broker.id"), text(settings, "node.id")) {
-        (Some(broker), Some(node)) if broker != "-1" && broker != node => {
-            let reason = format!("conflicts with node.id, which is {node}");
-            Err(settings.reject("broker.id", reason))
-        }
-        _ => Ok(()),
+    if let Some(broker_id) = text(settings, "broker.id")
+        && let Some(node_id) = text(settings, "node.id")
+        && broker_id != "-1"
+        && broker_id != node_id
+    {
+        let reason = format!("conflicts with node.id, which is {node_id}");
+        return Err(settings.reject("broker.id", reason));
     }
+    Ok(())
 }
 
 fn one_directory(text: &str) -> Result<String, String> {
@@ -91,16 +99,22 @@ fn one_directory(text: &str) -> Result<String, String> {
     }
 }
 
+/// Translates `advertised.listeners` to `advertise` and `listeners` to `listen`, without the
+/// controller listeners.
 fn translate_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
     let known = Listeners::of(settings);
-    let mut unnamed = Vec::new();
+
+    // Note the listeners without a host, such as `PLAINTEXT://:9092`, before the translation gives
+    // them one.
+    let mut without_host = Vec::new();
     if let Some(text) = text(settings, LISTENERS) {
         let all = known.for_clients(text, None);
         let all = all.map_err(|reason| settings.reject(LISTENERS, reason))?;
-        let is_unnamed =
+        let lacks_host =
             |listener: &Listener| matches!(listener.address.rsplit_once(':'), Some(("", _)));
-        unnamed = all.into_iter().filter(is_unnamed).collect();
+        without_host = all.into_iter().filter(lacks_host).collect();
     }
+
     if text(settings, ADVERTISED).is_none_or(str::is_empty) {
         settings.remove(ADVERTISED);
     }
@@ -110,27 +124,30 @@ fn translate_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
             listener.address = with_host(&listener.address, &machine::host_name());
         }
         // Validate here so that the error names the key that the user wrote.
-        all.iter()
-            .try_for_each(|listener| advertised(&listener.address).map(|_| ()))?;
+        for listener in &all {
+            advertised(&listener.address)?;
+        }
         Ok(list(&all))
     })?;
-    let direct = text(settings, "shard-direct") == Some("true");
-    let advertised_hosts = settings.value("advertise").is_some() || direct;
-    let taken = settings.translate_key(LISTENERS, "listen", |text| {
+
+    let is_shard_direct = text(settings, "shard-direct") == Some("true");
+    let is_advertised = settings.value("advertise").is_some() || is_shard_direct;
+    let is_translated = settings.translate_key(LISTENERS, "listen", |text| {
         let mut all = known.for_clients(text, None)?;
         for listener in &mut all {
             listener.address = with_host(&listener.address, "0.0.0.0");
         }
         Ok(list(&all))
     })?;
-    if taken && !unnamed.is_empty() && !advertised_hosts {
+
+    if is_translated && !without_host.is_empty() && !is_advertised {
         // Like Kafka, advertise the host name if the host is empty. Port 0 stands for the bound port.
-        for listener in &mut unnamed {
+        for listener in &mut without_host {
             listener.address = format!("{}:0", machine::host_name());
         }
         let (_, source) = settings.value("listen").expect("listen was set above");
         let source = source.clone();
-        settings.put("advertise", list(&unnamed), source);
+        settings.put("advertise", list(&without_host), source);
     }
     Ok(())
 }
@@ -146,17 +163,18 @@ fn translate_controller_listener(settings: &mut Settings) -> Result<(), Settings
         );
         return Err(Settings::missing("cluster-secret-file", reason));
     }
-    for (kafka_key, own, default_host) in [
+
+    for (kafka_key, own_key, default_host) in [
         (LISTENERS, "cluster-listen", "0.0.0.0".to_owned()),
         (ADVERTISED, "cluster-advertise", machine::host_name()),
     ] {
         if let Some((list, source)) = settings.value(kafka_key)
             && let Some(address) = known.controller_address(list)
-            && settings.value(own).is_none()
+            && settings.value(own_key).is_none()
         {
             let address = with_host(address, &default_host);
             let source = source.clone();
-            settings.put(own, address, source);
+            settings.put(own_key, address, source);
         }
     }
     Ok(())
@@ -180,9 +198,12 @@ fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
         let reason = "controller-only nodes are not supported: the roles must include broker";
         return Err(settings.reject("process.roles", reason.to_owned()));
     }
+
     if settings.value("voters").is_some() {
         return Ok(());
     }
+
+    // A standalone broker may name only itself as its controller, and only once.
     let own_id = text(settings, "node.id").unwrap_or_default();
     for key in [VOTERS, CONTROLLERS] {
         let controllers: Vec<&str> = items(text(settings, key).unwrap_or_default()).collect();
@@ -212,13 +233,13 @@ fn is_local(settings: &Settings, address: &str) -> bool {
     {
         return true;
     }
+
     let host_name = machine::host_name();
     let is_own_name = host == host_name || host.split('.').next() == Some(host_name.as_str());
-    let advertised_hosts =
-        [LISTENERS, ADVERTISED].map(|key| text(settings, key).unwrap_or_default());
+    let listener_lists = [LISTENERS, ADVERTISED].map(|key| text(settings, key).unwrap_or_default());
     let has_host = |list: &str| items(list).any(|item| item.contains(&format!("://{host}:")));
     host.is_empty()
         || host == "localhost"
         || is_own_name
-        || advertised_hosts.into_iter().any(has_host)
+        || listener_lists.into_iter().any(has_host)
 }

@@ -40,12 +40,14 @@ pub(super) fn apply_defaults(settings: &mut Settings) -> Result<(), SettingsErro
             Ok(())
         };
     }
+
     for name in ["data-dir", "wal-dir", "staging-dir"] {
         if settings.is_set(name) {
             let reason = "conflicts with in-memory: set only one of them";
             return Err(settings.reject(name, reason.to_owned()));
         }
     }
+
     for (name, value) in DEFAULTS {
         settings.put_default(name, value);
     }
@@ -53,7 +55,8 @@ pub(super) fn apply_defaults(settings: &mut Settings) -> Result<(), SettingsErro
     if !settings.is_set("cpus") {
         settings.put_default("shards", "1");
     }
-    // `doctor` checks this file system. `create_dir` replaces the path before a broker starts.
+    // Give `doctor` a directory on the file system to check. `create_dir` replaces this path before
+    // a broker starts.
     settings.put_default("data-dir", MemoryDir::PARENT);
     Ok(())
 }
@@ -80,20 +83,26 @@ pub(super) fn size_limit(
     if !is_enabled(settings)? {
         return Ok(None);
     }
+
     let parent = MemoryDir::PARENT;
     // A tmpfs without a size limit reports no space at all.
     let space = space_of(Path::new(parent)).ok();
     let space = space.filter(|space| space.total_bytes > 0);
     let free = space.map_or(u64::MAX, |space| space.free_bytes);
+
+    // Each shard needs its WAL and some room for records, in addition to the reserve.
     let needed = wal_bytes
         .saturating_add(RECORD_BYTES_MIN)
         .saturating_mul(shards as u64)
         .saturating_add(required(settings, "disk-reserve", size)?);
+
+    // The default limit shrinks to the free space, but not below what is needed.
     let limit = settings.parse(SIZE, size)?;
     let limit = limit.unwrap_or(SIZE_DEFAULT_BYTES.min(free.max(needed)));
+
     let reason = if limit < needed {
         format!(
-            "the WALs and disk-reserve leave no room for records: set it to at least {}MiB, or lower shards or wal-size",
+            "the WALs and disk-reserve leave no room for records: set {SIZE} to at least {}MiB, or lower shards or wal-size",
             needed.div_ceil(1 << 20)
         )
     } else if limit > free {

@@ -27,21 +27,32 @@ pub(super) fn check(
         let Some(key) = BrokerSettings::base_name(name) else {
             continue;
         };
+
+        // A name has the form `KEY`, `listener.name.LISTENER.KEY` or
+        // `listener.name.LISTENER.MECHANISM.KEY`.
         let scope = name
             .strip_prefix(PREFIX)
             .and_then(|rest| rest.strip_suffix(key));
         let scope = scope.map(|scope| Scope::new(scope.trim_end_matches('.'), listeners));
-        let checked = match scope {
-            _ if key == "sasl.jaas.config" => check_jaas(value, scope, listeners),
-            Some(scope) if BrokerSettings::has_effect(name) => {
-                check_scope(settings, name, key, scope)
-            }
-            _ => Ok(()),
+
+        let checked = if key == "sasl.jaas.config" {
+            check_jaas(value, scope, listeners)
+        } else if let Some(scope) = scope
+            && BrokerSettings::has_effect(name)
+        {
+            check_scope(settings, name, key, scope)
+        } else {
+            Ok(())
         };
         checked.map_err(|reason| settings.reject(name, reason))?;
     }
-    let mut with_sasl = listeners.iter().filter(|listener| listener.sasl.is_some());
-    with_sasl.try_for_each(|listener| check_sasl_listener(settings, listener))
+
+    for listener in listeners {
+        if listener.sasl.is_some() {
+            check_sasl_listener(settings, listener)?;
+        }
+    }
+    Ok(())
 }
 
 /// The `LISTENER` or `LISTENER.MECHANISM` part of a key.
@@ -60,6 +71,9 @@ impl<'a> Scope<'a> {
                 .iter()
                 .find(|listener| listener.name == name.to_uppercase())
         };
+
+        // A listener's name may contain a dot, so try the whole text before splitting off a
+        // mechanism.
         let (listener, mechanism) = match (find(text), text.split_once('.')) {
             (None, Some((name, mechanism))) => (find(name), Some(mechanism)),
             (listener, _) => (listener, None),
@@ -77,6 +91,7 @@ impl<'a> Scope<'a> {
         if self.text != self.text.to_lowercase() {
             return Some("it has no effect: write the listener and the mechanism in lower case");
         }
+
         let mechanism = self.mechanism?;
         let is_known =
             mechanism == "gssapi" || Mechanism::from_name(&mechanism.to_uppercase()).is_some();
@@ -85,12 +100,15 @@ impl<'a> Scope<'a> {
             _ if key.starts_with("sasl.oauthbearer.") => mechanism == "oauthbearer",
             _ => is_known && !key.starts_with("ssl."),
         };
-        (!applies).then_some(
-            "it has no effect with this mechanism in its name: correct or remove the mechanism",
-        )
+        if applies {
+            return None;
+        }
+        Some("it has no effect with this mechanism in its name: correct or remove the mechanism")
     }
 }
 
+/// Checks the per-listener setting `name`, which sets `key` for `scope`. The error is the reason
+/// for rejecting it.
 fn check_scope(settings: &Settings, name: &str, key: &str, scope: Scope<'_>) -> Result<(), String> {
     let is_served = scope.listener.is_some_and(|listener| {
         if key.starts_with("ssl.") {
@@ -106,6 +124,7 @@ fn check_scope(settings: &Settings, name: &str, key: &str, scope: Scope<'_>) -> 
         );
         return Ok(());
     }
+
     if let Some(reason) = scope.mismatch(key) {
         // The `ssl.key*` settings configure the broker's own certificate and do not restrict client access.
         if !key.starts_with("ssl.key") {
@@ -113,6 +132,9 @@ fn check_scope(settings: &Settings, name: &str, key: &str, scope: Scope<'_>) -> 
         }
         settings.warn(name, reason);
     }
+
+    // All listeners share one size limit. Ignoring a lower limit would loosen a restriction,
+    // whereas ignoring a higher one is safe.
     if key == RECEIVE_SIZE {
         let size = |name| settings.value(name)?.0.trim().parse::<usize>().ok();
         let shared = size(key).unwrap_or_else(|| BrokerSettings::default().sasl_message_bytes_max);
@@ -126,15 +148,18 @@ fn check_scope(settings: &Settings, name: &str, key: &str, scope: Scope<'_>) -> 
     Ok(())
 }
 
+/// Rejects a SASL listener without mechanisms, and warns if it ignores the broker-wide
+/// `ssl.client.auth`.
 fn check_sasl_listener(
     settings: &Settings,
     listener: &ListenerConfig,
 ) -> Result<(), SettingsError> {
     let prefix = format!("{PREFIX}{}.", listener.name.to_lowercase());
     let per_listener = format!("{prefix}{MECHANISMS}");
-    let name = settings
-        .value(&per_listener)
-        .map_or(MECHANISMS, |_| &per_listener);
+    let name = match settings.value(&per_listener) {
+        Some(_) => per_listener.as_str(),
+        None => MECHANISMS,
+    };
     if settings
         .value(name)
         .is_some_and(|(list, _)| items(list).next().is_none())
@@ -145,6 +170,7 @@ fn check_sasl_listener(
         );
         return Err(settings.reject(name, reason));
     }
+
     let per_listener = format!("{prefix}{CLIENT_AUTH}");
     let is_requested = settings
         .value(CLIENT_AUTH)
@@ -171,6 +197,7 @@ fn check_jaas(
     if value.trim().is_empty() {
         return Ok(());
     }
+
     let module = jaas::parse(value)?;
     let lists_users = module.options.keys().any(|name| name.starts_with("user_"));
     let serves_plain = |listener: &ListenerConfig| {
@@ -188,6 +215,7 @@ fn check_jaas(
                     configuration: `tailwater users add NAME` creates a credential for both SCRAM and PLAIN"
             .to_owned());
     }
+
     let is_gssapi = scope.is_some_and(|scope| scope.mechanism == Some("gssapi"));
     match module.class.as_str() {
         "org.apache.kafka.common.security.plain.PlainLoginModule"

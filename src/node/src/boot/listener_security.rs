@@ -1,6 +1,8 @@
 //! Builds each listener's configuration: bind address, advertised address, TLS and SASL.
 //!
-//! A per-listener setting, `listener.name.NAME.KEY`, overrides the broker-wide one.
+//! [`listener_configs`] parses `listen` and matches the advertised addresses to the listeners by
+//! name. It reads the TLS and SASL keys through [`ListenerSettings`], in which a per-listener
+//! setting, `listener.name.NAME.KEY`, overrides the broker-wide one.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,6 +26,10 @@ const MECHANISMS: &str = "sasl.enabled.mechanisms";
 const KEYS_URL: &str = "sasl.oauthbearer.jwks.endpoint.url";
 const CALLBACK: &str = "sasl.server.callback.handler.class";
 
+const JWKS_REFRESH_MS_DEFAULT: u64 = 3_600_000;
+const JWKS_REFRESH_MS_MIN: u64 = 1_000;
+const CLOCK_SKEW_SECONDS_DEFAULT: u64 = 30;
+
 /// Returns the configuration of every listener, for a broker with `shards` shards.
 ///
 /// # Errors
@@ -38,45 +44,72 @@ pub(super) fn listener_configs(
         uses_tls: settings.value("tls-cert").is_some(),
         uses_sasl: false,
     };
-    let all: Vec<(Listener, SocketAddr)> = required(settings, "listen", |text| {
-        let all = known.for_clients(text, Some(bare))?.into_iter();
-        let resolved =
-            all.map(|listener| Ok((listener.clone(), parse_listen_address(&listener.address)?)));
-        resolved.collect()
+    let bound: Vec<(Listener, SocketAddr)> = required(settings, "listen", |text| {
+        let mut bound = Vec::new();
+        for listener in known.for_clients(text, Some(bare))? {
+            let address = parse_listen_address(&listener.address)?;
+            bound.push((listener, address));
+        }
+        Ok(bound)
     })?;
-    let names: Vec<&Listener> = all.iter().map(|(listener, _)| listener).collect();
+
+    // `advertise` and `direct` have one entry for each listener, in the same order.
+    let names: Vec<&Listener> = bound.iter().map(|(listener, _)| listener).collect();
     let advertise = advertised_addresses(settings, "advertise", &names)?;
-    let ports: Vec<u16> = all.iter().map(|(_, addr)| addr.port()).collect();
+    let ports: Vec<u16> = bound.iter().map(|(_, addr)| addr.port()).collect();
     let direct = shard_direct(settings, &names, &ports, shards)?;
-    let each = all.into_iter().zip(advertise).zip(direct);
-    each.map(|(((listener, listen), advertise), shard_direct)| {
-        let listener_settings = ListenerSettings::new(settings, &listener.name);
-        let Protocol {
-            uses_tls,
-            uses_sasl,
-        } = listener.protocol;
-        Ok(ListenerConfig {
-            listen,
-            advertise,
-            shard_direct,
-            has_own_keystore: listener_settings.has_own("ssl.keystore.location")
-                || listener_settings.has_own("ssl.keystore.certificate.chain"),
-            tls: uses_tls
-                .then(|| tls(&listener_settings, uses_sasl))
-                .transpose()?,
-            sasl: uses_sasl
-                .then(|| sasl(&listener_settings, uses_tls))
-                .transpose()?,
-            // As in Kafka, an empty list of rules rejects every certificate.
-            principal_mapping: listener_settings
-                .key("ssl.principal.mapping.rules")
-                .and_then(|key| settings.value(&key))
-                .map_or("DEFAULT", |(rules, _)| rules)
-                .to_owned(),
-            name: listener.name,
-        })
+
+    let mut configs = Vec::new();
+    for (index, (listener, listen)) in bound.iter().enumerate() {
+        configs.push(ListenerConfig {
+            advertise: advertise[index].clone(),
+            shard_direct: direct[index].clone(),
+            ..listener_config(settings, listener, *listen)?
+        });
+    }
+    Ok(configs)
+}
+
+/// Returns a listener's configuration with its TLS and SASL settings, but no advertised addresses.
+fn listener_config(
+    settings: &Settings,
+    listener: &Listener,
+    listen: SocketAddr,
+) -> Result<ListenerConfig, SettingsError> {
+    let listener_settings = ListenerSettings::new(settings, &listener.name);
+    let Protocol {
+        uses_tls,
+        uses_sasl,
+    } = listener.protocol;
+
+    let tls = if uses_tls {
+        Some(tls(&listener_settings, uses_sasl)?)
+    } else {
+        None
+    };
+    let sasl = if uses_sasl {
+        Some(sasl(&listener_settings, uses_tls)?)
+    } else {
+        None
+    };
+
+    // Keep an empty list of rules, which rejects every certificate, as in Kafka.
+    let principal_mapping = listener_settings
+        .key("ssl.principal.mapping.rules")
+        .and_then(|key| settings.value(&key))
+        .map_or("DEFAULT", |(rules, _)| rules);
+
+    Ok(ListenerConfig {
+        name: listener.name.clone(),
+        listen,
+        advertise: None,
+        shard_direct: None,
+        has_own_keystore: listener_settings.has_own("ssl.keystore.location")
+            || listener_settings.has_own("ssl.keystore.certificate.chain"),
+        tls,
+        sasl,
+        principal_mapping: principal_mapping.to_owned(),
     })
-    .collect()
 }
 
 /// Parses the advertised addresses in `key`. Returns one optional entry per listener, in listener order.
@@ -98,12 +131,13 @@ fn advertised_addresses(
                 }
             };
             let (host, port) = advertised(address)?;
+
             let is_named =
                 |listener: &&Listener| name.is_empty() || listener.name.eq_ignore_ascii_case(name);
-            let index = names.iter().position(is_named);
-            let slot = index.and_then(|index| all.get_mut(index));
-            *slot.ok_or_else(|| format!("no listener is named {name}"))? =
-                Some(Advertised { host, port });
+            let Some(index) = names.iter().position(is_named) else {
+                return Err(format!("no listener is named {name}"));
+            };
+            all[index] = Some(Advertised { host, port });
         }
         Ok(all)
     })?;
@@ -125,32 +159,34 @@ fn shard_direct(
         settings.parse("advertise-shards", without)?;
         return Ok(vec![None; names.len()]);
     }
-    let base = settings.parse("shard-port-base", |text| number(text, 0, u16::MAX))?;
-    let highest = ports.iter().copied().max().unwrap_or(0);
-    let next = match highest {
-        // If the listener uses an ephemeral port, so do the shards.
+
+    // By default the shards' ports follow the highest port of any listener. If the listeners use
+    // ephemeral ports, so do the shards.
+    let configured_base = settings.parse("shard-port-base", |text| number(text, 0, u16::MAX))?;
+    let default_base = match ports.iter().copied().max().unwrap_or(0) {
         0 => Some(0),
-        port => port.checked_add(1),
+        highest => highest.checked_add(1),
     };
-    let of = |index: usize| match base.or(next) {
-        Some(0) => Some(0),
-        first => first?.checked_add(u16::try_from(index * shards).ok()?),
+    let port_base_of = |listener_index: usize| match configured_base.or(default_base)? {
+        0 => Some(0),
+        base => base.checked_add(u16::try_from(listener_index * shards).ok()?),
     };
-    let advertise = advertised_addresses(settings, "advertise-shards", names)?.into_iter();
-    let each = advertise.enumerate().map(|(index, advertise)| {
-        let port_base = of(index)?;
-        Some(Some(ShardDirect {
+
+    let addresses = advertised_addresses(settings, "advertise-shards", names)?;
+    let mut configs = Vec::new();
+    for (index, advertise) in addresses.into_iter().enumerate() {
+        let Some(port_base) = port_base_of(index) else {
+            // Fail through `Settings::parse`, so that the error says where the value was set.
+            return required(settings, "listen", |_| {
+                Err("the shard ports would exceed 65535: set shard-port-base".to_owned())
+            });
+        };
+        configs.push(Some(ShardDirect {
             port_base,
             advertise,
-        }))
-    });
-    match each.collect::<Option<Vec<_>>>() {
-        Some(all) => Ok(all),
-        // Fail through `Settings::parse`, so that the error says where the value was set.
-        None => required(settings, "listen", |_| {
-            Err("the shard ports would exceed 65535: set shard-port-base".to_owned())
-        }),
+        }));
     }
+    Ok(configs)
 }
 
 /// A view of the settings with one listener's overrides applied.
@@ -186,6 +222,7 @@ impl<'a> ListenerSettings<'a> {
             .is_some()
     }
 
+    /// Returns the trimmed value of `key`, or `None` if it is unset or empty.
     fn text(&self, key: &str) -> Option<&'a str> {
         let (text, _) = self.settings.value(&self.key(key)?)?;
         Some(text.trim()).filter(|text| !text.is_empty())
@@ -206,6 +243,7 @@ impl<'a> ListenerSettings<'a> {
         }
     }
 
+    /// Returns the number that `key` has for a SASL mechanism, or `default` if it is unset.
     fn number(&self, mechanism: &str, key: &str, default: u64) -> Result<u64, SettingsError> {
         match self.of_mechanism(mechanism, key) {
             None => Ok(default),
@@ -226,17 +264,19 @@ impl<'a> ListenerSettings<'a> {
             .text(&location)
             .map(|path| Keystore::File(PathBuf::from(path), password));
         let text = self.text(inline).map(|text| Keystore::Text(secret(text)));
+
         if file.is_none() || text.is_none() {
             return Ok(file.or(text));
         }
-        match (self.has_own(inline), self.has_own(&location)) {
-            (true, false) => Ok(text),
-            (false, true) => Ok(file),
-            _ => Err(self.reject(inline, format!("{location} is set too: remove one of them"))),
+        if self.has_own(inline) == self.has_own(&location) {
+            return Err(self.reject(inline, format!("{location} is set too: remove one of them")));
         }
+        Ok(if self.has_own(inline) { text } else { file })
     }
 }
 
+/// Builds a listener's TLS configuration, from either Kafka's `ssl.*` keys or Tailwater's `tls-*`
+/// flags.
 fn tls(
     listener_settings: &ListenerSettings<'_>,
     uses_sasl: bool,
@@ -247,6 +287,9 @@ fn tls(
             .value(name)
             .map(|(file, _)| Keystore::file(file))
     };
+
+    // Choose the broker's certificate and key. Without `tls-key`, the key is in the certificate's
+    // file.
     let chain = listener_settings.keystore("ssl.keystore.certificate.chain", "ssl.keystore")?;
     let key = listener_settings.keystore("ssl.keystore.key", "ssl.keystore")?;
     let (chain, key) = match (chain, key, flag("tls-cert")) {
@@ -262,11 +305,15 @@ fn tls(
             return Err(listener_settings.reject("tls-cert", reason.to_owned()));
         }
     };
+
+    // Choose how clients are verified. `tls-client-ca` overrides a broker-wide truststore, but not
+    // the listener's own.
     let truststore = listener_settings.keystore("ssl.truststore.certificates", "ssl.truststore")?;
     let client_ca = flag("tls-client-ca");
     let client_auth = client_auth(listener_settings, uses_sasl, client_ca.is_some())?;
     let has_own_truststore = listener_settings.has_own("ssl.truststore.certificates")
         || listener_settings.has_own("ssl.truststore.location");
+
     let list = |key| {
         listener_settings
             .text(key)
@@ -298,10 +345,14 @@ fn client_auth(
 ) -> Result<ClientAuth, SettingsError> {
     const KEY: &str = "ssl.client.auth";
     const ALGORITHM: &str = "ssl.trustmanager.algorithm";
+
     // As in Kafka, a SASL_SSL listener ignores the broker-wide `ssl.client.auth` and uses only its per-listener value.
-    let value = listener_settings
-        .text(KEY)
-        .filter(|_| !uses_sasl || listener_settings.has_own(KEY));
+    let applies = !uses_sasl || listener_settings.has_own(KEY);
+    let value = if applies {
+        listener_settings.text(KEY)
+    } else {
+        None
+    };
     let client_auth = match value.map(str::to_lowercase).as_deref() {
         Some("required") => ClientAuth::Required,
         Some("requested") => ClientAuth::Requested,
@@ -313,6 +364,7 @@ fn client_auth(
             );
         }
     };
+
     match listener_settings
         .text(ALGORITHM)
         .map(str::to_lowercase)
@@ -354,6 +406,7 @@ fn oauth_jaas_options(
     Ok(module.map(|module| module.options).unwrap_or_default())
 }
 
+/// Builds a listener's SASL configuration: its mechanisms, and the session limit of each.
 fn sasl(listener_settings: &ListenerSettings<'_>, uses_tls: bool) -> Result<Sasl, SettingsError> {
     let default = if uses_tls { SCRAM_AND_PLAIN } else { SCRAM };
     let mut mechanisms = Vec::new();
@@ -365,11 +418,13 @@ fn sasl(listener_settings: &ListenerSettings<'_>, uses_tls: bool) -> Result<Sasl
             return Err(listener_settings.reject(MECHANISMS, reason));
         };
         mechanisms.push(mechanism);
+
         let session_ms = listener_settings.number(name, "connections.max.reauth.ms", 0)?;
         if session_ms > 0 {
             session_max.insert(mechanism, Duration::from_millis(session_ms));
         }
     }
+
     let oauth = if mechanisms.contains(&Mechanism::OAuthBearer) {
         oauth(listener_settings)?
     } else {
@@ -382,6 +437,8 @@ fn sasl(listener_settings: &ListenerSettings<'_>, uses_tls: bool) -> Result<Sasl
     })
 }
 
+/// Builds a listener's OAUTHBEARER configuration: where the signing keys come from, and which
+/// claims a token needs.
 fn oauth(listener_settings: &ListenerSettings<'_>) -> Result<OAuth, SettingsError> {
     let handler = listener_settings
         .of_mechanism("OAUTHBEARER", CALLBACK)
@@ -396,16 +453,21 @@ fn oauth(listener_settings: &ListenerSettings<'_>) -> Result<OAuth, SettingsErro
                    JWKS";
         return Err(listener_settings.reject(KEYS_URL, reason.to_owned()));
     }
+
+    // Read the claims that a token must have.
     let text = |key: &str| {
         listener_settings.of_mechanism("OAUTHBEARER", &format!("sasl.oauthbearer.{key}"))
     };
     let refresh_ms = listener_settings.number(
         "OAUTHBEARER",
         "sasl.oauthbearer.jwks.endpoint.refresh.ms",
-        3_600_000,
+        JWKS_REFRESH_MS_DEFAULT,
     )?;
-    let skew_s =
-        listener_settings.number("OAUTHBEARER", "sasl.oauthbearer.clock.skew.seconds", 30)?;
+    let skew_s = listener_settings.number(
+        "OAUTHBEARER",
+        "sasl.oauthbearer.clock.skew.seconds",
+        CLOCK_SKEW_SECONDS_DEFAULT,
+    )?;
     let mut expected = Expected {
         issuer: text("expected.issuer").map(str::to_owned),
         audience: items(text("expected.audience").unwrap_or_default())
@@ -418,6 +480,7 @@ fn oauth(listener_settings: &ListenerSettings<'_>) -> Result<OAuth, SettingsErro
         required_scopes: Vec::new(),
         allow_unsigned,
     };
+
     if allow_unsigned {
         super::unsecured_validator::configure(
             &mut expected,
@@ -430,6 +493,7 @@ fn oauth(listener_settings: &ListenerSettings<'_>) -> Result<OAuth, SettingsErro
             .settings
             .warn("sasl.oauthbearer.expected.audience", reason);
     }
+
     if keys_url
         .as_ref()
         .is_some_and(|url| url.starts_with("http://"))
@@ -438,10 +502,11 @@ fn oauth(listener_settings: &ListenerSettings<'_>) -> Result<OAuth, SettingsErro
             "uses http://, so an attacker on the network can substitute keys; use https://";
         listener_settings.settings.warn(KEYS_URL, reason);
     }
+
     Ok(OAuth {
         expected,
-        keys_url: keys_url.filter(|_| !allow_unsigned),
+        keys_url: if allow_unsigned { None } else { keys_url },
         keys_trust: jwks_truststore(listener_settings)?,
-        keys_refresh: Duration::from_millis(refresh_ms.max(1_000)),
+        keys_refresh: Duration::from_millis(refresh_ms.max(JWKS_REFRESH_MS_MIN)),
     })
 }

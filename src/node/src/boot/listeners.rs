@@ -50,7 +50,9 @@ impl Listeners {
         let upper = |text: &str| text.trim().to_uppercase();
         let pairs = items(map.unwrap_or(PROTOCOLS)).filter_map(|pair| pair.split_once(':'));
         Self {
-            protocols: pairs.map(|(name, of)| (upper(name), upper(of))).collect(),
+            protocols: pairs
+                .map(|(name, protocol)| (upper(name), upper(protocol)))
+                .collect(),
             controllers: items(controllers.unwrap_or_default()).map(upper).collect(),
         }
     }
@@ -67,7 +69,7 @@ impl Listeners {
     ) -> Result<Vec<Listener>, String> {
         let mut listeners: Vec<Listener> = Vec::new();
         for item in items(list) {
-            let Some(listener) = self.one(item, bare)? else {
+            let Some(listener) = self.parse_entry(item, bare)? else {
                 continue;
             };
             if listeners.iter().any(|other| other.name == listener.name) {
@@ -78,6 +80,7 @@ impl Listeners {
             }
             listeners.push(listener);
         }
+
         if listeners.is_empty() {
             Err("at least one client listener is required".to_owned())
         } else {
@@ -103,7 +106,8 @@ impl Listeners {
             .find(|protocol| *protocol != "PLAINTEXT")
     }
 
-    fn one(&self, item: &str, bare: Option<Protocol>) -> Result<Option<Listener>, String> {
+    /// Parses one entry of a listener list. Returns `None` for a controller listener.
+    fn parse_entry(&self, item: &str, bare: Option<Protocol>) -> Result<Option<Listener>, String> {
         let (name, address) = match (item.split_once("://"), bare) {
             (Some((name, address)), _) => (name.to_uppercase(), address),
             (None, Some(bare)) => (bare.name().to_owned(), item),
@@ -112,6 +116,7 @@ impl Listeners {
         if self.controllers.contains(&name) {
             return Ok(None);
         }
+
         let protocol = match (self.protocols.get(&name), bare) {
             (Some(protocol), _) => Protocol::from_name(protocol).ok_or_else(|| {
                 format!(
@@ -125,6 +130,7 @@ impl Listeners {
                 ));
             }
         };
+
         Ok(Some(Listener {
             name,
             protocol,

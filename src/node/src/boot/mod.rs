@@ -1,5 +1,9 @@
-//! Converts settings to the server's typed configuration. Applies host-dependent defaults and performs all validation
-//! that does not need the data directory.
+//! Converts settings to the server's typed configuration.
+//!
+//! [`settings`] loads the keys as text and translates Kafka's keys to Tailwater's.
+//! [`server_config`] then parses each value, applies the defaults that depend on the host, and does
+//! all validation that does not need the data directory. Every error names the key, its value and
+//! where it was set.
 
 mod clamp;
 mod cluster;
@@ -95,15 +99,17 @@ pub(crate) fn normalize(mut settings: Settings) -> Result<Settings, SettingsErro
 /// Returns the sorted names of the Kafka keys that are set but have no effect in Tailwater.
 pub(crate) fn without_effect(config: &ServerConfig) -> Vec<String> {
     let settings = BrokerSettings::from_pairs(&config.broker).unwrap_or_default();
-    let needs_cluster =
-        |name: &str| cluster::TIMING_KEYS.contains(&name) || name.starts_with("balancer.");
-    let keys = config.broker.keys().map(String::as_str);
-    let unused = keys.filter(|name| config.cluster.is_none() && needs_cluster(name));
-    let mut names: Vec<String> = settings
-        .without_effect()
-        .map(str::to_owned)
-        .chain(unused.map(str::to_owned))
-        .collect();
+    let mut names: Vec<String> = settings.without_effect().map(str::to_owned).collect();
+
+    // A standalone broker also ignores the keys of the quorum and the balancer.
+    if config.cluster.is_none() {
+        for name in config.broker.keys() {
+            if cluster::TIMING_KEYS.contains(&name.as_str()) || name.starts_with("balancer.") {
+                names.push(name.clone());
+            }
+        }
+    }
+
     names.sort();
     names
 }
@@ -130,6 +136,8 @@ const LATENCY_TARGET_MIN: Duration = Duration::from_micros(10);
 const LATENCY_TARGET_MAX: Duration = Duration::from_secs(60);
 
 const DISK_IOPS_MAX: u64 = 100_000_000;
+const NAPI_BUSY_POLL_US_MAX: u32 = 10_000;
+const SPIN_US_MAX: u64 = 1_000_000;
 
 /// The highest value of the `metrics-max-*` settings.
 const SERIES_LIMIT_MAX: usize = 100_000;
@@ -144,6 +152,8 @@ pub(crate) const CONNECTIONS_MAX: &str = "max.connections";
 pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, SettingsError> {
     let poll = poll(settings)?;
     let cpus = cpus(settings, poll)?;
+
+    // Collect Kafka's broker keys, which the server receives as text.
     let mut broker: BTreeMap<String, String> = settings
         .broker_pairs()
         .map(|(name, value, _)| (name.to_owned(), value.to_owned()))
@@ -151,11 +161,14 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
     if let Some((rack, _)) = settings.value("rack") {
         broker.insert("broker.rack".to_owned(), rack.to_owned());
     }
+
+    // The connection limit depends on the file descriptors that the WAL and the cluster need.
     let wal_bytes = required(settings, "wal-size", |text| at_least(text, WAL_BYTES_MIN))?;
     let mut limits = limits(settings, &broker)?;
     let cluster = cluster_config(settings)?;
     limits.connections_max =
         connections_max(settings, &limits, cpus.len(), wal_bytes, cluster.is_some())?;
+
     let listeners = listener_security::listener_configs(settings, cpus.len())?;
     listener_keys::check(settings, &listeners)?;
     if let Some(cluster) = &cluster {
@@ -163,6 +176,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
     } else {
         check_standalone(settings)?;
     }
+
     let shards = cpus.len();
     let encryption = crate::encryption::master_keys(settings)?;
     Ok(ServerConfig {
@@ -241,6 +255,7 @@ fn security(settings: &Settings) -> Result<SecurityConfig, SettingsError> {
     let token_secret = token_secret
         .map(|(secret, _)| secret.trim())
         .filter(|secret| !secret.is_empty());
+
     Ok(SecurityConfig {
         cluster_secret: settings.parse("cluster-secret-file", first_line)?,
         cluster_secondary_secret: settings.parse("cluster-secondary-secret-file", first_line)?,
@@ -254,18 +269,22 @@ fn security(settings: &Settings) -> Result<SecurityConfig, SettingsError> {
             let acls = services::acls(&user.name, &services::with_own_user(settings), settings);
             Ok((user, acls))
         })?,
-        audit_log: settings.parse("audit-log", |text| match text {
-            "" | "topic:" => Err("expected a file, or topic:NAME".to_owned()),
-            topic if topic.starts_with("topic:") => Ok(topic.to_owned()),
-            file => {
-                let data_dir = settings.value("data-dir").map(|(dir, _)| dir);
-                let checked =
-                    check_appendable(file.as_ref(), data_dir.unwrap_or_default().as_ref());
-                checked.map_err(|error| format!("cannot write to this file: {error}"))?;
-                Ok(file.to_owned())
-            }
-        })?,
+        audit_log: settings.parse("audit-log", |text| audit_log(text, settings))?,
     })
+}
+
+/// Parses `audit-log`, which is `topic:NAME` or a file that the broker can append to.
+fn audit_log(text: &str, settings: &Settings) -> Result<String, String> {
+    if text.is_empty() || text == "topic:" {
+        return Err("expected a file, or topic:NAME".to_owned());
+    }
+
+    if !text.starts_with("topic:") {
+        let data_dir = settings.value("data-dir").map(|(dir, _)| dir);
+        check_appendable(text.as_ref(), data_dir.unwrap_or_default().as_ref())
+            .map_err(|error| format!("cannot write to this file: {error}"))?;
+    }
+    Ok(text.to_owned())
 }
 
 /// Checks that the broker will be able to append to `file`, without leaving a new file behind.
@@ -298,7 +317,7 @@ pub(crate) fn admin_auth(settings: &Settings, config: &ServerConfig) -> Result<A
     let trust = settings
         .value("admin-client-ca")
         .map(|(file, _)| Keystore::file(file));
-    let mut guard = AdminAuth {
+    let mut auth = AdminAuth {
         token: settings
             .parse("admin-token", first_line)
             .map_err(to_message)?,
@@ -306,12 +325,15 @@ pub(crate) fn admin_auth(settings: &Settings, config: &ServerConfig) -> Result<A
         tls: None,
         is_mutual: trust.is_some(),
     };
+
     if !uses_tls {
         return match trust {
             Some(_) => Err("admin-client-ca requires admin-tls".to_owned()),
-            None => Ok(guard),
+            None => Ok(auth),
         };
     }
+
+    // The admin API uses the certificate of the first TLS listener, but its own client CA.
     let mut listeners = config
         .listeners
         .iter()
@@ -328,8 +350,8 @@ pub(crate) fn admin_auth(settings: &Settings, config: &ServerConfig) -> Result<A
         trust,
         ..tls.clone()
     };
-    guard.tls = Some(tls.load()?);
-    Ok(guard)
+    auth.tls = Some(tls.load()?);
+    Ok(auth)
 }
 
 /// Returns the admin API's address, if it is enabled.
@@ -351,10 +373,11 @@ fn required<T>(
         .map(|value| value.expect("the key has a default"))
 }
 
-fn at_least(text: &str, least: u64) -> Result<u64, String> {
+/// Parses a size of at least `bytes_min`, which is a whole number of MiB.
+fn at_least(text: &str, bytes_min: u64) -> Result<u64, String> {
     let bytes = size(text)?;
-    if bytes < least {
-        Err(format!("expected at least {} MiB", least >> 20))
+    if bytes < bytes_min {
+        Err(format!("expected at least {} MiB", bytes_min >> 20))
     } else {
         Ok(bytes)
     }
@@ -398,16 +421,20 @@ fn staging_dir(text: &str) -> Result<Option<PathBuf>, String> {
 
 fn napi_busy_poll_us(settings: &Settings, poll: PollMode) -> Result<Option<u32>, SettingsError> {
     required(settings, "napi-busy-poll-us", |text| {
-        match number(text, 0, 10_000u32)? {
-  0 => Ok(None),
-  _ if poll == PollMode::Spin => Err("the kernel polls only before a shard sleeps, so use `--poll park` or `--poll adaptive`".to_owned()),
-  us => Ok(Some(us)),
- }
+        let busy_poll_us = number(text, 0, NAPI_BUSY_POLL_US_MAX)?;
+        if busy_poll_us == 0 {
+            return Ok(None);
+        }
+        if poll == PollMode::Spin {
+            let reason = "the kernel polls only before a shard sleeps, so use `--poll park` or `--poll adaptive`";
+            return Err(reason.to_owned());
+        }
+        Ok(Some(busy_poll_us))
     })
 }
 
 fn poll(settings: &Settings) -> Result<PollMode, SettingsError> {
-    let spin = required(settings, "spin-us", |text| number(text, 1, 1_000_000u64))?;
+    let spin = required(settings, "spin-us", |text| number(text, 1, SPIN_US_MAX))?;
     let spin = Duration::from_micros(spin);
     required(settings, "poll", |text| {
         words(
@@ -443,13 +470,17 @@ fn cpus(settings: &Settings, poll: PollMode) -> Result<Vec<usize>, SettingsError
             None => Ok(cpus),
         }
     })?;
+
     let cores = named.as_ref().unwrap_or(&usable);
+
+    // Without `shards`, run one shard on each named CPU, or the host's default number of shards.
     let Some(shards) = shards else {
         return Ok(match named {
             Some(cpus) => cpus,
             None => round_robin(&usable, machine::shards_default(poll == PollMode::Spin)),
         });
     };
+
     if poll == PollMode::Spin && usize::from(shards) > cores.len() {
         // Fail through `Settings::parse`, so that the error says where the value was set.
         settings.parse("shards", |_| Err::<u16, _>(too_few_to_spin(cores)))?;
@@ -482,11 +513,15 @@ fn connections_max(
     is_cluster_node: bool,
 ) -> Result<usize, SettingsError> {
     let requested = limits.connections_max;
-    let (mut capacity, files) = machine::connections_max(shards, wal_bytes, settings.is_embedded);
+
+    // Connections get the file descriptors that the logs, the cluster and the bucket leave over.
+    let files = machine::open_file_limit(settings.is_embedded);
+    let mut capacity = machine::connections_within(files, shards, wal_bytes);
     if is_cluster_node {
         capacity = capacity.saturating_sub(tailwater_server::cluster_file_descriptors(shards));
     }
     capacity = capacity.saturating_sub(remote::file_descriptors(settings));
+
     if capacity == 0 {
         let reason = format!(
             "the open file limit of {files} is too low to allow any connections in addition to the log files: raise it with ulimit -n"
@@ -496,6 +531,8 @@ fn connections_max(
             .map_or(&Source::Default, |(_, source)| source);
         return Err(settings.bad(CONNECTIONS_MAX, &requested.to_string(), source, reason));
     }
+
+    // Warn only if the user has set the limit, and not if the default is clamped.
     if requested > capacity && settings.value(CONNECTIONS_MAX).is_some() {
         let reason = format!(
             "clamped to {capacity} by the open file limit of {files}; raise it with ulimit -n"
@@ -508,8 +545,8 @@ fn connections_max(
 /// Rejects Kafka's broker keys whose value needs a cluster.
 fn check_standalone(settings: &Settings) -> Result<(), SettingsError> {
     for (name, value, source) in settings.broker_pairs() {
-        let one = BTreeMap::from([(name.to_owned(), value.to_owned())]);
-        BrokerSettings::from_pairs(&one)
+        let pair = BTreeMap::from([(name.to_owned(), value.to_owned())]);
+        BrokerSettings::from_pairs(&pair)
             .and_then(|parsed| parsed.check_standalone())
             .map_err(|error| settings.bad(name, value, source, reason_only(&error.to_string())))?;
     }
@@ -523,10 +560,11 @@ fn limits(
 ) -> Result<ConnectionLimits, SettingsError> {
     // Validate each key separately, so that the error can name the key and where it was set.
     for (name, value, source) in settings.broker_pairs() {
-        let one = BTreeMap::from([(name.to_owned(), value.to_owned())]);
-        BrokerSettings::from_pairs(&one)
+        let pair = BTreeMap::from([(name.to_owned(), value.to_owned())]);
+        BrokerSettings::from_pairs(&pair)
             .map_err(|error| settings.bad(name, value, source, reason_only(&error.to_string())))?;
     }
+
     let checked = BrokerSettings::from_pairs(broker).expect("every key was validated above");
     Ok(ConnectionLimits {
         connections_max: checked.connections_max,

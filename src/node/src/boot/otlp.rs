@@ -29,7 +29,9 @@ pub(crate) fn otlp_config(
     let Some((url, _)) = settings.value("otlp-endpoint") else {
         return Ok(None);
     };
-    // The client is built three times, each with one more setting, so that an error names the key at fault.
+
+    // Build the client three times, each time with one more setting, so that an error names the key
+    // at fault.
     let client = |key: &str, headers: &[Secret], trust: Option<&Keystore>| {
         JsonClient::new(url, headers, trust, EXPORT_TIMEOUT)
             .map_err(|reason| settings.reject(key, reason))
@@ -42,6 +44,7 @@ pub(crate) fn otlp_config(
         let reason = "expected the collector's base URL, without /v1/metrics or /v1/traces";
         return Err(settings.reject("otlp-endpoint", reason.to_owned()));
     }
+
     let headers = settings
         .parse("otlp-headers", header_lines)?
         .unwrap_or_default();
@@ -49,6 +52,8 @@ pub(crate) fn otlp_config(
     let trust = settings
         .value("otlp-ca")
         .map(|(file, _)| Keystore::file(file));
+
+    // Over plain HTTP a CA is a mistake, and the headers may expose credentials.
     if !url.to_ascii_lowercase().starts_with("https:") {
         if trust.is_some() {
             return Err(settings.reject("otlp-ca", "requires an https:// otlp-endpoint".to_owned()));
@@ -60,6 +65,7 @@ pub(crate) fn otlp_config(
             );
         }
     }
+
     let hour = Duration::from_hours(1);
     let samples = required(settings, "otlp-sample-rate", |text| {
         number(text, 0, SAMPLES_PER_SECOND_MAX)
@@ -73,6 +79,7 @@ pub(crate) fn otlp_config(
             threshold: required(settings, "otlp-slow-threshold", |text| {
                 duration(text, Duration::from_micros(1), hour)
             })?,
+            // A sample rate of 0 gives no interval, which turns sampling off.
             sample_interval: Duration::from_secs(1).checked_div(samples),
         },
         resource: vec![

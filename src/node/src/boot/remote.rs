@@ -18,41 +18,13 @@ const INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Opens the bucket, if one is configured, without sending it a request. The server adds the master keys, and limits
 /// its memory to a share of `--memory`.
 pub(super) fn remote_config(settings: &Settings) -> Result<Option<RemoteConfig>, SettingsError> {
-    let open = |url: &str| {
-        Ok(RemoteConfig::new(
-            remote_storage::open(url)?,
-            url.to_owned(),
-        ))
-    };
-    let config = settings.parse(URL_KEY, open)?;
-    let read_only = settings.parse(READ_ONLY_KEY, |url| match config {
-        Some(_) => Err(format!("conflicts with {URL_KEY}")),
-        None => Ok(RemoteConfig {
-            is_read_only: true,
-            ..open(url)?
-        }),
-    })?;
-    let source_cluster_id = settings.parse("read-only-cluster-id", |text| match read_only {
-        Some(_) => crate::remote_storage::parse_cluster_id(text),
-        None => Err(format!("needs {READ_ONLY_KEY}")),
-    })?;
-    let config = config.or(read_only.map(|config| RemoteConfig {
-        source_cluster_id,
-        ..config
-    }));
-    if let Some((text, _)) = settings.value(REMOTE_STORAGE_SYSTEM_CONFIG) {
-        let checked = match (text.trim().eq_ignore_ascii_case("true"), &config) {
-            (true, None) => Err(format!(
-                "without a bucket, this broker supports only false: set {URL_KEY}"
-            )),
-            (false, Some(_)) => Err(format!("conflicts with {URL_KEY}")),
-            _ => Ok(()),
-        };
-        checked.map_err(|reason| settings.reject(REMOTE_STORAGE_SYSTEM_CONFIG, reason))?;
-    }
+    let config = open_bucket(settings)?;
+    check_kafka_switch(settings, config.is_some())?;
     let Some(mut config) = config else {
         return Ok(None);
     };
+
+    // The local retention settings take effect only with a bucket, so they are checked here.
     let pairs = settings
         .broker_pairs()
         .map(|(name, value, _)| (name.to_owned(), value.to_owned()));
@@ -64,9 +36,54 @@ pub(super) fn remote_config(settings: &Settings) -> Result<Option<RemoteConfig>,
     BrokerSettings::from_pairs(&pairs.collect())
         .and_then(|broker| broker.check_local_retention())
         .map_err(|error| settings.reject(url_key, error.to_string()))?;
+
     apply_intervals(settings, &mut config)?;
     config.memory_bytes = usize::MAX;
     Ok(Some(config))
+}
+
+/// Opens the bucket that either `remote-storage` or `read-only` names.
+fn open_bucket(settings: &Settings) -> Result<Option<RemoteConfig>, SettingsError> {
+    let open = |url: &str| {
+        Ok(RemoteConfig::new(
+            remote_storage::open(url)?,
+            url.to_owned(),
+        ))
+    };
+    let writable = settings.parse(URL_KEY, open)?;
+    let read_only = settings.parse(READ_ONLY_KEY, |url| match writable {
+        Some(_) => Err(format!("conflicts with {URL_KEY}: set only one of them")),
+        None => open(url),
+    })?;
+    let source_cluster_id = settings.parse("read-only-cluster-id", |text| match read_only {
+        Some(_) => remote_storage::parse_cluster_id(text),
+        None => Err(format!("needs {READ_ONLY_KEY}")),
+    })?;
+
+    let read_only = read_only.map(|config| RemoteConfig {
+        is_read_only: true,
+        source_cluster_id,
+        ..config
+    });
+    Ok(writable.or(read_only))
+}
+
+/// Checks that Kafka's `remote.log.storage.system.enable`, if set, agrees with `has_bucket`.
+fn check_kafka_switch(settings: &Settings, has_bucket: bool) -> Result<(), SettingsError> {
+    let Some((text, _)) = settings.value(REMOTE_STORAGE_SYSTEM_CONFIG) else {
+        return Ok(());
+    };
+    let is_enabled = text.trim().eq_ignore_ascii_case("true");
+    if is_enabled == has_bucket {
+        return Ok(());
+    }
+
+    let reason = if has_bucket {
+        format!("conflicts with {URL_KEY}")
+    } else {
+        format!("without a bucket, this broker supports only false: set {URL_KEY}")
+    };
+    Err(settings.reject(REMOTE_STORAGE_SYSTEM_CONFIG, reason))
 }
 
 /// Returns the number of file descriptors that client connections must leave to the object store.

@@ -19,6 +19,7 @@ pub(super) fn configure(
             .map(|value| value.trim());
         value.filter(|value| !value.is_empty()).unwrap_or(default)
     };
+
     expected.name_claim = value("PrincipalClaimName", "sub").to_owned();
     expected.scope_claim = value("ScopeClaimName", "scope").to_owned();
     let scopes = value("RequiredScope", "").split_whitespace();

@@ -16,6 +16,9 @@ use super::finding::Finding;
 const LISTENERS: &str = "listeners";
 const KEYS: &str = "private keys";
 
+/// The bits of a file's mode that grant access to users other than its owner.
+pub(super) const GROUP_AND_OTHER_PERMISSIONS: u32 = 0o077;
+
 /// The access-related properties of a listener.
 #[derive(Debug, Clone)]
 pub(super) struct ListenerAccess {
@@ -29,14 +32,14 @@ pub(super) struct ListenerAccess {
 pub(super) fn listener_access(config: &ServerConfig) -> Vec<ListenerAccess> {
     let endpoint = |listener: &tailwater_server::ListenerConfig| {
         use tailwater_security::tls::ClientAuth::Required;
-        let shows = listener
+        let requires_certificate = listener
             .tls
             .as_ref()
             .is_some_and(|tls| tls.client_auth == Required);
         ListenerAccess {
             name: listener.name.clone(),
             address: listener.listen.ip(),
-            requires_authentication: listener.sasl.is_some() || shows,
+            requires_authentication: listener.sasl.is_some() || requires_certificate,
         }
     };
     config.listeners.iter().map(endpoint).collect()
@@ -62,30 +65,32 @@ pub(super) fn run_checks(inputs: &CheckInputs) -> Vec<Finding> {
     if inputs.listeners.is_empty() {
         return findings;
     }
+
     let open = inputs
         .listeners
         .iter()
-        .find(|endpoint| !endpoint.requires_authentication && !endpoint.address.is_loopback());
+        .find(|listener| !listener.requires_authentication && !listener.address.is_loopback());
     findings.push(match open {
         None => Finding::ok(
             LISTENERS,
             "no listener accepts unauthenticated remote clients",
         ),
-        Some(endpoint) => Finding::advice(
+        Some(listener) => Finding::advice(
             LISTENERS,
             format!(
                 "{} on {} accepts unauthenticated clients",
-                endpoint.name, endpoint.address
+                listener.name, listener.address
             ),
             "tailwater serve --secure, or --listen SASL_SSL://HOST:PORT (docs/security.md)",
             "anyone who can reach this address can read, write and delete all data",
         ),
     });
+
     for key in &inputs.keys {
         let shown = key.display();
         findings.push(match std::fs::metadata(key) {
             Err(error) => Finding::not_readable(KEYS, format!("{shown}: {error}")),
-            Ok(of) if of.mode() & 0o077 != 0 => Finding::problem(
+            Ok(metadata) if metadata.mode() & GROUP_AND_OTHER_PERMISSIONS != 0 => Finding::problem(
                 KEYS,
                 format!("{shown} is accessible to users other than its owner"),
                 format!("chmod 600 {shown}"),
@@ -101,18 +106,18 @@ pub(super) fn run_checks(inputs: &CheckInputs) -> Vec<Finding> {
 pub(super) fn passwords(client: &Path) -> Result<Finding, String> {
     const PASSWORDS: &str = "passwords";
     let all = credentials_of(client).map_err(|error| format!("{error:#}"))?;
-    let weakest = all.iter().min_by_key(|of| of.iterations);
+    let weakest = all.iter().min_by_key(|credential| credential.iterations);
     Ok(match weakest {
-        Some(of) if of.iterations < ITERATIONS_DEFAULT => Finding::advice(
+        Some(credential) if credential.iterations < ITERATIONS_DEFAULT => Finding::advice(
             PASSWORDS,
             format!(
                 "the password of {} uses only {} SCRAM iterations",
-                one_line(&of.user),
-                of.iterations
+                one_line(&credential.user),
+                credential.iterations
             ),
             format!(
                 "tailwater users add {} (prompts for a new password)",
-                shell_word(&of.user)
+                shell_word(&credential.user)
             ),
             "a low iteration count makes passwords easier to crack from a stolen data directory; a super user's password grants full access",
         ),

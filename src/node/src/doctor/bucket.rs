@@ -1,4 +1,5 @@
-//! The check of the bucket for tiered storage, for which a broker's startup does not wait.
+//! Checks that the bucket for tiered storage can be read. A broker starts without waiting for its
+//! bucket, so its startup would not reveal a wrong URL or wrong credentials.
 
 use tailwater_encryption::MasterKeys;
 use tailwater_tiered::RemoteConfig;

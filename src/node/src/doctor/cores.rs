@@ -25,6 +25,7 @@ pub(crate) fn run_checks(system: &System, inputs: &CheckInputs) -> Vec<Finding> 
             governor(system, inputs),
         ];
     }
+
     vec![
         own_cores(system, inputs),
         siblings(system, inputs),
@@ -34,11 +35,14 @@ pub(crate) fn run_checks(system: &System, inputs: &CheckInputs) -> Vec<Finding> 
     ]
 }
 
+/// Checks that each shard has a CPU to itself, and that busy-polling shards leave one to the
+/// kernel.
 fn own_cores(system: &System, inputs: &CheckInputs) -> Finding {
     let allowed = system.field("/proc/self/status", "Cpus_allowed_list");
     let Some(allowed) = allowed.and_then(|text| cores(&text)) else {
         return Finding::not_readable(CORES, "Cpus_allowed_list of /proc/self/status");
     };
+
     let shards = inputs.cpus.len();
     let shard_cores = inputs.cores();
     let observed = format!(
@@ -47,6 +51,7 @@ fn own_cores(system: &System, inputs: &CheckInputs) -> Finding {
         list(&shard_cores),
         list(&allowed)
     );
+
     let is_spinning = inputs.poll != PollMode::Park;
     let uses_all_cores = is_spinning && shard_cores.len() == allowed.len();
     if let Some(cpu) = shard_cores.iter().find(|cpu| !allowed.contains(cpu)) {
@@ -66,6 +71,7 @@ fn own_cores(system: &System, inputs: &CheckInputs) -> Finding {
     }
 }
 
+/// Checks that no two shards run on hyperthreads of the same physical core.
 fn siblings(system: &System, inputs: &CheckInputs) -> Finding {
     let shard_cores = inputs.cores();
     let mut shared = BTreeSet::new();
@@ -74,11 +80,12 @@ fn siblings(system: &System, inputs: &CheckInputs) -> Finding {
         let Some(siblings) = system.read(&path).and_then(|text| cores(&text)) else {
             return Finding::not_readable(SIBLINGS, path);
         };
-        let others = siblings.iter().filter(|other| *other != cpu);
-        if others.clone().any(|other| shard_cores.contains(other)) {
+        let mut others = siblings.iter().filter(|other| *other != cpu);
+        if others.any(|other| shard_cores.contains(other)) {
             shared.insert(*cpu);
         }
     }
+
     if shared.is_empty() {
         return Finding::ok(SIBLINGS, "no two shards on one physical core");
     }
@@ -88,11 +95,12 @@ fn siblings(system: &System, inputs: &CheckInputs) -> Finding {
             "shards on both threads of one physical core: {}",
             list(&shared)
         ),
-        "--cpus with one thread of each physical core",
+        "set --cpus to one thread of each physical core",
         "hyperthreads share caches and execution units, so the shards slow each other down",
     )
 }
 
+/// Checks that the shards' CPUs keep their frequency while idle.
 fn governor(system: &System, inputs: &CheckInputs) -> Finding {
     let path = |cpu: &usize| format!("/sys/devices/system/cpu/cpu{cpu}/cpufreq/scaling_governor");
     let mut slow = Vec::new();
@@ -107,6 +115,7 @@ fn governor(system: &System, inputs: &CheckInputs) -> Finding {
             name = governor;
         }
     }
+
     if slow.is_empty() {
         return Finding::ok(GOVERNOR, "performance");
     }
@@ -118,69 +127,77 @@ fn governor(system: &System, inputs: &CheckInputs) -> Finding {
     )
 }
 
+/// Checks which CPUs handle the interrupts of the WAL's disk. A shard that sleeps is woken sooner
+/// on such a CPU, whereas a shard that spins competes with the interrupts there.
 fn disk_interrupts(system: &System, inputs: &CheckInputs) -> Finding {
     let device = disk::wal_mount(system, inputs).and_then(|mount| disk::device(system, &mount));
     let Some(device) = device else {
         return Finding::not_readable(DISK_INTERRUPTS, "the block device of the WAL");
     };
+
     let numbers = system.interrupts_of(&device.dir);
-    let taking = system.cores_of(&numbers).filter(|cores| !cores.is_empty());
-    let Some(taking) = taking else {
+    let interrupt_cores = system.cores_of(&numbers).filter(|cores| !cores.is_empty());
+    let Some(interrupt_cores) = interrupt_cores else {
         let observed = format!("interrupts of {} in /sys and /proc/interrupts", device.name);
         return Finding::not_readable(DISK_INTERRUPTS, observed);
     };
+
     let shard_cores = inputs.cores();
     let observed = format!(
         "{} on CPUs {}; shards on {}",
         device.name,
-        list(&taking),
+        list(&interrupt_cores),
         list(&shard_cores)
     );
-    let met: Vec<usize> = shard_cores
+    let shared_cores: Vec<usize> = shard_cores
         .iter()
         .copied()
-        .filter(|cpu| taking.contains(cpu))
+        .filter(|cpu| interrupt_cores.contains(cpu))
         .collect();
-    match (inputs.poll, met.is_empty()) {
-        (PollMode::Spin, false) => Finding::advice(
-            DISK_INTERRUPTS,
-            observed,
-            format!(
-                "remove {} from --cpus, or set another CPU in /proc/irq/N/smp_affinity_list for IRQs {numbers:?}",
-                list(&met)
-            ),
-            "a busy-polling shard competes with the disk's interrupt handling on the same CPU",
-        ),
-        (PollMode::Park | PollMode::Adaptive { .. }, true) => Finding::advice(
-            DISK_INTERRUPTS,
-            observed,
-            format!(
-                "try --cpus {} for the shard with the most writes",
-                list(&taking)
-            ),
-            "a shard on the CPU that handles disk interrupts avoids a cross-CPU wakeup for each durable write",
-        ),
-        _ => Finding::ok(DISK_INTERRUPTS, observed),
+
+    let is_spinning = inputs.poll == PollMode::Spin;
+    if is_spinning && !shared_cores.is_empty() {
+        let change = format!(
+            "remove {} from --cpus, or set another CPU in /proc/irq/N/smp_affinity_list for IRQs {numbers:?}",
+            list(&shared_cores)
+        );
+        let reason =
+            "a busy-polling shard competes with the disk's interrupt handling on the same CPU";
+        Finding::advice(DISK_INTERRUPTS, observed, change, reason)
+    } else if !is_spinning && shared_cores.is_empty() {
+        let change = format!(
+            "try --cpus {} for the shard with the most writes",
+            list(&interrupt_cores)
+        );
+        let reason = "a shard on the CPU that handles disk interrupts avoids a cross-CPU wakeup for each durable write";
+        Finding::advice(DISK_INTERRUPTS, observed, change, reason)
+    } else {
+        Finding::ok(DISK_INTERRUPTS, observed)
     }
 }
 
+/// Checks that no shard's CPU handles network interrupts while another CPU is free to do so.
 fn network_interrupts(system: &System, inputs: &CheckInputs) -> Finding {
-    let mut taking = BTreeSet::new();
+    let mut interrupt_cores = BTreeSet::new();
     let mut observed = Vec::new();
     for name in system.list("/sys/class/net") {
         let dir = system.path(&format!("/sys/class/net/{name}/device"));
         let numbers = system.interrupts_of(&dir);
         if let Some(cores) = system.cores_of(&numbers).filter(|cores| !cores.is_empty()) {
             observed.push(format!("{name} on CPUs {}", list(&cores)));
-            taking.extend(cores);
+            interrupt_cores.extend(cores);
         }
     }
+
     if observed.is_empty() {
         let what = "no network device with dedicated interrupts in /sys/class/net";
         return Finding::not_readable(NETWORK_INTERRUPTS, what);
     }
+
     let shard_cores = inputs.cores();
     let observed = format!("{}; shards on {}", observed.join("; "), list(&shard_cores));
+
+    // Suggest moving the interrupts only if there is a CPU without a shard.
     let allowed = system.field("/proc/self/status", "Cpus_allowed_list");
     let allowed = allowed.and_then(|text| cores(&text)).unwrap_or_default();
     let free: Vec<usize> = allowed
@@ -188,8 +205,8 @@ fn network_interrupts(system: &System, inputs: &CheckInputs) -> Finding {
         .copied()
         .filter(|cpu| !shard_cores.contains(cpu))
         .collect();
-    let is_met = shard_cores.iter().any(|cpu| taking.contains(cpu));
-    if is_met && !free.is_empty() {
+    let is_shared = shard_cores.iter().any(|cpu| interrupt_cores.contains(cpu));
+    if is_shared && !free.is_empty() {
         return Finding::advice(
             NETWORK_INTERRUPTS,
             observed,

@@ -19,15 +19,24 @@ const BLOCK_BYTES: u64 = 4096;
 /// A line of /proc/self/mountinfo.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Mount {
+    /// The device number, as `MAJOR:MINOR`.
     pub(crate) device: String,
+    /// The mount point.
     pub(crate) at: PathBuf,
+    /// The file system's type, such as `ext4`.
     pub(crate) kind: String,
+    /// The mounted device, such as `/dev/sda1`.
     pub(crate) source: String,
     /// Mount options and superblock options combined.
     pub(crate) options: Vec<String>,
 }
 
 impl Mount {
+    /// Parses a line such as this one (see proc(5)):
+    ///
+    /// ```text
+    ///   36 35 8:1 / /data rw,noatime master:1 - ext4 /dev/sda1 rw,discard
+    /// ```
     fn parse(line: &str) -> Option<Self> {
         let (left, right) = line.split_once(" - ")?;
         let left: Vec<&str> = left.split_whitespace().collect();
@@ -48,7 +57,7 @@ impl Mount {
     }
 
     fn has(&self, option: &str) -> bool {
-        self.options.iter().any(|it| it == option)
+        self.options.iter().any(|present| present == option)
     }
 }
 
@@ -86,17 +95,24 @@ impl Device {
 
 /// Returns the block device of a mount, or `None` if the file system has none or several.
 pub(crate) fn device(system: &System, mount: &Mount) -> Option<Device> {
+    // Find the device by its number, or else by its name.
     let by_number = system.path(&format!("/sys/dev/block/{}", mount.device));
-    let name = mount.source.strip_prefix("/dev/");
-    let by_name = name.map(|name| system.path(&format!("/sys/class/block/{name}")));
-    let dir = [Some(by_number), by_name].into_iter().flatten();
-    let dir = dir.filter_map(|dir| dir.canonicalize().ok()).next()?;
+    let dir = by_number.canonicalize().ok().or_else(|| {
+        let name = mount.source.strip_prefix("/dev/")?;
+        let by_name = system.path(&format!("/sys/class/block/{name}"));
+        by_name.canonicalize().ok()
+    })?;
+
+    // Only a whole disk has a request queue. A partition's directory is inside that of its disk.
     let whole = if dir.join("queue").is_dir() {
         dir
     } else {
         dir.parent()?.to_owned()
     };
-    whole.join("queue").is_dir().then_some(())?;
+    if !whole.join("queue").is_dir() {
+        return None;
+    }
+
     let name = whole.file_name()?.to_string_lossy().into_owned();
     Some(Device { name, dir: whole })
 }
@@ -104,8 +120,8 @@ pub(crate) fn device(system: &System, mount: &Mount) -> Option<Device> {
 pub(crate) fn run_checks(system: &System, inputs: &CheckInputs, probes: &Probes) -> Vec<Finding> {
     let mut findings = check_dir(system, &inputs.data_dir, probes.direct_io);
     if let Some(dir) = &inputs.wal_dir {
-        let of_wal = check_dir(system, dir, probes.wal_direct_io);
-        findings.extend(of_wal.into_iter().map(|finding| Finding {
+        let wal_findings = check_dir(system, dir, probes.wal_direct_io);
+        findings.extend(wal_findings.into_iter().map(|finding| Finding {
             observed: format!("--wal-dir: {}", finding.observed),
             ..finding
         }));
@@ -122,6 +138,7 @@ fn check_dir(system: &System, dir: &Path, direct_io: Option<bool>) -> Vec<Findin
             direct(None, direct_io),
         ];
     };
+
     let device = device(system, &mount);
     let mut findings = vec![file_system(&mount)];
     findings.extend(options(&mount));
@@ -145,13 +162,13 @@ fn file_system(mount: &Mount) -> Finding {
         _ if mount.is_in_memory() => Finding::problem(
             FILE_SYSTEM,
             observed,
-            "a directory on ext4 or xfs",
+            "use a directory on ext4 or xfs",
             "data in an in-memory file system is lost on power loss or reboot",
         ),
         _ => Finding::advice(
             FILE_SYSTEM,
             observed,
-            "a directory on ext4 or xfs",
+            "use a directory on ext4 or xfs",
             "the broker is tested on ext4 and xfs; other file systems may use copy-on-write or have different fsync behaviour",
         ),
     }
@@ -162,6 +179,8 @@ fn options(mount: &Mount) -> Vec<Finding> {
     let observed = mount.options.join(",");
     let at = mount.at.display();
     let remount = |options: &str| format!("mount -o remount,{options} {at}");
+
+    // These options break durability, or keep the broker from running properly.
     if mount.has("nobarrier") || mount.has("barrier=0") {
         let reason = "without write barriers, fdatasync does not flush the disk's volatile cache, so acknowledged records can be lost on power loss";
         return vec![Finding::problem(
@@ -180,6 +199,9 @@ fn options(mount: &Mount) -> Vec<Finding> {
         let change = format!("mount {at} with data=ordered, in /etc/fstab");
         return vec![Finding::problem(OPTIONS, observed, change, reason)];
     }
+
+    // These options only cost performance. Each entry has the option, its replacement and the
+    // reason.
     let advice = [
         (
             "discard",
@@ -212,6 +234,7 @@ fn options(mount: &Mount) -> Vec<Finding> {
             reason,
         ));
     }
+
     if findings.is_empty() {
         findings.push(Finding::ok(OPTIONS, observed));
     }
@@ -233,12 +256,14 @@ fn scheduler(device: Option<&Device>, mount: &Mount) -> Finding {
     let Some(text) = device.queue("scheduler") else {
         return Finding::not_readable(SCHEDULER, format!("queue/scheduler of {}", device.name));
     };
+
     // A device without a choice of schedulers lists its value without brackets.
     let scheduler = chosen(&text).unwrap_or(&text);
     let observed = format!("{scheduler} on {}", device.name);
     if scheduler == "none" {
         return Finding::ok(SCHEDULER, observed);
     }
+
     let change = format!("echo none > /sys/block/{}/queue/scheduler", device.name);
     let reason = "the scheduler delays writes to reorder them, which a device with its own queues does better";
     Finding::advice(SCHEDULER, observed, change, reason)
@@ -267,12 +292,14 @@ fn write_cache(device: Option<&Device>, mount: &Mount) -> Finding {
     }
 }
 
+/// Checks that direct I/O works in the broker's block size. `works` is the result of the probe.
 fn direct(device: Option<&Device>, works: Option<bool>) -> Finding {
     let block = device.and_then(|device| device.queue("logical_block_size"));
     let block: Option<u64> = block.and_then(|text| text.parse().ok());
     let sized = block.map_or("blocks of unknown size".to_owned(), |bytes| {
         format!("blocks of {bytes} bytes")
     });
+
     let reason = "the broker needs direct I/O to know that written data is on disk";
     match (works, block) {
         (None, _) => Finding::not_readable(
@@ -282,13 +309,13 @@ fn direct(device: Option<&Device>, works: Option<bool>) -> Finding {
         (Some(false), _) => Finding::problem(
             DIRECT,
             "not supported by this file system",
-            "a directory on ext4 or xfs",
+            "use a directory on ext4 or xfs",
             reason,
         ),
         (Some(true), Some(bytes)) if bytes > BLOCK_BYTES => Finding::problem(
             DIRECT,
             sized,
-            "--data-dir on a device with blocks of at most 4096 bytes",
+            "put --data-dir on a device with blocks of at most 4096 bytes",
             "the broker reads and writes in units of 4096 bytes",
         ),
         (Some(true), _) => Finding::ok(DIRECT, format!("works, {sized}")),
@@ -299,19 +326,20 @@ fn space(inputs: &CheckInputs, probes: &Probes) -> Finding {
     let Some(space) = probes.space else {
         return Finding::not_readable(SPACE, inputs.data_dir.display().to_string());
     };
-    let logs = inputs.wal_bytes.saturating_mul(inputs.cpus.len() as u64);
+    let all_wals_bytes = inputs.wal_bytes.saturating_mul(inputs.cpus.len() as u64);
     let observed = format!(
         "{} of {} free; reserve {}, WALs {}",
         size(space.free_bytes),
         size(space.total_bytes),
         size(inputs.reserve_bytes),
-        size(logs)
+        size(all_wals_bytes)
     );
+
     let change = "free up disk space, or lower --disk-reserve or --wal-size";
     if space.free_bytes < inputs.reserve_bytes {
         let reason = "produce requests are rejected while free space is below the reserve";
         Finding::problem(SPACE, observed, change, reason)
-    } else if space.free_bytes < inputs.reserve_bytes.saturating_add(logs) {
+    } else if space.free_bytes < inputs.reserve_bytes.saturating_add(all_wals_bytes) {
         let reason = "unless the WALs already exist, creating them would use all free space above the reserve";
         Finding::advice(SPACE, observed, change, reason)
     } else {

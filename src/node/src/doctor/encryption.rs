@@ -1,5 +1,6 @@
 //! Checks of encryption at rest: whether the master key fits the data directory, and where it is kept.
 
+use super::access::GROUP_AND_OTHER_PERMISSIONS;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
@@ -19,28 +20,35 @@ pub(super) fn run_checks(config: &ServerConfig, settings: &Settings) -> Vec<Find
     };
     let data_dir = &config.data_dir;
     let id = keys.current_id();
-    let is_initialized = data_dir.join("root").exists();
-    let mut findings = vec![match is_initialized.then(|| check_keys(data_dir, keys)) {
-        None => Finding::ok(
+
+    let first = if data_dir.join("root").exists() {
+        match check_keys(data_dir, keys) {
+            Ok(()) => Finding::ok(CHECK, "every key in the data directory can be unwrapped"),
+            Err(error) => Finding::problem(
+                CHECK,
+                error,
+                "check --encryption-key",
+                "the broker cannot start",
+            ),
+        }
+    } else {
+        Finding::ok(
             CHECK,
             format!("the new data directory will use master key {id}"),
-        ),
-        Some(Ok(())) => Finding::ok(CHECK, "every key in the data directory can be unwrapped"),
-        Some(Err(error)) => Finding::problem(
-            CHECK,
-            error,
-            "check --encryption-key",
-            "the broker cannot start",
-        ),
-    }];
+        )
+    };
+
+    let mut findings = vec![first];
     findings.extend(key_files(settings).filter_map(|file| check_key_file(&file, data_dir)));
     findings
 }
 
+/// Returns a finding if other users can access a master key's file, or if the file is on the same
+/// device as the data.
 fn check_key_file(file: &Path, data_dir: &Path) -> Option<Finding> {
     let key = std::fs::metadata(file).ok()?;
     let shown = file.display();
-    if key.mode() & 0o077 != 0 {
+    if key.mode() & GROUP_AND_OTHER_PERMISSIONS != 0 {
         return Some(Finding::problem(
             CHECK,
             format!("{shown} is accessible to users other than its owner"),
@@ -48,13 +56,15 @@ fn check_key_file(file: &Path, data_dir: &Path) -> Option<Finding> {
             "anyone with the master key can decrypt all data",
         ));
     }
+
     let data = std::fs::metadata(nearest_existing_dir(data_dir)).ok()?;
-    (key.dev() == data.dev()).then(|| {
-        Finding::advice(
-            CHECK,
-            format!("{shown} is on the same file system as the data directory"),
-            "keep the key on another device, or fetch it from a KMS with command:",
-            "whoever has the disk also has its key",
-        )
-    })
+    if key.dev() != data.dev() {
+        return None;
+    }
+    Some(Finding::advice(
+        CHECK,
+        format!("{shown} is on the same file system as the data directory"),
+        "keep the key on another device, or fetch it from a KMS with --encryption-key command:COMMAND",
+        "whoever has the disk also has its key",
+    ))
 }

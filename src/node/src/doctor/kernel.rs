@@ -5,7 +5,7 @@ use tailwater_shards as shards;
 use tailwater_terminal::counted;
 
 use super::finding::Finding;
-use super::system::{System, size};
+use super::system::{ResourceLimit, System, size};
 use super::{CheckInputs, Probes};
 use crate::machine;
 
@@ -34,34 +34,39 @@ pub(crate) fn run_checks(system: &System, inputs: &CheckInputs, probes: &Probes)
     ]
 }
 
-fn kernel(system: &System, inputs: Option<Engine>) -> Finding {
+/// Checks the kernel's version. An old kernel is a problem only for an explicitly `selected`
+/// engine, because the broker otherwise falls back to another one.
+fn kernel(system: &System, selected: Option<Engine>) -> Finding {
     let Some(release) = system.read("/proc/sys/kernel/osrelease") else {
         return Finding::not_readable(KERNEL, "/proc/sys/kernel/osrelease");
     };
+
+    // A release such as `6.8.0-31-generic` starts with the major and minor version.
     let mut numbers = release
         .split(|c: char| !c.is_ascii_digit())
         .map_while(|number| number.parse::<u32>().ok());
     let Some(version) = numbers.next().zip(numbers.next()) else {
         return Finding::not_readable(KERNEL, format!("cannot parse kernel release `{release}`"));
     };
-    let (least, better) = inputs.unwrap_or(Engine::DEFAULT).kernels();
+
+    let (required, recommended) = selected.unwrap_or(Engine::DEFAULT).kernels();
     let newer = |(major, minor)| format!("boot Linux {major}.{minor} or newer");
-    if version < least {
+    if version < required {
         let reason = "the engine needs features that older kernels lack";
-        match inputs {
-            Some(_) => Finding::problem(KERNEL, release, newer(least), reason),
-            None => Finding::advice(KERNEL, release, newer(least), FALLBACK_ENGINE_REASON),
+        match selected {
+            Some(_) => Finding::problem(KERNEL, release, newer(required), reason),
+            None => Finding::advice(KERNEL, release, newer(required), FALLBACK_ENGINE_REASON),
         }
-    } else if version < better {
+    } else if version < recommended {
         let reason = "newer kernels interrupt the shards less often";
-        Finding::advice(KERNEL, release, newer(better), reason)
+        Finding::advice(KERNEL, release, newer(recommended), reason)
     } else {
         Finding::ok(KERNEL, release)
     }
 }
 
-fn io_uring(inputs: Option<Engine>, probes: &Probes) -> Finding {
-    match (&probes.io_uring, inputs) {
+fn io_uring(selected: Option<Engine>, probes: &Probes) -> Finding {
+    match (&probes.io_uring, selected) {
         (_, Some(Engine::Epoll)) => Finding::ok(IO_URING, "not used by --engine epoll"),
         (Ok(()), _) => Finding::ok(IO_URING, "available, with all required features"),
         (Err(rejection), None) => Finding::advice(
@@ -86,6 +91,7 @@ fn clock(system: &System) -> Finding {
         "hyperv_clocksource_tsc_page",
         "arch_sys_counter",
     ];
+
     let current = format!("{DIR}/current_clocksource");
     let Some(source) = system.read(&current) else {
         return Finding::not_readable(CLOCK, current);
@@ -93,6 +99,8 @@ fn clock(system: &System) -> Finding {
     if FAST.contains(&source.as_str()) {
         return Finding::ok(CLOCK, source);
     }
+
+    // Suggest a fast clock source that the kernel offers.
     let available = system.read(&format!("{DIR}/available_clocksource"));
     let available = available.unwrap_or_default();
     let fast = FAST.iter().find(|name| {
@@ -107,10 +115,12 @@ fn clock(system: &System) -> Finding {
     Finding::advice(CLOCK, source, change, reason)
 }
 
+/// Checks that the limit on locked memory suffices for the shards, or that the broker can raise it.
 fn locked(system: &System, inputs: &CheckInputs, probes: &Probes) -> Finding {
-    let Some((soft, hard)) = system.limit("Max locked memory") else {
+    let Some(ResourceLimit { soft, hard }) = system.limit("Max locked memory") else {
         return Finding::not_readable(LOCKED, "/proc/self/limits");
     };
+
     let shards = inputs.cpus.len();
     let needed = shards::locked_bytes_needed(inputs.engine.unwrap_or(Engine::DEFAULT), shards);
     let observed = format!(
@@ -120,18 +130,20 @@ fn locked(system: &System, inputs: &CheckInputs, probes: &Probes) -> Finding {
         size(needed),
         counted(shards, "shard")
     );
-    let raises = system.has_capability(CAP_SYS_RESOURCE);
+    let may_raise = system.has_capability(CAP_SYS_RESOURCE);
     if soft.max(hard) >= needed {
         return Finding::ok(LOCKED, observed);
     }
+
     // In a user namespace the capability has no effect, which only the probe shows.
     let failed_to_raise = probes
         .io_uring
         .as_ref()
         .is_err_and(|error| error.lacks_locked_memory);
-    if raises == Some(true) && !failed_to_raise {
+    if may_raise == Some(true) && !failed_to_raise {
         return Finding::ok(LOCKED, format!("{observed}; this process may raise it"));
     }
+
     let change = format!(
         "ulimit -l {} (systemd: LimitMEMLOCK={needed}, container: --ulimit memlock={needed})",
         needed >> 10
@@ -143,10 +155,13 @@ fn locked(system: &System, inputs: &CheckInputs, probes: &Probes) -> Finding {
     }
 }
 
+/// Checks how many connections the open file limit allows. The broker may_raise its soft limit to the
+/// hard limit, so only the hard limit matters.
 fn files(system: &System, inputs: &CheckInputs) -> Finding {
-    let Some((_, hard)) = system.limit("Max open files") else {
+    let Some(ResourceLimit { hard, .. }) = system.limit("Max open files") else {
         return Finding::not_readable(FILES, "/proc/self/limits");
     };
+
     let capacity = machine::connections_within(hard, inputs.cpus.len(), inputs.wal_bytes);
     let observed = format!("hard limit {hard}, enough for {capacity} connections");
     let change = |files: u64| {
@@ -154,18 +169,19 @@ fn files(system: &System, inputs: &CheckInputs) -> Finding {
     };
     let reason =
         "each connection needs a file descriptor, in addition to those reserved for log files";
+
     // Compute the limit to suggest: the current hard limit, plus one file for each additional connection wanted.
-    let missing = |required: usize| hard.saturating_add((required - capacity) as u64);
+    let limit_for = |required: usize| hard.saturating_add((required - capacity) as u64);
     match inputs.connections_max {
         Some(required) if required > capacity => {
             let observed = format!("{observed}, and max.connections is {required}");
-            Finding::problem(FILES, observed, change(missing(required)), reason)
+            Finding::problem(FILES, observed, change(limit_for(required)), reason)
         }
         None if capacity == 0 => {
-            Finding::problem(FILES, observed, change(missing(FEW_CONNECTIONS)), reason)
+            Finding::problem(FILES, observed, change(limit_for(FEW_CONNECTIONS)), reason)
         }
         None if capacity < FEW_CONNECTIONS => {
-            Finding::advice(FILES, observed, change(missing(FEW_CONNECTIONS)), reason)
+            Finding::advice(FILES, observed, change(limit_for(FEW_CONNECTIONS)), reason)
         }
         _ => Finding::ok(FILES, observed),
     }

@@ -32,6 +32,7 @@ fn memory(system: &System, inputs: &CheckInputs) -> Finding {
     let Some(available) = available.map(|kib| kib << 10) else {
         return Finding::not_readable(MEMORY, "MemAvailable of /proc/meminfo");
     };
+
     let observed = format!(
         "--memory {}, available {}",
         size(inputs.memory_bytes),
@@ -40,6 +41,7 @@ fn memory(system: &System, inputs: &CheckInputs) -> Finding {
     if inputs.memory_bytes <= available {
         return Finding::ok(MEMORY, observed);
     }
+
     let change = format!("--memory {}MiB", (available / 2) >> 20);
     let reason =
         "memory is allocated on demand, so the broker could be killed when the host runs out";
@@ -50,6 +52,8 @@ fn swap(system: &System) -> Finding {
     let Some(text) = system.read("/proc/swaps") else {
         return Finding::not_readable(SWAP, "/proc/swaps");
     };
+
+    // After the header, each line starts with the name of a swap area.
     let areas: Vec<&str> = text
         .lines()
         .skip(1)
@@ -90,8 +94,10 @@ fn tmpfs(system: &System, inputs: &CheckInputs, probes: &Probes) -> Finding {
     let dir = inputs.staging_dir.display();
     let mount = mount_of(system, &inputs.staging_dir);
     let is_tmpfs = mount.is_some_and(|mount| mount.kind == "tmpfs");
+    let tmpfs_space = if is_tmpfs { probes.staging } else { None };
+
     let reason = "with --staging-dir on tmpfs, acks=1 requests are never delayed by the disk";
-    match probes.staging.filter(|_| is_tmpfs) {
+    match tmpfs_space {
         Some(space) if space.free_bytes >= SHM_BYTES_FEW => Finding::ok(
             TMPFS,
             format!(

@@ -101,18 +101,17 @@ pub(crate) fn doctor(
             warning.reason
         );
     }
+
     let mut inputs = CheckInputs::of(&config, &settings);
     if secure {
-        inputs
-            .listeners
-            .iter_mut()
-            .for_each(|listener| listener.requires_authentication = true);
-        inputs
-            .keys
-            .extend(crate::secure::key_files(&crate::secure::directory(
-                &settings,
-            )?));
+        // Assume what `--secure` would set up, without generating its files.
+        for listener in &mut inputs.listeners {
+            listener.requires_authentication = true;
+        }
+        let secure_dir = crate::secure::directory(&settings)?;
+        inputs.keys.extend(crate::secure::key_files(&secure_dir));
     }
+
     let mut findings = run_checks(&System::this(), &inputs, &Probes::run(&inputs));
     findings.extend(encryption::run_checks(&config, &settings));
     if let Some(remote) = &config.remote {
@@ -121,11 +120,13 @@ pub(crate) fn doctor(
     if let Some(client) = client {
         findings.push(access::passwords(client)?);
     }
+
     if json {
         print_line!("{}", report::json(&findings));
     } else {
         print_output(&report::text(&inputs, &findings));
     }
+
     let is_problem = |finding: &&Finding| finding.status == CheckStatus::Problem;
     match findings.iter().filter(is_problem).count() {
         0 => Ok(()),
@@ -159,8 +160,9 @@ impl CheckInputs {
         }
     }
 
-    /// Runs the checks that are safe in a running broker's process, and returns them as `doctor --format json` does. Those of the
-    /// bucket and the master key are left out, because they would start another shard.
+    /// Runs the checks that are safe in a running broker's process, and returns the results as
+    /// `doctor --format json` does. The checks of the bucket and the master key are left out,
+    /// because they would start another shard.
     pub(crate) fn check_host(&self) -> serde_json::Value {
         report::json(&run_checks(&System::this(), self, &Probes::run(self)))
     }

@@ -24,6 +24,7 @@ pub(crate) fn text(inputs: &CheckInputs, findings: &[Finding]) -> String {
         counted(inputs.cpus.len(), "shard"),
         inputs.data_dir.display()
     );
+
     for finding in findings {
         let status = finding.status.word();
         let check = finding.check;
@@ -43,6 +44,8 @@ pub(crate) fn text(inputs: &CheckInputs, findings: &[Finding]) -> String {
             );
         }
     }
+
+    // End with the number of findings of each status.
     let sums = [
         CheckStatus::Ok,
         CheckStatus::Advice,
@@ -50,8 +53,8 @@ pub(crate) fn text(inputs: &CheckInputs, findings: &[Finding]) -> String {
         CheckStatus::NotReadable,
     ];
     let sums = sums.map(|status| {
-        let of = findings.iter().filter(|finding| finding.status == status);
-        format!("{} {}", of.count(), status.word())
+        let matching = findings.iter().filter(|finding| finding.status == status);
+        format!("{} {}", matching.count(), status.word())
     });
     text.push_str(&sums.join(", "));
     text.push('\n');
@@ -60,7 +63,7 @@ pub(crate) fn text(inputs: &CheckInputs, findings: &[Finding]) -> String {
 
 /// Formats the results as a JSON array.
 pub(crate) fn json(findings: &[Finding]) -> Value {
-    let one = |finding: &Finding| {
+    let to_json = |finding: &Finding| {
         json!({
             "check": finding.check,
             "status": finding.status.word(),
@@ -69,5 +72,5 @@ pub(crate) fn json(findings: &[Finding]) -> Value {
             "reason": finding.reason,
         })
     };
-    findings.iter().map(one).collect()
+    findings.iter().map(to_json).collect()
 }

@@ -9,6 +9,13 @@ pub(crate) struct System {
     root: PathBuf,
 }
 
+/// A limit of this process. `u64::MAX` means unlimited.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ResourceLimit {
+    pub(crate) soft: u64,
+    pub(crate) hard: u64,
+}
+
 impl System {
     /// Returns the real system.
     pub(crate) fn this() -> Self {
@@ -37,15 +44,15 @@ impl System {
     /// Returns the value of the line `NAME: VALUE` in a file.
     pub(crate) fn field(&self, path: &str, name: &str) -> Option<String> {
         let text = self.read(path)?;
-        let of = |line: &str| {
+        let value_of = |line: &str| {
             let (found, value) = line.split_once(':')?;
             (found.trim() == name).then(|| value.trim().to_owned())
         };
-        text.lines().find_map(of)
+        text.lines().find_map(value_of)
     }
 
-    /// Returns the soft and hard value of one of this process's resource limits. `u64::MAX` means unlimited.
-    pub(crate) fn limit(&self, name: &str) -> Option<(u64, u64)> {
+    /// Returns one of this process's resource limits, by its name in /proc/self/limits.
+    pub(crate) fn limit(&self, name: &str) -> Option<ResourceLimit> {
         let text = self.read("/proc/self/limits")?;
         let line = text.lines().find(|line| line.starts_with(name))?;
         let mut words = line[name.len()..].split_whitespace();
@@ -53,7 +60,9 @@ impl System {
             "unlimited" => Some(u64::MAX),
             number => number.parse().ok(),
         };
-        Some((next()?, next()?))
+        let soft = next()?;
+        let hard = next()?;
+        Some(ResourceLimit { soft, hard })
     }
 
     /// Returns whether this process has the capability with the given number.
@@ -70,14 +79,17 @@ impl System {
         };
         let root = self.root.canonicalize();
         let root = root.unwrap_or_else(|_| self.root.clone());
-        let above = device.ancestors().take_while(|above| **above != root);
-        above
-            .map(|above| names(&above.join("msi_irqs")))
-            .find(|numbers| !numbers.is_empty())
-            .unwrap_or_default()
-            .iter()
-            .filter_map(|number| number.parse().ok())
-            .collect()
+
+        for dir in device.ancestors().take_while(|dir| **dir != root) {
+            let numbers = names(&dir.join("msi_irqs"));
+            if !numbers.is_empty() {
+                return numbers
+                    .iter()
+                    .filter_map(|number| number.parse().ok())
+                    .collect();
+            }
+        }
+        Vec::new()
     }
 
     /// Returns, for each of these IRQs, the CPU that has handled it most often. Rare IRQs, such as a device's
@@ -91,20 +103,46 @@ impl System {
             .split_whitespace()
             .filter_map(|word| word.strip_prefix("CPU")?.parse().ok())
             .collect();
-        let of = |line: &str| {
-            let (number, counts) = line.split_once(':')?;
-            let number: u32 = number.trim().parse().ok()?;
-            interrupts.contains(&number).then_some(())?;
-            let counts = counts.split_whitespace().map(str::parse::<u64>);
-            let counted: Vec<_> = cores.iter().zip(counts.map_while(Result::ok)).collect();
-            let sum: u64 = counted.iter().map(|(_, count)| count).sum();
-            let busiest = counted.iter().max_by_key(|(_, count)| *count)?;
-            Some((*busiest.0, sum))
-        };
-        let found: Vec<(usize, u64)> = lines.filter_map(of).collect();
-        let sum: u64 = found.iter().map(|(_, count)| count).sum();
-        let often = found.iter().filter(|(_, count)| *count > sum / 100);
-        Some(often.map(|(core, _)| *core).collect())
+
+        let found: Vec<Interrupt> = lines
+            .filter_map(|line| Interrupt::parse(line, &cores))
+            .filter(|interrupt| interrupts.contains(&interrupt.number))
+            .collect();
+
+        // An IRQ is rare if it accounts for at most 1% of the device's interrupts.
+        let total: u64 = found.iter().map(|interrupt| interrupt.count).sum();
+        let frequent = found
+            .iter()
+            .filter(|interrupt| interrupt.count > total / 100);
+        Some(frequent.map(|interrupt| interrupt.busiest_core).collect())
+    }
+}
+
+/// A line of /proc/interrupts.
+struct Interrupt {
+    number: u32,
+    /// How often the interrupt has occurred, on all CPUs together.
+    count: u64,
+    /// The CPU that has handled the interrupt most often.
+    busiest_core: usize,
+}
+
+impl Interrupt {
+    /// Parses `NUMBER: COUNT COUNT ... DESCRIPTION`, which has one count for each of `cores`.
+    fn parse(line: &str, cores: &[usize]) -> Option<Self> {
+        let (number, rest) = line.split_once(':')?;
+        let number = number.trim().parse().ok()?;
+
+        let counts = rest
+            .split_whitespace()
+            .map_while(|word| word.parse::<u64>().ok());
+        let by_core: Vec<(usize, u64)> = cores.iter().copied().zip(counts).collect();
+        let &(busiest_core, _) = by_core.iter().max_by_key(|(_, count)| *count)?;
+        Some(Self {
+            number,
+            count: by_core.iter().map(|(_, count)| count).sum(),
+            busiest_core,
+        })
     }
 }
 

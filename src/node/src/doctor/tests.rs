@@ -141,7 +141,9 @@ impl FakeHost {
     fn good() -> Self {
         let host = Self::empty();
         let root = host.root.path();
-        GOOD.iter().for_each(|(path, text)| write(root, path, text));
+        for (path, text) in GOOD {
+            write(root, path, text);
+        }
         for dir in ["sys/dev/block", "sys/class/net/eth0", "sys/class/net/lo"] {
             fs::create_dir_all(root.join(dir)).unwrap();
         }
@@ -159,8 +161,12 @@ impl FakeHost {
     /// Returns the checks whose status is not ok.
     fn failed_checks(&self) -> Vec<(&'static str, CheckStatus)> {
         let findings = self.findings_of();
-        let failed_checks = findings.iter().filter(|it| it.status != CheckStatus::Ok);
-        failed_checks.map(|it| (it.check, it.status)).collect()
+        let failed_checks = findings
+            .iter()
+            .filter(|finding| finding.status != CheckStatus::Ok);
+        failed_checks
+            .map(|finding| (finding.check, finding.status))
+            .collect()
     }
 }
 
@@ -188,6 +194,7 @@ fn well_configured_host_passes_all_checks() {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "one flat table of cases")]
 fn each_misconfiguration_fails_only_its_own_check() {
     use CheckStatus::{Advice, NotReadable, Problem};
     const QUEUE: &str = "sys/devices/pci0/0000:00:02.0/virtio1/block/vda/queue";

@@ -38,6 +38,7 @@ impl KeysCommand {
                 .value_parser(value_parser!(PathBuf))
                 .help("New file for the key, readable only by its owner. Default: standard output"),
         );
+
         let rotate = Command::new("rotate")
             .about("Rewrap the data keys from --encryption-previous-key to --encryption-key, without rewriting data")
             .arg(
@@ -63,6 +64,7 @@ impl KeysCommand {
                     .help("Cluster to rotate, if the bucket has several"),
             )
             .group(ArgGroup::new("target").args(["data-dir", "remote-storage"]).multiple(true).required(true));
+
         Command::new("keys")
             .about("Generate and rotate the master key of encryption at rest")
             .subcommand_required(true)
@@ -72,14 +74,14 @@ impl KeysCommand {
 
     pub(crate) fn of(matches: &ArgMatches) -> Result<Self, clap::Error> {
         Ok(match matches.subcommand().expect("clap requires one") {
-            ("generate", of) => Self::Generate {
-                file: of.get_one("file").cloned(),
+            ("generate", arguments) => Self::Generate {
+                file: arguments.get_one("file").cloned(),
             },
-            (_, of) => Self::Rotate {
-                keys: KeyArgs::from_arg_matches(of)?,
-                data_dir: of.get_one("data-dir").cloned(),
-                bucket_url: of.get_one("remote-storage").cloned(),
-                cluster_id: of.get_one("cluster-id").copied(),
+            (_, arguments) => Self::Rotate {
+                keys: KeyArgs::from_arg_matches(arguments)?,
+                data_dir: arguments.get_one("data-dir").cloned(),
+                bucket_url: arguments.get_one("remote-storage").cloned(),
+                cluster_id: arguments.get_one("cluster-id").copied(),
             },
         })
     }
@@ -96,7 +98,9 @@ impl KeysCommand {
             } => {
                 let keys = keys.load()?.filter(MasterKeys::has_previous);
                 let keys = keys.ok_or("pass the new key as --encryption-key and the old one as --encryption-previous-key")?;
-                // The directory comes first: its lock shows whether the broker is still running with the old key.
+
+                // Rotate the directory first, because its lock shows whether the broker is still
+                // running with the old key.
                 if let Some(data_dir) = data_dir {
                     rotate_directory(&data_dir, &keys)?;
                 }
@@ -135,6 +139,8 @@ fn write_key(path: &Path, key: &MasterKey) -> io::Result<()> {
         .open(path)?;
     writeln!(file, "{}", *key.to_base64())?;
     file.sync_all()?;
+
+    // Sync the directory, so that the file's name is durable too.
     fs::File::open(path.with_file_name("."))?.sync_all()
 }
 
@@ -180,5 +186,7 @@ fn rotate_bucket(url: &str, cluster_id: Option<Uuid>, keys: &MasterKeys) -> Resu
 fn print_rotated(location: impl std::fmt::Display, count: u64, keys: &MasterKeys) {
     let count = counted(count, "key");
     let id = keys.current_id();
-    println!("{location}: rewrapped {count} with master key {id}; none needs the previous key");
+    println!(
+        "{location}: rewrapped {count} with master key {id}; none of them needs the previous key any more"
+    );
 }

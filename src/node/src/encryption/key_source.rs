@@ -50,7 +50,7 @@ impl<'a> KeySource<'a> {
 }
 
 fn read_text(from: impl Read) -> io::Result<Zeroizing<Vec<u8>>> {
-    // Growing the buffer would leave copies of the key behind.
+    // Allocate the whole buffer at once, because growing it would leave copies of the key behind.
     let mut text = Zeroizing::new(Vec::with_capacity(TEXT_BYTES_MAX));
     from.take(TEXT_BYTES_MAX as u64).read_to_end(&mut text)?;
     Ok(text)
@@ -64,6 +64,8 @@ fn run(line: &str, timeout: Duration) -> io::Result<Zeroizing<Vec<u8>>> {
         .stdout(Stdio::piped())
         .spawn()
         .map_err(|error| io::Error::other(format!("cannot run /bin/sh: {error}")))?;
+
+    // Read on another thread, so that this one can enforce the timeout.
     let stdout = child.stdout.take().expect("it is piped");
     let reader = std::thread::Builder::new().spawn(|| read_text(stdout))?;
     let deadline = Instant::now() + timeout;
@@ -76,6 +78,7 @@ fn run(line: &str, timeout: Duration) -> io::Result<Zeroizing<Vec<u8>>> {
             _ => std::thread::sleep(COMMAND_POLL_INTERVAL),
         }
     }
+
     child.kill()?;
     child.wait()?;
     Err(io::Error::other(format!(

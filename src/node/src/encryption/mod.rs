@@ -28,13 +28,16 @@ const VARIABLES: [&str; 2] = [
 /// A key cannot be read or is invalid.
 pub(crate) fn master_keys(settings: &Settings) -> Result<Option<MasterKeys>, SettingsError> {
     let load = |name| settings.parse(name, |text| KeySource::parse(text)?.load());
-    match (load(KEY)?, load(PREVIOUS_KEY)?) {
-        (None, None) => Ok(None),
-        (None, Some(_)) => Err(Settings::missing(
+    let key = load(KEY)?;
+    let previous = load(PREVIOUS_KEY)?;
+
+    match key {
+        Some(key) => Ok(Some(MasterKeys::new(key, Vec::from_iter(previous)))),
+        None if previous.is_some() => Err(Settings::missing(
             KEY,
             format!("{PREVIOUS_KEY} requires it"),
         )),
-        (Some(key), previous) => Ok(Some(MasterKeys::new(key, Vec::from_iter(previous)))),
+        None => Ok(None),
     }
 }
 
@@ -76,6 +79,7 @@ impl KeyArgs {
         let variable = |name: &str| Some((name.into(), std::env::var_os(name)?));
         let environment = VARIABLES.into_iter().filter_map(variable);
         let settings = Settings::load(&line, environment, &boot::KafkaKeys).map_err(to_message)?;
+
         if settings.is_set(KEY) {
             tailwater_settings::secrets::exclude_memory_from_core_dump();
         }

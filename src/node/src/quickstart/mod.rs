@@ -83,23 +83,31 @@ impl Quickstart {
             ))
             .into());
         }
-        let (mut input, mut prompts) = (io::stdin().lock(), io::stderr());
+
+        // Without a terminal, or with `--yes`, every question takes its flag's value or its default.
+        let mut input = io::stdin().lock();
+        let mut prompts = io::stderr();
         let mut questions = Questions { terminal: None };
         if !self.yes && input.is_terminal() && prompts.is_terminal() {
             questions.terminal = Some((&mut input, &mut prompts));
         }
         let plan = self.ask(&mut questions)?;
+
+        // Validate the answers as `serve` would.
         let line = CommandLine {
             service_keys,
             ..plan.command_line()
         };
         let config = boot::settings(&line).and_then(|settings| boot::server_config(&settings));
         config.map_err(|error| Usage(format!("{error}; nothing was written")))?;
+
+        // Problems of the host fail the command only at the end, because the file is still valid.
         writeln!(
             io::stdout(),
             "\nChecking this host, as `tailwater doctor` does:"
         )?;
         let checked = doctor::doctor(&line, plan.is_secure, false, None);
+
         write_new(&self.output, &plan.toml()).with_context(|| format!("cannot write {file}"))?;
         let next_steps = plan.next_steps(&self.output);
         write!(
@@ -124,6 +132,7 @@ impl Quickstart {
             default: Some("try"),
         };
         let setup = questions.ask(&question, |text| words(text, &setups))?;
+
         let (membership, host) = match setup {
             Setup::Cluster => {
                 let (membership, host) = self.ask_membership(questions)?;
@@ -137,6 +146,7 @@ impl Quickstart {
             Setup::Try => (None, "127.0.0.1".to_owned()),
             Setup::Node => (None, machine::host_name()),
         };
+
         let question = Question {
             flag: "--data-dir",
             text: "Data directory",
@@ -148,6 +158,7 @@ impl Quickstart {
             }),
         };
         let data_dir = questions.ask(&question, parse_data_dir)?;
+
         let usual_address = Address { host, port: PORT }.to_string();
         let question = Question {
             flag: "--address",
@@ -156,6 +167,7 @@ impl Quickstart {
             default: Some(&usual_address),
         };
         let address = questions.ask(&question, parse_address)?;
+
         let question = Question {
             flag: "--security",
             text: SECURITY_QUESTION,
@@ -169,6 +181,7 @@ impl Quickstart {
         let is_secure = questions.ask(&question, |text| {
             words(text, &[("tls", true), ("none", false)])
         })?;
+
         Ok(Plan {
             setup,
             membership,
@@ -191,6 +204,8 @@ impl Quickstart {
             default: None,
         };
         let voters = questions.ask(&question, boot::voters)?;
+
+        // Suggest the voter that has this host's name.
         let host_name = machine::host_name();
         let own = voters.iter().find(|voter| voter.address.host == host_name);
         let own_id = own.map(|voter| voter.node_id.to_string());
@@ -205,6 +220,7 @@ impl Quickstart {
             let own = voters.iter().find(|voter| voter.node_id == id);
             own.ok_or_else(|| "expected the ID of one of the voters".to_owned())
         })?;
+
         let entry = |voter: &Voter| format!("{}@{}", voter.node_id, voter.address);
         let membership = Membership {
             voters: voters.iter().map(entry).collect::<Vec<_>>().join(","),
@@ -228,6 +244,8 @@ fn parse_data_dir(text: &str) -> Result<String, String> {
         return Err("expected a path without a leading `~` or control characters".to_owned());
     }
     let path = std::path::absolute(text).map_err(|error| error.to_string())?;
+
+    // The broker creates missing directories, so check the nearest one that exists.
     let existing = path
         .ancestors()
         .find(|above| above.exists())
@@ -241,6 +259,7 @@ fn parse_data_dir(text: &str) -> Result<String, String> {
             existing.display()
         ));
     }
+
     let text = path.to_str().ok_or("the path is not valid UTF-8")?;
     Ok(text.to_owned())
 }

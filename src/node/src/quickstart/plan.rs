@@ -52,70 +52,86 @@ fn quoted(word: &str) -> String {
     shlex::try_quote(word).map_or_else(|_| word.to_owned(), Into::into)
 }
 
+/// An entry of the configuration file.
+struct Entry {
+    key: &'static str,
+    value: String,
+    comment: &'static str,
+}
+
 impl Plan {
-    /// Returns each setting's key, value and comment.
-    fn settings(&self) -> Vec<(&'static str, String, &'static str)> {
-        let mut settings = vec![(
+    /// Returns the entries of the configuration file, in order.
+    fn entries(&self) -> Vec<Entry> {
+        let mut entries = Vec::new();
+        let mut add = |key, value, comment| {
+            entries.push(Entry {
+                key,
+                value,
+                comment,
+            })
+        };
+
+        add(
             "data-dir",
             self.data_dir.clone(),
             "Where the broker stores its data.",
-        )];
-        let Address { host, port } = &self.address;
+        );
+
+        let address = self.address.to_string();
         if is_loopback(&self.address) {
-            settings.push((
-                "listen",
-                self.address.to_string(),
-                "Only clients on this host can connect.",
-            ));
+            add("listen", address, "Only clients on this host can connect.");
         } else {
-            let all = if host.contains(':') {
+            let Address { host, port } = &self.address;
+            let wildcard = if host.contains(':') {
                 "[::]"
             } else {
                 "0.0.0.0"
             };
-            settings.push((
+            add(
                 "listen",
-                format!("{all}:{port}"),
+                format!("{wildcard}:{port}"),
                 "Clients can connect on all interfaces.",
-            ));
-            settings.push((
+            );
+            add(
                 "advertise",
-                self.address.to_string(),
+                address,
                 "The address that the broker tells clients to use.",
-            ));
+            );
         }
-        settings.push((
+        add(
             "admin",
             self.admin.to_string(),
             "The admin API, for metrics, health checks and `tailwater top`.",
-        ));
-        if let Some(Membership {
-            voters, node_id, ..
-        }) = &self.membership
-        {
-            settings.push((
+        );
+
+        if let Some(membership) = &self.membership {
+            add(
                 "node-id",
-                node_id.to_string(),
+                membership.node_id.to_string(),
                 "Different on each node. It cannot be changed later.",
-            ));
-            settings.push(("voters", voters.clone(), "The same on all nodes."));
+            );
+            add(
+                "voters",
+                membership.voters.clone(),
+                "The same on all nodes.",
+            );
         }
         if self.setup == Setup::Try {
-            settings.push((
+            add(
                 "shards",
                 "1".to_owned(),
                 "Use one CPU. Without this line, the broker uses all.",
-            ));
+            );
         }
-        settings
+        entries
     }
 
     /// Returns the settings as flags, for validation.
     pub(super) fn command_line(&self) -> CommandLine {
         let flags = self
-            .settings()
+            .entries()
             .into_iter()
-            .map(|(key, value, _)| (key, value));
+            .map(|entry| (entry.key, entry.value));
         CommandLine {
             flags: flags.collect(),
             ..CommandLine::default()
@@ -127,7 +143,12 @@ impl Plan {
         let mut text =
             "# Written by `tailwater quickstart`. `tailwater config --example` lists all keys.\n"
                 .to_owned();
-        for (key, mut value, comment) in self.settings() {
+        for Entry {
+            key,
+            mut value,
+            comment,
+        } in self.entries()
+        {
             // Writing to a `String` cannot fail.
             let _ = writeln!(text, "\n# {comment}");
             if key == "listen" && self.is_secure {
@@ -135,6 +156,7 @@ impl Plan {
                 value.insert_str(0, "SASL_SSL://");
                 text.push_str("# Start the broker with --secure, which generates the certificates and the admin user.\n");
             }
+
             // The values have no control characters, so their JSON form is valid TOML.
             let value = value
                 .parse::<i64>()
@@ -147,35 +169,31 @@ impl Plan {
     /// Returns the commands that start the broker from `file` and try it.
     pub(super) fn next_steps(&self, file: &Path) -> String {
         let secure_dir = format!("{}/{SECURE_DIR_NAME}", self.data_dir);
-        let (secure, connect) = if self.is_secure {
-            (
-                " --secure",
-                format!("-F {}", quoted(&format!("{secure_dir}/client.properties"))),
-            )
-        } else {
-            ("", format!("-b {}", quoted(&self.address.to_string())))
-        };
+        let mut secure = "";
+        let mut connect = format!("-b {}", quoted(&self.address.to_string()));
+        if self.is_secure {
+            secure = " --secure";
+            connect = format!("-F {}", quoted(&format!("{secure_dir}/client.properties")));
+        }
+
+        // In a secure cluster, the first voter generates the files that all nodes share.
         let mut text = String::new();
-        if let Some(Membership {
-            first_voter,
-            node_id,
-            ..
-        }) = &self.membership
+        if let Some(membership) = &self.membership
             && self.is_secure
         {
-            // Writing to a `String` cannot fail.
-            let _ = if first_voter == node_id {
-                writeln!(
-                    text,
-                    "Start this node first, then copy {secure_dir} into the other nodes' data directories.\n"
+            let first_voter = membership.first_voter;
+            text += &if membership.node_id == first_voter {
+                format!(
+                    "Start this node first, then copy {secure_dir} into the other nodes' data directories.\n\n"
                 )
             } else {
-                writeln!(
-                    text,
-                    "First start node {first_voter}, and copy `{SECURE_DIR_NAME}` from its data directory to {secure_dir}.\n"
+                format!(
+                    "First start node {first_voter}, and copy `{SECURE_DIR_NAME}` from its data directory to {secure_dir}.\n\n"
                 )
             };
         }
+
+        // Writing to a `String` cannot fail.
         let file = quoted(&file.to_string_lossy());
         let _ = writeln!(
             text,
@@ -190,6 +208,7 @@ impl Plan {
                  tailwater quickstart --setup cluster --voters {voters} --security {security}\n"
             );
         }
+
         text.push_str("Then, in another terminal:\n");
         if self.membership.is_some() {
             let _ = writeln!(text, "  tailwater cluster status {connect}");

@@ -32,7 +32,14 @@ impl Questions<'_> {
             given,
             default,
         } = *question;
-        let (None, Some((input, output))) = (given, &mut self.terminal) else {
+
+        // A flag's value is used without asking. So is the default if there is no terminal.
+        let terminal = if given.is_some() {
+            None
+        } else {
+            self.terminal.as_mut()
+        };
+        let Some((input, output)) = terminal else {
             let missing = || {
                 Usage(format!(
                     "{flag} is required without a terminal or with --yes"
@@ -42,6 +49,7 @@ impl Questions<'_> {
             let invalid = |reason| Usage(format!("invalid {flag} `{value}`: {reason}"));
             return Ok(parse(value).map_err(invalid)?);
         };
+
         let hint = default.map_or_else(String::new, |default| format!(" [{default}]"));
         loop {
             write!(output, "{text}{hint}: ")?;
@@ -50,6 +58,7 @@ impl Questions<'_> {
                 writeln!(output)?;
                 return Err(Usage("the input ended; nothing was written".to_owned()).into());
             };
+
             let answer = Some(line.trim()).filter(|answer| !answer.is_empty());
             match parse(answer.or(default).unwrap_or_default()) {
                 Ok(value) => return Ok(value),

@@ -1,9 +1,12 @@
-//! `serve --secure`: generates a CA, a broker certificate, an admin user and client configuration files in the data
-//! directory.
+//! `serve --secure`: generates a CA, a broker certificate, an admin user and client configuration
+//! files in the data directory.
 //!
-//! In a cluster the first voter also generates the cluster secret, and the other nodes need a copy of its files.
+//! [`prepare`] runs at every startup. It writes the files that are missing, and then sets the
+//! ordinary TLS, SASL and authorizer keys as if the user had set them. In a cluster the first voter
+//! also generates the cluster secret, and the other nodes need a copy of its files.
 //!
-//! Passwords are never printed, only the paths of the files that contain them. Only their owner can read those files.
+//! Passwords are never printed, only the paths of the files that contain them. Only their owner can
+//! read those files.
 
 pub(crate) mod services;
 
@@ -49,6 +52,8 @@ pub(crate) struct Secure {
 /// A setting conflicts with `--secure`, or a file cannot be written.
 pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
     let text = |name| settings.value(name).map(|(text, _)| text.to_owned());
+
+    // Reject the settings that would be overwritten below.
     for set in [
         "tls-cert",
         "first-user",
@@ -62,6 +67,7 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
             ));
         }
     }
+
     let listen = text("listen").unwrap_or_default();
     let listen = bare(&listen);
     if listen.contains("://") || listen.contains(',') {
@@ -69,6 +75,7 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
             "--secure supports only a single SASL_SSL listener, but listen is `{listen}`"
         ));
     }
+
     let (host, port) = client_address(text("advertise").as_deref(), listen);
     let dir = directory(settings)?;
     let mut secure = Secure {
@@ -80,15 +87,21 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
             format!("{host}:{port}")
         },
     };
-    let others = text("super.users").filter(|users| !users.is_empty());
+
+    // Generate the files.
     let cluster_host = secure.join_cluster(settings)?;
     secure
-        .make(&host, cluster_host.as_deref())
+        .write_files(&host, cluster_host.as_deref())
         .map_err(|reason| format!("{}: {reason}", secure.dir.display()))?;
     secure.services_user = services::prepare(&secure.dir, settings)
         .map_err(|reason| format!("{}: {reason}", secure.dir.display()))?;
+
+    // Point the settings at the files, and add the admin user to the configured super users.
     let file = |name: &str| secure.dir.join(name).display().to_string();
-    let others = others.map_or_else(String::new, |users| users + ";");
+    let others = match settings.value("super.users") {
+        Some((users, _)) if !users.is_empty() => format!("{users};"),
+        _ => String::new(),
+    };
     let authorizer = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
     for (name, value) in [
         ("listen", format!("SASL_SSL://{listen}")),
@@ -113,7 +126,8 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
 /// Returns the absolute path of the directory for the generated files.
 ///
 /// # Errors
-/// They would be in an encrypted data directory. Clients and other nodes read them, so they cannot be encrypted.
+/// The directory is inside an encrypted data directory. Clients and other nodes read the files, so
+/// the files cannot be encrypted.
 pub(crate) fn directory(settings: &Settings) -> Result<PathBuf, String> {
     let path = |name| {
         let absolute = settings.parse(name, |text| std::path::absolute(text).map_err(to_message));
@@ -144,7 +158,7 @@ pub(crate) fn exclude_secrets_from_core_dump(
     let has_secrets = config
         .listeners
         .iter()
-        .any(|own| own.tls.is_some() || own.sasl.is_some())
+        .any(|listener| listener.tls.is_some() || listener.sasl.is_some())
         || config.link_secrets.is_some()
         || config.security.cluster_secret.is_some()
         || config.encryption.is_some()
@@ -171,25 +185,28 @@ fn client_address(advertise: Option<&str>, listen: &str) -> (String, String) {
     let client_address = bare(advertise.unwrap_or(listen));
     // A wildcard address cannot be advertised, so use `localhost`.
     let host = advertised(client_address).map_or_else(|_| "localhost".to_owned(), |(host, _)| host);
-    let own = port(client_address)
+
+    // An advertised port of 0 stands for the listener's port.
+    let client_port = port(client_address)
         .filter(|port| port != "0")
         .or_else(|| port(listen));
-    (host, own.unwrap_or_default())
+    (host, client_port.unwrap_or_default())
 }
 
 /// Writes a file atomically, with mode 0600 if it is secret.
 fn write(path: &Path, text: &str, is_secret: bool) -> io::Result<()> {
-    let fresh = path.with_extension("new");
+    let temporary = path.with_extension("new");
     let mode = if is_secret { 0o600 } else { 0o644 };
-    let _left = fs::remove_file(&fresh);
+    // Remove what an interrupted write has left, which may have another mode.
+    let _ = fs::remove_file(&temporary);
     let mut file = fs::OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(mode)
-        .open(&fresh)?;
+        .open(&temporary)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    fs::rename(fresh, path)
+    fs::rename(temporary, path)
 }
 
 /// Returns the CA's certificate parameters, which together with its key are enough to issue certificates.
@@ -214,6 +231,8 @@ impl Secure {
         else {
             return Ok(None);
         };
+
+        // Only the first voter generates the shared files. Every other node must have a copy.
         let first = cluster.voters.first().expect("there is a voter").node_id;
         let is_first = settings
             .value("node-id")
@@ -225,6 +244,7 @@ impl Secure {
                 "{dir}/{missing} does not exist. With --secure all nodes share their CA and secrets: start node {first} first, then copy its `{SECURE_DIR_NAME}` directory to {dir}"
             ));
         }
+
         for (key, name) in [
             ("cluster-secret-file", CLUSTER_SECRET),
             ("cluster-ca", "ca.pem"),
@@ -248,71 +268,76 @@ impl Secure {
         Ok(secret)
     }
 
-    fn make(&self, host: &str, cluster_host: Option<&str>) -> Result<(), String> {
-        let to_message = |error: io::Error| error.to_string();
-        let mut folder = fs::DirBuilder::new();
-        folder
+    /// Writes the certificates, the secrets and the client configuration files.
+    fn write_files(&self, host: &str, cluster_host: Option<&str>) -> anyhow::Result<()> {
+        fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
-            .create(&self.dir)
-            .map_err(to_message)?;
-        self.generate_certificates(host, cluster_host)
-            .map_err(|error| error.to_string())??;
+            .create(&self.dir)?;
+
+        let ca_key = self.load_or_generate_ca()?;
+        self.generate_server_certificate(ca_key, host, cluster_host)?;
         if cluster_host.is_some() {
-            self.secret(CLUSTER_SECRET).map_err(to_message)?;
+            self.secret(CLUSTER_SECRET)?;
         }
-        let password = self.secret("admin.password").map_err(to_message)?;
+
+        let password = self.secret("admin.password")?;
         for (name, text) in self.client_settings(&password) {
-            write(&self.dir.join(name), &text, true).map_err(to_message)?;
+            write(&self.dir.join(name), &text, true)?;
         }
         Ok(())
     }
 
-    /// Generates the CA on first startup, and a broker certificate for the current host names on every startup.
-    fn generate_certificates(
+    /// Returns the CA's key. The first startup generates the key and the CA's certificate.
+    fn load_or_generate_ca(&self) -> anyhow::Result<KeyPair> {
+        let key_path = self.dir.join("ca-key.pem");
+        if let Ok(pem) = fs::read_to_string(&key_path) {
+            return Ok(KeyPair::from_pem(&pem)?);
+        }
+
+        // Write the key last, because a later startup takes it to mean that the CA is complete.
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+        let certificate = ca_params()?.self_signed(&key)?;
+        write(&self.dir.join("ca.pem"), &certificate.pem(), false)?;
+        write(&key_path, &key.serialize_pem(), true)?;
+        Ok(key)
+    }
+
+    /// Generates the broker's key and certificate. Every startup does this, so that the certificate
+    /// has the current host names.
+    fn generate_server_certificate(
         &self,
+        ca_key: KeyPair,
         host: &str,
         cluster_host: Option<&str>,
-    ) -> Result<Result<(), String>, rcgen::Error> {
-        let to_message = |error: io::Error| error.to_string();
-        let key_path = self.dir.join("ca-key.pem");
-        let key = match fs::read_to_string(&key_path) {
-            Ok(key) => KeyPair::from_pem(&key)?,
-            Err(_) => {
-                let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-                let certificate = ca_params()?.self_signed(&key)?;
-                let written = write(&self.dir.join("ca.pem"), &certificate.pem(), false)
-                    .and_then(|()| write(&key_path, &key.serialize_pem(), true));
-                if let Err(error) = written {
-                    return Ok(Err(error.to_string()));
-                }
-                key
-            }
-        };
+    ) -> anyhow::Result<()> {
         let mut names = vec![host.to_owned(), machine::host_name()];
         names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
         names.extend(cluster_host.map(str::to_owned));
         names.sort();
         names.dedup();
+
         let mut params = CertificateParams::new(names)?;
         params.distinguished_name.push(DnType::CommonName, host);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         params.use_authority_key_identifier_extension = true;
-        let own = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        let issuer = Issuer::new(ca_params()?, key);
-        let certificate = params.signed_by(&own, &issuer)?;
-        let written = write(&self.dir.join("server-key.pem"), &own.serialize_pem(), true)
-            .and_then(|()| write(&self.dir.join("server.pem"), &certificate.pem(), false));
-        Ok(written.map_err(to_message))
+
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+        let issuer = Issuer::new(ca_params()?, ca_key);
+        let certificate = params.signed_by(&key, &issuer)?;
+        write(&self.dir.join("server-key.pem"), &key.serialize_pem(), true)?;
+        write(&self.dir.join("server.pem"), &certificate.pem(), false)?;
+        Ok(())
     }
 
     /// Returns the names and contents of the client configuration files.
     fn client_settings(&self, password: &str) -> [(&'static str, String); 3] {
         let address = &self.address;
         let ca = self.dir.join("ca.pem").display().to_string();
+
         let java_ca = properties::escape(&ca);
         let java_password = properties::escape(&jaas::quote(password));
-        let of_java = format!(
+        let java_properties = format!(
             "bootstrap.servers={address}\n\
              security.protocol=SASL_SSL\n\
              ssl.truststore.type=PEM\n\
@@ -321,6 +346,8 @@ impl Secure {
              sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required \
              username=\"{ADMIN}\" password={java_password};\n"
         );
+
+        // kcat and the Python client both take librdkafka's keys.
         let pairs = [
             ("bootstrap.servers", address.as_str()),
             ("security.protocol", "SASL_SSL"),
@@ -329,16 +356,17 @@ impl Secure {
             ("sasl.username", ADMIN),
             ("sasl.password", password),
         ];
-        let mut of_kcat = String::new();
+        let mut kcat_config = String::new();
         for (key, value) in pairs {
-            let _ = writeln!(of_kcat, "{key}={value}");
+            let _ = writeln!(kcat_config, "{key}={value}");
         }
-        let of_python = pairs.map(|(key, value)| (key.to_owned(), json!(value)));
-        let of_python = serde_json::Value::Object(of_python.into_iter().collect());
+        let python_config = pairs.map(|(key, value)| (key.to_owned(), json!(value)));
+        let python_config = serde_json::Value::Object(python_config.into_iter().collect());
+
         [
-            ("client.properties", of_java),
-            ("kcat.conf", of_kcat),
-            ("client.json", format!("{of_python:#}\n")),
+            ("client.properties", java_properties),
+            ("kcat.conf", kcat_config),
+            ("client.json", format!("{python_config:#}\n")),
         ]
     }
 
@@ -375,9 +403,9 @@ mod tests {
             services_user: None,
         };
         let read = |name: &str| fs::read_to_string(secure.dir.join(name)).unwrap();
-        secure.make("broker.example", None).unwrap();
+        secure.write_files("broker.example", None).unwrap();
         let first = ["ca.pem", "admin.password", "client.properties"].map(read);
-        secure.make("other.example", None).unwrap();
+        secure.write_files("other.example", None).unwrap();
         assert_eq!(
             ["ca.pem", "admin.password", "client.properties"].map(read),
             first

@@ -21,50 +21,59 @@ const TOPIC_OPERATIONS: &[Operation] = &[
 /// The prefix of the MQTT gateway's transactional IDs and groups.
 const MQTT_PREFIX: &str = "tailwater-mqtt.";
 
+/// The operations that a service may perform on one resource.
+#[derive(Clone, Copy)]
+struct Grant<'a> {
+    service: &'static str,
+    resource: ResourceType,
+    name: &'a str,
+    operations: &'static [Operation],
+}
+
 /// What each service may do. The MQTT gateway also gets the topics of its routes.
-const GRANTS: [(&str, ResourceType, &str, &[Operation]); 7] = [
-    (
-        "registry",
-        ResourceType::Topic,
-        "_schemas",
-        TOPIC_OPERATIONS,
-    ),
-    (
-        "registry",
-        ResourceType::TransactionalId,
-        "tailwater-registry-_schemas",
-        &[Operation::Write],
-    ),
-    (
-        "analytics",
-        ResourceType::Topic,
-        "_tailwater_jobs",
-        TOPIC_OPERATIONS,
-    ),
-    (
-        "analytics",
-        ResourceType::User,
-        "*",
-        &[Operation::CreateTokens],
-    ),
-    (
-        "mqtt",
-        ResourceType::Topic,
-        "_tailwater_mqtt",
-        TOPIC_OPERATIONS,
-    ),
-    (
-        "mqtt",
-        ResourceType::TransactionalId,
-        MQTT_PREFIX,
-        &[Operation::Write],
-    ),
-    (
-        "mqtt",
-        ResourceType::Group,
-        MQTT_PREFIX,
-        &[Operation::Read, Operation::Delete, Operation::AlterConfigs],
-    ),
+const GRANTS: [Grant<'static>; 7] = [
+    Grant {
+        service: "registry",
+        resource: ResourceType::Topic,
+        name: "_schemas",
+        operations: TOPIC_OPERATIONS,
+    },
+    Grant {
+        service: "registry",
+        resource: ResourceType::TransactionalId,
+        name: "tailwater-registry-_schemas",
+        operations: &[Operation::Write],
+    },
+    Grant {
+        service: "analytics",
+        resource: ResourceType::Topic,
+        name: "_tailwater_jobs",
+        operations: TOPIC_OPERATIONS,
+    },
+    Grant {
+        service: "analytics",
+        resource: ResourceType::User,
+        name: "*",
+        operations: &[Operation::CreateTokens],
+    },
+    Grant {
+        service: "mqtt",
+        resource: ResourceType::Topic,
+        name: "_tailwater_mqtt",
+        operations: TOPIC_OPERATIONS,
+    },
+    Grant {
+        service: "mqtt",
+        resource: ResourceType::TransactionalId,
+        name: MQTT_PREFIX,
+        operations: &[Operation::Write],
+    },
+    Grant {
+        service: "mqtt",
+        resource: ResourceType::Group,
+        name: MQTT_PREFIX,
+        operations: &[Operation::Read, Operation::Delete, Operation::AlterConfigs],
+    },
 ];
 
 /// Enables delegation tokens, which jobs log in with, and gives credentials to the enabled services that have none. Returns
@@ -78,16 +87,20 @@ pub(super) fn prepare(
     let key = fs::read_to_string(dir.join("ca-key.pem"))?;
     let derive = |purpose| base64(&Token::hmac(purpose, key.trim())[..24]);
     let source = || Source::Flag("--secure".to_owned());
-    // Every node needs it, also one that runs no service.
+
+    // Every node needs the token secret, including a node that runs no service.
     if settings.value(TOKEN_SECRET).is_none() {
         settings.put(TOKEN_SECRET, derive(TOKEN_SECRET), source());
     }
+
+    // Only the services without their own client configuration get the generated user.
     let config_key = |service: &str| format!("{service}-client-config");
     let mut services = with_own_user(settings);
     services.retain(|service| !settings.is_set(&config_key(service)));
     if services.is_empty() {
         return Ok(None);
     }
+
     let file = dir.join("services.properties");
     let password = derive(USER);
     let properties = format!(
@@ -97,6 +110,7 @@ pub(super) fn prepare(
     for service in &services {
         settings.put(&config_key(service), file.display().to_string(), source());
     }
+
     let user = FirstUser {
         name: USER.to_owned(),
         password: Secret(password),
@@ -107,7 +121,7 @@ pub(super) fn prepare(
 /// Returns the enabled services that need a Kafka user.
 pub(crate) fn with_own_user(settings: &Settings) -> Vec<&'static str> {
     let enabled = settings.value("services").map_or("", |(names, _)| names);
-    let mut services = Vec::from(GRANTS.map(|grant| grant.0));
+    let mut services = Vec::from(GRANTS.map(|grant| grant.service));
     services.dedup();
     services.retain(|service| enabled.split(',').any(|name| name.trim() == *service));
     services
@@ -118,19 +132,27 @@ pub(crate) fn acls(user: &str, services: &[&str], settings: &Settings) -> Vec<Ac
     let routes = settings.value("services-routes");
     let routes = routes.map_or("", |(routes, _)| routes);
     let mut grants = GRANTS.to_vec();
+    // Each route ends in `=TOPIC`.
     for (_, topic) in routes.split(',').filter_map(|route| route.rsplit_once('=')) {
-        grants.push(("mqtt", ResourceType::Topic, topic.trim(), TOPIC_OPERATIONS));
+        grants.push(Grant {
+            service: "mqtt",
+            resource: ResourceType::Topic,
+            name: topic.trim(),
+            operations: TOPIC_OPERATIONS,
+        });
     }
-    grants.retain(|grant| services.contains(&grant.0));
+    grants.retain(|grant| services.contains(&grant.service));
+
     let mut acls = Vec::new();
-    for (_, resource, name, operations) in grants {
-        acls.extend(operations.iter().map(|&operation| Acl {
-            resource,
-            pattern: match name {
-                MQTT_PREFIX => NamePattern::Prefixed,
-                _ => NamePattern::Literal,
-            },
-            name: name.into(),
+    for grant in grants {
+        let pattern = match grant.name {
+            MQTT_PREFIX => NamePattern::Prefixed,
+            _ => NamePattern::Literal,
+        };
+        acls.extend(grant.operations.iter().map(|&operation| Acl {
+            resource: grant.resource,
+            pattern,
+            name: grant.name.into(),
             principal: format!("User:{user}").into(),
             host: "*".into(),
             operation,

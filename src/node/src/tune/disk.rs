@@ -1,4 +1,8 @@
-//! Measures a disk with direct I/O on an unnamed file. It uses plain threads, because the I/O scheduler would limit it.
+//! Measures a disk with direct I/O on an unnamed file.
+//!
+//! [`DiskSpeed::measure`] times single durable writes, and then saturates the disk four times: with
+//! small and large writes, and with small and large reads. It uses plain threads, because a shard's
+//! I/O scheduler would limit the rates.
 
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
@@ -15,7 +19,7 @@ const FILE_BYTES: u64 = 128 << 20;
 /// The size of the operations that measure bandwidth.
 const LARGE_BYTES: usize = 256 << 10;
 
-/// Operations in flight.
+/// The number of threads, each of which keeps one operation in flight.
 const THREADS: usize = 64;
 
 /// The measured speed of a disk.
@@ -33,13 +37,15 @@ impl DiskSpeed {
     pub(super) fn measure(dir: &Path, duration: Duration) -> io::Result<Self> {
         if space_of(dir)?.free_bytes < 2 * FILE_BYTES {
             return Err(io::Error::other(format!(
-                "less than {} MiB are free",
+                "less than {} MiB are free, which the test file needs",
                 (2 * FILE_BYTES) >> 20
             )));
         }
+
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
         let file = File::from(rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR)?);
-        // Some devices compress, so the data is random.
+
+        // Fill the file with random data, because some devices compress what they store.
         let random = RandomState::new();
         let mut data: Vec<u8> = (0..(LARGE_BYTES + BLOCK_BYTES) / 8)
             .flat_map(|index| random.hash_one(index).to_le_bytes())
@@ -48,6 +54,8 @@ impl DiskSpeed {
             file.write_all_at(aligned(&mut data, LARGE_BYTES), position)?;
         }
         file.sync_all()?;
+
+        // The durable writes get a ninth of the time, and each of the four rates gets two ninths.
         let durable_write = durable_write(&file, aligned(&mut data, BLOCK_BYTES), duration / 9)?;
         let rates = |operation: &Operation<'_>| {
             io::Result::Ok(PerResource {
@@ -55,6 +63,7 @@ impl DiskSpeed {
                 bytes: rate(&data, LARGE_BYTES, duration * 2 / 9, operation)? * LARGE_BYTES as u64,
             })
         };
+
         Ok(Self {
             writes: rates(&|buf, position| file.write_all_at(buf, position))?,
             reads: rates(&|buf, position| file.read_exact_at(buf, position))?,
@@ -67,19 +76,23 @@ impl DiskSpeed {
     pub(super) fn limit(&self, resource: IoResource) -> Option<u64> {
         let writes = self.writes[resource];
         let reads = self.reads[resource];
-        Some(writes.min(reads))
-            .filter(|limit| writes.abs_diff(reads) <= limit / 50 && *limit >= resource.limit_min())
+        let limit = writes.min(reads);
+
+        let are_similar = writes.abs_diff(reads) <= limit / 50;
+        (are_similar && limit >= resource.limit_min()).then_some(limit)
     }
 }
 
 /// A read or a write of a buffer at a position.
 type Operation<'a> = dyn Fn(&mut [u8], u64) -> io::Result<()> + Sync + 'a;
 
+/// Returns `len` bytes of `data` that are aligned for direct I/O. `data` needs one block to spare.
 fn aligned(data: &mut [u8], len: usize) -> &mut [u8] {
     let offset = data.as_ptr().align_offset(BLOCK_BYTES);
     &mut data[offset..offset + len]
 }
 
+/// Returns the median time to write and sync one block, measured for about `duration`.
 fn durable_write(file: &File, block: &[u8], duration: Duration) -> io::Result<Duration> {
     let mut times = Vec::new();
     let end = Instant::now() + duration;
@@ -92,6 +105,7 @@ fn durable_write(file: &File, block: &[u8], duration: Duration) -> io::Result<Du
             break;
         }
     }
+
     times.sort_unstable();
     Ok(times[times.len() / 2])
 }
@@ -108,10 +122,13 @@ fn rate(data: &[u8], len: usize, duration: Duration, operation: &Operation<'_>) 
         for index in (0_u64..).take_while(|_| Instant::now() < counted.end) {
             let position = random.hash_one(index) % FILE_BYTES / len as u64 * len as u64;
             operation(aligned(&mut data, len), position)?;
-            count += u64::from(counted.contains(&Instant::now()));
+            if counted.contains(&Instant::now()) {
+                count += 1;
+            }
         }
         Ok(count)
     };
+
     let total: io::Result<u64> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..THREADS).map(|_| scope.spawn(work)).collect();
         threads

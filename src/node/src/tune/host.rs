@@ -10,7 +10,8 @@ use crate::doctor::system::{System, cores, list};
 const CPUS: &str = "/sys/devices/system/cpu";
 const NUMA_BALANCING: &str = "/proc/sys/kernel/numa_balancing";
 
-/// The only files that are ever written, without their numbers.
+/// The only files that are ever written. The numbers of CPUs, idle states and IRQs are removed from
+/// their paths.
 const SETTINGS: [&str; 4] = [
     "/sys/devices/system/cpu/cpu/cpufreq/scaling_governor",
     "/sys/devices/system/cpu/cpu/cpuidle/state/disable",
@@ -50,6 +51,8 @@ pub(super) fn plan(system: &System, cpus: &[usize]) -> Vec<Change> {
             });
         }
     };
+
+    // Keep the shards' CPUs at full speed, and out of the idle states that are slow to leave.
     for cpu in &cpus {
         set(
             format!("{CPUS}/cpu{cpu}/cpufreq/scaling_governor"),
@@ -71,6 +74,8 @@ pub(super) fn plan(system: &System, cpus: &[usize]) -> Vec<Change> {
             }
         }
     }
+
+    // Move the network interrupts to the CPUs without a shard, if there are any.
     let cpu_list = |path: &str| {
         system
             .read(path)
@@ -92,6 +97,7 @@ pub(super) fn plan(system: &System, cpus: &[usize]) -> Vec<Change> {
             );
         }
     }
+
     set(
         NUMA_BALANCING.to_owned(),
         "0",
@@ -105,6 +111,7 @@ pub(super) fn describe(changes: &[Change]) -> String {
     if changes.is_empty() {
         return "# There is nothing to change in the CPU governor, idle states, interrupt affinity or NUMA balancing.\n".to_owned();
     }
+
     let mut text = "# Host settings, which --apply-host applies:\n".to_owned();
     for group in changes.chunk_by(|a, b| a.reason == b.reason) {
         text += &format!("# {}.\n", group[0].reason);
@@ -133,6 +140,7 @@ pub(super) fn apply(system: &System, changes: &[Change], saved: &Path) -> Result
             saved.display()
         )
     })?;
+
     write_all(
         system,
         changes.iter().map(|change| (&change.path, &change.to)),
@@ -150,6 +158,9 @@ pub(super) fn revert(system: &System, saved: &Path) -> Result<usize, String> {
     let load = || io::Result::Ok(serde_json::from_slice(&std::fs::read(saved)?)?);
     let before: BTreeMap<String, String> =
         load().map_err(|error| format!("cannot read {}: {error}", saved.display()))?;
+
+    // This runs as root, so write only to the files that `plan` can name, whatever `saved`
+    // contains.
     let is_foreign = |path: &&String| {
         !SETTINGS.contains(&path.replace(|c: char| c.is_ascii_digit(), "").as_str())
     };
@@ -159,6 +170,7 @@ pub(super) fn revert(system: &System, saved: &Path) -> Result<usize, String> {
             saved.display()
         ));
     }
+
     write_all(
         system,
         before
@@ -170,22 +182,22 @@ pub(super) fn revert(system: &System, saved: &Path) -> Result<usize, String> {
     Ok(before.len())
 }
 
-/// Writes as many values as possible. The error has a line for each of the others.
+/// Writes as many values as possible. The error has a line for each value that was not written.
 fn write_all<'a>(
     system: &System,
     values: impl Iterator<Item = (&'a String, &'a String)>,
 ) -> Result<(), String> {
-    let failure = |(path, value): (&String, &String)| {
+    let mut failures = Vec::new();
+    for (path, value) in values {
         let file = File::options()
             .write(true)
             .truncate(true)
             .open(system.path(path));
-        let error = file
-            .and_then(|mut file| file.write_all(value.as_bytes()))
-            .err()?;
-        Some(format!("cannot set {path} to {value}: {error}"))
-    };
-    let failures: Vec<_> = values.filter_map(failure).collect();
+        if let Err(error) = file.and_then(|mut file| file.write_all(value.as_bytes())) {
+            failures.push(format!("cannot set {path} to {value}: {error}"));
+        }
+    }
+
     if failures.is_empty() {
         Ok(())
     } else {

@@ -1,4 +1,13 @@
-//! `tailwater tune`: measures the disk and the network, and prints the settings that suit them as TOML, with reasons.
+//! `tailwater tune`: measures the disk and the network, and prints the settings that suit them as
+//! TOML, with reasons.
+//!
+//! [`Tune::run`] collects the measurements in a [`TuneReport`], from which three things follow:
+//!
+//! - `disk-iops` and `disk-bandwidth`, if the disk shows a provisioned limit.
+//! - `shards`, from the IOPS of the WAL's disk, because each shard writes its own WAL.
+//! - `poll`, from the time that an acknowledgement takes: a durable write and a round trip.
+//!
+//! [`host`] adds the kernel settings, which do not depend on the measurements.
 
 mod disk;
 mod host;
@@ -22,21 +31,23 @@ use crate::doctor::system::System;
 use crate::report_format::{ReportFormat, print_line, print_output};
 use disk::DiskSpeed;
 
-/// The latency of an acknowledgement below which the 25 µs that a sleeping shard needs to wake up matter.
+/// Busy-polling is recommended if an acknowledgement takes less than this. Only then do the 25 µs
+/// matter that a sleeping shard needs to wake up.
 const POLLING_PAYS_BELOW: Duration = Duration::from_micros(250);
 
+/// The number of round trips to each voter, of which the median is reported.
 const ROUND_TRIPS: usize = 9;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(crate) struct Tune {
-    /// Seconds to measure for. Use more on a volume with burst credit, so that it runs out
+    /// Seconds to measure each disk for. On a volume with burst credit, measure long enough to use the credit up
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
     /// Also apply the host settings until the next reboot, after saving the current ones to this new file. Needs root
     #[arg(long, value_name = "FILE")]
     apply_host: Option<PathBuf>,
-    /// Only restore the host settings that --apply-host saved
+    /// Restore the host settings that --apply-host saved to this file, without measuring anything
     #[arg(long, value_name = "FILE", conflicts_with = "apply_host")]
     revert_host: Option<PathBuf>,
     #[command(flatten)]
@@ -47,33 +58,60 @@ pub(crate) struct Tune {
 struct TuneReport<'a> {
     data: DiskSpeed,
     wal: DiskSpeed,
-    /// The ID of each other voter, and the round trip time to its host.
-    round_trips: Vec<(i32, std::io::Result<Duration>)>,
+    /// The round trip to each other voter.
+    round_trips: Vec<RoundTrip>,
+    /// The number of CPUs that the shards use with the current settings.
     cpu_count: usize,
     host_changes: &'a [host::Change],
 }
 
+/// The measured round trip time to another voter's host.
+struct RoundTrip {
+    node_id: i32,
+    time: std::io::Result<Duration>,
+}
+
+/// A recommended value of a setting.
+struct Recommendation<T> {
+    value: T,
+    /// The explanation for the user, in full sentences.
+    reason: String,
+}
+
 impl TuneReport<'_> {
     fn slowest_round_trip(&self) -> Duration {
-        let times = self.round_trips.iter().flat_map(|(_, time)| time);
+        let times = self
+            .round_trips
+            .iter()
+            .flat_map(|round_trip| &round_trip.time);
         times.max().copied().unwrap_or_default()
     }
 
+    fn shards(&self) -> Recommendation<usize> {
+        recommend_shards(&self.wal, self.cpu_count)
+    }
+
+    fn poll(&self) -> Recommendation<&'static str> {
+        recommend_poll(self.wal.durable_write, self.slowest_round_trip())
+    }
+
     fn print_toml(&self) {
-        let (shards, reason) = shards(&self.wal, self.cpu_count);
-        print_line!("{}\n# {reason}\nshards = {shards}\n", limits(&self.data));
-        for (node, time) in &self.round_trips {
+        print_line!("{}", limits(&self.data));
+
+        let shards = self.shards();
+        print_line!("# {}\nshards = {}\n", shards.reason, shards.value);
+
+        for RoundTrip { node_id, time } in &self.round_trips {
             match time {
                 Ok(time) => {
-                    print_line!("# A round trip to the host of node {node} takes {time:.1?}.")
+                    print_line!("# A round trip to the host of node {node_id} takes {time:.1?}.")
                 }
-                Err(error) => print_line!("# Node {node} is unreachable: {error}."),
+                Err(error) => print_line!("# Node {node_id} is unreachable: {error}."),
             }
         }
-        print_line!(
-            "{}",
-            poll(self.wal.durable_write, self.slowest_round_trip())
-        );
+        let poll = self.poll();
+        print_line!("# {}\npoll = \"{}\"\n", poll.reason, poll.value);
+
         print_output(&host::describe(self.host_changes));
     }
 
@@ -87,16 +125,20 @@ impl TuneReport<'_> {
                 "durable_write_us": disk.durable_write.as_micros(),
             })
         };
-        let voters = self.round_trips.iter().map(|(node, time)| match time {
-            Ok(time) => json!({"node": node, "round_trip_us": time.as_micros()}),
-            Err(error) => json!({"node": node, "error": error.to_string()}),
-        });
+        let voters = self
+            .round_trips
+            .iter()
+            .map(|RoundTrip { node_id, time }| match time {
+                Ok(time) => json!({"node": node_id, "round_trip_us": time.as_micros()}),
+                Err(error) => json!({"node": node_id, "error": error.to_string()}),
+            });
+
         json!({
             "settings": {
                 "disk-iops": self.data.limit(IoResource::Operations),
                 "disk-bandwidth": self.data.limit(IoResource::Bytes),
-                "shards": shards(&self.wal, self.cpu_count).0,
-                "poll": poll_mode(self.wal.durable_write + self.slowest_round_trip()).0,
+                "shards": self.shards().value,
+                "poll": self.poll().value,
             },
             "data_disk": disk(&self.data),
             "wal_disk": disk(&self.wal),
@@ -117,6 +159,7 @@ impl Tune {
             );
             return Ok(());
         }
+
         let settings = boot::settings(line).map_err(to_message)?;
         let config = boot::server_config(&settings).map_err(to_message)?;
         if is_in_use(&config.data_dir) {
@@ -125,6 +168,7 @@ impl Tune {
                 config.data_dir.display()
             ));
         }
+
         let measure = |dir| {
             let dir = nearest_existing_dir(dir);
             eprintln!(
@@ -136,12 +180,11 @@ impl Tune {
                 .map_err(|error| format!("cannot measure the disk of {}: {error}", dir.display()))
         };
         let data = measure(&config.data_dir)?;
-        let wal = config
-            .wal_dir
-            .as_deref()
-            .map(measure)
-            .transpose()?
-            .unwrap_or(data);
+        let wal = match config.wal_dir.as_deref() {
+            Some(wal_dir) => measure(wal_dir)?,
+            None => data,
+        };
+
         let changes = host::plan(&system, &config.cpus);
         let report = TuneReport {
             data,
@@ -155,8 +198,11 @@ impl Tune {
         } else {
             report.print_toml()
         }
+
         if !config.is_pinned && !changes.is_empty() {
-            eprintln!("warning: the host settings are meant for pinned shards");
+            eprintln!(
+                "warning: the host settings are meant for pinned shards; remove --no-cpu-pinning to benefit from them"
+            );
         }
         if let Some(saved) = &self.apply_host {
             host::apply(&system, &changes, saved)?;
@@ -176,21 +222,26 @@ fn is_in_use(data_dir: &Path) -> bool {
         .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
-fn round_trips(config: &ServerConfig) -> Vec<(i32, std::io::Result<Duration>)> {
+fn round_trips(config: &ServerConfig) -> Vec<RoundTrip> {
     let voters = config.cluster.iter().flat_map(|cluster| &cluster.voters);
     voters
         .filter(|voter| voter.node_id != config.node_id)
-        .map(|voter| (voter.node_id, round_trip(&voter.address.to_string())))
+        .map(|voter| RoundTrip {
+            node_id: voter.node_id,
+            time: round_trip(&voter.address.to_string()),
+        })
         .collect()
 }
 
-/// Returns the median time of a TCP handshake. A refusal takes as long, so the other node need not be running.
+/// Returns the median time of a TCP handshake. A refused connection takes as long, so the other
+/// node need not be running.
 #[expect(clippy::disallowed_types, reason = "this runs outside the shards")]
 fn round_trip(address: &str) -> std::io::Result<Duration> {
     let address = address
         .to_socket_addrs()?
         .next()
         .ok_or(std::io::ErrorKind::NotFound)?;
+
     let mut times = Vec::new();
     for _ in 0..ROUND_TRIPS {
         let began = Instant::now();
@@ -201,70 +252,76 @@ fn round_trip(address: &str) -> std::io::Result<Duration> {
             _ => times.push(began.elapsed()),
         }
     }
+
     times.sort_unstable();
     Ok(times[ROUND_TRIPS / 2])
 }
 
+/// Formats the disk's measured rates as TOML, with a setting for each provisioned limit.
 fn limits(disk: &DiskSpeed) -> String {
-    let describe = |resource| {
-        let (unit, shift) = match resource {
-            IoResource::Operations => ("IOPS", 0),
-            IoResource::Bytes => ("MiB/s", 20),
-        };
-        let measured = format!(
-            "# The disk writes at {} and reads at {} {unit}",
-            disk.writes[resource] >> shift,
-            disk.reads[resource] >> shift
-        );
-        let setting = match (disk.limit(resource), resource) {
-            (None, _) => {
-                return format!(
-                    "{measured}. That is no fixed limit, so leave it to the broker's estimate.\n"
-                );
-            }
-            (Some(limit), IoResource::Operations) => format!("disk-iops = {limit}"),
-            (Some(limit), IoResource::Bytes) => {
-                format!("disk-bandwidth = \"{}MiB\"", limit >> shift)
-            }
-        };
-        format!("{measured}, which indicates a provisioned limit.\n{setting}\n")
-    };
-    IoResource::ALL.map(describe).concat()
+    IoResource::ALL
+        .map(|resource| describe_limit(disk, resource))
+        .concat()
 }
 
-fn shards(wal: &DiskSpeed, cpus: usize) -> (usize, String) {
+fn describe_limit(disk: &DiskSpeed, resource: IoResource) -> String {
+    let (unit, divisor) = match resource {
+        IoResource::Operations => ("IOPS", 1),
+        IoResource::Bytes => ("MiB/s", 1 << 20),
+    };
+    let measured = format!(
+        "# The disk writes at {} and reads at {} {unit}",
+        disk.writes[resource] / divisor,
+        disk.reads[resource] / divisor
+    );
+
+    let Some(limit) = disk.limit(resource) else {
+        return format!(
+            "{measured}. This does not indicate a provisioned limit, so no setting is needed: the broker estimates the speed itself.\n"
+        );
+    };
+    let setting = match resource {
+        IoResource::Operations => format!("disk-iops = {limit}"),
+        IoResource::Bytes => format!("disk-bandwidth = \"{}MiB\"", limit / divisor),
+    };
+    format!("{measured}, which indicates a provisioned limit.\n{setting}\n")
+}
+
+/// Recommends one shard for each of `cpus` CPUs, or fewer if the WAL's disk cannot serve so many.
+fn recommend_shards(wal: &DiskSpeed, cpus: usize) -> Recommendation<usize> {
     let iops = wal.writes.operations;
-    match shards_for_iops(iops) {
-        shards if shards < cpus => (
-            shards,
-            format!(
-                "Each shard writes its own WAL. With all {cpus} CPUs, they would queue for {iops} IOPS."
-            ),
-        ),
-        _ => (
-            cpus,
-            format!(
-                "The disk has enough IOPS for one shard per CPU. The given or default --cpus, --shards and --poll use {}.",
-                counted(cpus, "CPU")
-            ),
-        ),
+    let shards_max = shards_for_iops(iops);
+    if shards_max < cpus {
+        let reason = format!(
+            "Each shard writes its own WAL, and the disk's {iops} IOPS are too few for one shard on each of the {cpus} CPUs."
+        );
+        return Recommendation {
+            value: shards_max,
+            reason,
+        };
+    }
+
+    let reason = format!(
+        "The disk has enough IOPS for one shard per CPU. This assumes that the broker uses {}; to plan for another number, run tune again with --shards or --cpus.",
+        counted(cpus, "CPU")
+    );
+    Recommendation {
+        value: cpus,
+        reason,
     }
 }
 
-/// Returns the poll mode for acknowledgements that take this long, and the verdict on what polling saves.
-fn poll_mode(latency: Duration) -> (&'static str, &'static str) {
-    if latency < POLLING_PAYS_BELOW {
+/// Recommends a poll mode for acknowledgements that wait for a durable write and a round trip.
+fn recommend_poll(durable_write: Duration, round_trip: Duration) -> Recommendation<&'static str> {
+    let (value, verdict) = if durable_write + round_trip < POLLING_PAYS_BELOW {
         ("adaptive", "are noticeable")
     } else {
         ("park", "are not worth its CPU time")
-    }
-}
-
-fn poll(durable_write: Duration, round_trip: Duration) -> String {
-    let (mode, effect) = poll_mode(durable_write + round_trip);
-    format!(
-        "# A durable write takes {durable_write:.1?}. The 25µs that busy-polling saves {effect}.\npoll = \"{mode}\"\n"
-    )
+    };
+    let reason = format!(
+        "A durable write takes {durable_write:.1?}. The 25µs that busy-polling saves {verdict}."
+    );
+    Recommendation { value, reason }
 }
 
 #[cfg(test)]
@@ -294,16 +351,28 @@ mod tests {
                 && text.contains("\ndisk-bandwidth = \"125MiB\"\n"),
             "{text}"
         );
-        assert_eq!([2, 16].map(|cpus| shards(&volume, cpus).0), [2, 4]);
-        assert!(poll(volume.durable_write, Duration::ZERO).contains("park"));
+        assert_eq!(
+            [2, 16].map(|cpus| recommend_shards(&volume, cpus).value),
+            [2, 4]
+        );
+        assert_eq!(
+            recommend_poll(volume.durable_write, Duration::ZERO).value,
+            "park"
+        );
     }
 
     #[test]
     fn local_ssd_gets_no_limits_and_polls_unless_followers_are_distant() {
         let ssd = disk((130_000, 600), (270_000, 1_200), 40);
         assert!(limits(&ssd).lines().all(|line| line.starts_with('#')));
-        assert_eq!(shards(&ssd, 16).0, 16);
-        assert!(poll(ssd.durable_write, Duration::ZERO).contains("adaptive"));
-        assert!(poll(ssd.durable_write, Duration::from_millis(1)).contains("park"));
+        assert_eq!(recommend_shards(&ssd, 16).value, 16);
+        assert_eq!(
+            recommend_poll(ssd.durable_write, Duration::ZERO).value,
+            "adaptive"
+        );
+        assert_eq!(
+            recommend_poll(ssd.durable_write, Duration::from_millis(1)).value,
+            "park"
+        );
     }
 }
