@@ -64,8 +64,11 @@ fn host_and_port(text: &str, usual_port: u16) -> Result<(&str, u16), String> {
     if text.parse::<Ipv6Addr>().is_ok() {
         return Err(brackets_expected(usual_port));
     }
-    let Some((host, port)) = text.rsplit_once(':').filter(|_| !text.ends_with(']')) else {
-        return Err(format!("expected HOST:PORT, such as `{text}:{usual_port}`"));
+
+    // In `[::1]` the last colon belongs to the host, so there is no port.
+    let (host, port) = match text.rsplit_once(':') {
+        Some(parts) if !text.ends_with(']') => parts,
+        _ => return Err(format!("expected HOST:PORT, such as `{text}:{usual_port}`")),
     };
     let port = port
         .parse()
@@ -83,18 +86,25 @@ fn checked_host(host: &str, usual_port: u16) -> Result<&str, String> {
         .strip_prefix('[')
         .and_then(|host| host.strip_suffix(']'));
     if let Some(address) = bracketed {
-        let (address_itself, zone) = address.split_once('%').unwrap_or((address, "zone"));
-        let is_address = address_itself.parse::<Ipv6Addr>().is_ok() && !zone.is_empty();
-        return is_address
-            .then_some(address)
-            .ok_or_else(|| format!("`{address}` is not a valid IPv6 address"));
+        // An address may end in `%ZONE`, where the zone must not be empty.
+        let ip = match address.split_once('%') {
+            Some((ip, zone)) if !zone.is_empty() => ip,
+            _ => address,
+        };
+        if ip.parse::<Ipv6Addr>().is_err() {
+            return Err(format!("`{address}` is not a valid IPv6 address"));
+        }
+        return Ok(address);
     }
+
     if host.is_empty() {
         return Err("expected a host before the port; use 0.0.0.0 for all interfaces".into());
     }
     if host.contains(':') {
         return Err(brackets_expected(usual_port));
     }
+
+    // Check the name's characters and the lengths of its labels. A final dot is allowed.
     let is_letter = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
     if let Some(letter) = host.chars().find(|letter| !is_letter(*letter)) {
         return Err(format!(
@@ -106,6 +116,7 @@ fn checked_host(host: &str, usual_port: u16) -> Result<&str, String> {
     if host.len() > NAME_BYTES_MAX || !labels().all(fits) {
         return Err(format!("`{host}` is not a valid host name"));
     }
+
     // A host name cannot end in a numeric label, so this must be an IP address.
     let is_number = |label: &str| label.bytes().all(|byte| byte.is_ascii_digit());
     if labels().next_back().is_some_and(is_number) && host.parse::<IpAddr>().is_err() {

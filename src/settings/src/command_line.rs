@@ -6,7 +6,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
 use crate::{Key, SWITCH, keys};
 
-/// The headings of the help, each with the first words of the names of its keys.
+/// The headings of the help. A key is listed under the heading that has the first word of its name.
 const HEADINGS: [(&str, &[&str]); 12] = [
     ("Listeners", &["listen", "advertise", "shard"]),
     (
@@ -70,12 +70,16 @@ impl CommandLine {
                 .action(ArgAction::Append)
                 .help("Set any configuration key, including Kafka broker keys (e.g. num.partitions=3)"),
         );
+
         let enable_polling = Arg::new("enable-polling")
             .long("enable-polling")
             .action(ArgAction::SetTrue)
             .conflicts_with("poll")
             .help_heading(heading("poll"))
             .help("Same as --poll adaptive");
+
+        // Sort the flags by heading, because clap prints the headings in the order of their first
+        // use.
         let mut flags = Vec::from_iter(keys(service_keys).map(Key::flag).chain([enable_polling]));
         flags.sort_by_key(|flag| {
             HEADINGS
@@ -88,16 +92,15 @@ impl CommandLine {
     /// Reads the arguments that [`CommandLine::augment`] added.
     pub fn of(matches: &ArgMatches, service_keys: &'static [Key]) -> Self {
         let given = |key: &Key| Some((key.name, matches.get_one::<String>(key.name)?.clone()));
-        let polling = matches
-            .get_flag("enable-polling")
-            .then(|| ("poll", "adaptive".to_owned()));
+        let mut flags: Vec<_> = keys(service_keys).filter_map(given).collect();
+        if matches.get_flag("enable-polling") {
+            flags.push(("poll", "adaptive".to_owned()));
+        }
+
         Self {
             service_keys,
             file: matches.get_one::<PathBuf>("config").cloned(),
-            flags: keys(service_keys)
-                .filter_map(given)
-                .chain(polling)
-                .collect(),
+            flags,
             pairs: matches
                 .get_many::<String>("set")
                 .into_iter()

@@ -4,7 +4,8 @@ use std::fmt::Write as _;
 
 use crate::{Key, keys};
 
-/// Returns a configuration file with every key commented out and set to its default.
+/// Returns a configuration file with every key commented out and set to its default. `broker` has
+/// the name, default and description of each of Kafka's keys.
 pub fn example<'a>(
     service_keys: &'static [Key],
     broker: impl Iterator<Item = (&'a str, Option<&'a str>, &'a str)>,
@@ -14,59 +15,53 @@ pub fn example<'a>(
          # --set NAME=VALUE, and an environment variable (TAILWATER_DATA_DIR, TAILWATER_NUM_PARTITIONS).\n\
          # Flags override environment variables, which override this file.\n\n",
     );
+
     for key in keys(service_keys) {
-        let value = key.default.unwrap_or("");
-        entry(
+        // A key without a default shows its placeholder instead.
+        push_entry(
             &mut text,
             key.doc,
             key.name,
-            value,
-            key.default.is_some(),
-            Some(key.shape),
+            key.default.unwrap_or(key.shape),
         );
     }
+
     text.push_str("# Kafka's broker keys, with Kafka's names and meanings.\n\n");
     for (name, default, doc) in broker {
-        entry(
-            &mut text,
-            &first_sentence(doc),
-            name,
-            default.unwrap_or(""),
-            default.is_some(),
-            Some(""),
-        );
+        push_entry(&mut text, &first_sentence(doc), name, default.unwrap_or(""));
     }
     text
 }
 
-fn entry(text: &mut String, doc: &str, name: &str, value: &str, set: bool, shape: Option<&str>) {
-    for line in wrap(doc, 96) {
+/// Appends a key's description and its assignment, both as comments.
+fn push_entry(text: &mut String, doc: &str, name: &str, value: &str) {
+    const DOC_COLUMNS: usize = 96;
+
+    // Writing to a `String` cannot fail.
+    for line in wrap(doc, DOC_COLUMNS) {
         let _ = writeln!(text, "# {line}");
     }
-    let bare = value.parse::<i64>().is_ok() || value == "true" || value == "false";
-    let shown = if set {
-        value.to_owned()
-    } else {
-        shape.unwrap_or("").to_owned()
-    };
-    let shown = if bare { shown } else { format!("\"{shown}\"") };
-    let _ = writeln!(text, "#{name} = {shown}\n");
+
+    let is_string = value.parse::<i64>().is_err() && value != "true" && value != "false";
+    let quote = if is_string { "\"" } else { "" };
+    let _ = writeln!(text, "#{name} = {quote}{value}{quote}\n");
 }
 
 /// Returns the first sentence of a key's description, without HTML tags.
 fn first_sentence(doc: &str) -> String {
     let end = doc.find(". ").map_or(doc.len(), |at| at + 1);
-    let mut bare = String::new();
-    let mut inside = false;
+
+    let mut sentence = String::new();
+    let mut is_in_tag = false;
     for letter in doc[..end].chars() {
         match letter {
-            '<' => inside = true,
-            '>' if inside => inside = false,
-            _ if !inside => bare.push(letter),
+            '<' => is_in_tag = true,
+            '>' if is_in_tag => is_in_tag = false,
+            _ if !is_in_tag => sentence.push(letter),
             _ => {}
         }
     }
-    bare
+    sentence
 }
 
 fn wrap(text: &str, width: usize) -> Vec<String> {

@@ -24,43 +24,60 @@ pub(super) fn read(
         path: name.clone(),
         error,
     })?;
-    if path
+
+    let is_properties = path
         .extension()
-        .is_some_and(|extension| extension == "properties")
-    {
-        let entries = properties::parse(&properties::decode(&bytes));
-        let entries = entries.map_err(|error| SettingsError::NotProperties {
-            path: name.clone(),
-            error,
-        })?;
-        let pair = |properties::Entry { line, key, value }| {
-            if is_known(&key) || secrets::is_plausible_key(&key, &value) {
-                Ok((key, value))
-            } else {
-                Err(SettingsError::UnknownLine {
-                    path: name.clone(),
-                    line,
-                })
-            }
-        };
-        return entries.into_iter().map(pair).collect();
+        .is_some_and(|extension| extension == "properties");
+    if is_properties {
+        parse_properties(&name, &bytes, is_known)
+    } else {
+        parse_toml(&name, bytes)
     }
+}
+
+fn parse_properties(
+    path: &str,
+    bytes: &[u8],
+    is_known: impl Fn(&str) -> bool,
+) -> Result<Vec<(String, String)>, SettingsError> {
+    let entries = properties::parse(&properties::decode(bytes));
+    let entries = entries.map_err(|error| SettingsError::NotProperties {
+        path: path.to_owned(),
+        error,
+    })?;
+
+    let mut pairs = Vec::new();
+    for properties::Entry { line, key, value } in entries {
+        if !is_known(&key) && !secrets::is_plausible_key(&key, &value) {
+            let path = path.to_owned();
+            return Err(SettingsError::UnknownLine { path, line });
+        }
+        pairs.push((key, value));
+    }
+    Ok(pairs)
+}
+
+fn parse_toml(path: &str, bytes: Vec<u8>) -> Result<Vec<(String, String)>, SettingsError> {
     let not_toml = |error: String| SettingsError::NotToml {
-        path: name.clone(),
+        path: path.to_owned(),
         error,
     };
     let text = String::from_utf8(bytes).map_err(|_| not_toml("it is not UTF-8".to_owned()))?;
-    // The error's `Display` would quote the line, which may hold a secret.
+
+    // Report only the line's number. The error's `Display` would quote the line, which may hold a
+    // secret.
     let table: Table = text.parse().map_err(|error: toml::de::Error| {
         let before = text.bytes().take(error.span().map_or(0, |span| span.start));
         let line = 1 + before.filter(|byte| *byte == b'\n').count();
         not_toml(format!("line {line}: {}", error.message()))
     })?;
+
     let mut pairs = Vec::new();
-    flatten(&name, "", &table, &mut pairs)?;
+    flatten(path, "", &table, &mut pairs)?;
     Ok(pairs)
 }
 
+/// Appends the values of `table` and its nested tables to `into`, under their dotted names.
 fn flatten(
     path: &str,
     prefix: &str,

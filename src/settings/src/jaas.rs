@@ -22,6 +22,8 @@ pub struct LoginModule {
 pub fn parse(text: &str) -> Result<LoginModule, &'static str> {
     const FLAGS: [&str; 4] = ["required", "requisite", "sufficient", "optional"];
     let mut tokens = Tokens(text.chars().peekable());
+
+    // Read the module's class and its control flag.
     let Some(Token::Text(class)) = tokens.next() else {
         return Err("expected the class name of a login module");
     };
@@ -33,6 +35,8 @@ pub fn parse(text: &str) -> Result<LoginModule, &'static str> {
             );
         }
     }
+
+    // Read the options up to the semicolon.
     let mut options = BTreeMap::new();
     loop {
         let name = match tokens.next() {
@@ -49,6 +53,7 @@ pub fn parse(text: &str) -> Result<LoginModule, &'static str> {
         };
         options.insert(name, value);
     }
+
     match tokens.next() {
         None => Ok(LoginModule { class, options }),
         Some(_) => Err("expected one login module, but there is more after the semicolon"),
@@ -125,6 +130,7 @@ impl Tokens<'_> {
         text
     }
 
+    /// Reads the escape sequence that follows a backslash.
     fn escape(&mut self) -> Option<char> {
         Some(match self.0.next()? {
             'a' => '\u{7}',

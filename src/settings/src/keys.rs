@@ -88,19 +88,19 @@ const LEADING_KEYS: &[Key] = &[
         name: "metrics-max-topics",
         shape: "N",
         default: Some("1000"),
-        doc: "Maximum number of topics with their own series in /metrics. The others are added up under the topic (other).",
+        doc: "Maximum number of topics with their own series in /metrics. The remaining topics are summed in one series, whose topic label is (other).",
     },
     Key {
         name: "metrics-max-partitions",
         shape: "N",
         default: Some("1000"),
-        doc: "Maximum number of partitions with their own series in /metrics. The largest are exported.",
+        doc: "Maximum number of partitions with their own series in /metrics. The largest partitions are chosen.",
     },
     Key {
         name: "metrics-max-groups",
         shape: "N",
         default: Some("1000"),
-        doc: "Maximum number of pairs of consumer group and topic with their own lag series in /metrics. Further ones are added up under the group (other).",
+        doc: "Maximum number of pairs of consumer group and topic with their own lag series in /metrics. The remaining pairs are summed in one series, whose group label is (other).",
     },
     Key {
         name: "first-user",
@@ -118,19 +118,19 @@ const LEADING_KEYS: &[Key] = &[
         name: "read-only-cluster-id",
         shape: "ID",
         default: None,
-        doc: "The cluster to serve if the bucket of read-only holds several. Default: its only cluster.",
+        doc: "With read-only, the cluster to serve if the bucket holds several. Default: the bucket's only cluster.",
     },
     Key {
         name: "encryption-key",
         shape: "SOURCE",
         default: None,
-        doc: "Master key of encryption at rest: file:PATH, env:VARIABLE, or command:COMMAND for a shell command that prints it. Create one with `tailwater keys generate`. A data directory is encrypted from its first startup, or never. Default: no encryption.",
+        doc: "Master key of encryption at rest: file:PATH, env:VARIABLE, or command:COMMAND for a shell command that prints it. Create one with `tailwater keys generate`. Encryption can be enabled only at a data directory's first startup. Default: no encryption.",
     },
     Key {
         name: "encryption-previous-key",
         shape: "SOURCE",
         default: None,
-        doc: "Another master key that is accepted during a rotation. A broker rewraps its data directory's keys with encryption-key at startup.",
+        doc: "The old master key, which is still accepted during a rotation. A broker rewraps its data directory's keys with encryption-key at startup.",
     },
     Key {
         name: "secure-dir",
@@ -154,7 +154,7 @@ const LEADING_KEYS: &[Key] = &[
         name: "services-user",
         shape: "NAME=FILE",
         default: None,
-        doc: "SASL user for the client-config files of the registry, analytics and mqtt services, whose password is the first line of FILE. It is created once, and every startup gives it the ACLs that the enabled ones need.",
+        doc: "SASL user to create for the registry, analytics and mqtt services, with the first line of FILE as its password. Put these credentials in the services' client-config files. The user is created once, and every startup grants it the ACLs that the enabled services need.",
     },
     Key {
         name: "services-listener",
@@ -166,7 +166,7 @@ const LEADING_KEYS: &[Key] = &[
         name: "services-memory",
         shape: "SIZE",
         default: Some("4GiB"),
-        doc: "Memory limit of all services and their worker processes together. Near it, each user gets one request at a time; above it, the largest query of the user with the most memory fails.",
+        doc: "Memory limit of all services and their worker processes together. Near the limit, each user can run only one request at a time. Above the limit, the largest query of the user who uses the most memory fails.",
     },
     Key {
         name: "services-ca",
@@ -202,13 +202,13 @@ const LEADING_KEYS: &[Key] = &[
         name: "services-trusted-proxies",
         shape: "CIDR,...",
         default: None,
-        doc: "Addresses of the proxies in front of the services, including the console. Each must name its clients with X-Forwarded-For or the PROXY protocol. Limits on failed sign-ins and the audit log then use the client's address.",
+        doc: "Addresses of the proxies in front of the services, including the console. Each proxy must pass on its clients' addresses with X-Forwarded-For or the PROXY protocol. Limits on failed sign-ins and the audit log then use the client's address.",
     },
     Key {
         name: "services-routes",
         shape: "FILTER=TOPIC,...",
         default: Some("#=messages"),
-        doc: "Kafka topics for the names of MQTT topics and Redis channels, such as sensors/#=sensors,#=messages. The first MQTT topic filter that matches applies, and the name becomes the record's key. The wildcards are + and #, also for Redis.",
+        doc: "Routes from MQTT topics and Redis channels to Kafka topics, such as sensors/#=sensors,#=messages. The first filter that matches a name applies, and the name becomes the record's key. The wildcards are + and #, also for Redis.",
     },
     Key {
         name: "services-registry-url",
@@ -260,7 +260,7 @@ const TRAILING_KEYS: &[Key] = &[
         name: "otlp-slow-threshold",
         shape: "TIME",
         default: Some("100ms"),
-        doc: "Requests that take longer are exported as traces.",
+        doc: "Requests that take longer than this are exported as traces.",
     },
     Key {
         name: "otlp-sample-rate",
@@ -368,7 +368,7 @@ const TRAILING_KEYS: &[Key] = &[
         name: "remote-journal-interval",
         shape: "TIME",
         default: None,
-        doc: "With remote-storage, the time for which a shard collects the records of diskless topics for one put. Shorter lowers their latency and costs more requests. Default: 250ms.",
+        doc: "With remote-storage, how long a shard collects the records of diskless topics before it uploads them as one object. A shorter interval lowers their latency, but costs more requests to the bucket. Default: 250ms.",
     },
     Key {
         name: "remote-backup-interval",
@@ -380,7 +380,7 @@ const TRAILING_KEYS: &[Key] = &[
         name: "remote-sweep-interval",
         shape: "TIME",
         default: None,
-        doc: "With remote-storage, the interval between sweeps for objects that no manifest names. Default: 24h.",
+        doc: "With remote-storage, the interval between sweeps for orphaned objects, which no manifest refers to. Default: 24h.",
     },
     Key {
         name: "node-id",

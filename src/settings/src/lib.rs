@@ -1,7 +1,12 @@
-//! Loads settings from the configuration file, the environment and flags, in increasing order of precedence.
+//! Loads settings from the configuration file, the environment and flags, in increasing order of
+//! precedence.
 //!
-//! This crate tracks key names and the source of each value, and formats configuration errors. `tailwater-node` and the
-//! services interpret the values. [`client`] has the settings with which a command or a service connects to a cluster.
+//! [`Settings::load`] merges the sources into one map from each key to its text and [`Source`].
+//! `tailwater-node` and the services interpret the text with [`Settings::parse`], whose errors say
+//! where a value was set. A key is either one of Tailwater's own (see [`keys()`]) or one of Kafka's
+//! broker keys (see [`BrokerKeys`]).
+//!
+//! [`client`] has the settings with which a command or a service connects to a cluster.
 //!
 //! ```
 //! assert_eq!(tailwater_settings::size("4KiB"), Ok(4096));
@@ -131,16 +136,23 @@ impl From<SettingsError> for String {
 
 fn did_you_mean(name: &Option<String>) -> String {
     name.as_ref()
-        .map_or(String::new(), |n| format!("; did you mean `{n}`?"))
+        .map_or(String::new(), |name| format!("; did you mean `{name}`?"))
 }
 
 /// The merged values with their sources. A key that is unset and has no default is absent.
 pub struct Settings {
-    values: BTreeMap<String, (String, Source)>,
+    values: BTreeMap<String, SourcedValue>,
     warnings: RefCell<BTreeSet<Warning>>,
     known: KnownKeys,
     /// Whether the broker runs in another program's process, whose resource limits it must not change.
     pub is_embedded: bool,
+}
+
+/// A key's value, and where it was set.
+#[derive(Clone)]
+struct SourcedValue {
+    value: String,
+    source: Source,
 }
 
 impl fmt::Debug for Settings {
@@ -193,6 +205,9 @@ impl Settings {
             known: KnownKeys::new(command_line.service_keys, broker_keys),
             is_embedded: false,
         };
+
+        // Apply the sources in increasing order of precedence, so that each overwrites the earlier
+        // ones.
         for key in keys(command_line.service_keys) {
             if let Some(default) = key.default {
                 settings.put(key.name, default.to_owned(), Source::Default);
@@ -213,6 +228,7 @@ impl Settings {
             let (name, value) = pair.ok_or(SettingsError::NotAPair { position })?;
             settings.put_checked(name, value.to_owned(), Source::Flag("--set".to_owned()))?;
         }
+
         settings.resolve_secrets()?;
         Ok(settings)
     }
@@ -260,6 +276,7 @@ impl Settings {
             self.warn(name, "ignored: Kafka 4 no longer has this key");
             return Ok(());
         }
+
         self.known.require(name, &source)?;
         self.put(name, value, source);
         Ok(())
@@ -287,7 +304,8 @@ impl Settings {
 
     /// Sets a key, overriding any previous value.
     pub fn put(&mut self, name: &str, value: String, source: Source) {
-        self.values.insert(name.to_owned(), (value, source));
+        self.values
+            .insert(name.to_owned(), SourcedValue { value, source });
     }
 
     fn read_file(&mut self, path: &Path) -> Result<(), SettingsError> {
@@ -299,6 +317,8 @@ impl Settings {
         Ok(())
     }
 
+    /// Applies the `TAILWATER_*` variables. Any that names no key is an error, unless it is known
+    /// to have another purpose.
     fn read_environment(
         &mut self,
         environment: impl Iterator<Item = (OsString, OsString)>,
@@ -315,6 +335,7 @@ impl Settings {
             ) {
                 continue;
             }
+
             let source = Source::Environment(variable.to_string());
             let value = value.into_string().map_err(|_| {
                 let reason = "expected text in UTF-8".to_owned();
@@ -322,7 +343,8 @@ impl Settings {
             })?;
             match self.known.of_environment(rest) {
                 Some(name) => self.put(&name, value, source),
-                // The short form of `TAILWATER_LOG_LEVEL`, which has precedence.
+                // `TAILWATER_LOG` is short for `TAILWATER_LOG_LEVEL`. The long form wins if both
+                // are set.
                 None if rest == "LOG" => {
                     if !matches!(self.value("log-level"), Some((_, Source::Environment(_)))) {
                         self.put("log-level", value, source);
@@ -338,7 +360,7 @@ impl Settings {
     /// Returns a key's value, if it is set.
     #[cfg(test)]
     fn text(&self, name: &str) -> Option<&str> {
-        self.values.get(name).map(|(value, _)| value.as_str())
+        self.values.get(name).map(|entry| entry.value.as_str())
     }
 
     /// Returns the Kafka broker keys that are set, with their values and sources.
@@ -346,7 +368,7 @@ impl Settings {
         self.values
             .iter()
             .filter(|(name, _)| !self.known.is_own(name))
-            .map(|(name, (value, source))| (name.as_str(), value.as_str(), source))
+            .map(|(name, entry)| (name.as_str(), entry.value.as_str(), &entry.source))
     }
 
     /// Parses a key's value with `parse`. Returns `None` if the key is not set.
@@ -359,7 +381,7 @@ impl Settings {
         parse: impl FnOnce(&str) -> Result<T, String>,
     ) -> Result<Option<T>, SettingsError> {
         debug_assert!(self.known.is_own(name));
-        let Some((value, source)) = self.values.get(name) else {
+        let Some(SourcedValue { value, source }) = self.values.get(name) else {
             return Ok(None);
         };
         parse(value)
@@ -385,7 +407,7 @@ impl Settings {
 
     /// Returns a key's value and source, if it is set.
     pub fn value(&self, name: &str) -> Option<(&str, &Source)> {
-        let (value, source) = self.values.get(name)?;
+        let SourcedValue { value, source } = self.values.get(name)?;
         Some((value, source))
     }
 
@@ -400,24 +422,26 @@ impl Settings {
         own: &str,
         convert: impl FnOnce(&str) -> Result<String, String>,
     ) -> Result<bool, SettingsError> {
-        let Some((value, source)) = self.values.remove(kafka_key) else {
+        let Some(SourcedValue { value, source }) = self.values.remove(kafka_key) else {
             return Ok(false);
         };
         let converted =
             convert(&value).map_err(|reason| self.bad(kafka_key, &value, &source, reason))?;
-        let before = self.values.get(own).map(|(_, before)| before);
-        match before.map_or(0, Source::rank) {
-            rank if rank > source.rank() => Ok(false),
-            rank if rank == source.rank() => {
-                let reason =
-                    format!("conflicts with `{own}` from the same source: set only one of them");
-                Err(self.bad(kafka_key, &value, &source, reason))
-            }
-            _ => {
-                self.put(own, converted, source);
-                Ok(true)
-            }
+
+        let own_rank = self
+            .value(own)
+            .map_or(0, |(_, own_source)| own_source.rank());
+        if own_rank > source.rank() {
+            return Ok(false);
         }
+        if own_rank == source.rank() {
+            let reason =
+                format!("conflicts with `{own}` from the same source: set only one of them");
+            return Err(self.bad(kafka_key, &value, &source, reason));
+        }
+
+        self.put(own, converted, source);
+        Ok(true)
     }
 
     /// Removes a key.
@@ -467,6 +491,7 @@ impl KnownKeys {
         }
     }
 
+    /// Returns whether `name` is one of Tailwater's keys, as opposed to one of Kafka's.
     fn is_own(&self, name: &str) -> bool {
         keys(self.service_keys).any(|key| key.name == name)
     }
@@ -475,6 +500,7 @@ impl KnownKeys {
         self.is_own(name) || self.broker_keys.has(name)
     }
 
+    /// Fails unless `name` is a valid key.
     fn require(&self, name: &str, source: &Source) -> Result<(), SettingsError> {
         if self.has(name) {
             return Ok(());
@@ -492,6 +518,7 @@ impl KnownKeys {
         })
     }
 
+    /// Returns the key that the variable `TAILWATER_{rest}` sets.
     fn of_environment(&self, rest: &str) -> Option<String> {
         let as_variable = |name: &String| name.to_uppercase().replace(['.', '-'], "_");
         self.names
@@ -509,13 +536,17 @@ impl KnownKeys {
         }
     }
 
+    /// Returns the key that `name` may be a misspelling of.
     fn nearest(&self, name: &str) -> Option<String> {
+        /// The Jaro-Winkler similarity, from 0 to 1, above which a key is suggested.
+        const SIMILARITY_MIN: f64 = 0.8;
+
         // On a tie, prefer the earlier name, so that Tailwater's keys come before Kafka's.
         let names = self.names.iter().rev();
         names
             .map(|known| (strsim::jaro_winkler(known, name), known))
-            .filter(|(similarity, _)| *similarity > 0.8)
-            .max_by(|a, b| a.0.total_cmp(&b.0))
+            .filter(|(similarity, _)| *similarity > SIMILARITY_MIN)
+            .max_by(|(left, _), (right, _)| left.total_cmp(right))
             .map(|(_, known)| known.clone())
     }
 }

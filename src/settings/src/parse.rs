@@ -29,11 +29,13 @@ pub fn size(text: &str) -> Result<u64, String> {
 pub fn duration(text: &str, least: Duration, most: Duration) -> Result<Duration, String> {
     let expected =
         || format!("expected a duration such as 500us, 5ms or 1s, from {least:?} to {most:?}");
+
     let text = text.trim();
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digits);
     let number: u64 = number.parse().map_err(|_| expected())?;
-    let micros = match unit.trim() {
+
+    let unit_us = match unit.trim() {
         "us" => 1,
         "ms" => 1_000,
         "s" => 1_000_000,
@@ -41,7 +43,8 @@ pub fn duration(text: &str, least: Duration, most: Duration) -> Result<Duration,
         "h" => 3_600_000_000,
         _ => return Err(expected()),
     };
-    let time = Duration::from_micros(number.saturating_mul(micros));
+
+    let time = Duration::from_micros(number.saturating_mul(unit_us));
     if (least..=most).contains(&time) {
         Ok(time)
     } else {
@@ -53,6 +56,7 @@ pub fn duration(text: &str, least: Duration, most: Duration) -> Result<Duration,
 pub fn cpu_list(text: &str) -> Result<Vec<usize>, String> {
     const CPUS_MAX: usize = 4096;
     let expected = || "expected a CPU list such as 0,2-3, each at most once".to_owned();
+
     let mut cpus = Vec::new();
     for part in text.split(',') {
         let (first, last) = part
@@ -64,6 +68,7 @@ pub fn cpu_list(text: &str) -> Result<Vec<usize>, String> {
         if first > last || last >= CPUS_MAX {
             return Err(expected());
         }
+
         for cpu in first..=last {
             if cpus.contains(&cpu) {
                 return Err(expected());

@@ -63,19 +63,24 @@ impl Providers {
             };
             classes.insert(name, provider);
         }
+
+        // Only the providers that `config.providers` lists can be used, and each needs a class.
         let names = pairs.get(PROVIDERS_KEY).copied().unwrap_or_default();
         let names = names
             .split(',')
             .map(str::trim)
             .filter(|name| !name.is_empty());
-        let providers = names.map(|name| match classes.get(name) {
-            Some(provider) => Ok((name.to_owned(), *provider)),
-            None => Err(InvalidProvider {
-                key: PROVIDERS_KEY.to_owned(),
-                reason: format!("{PROVIDERS_KEY}.{name}.class is not set"),
-            }),
-        });
-        providers.collect::<Result<_, _>>().map(Self)
+        let mut providers = BTreeMap::new();
+        for name in names {
+            let Some(provider) = classes.get(name) else {
+                return Err(InvalidProvider {
+                    key: PROVIDERS_KEY.to_owned(),
+                    reason: format!("{PROVIDERS_KEY}.{name}.class is not set"),
+                });
+            };
+            providers.insert(name.to_owned(), *provider);
+        }
+        Ok(Self(providers))
     }
 
     /// Replaces every placeholder in `value`. Replacements are not expanded again.
@@ -85,7 +90,13 @@ impl Providers {
     pub(crate) fn resolve(&self, value: &str) -> Result<String, String> {
         let mut resolved = String::new();
         let mut rest = value;
-        while let Some((before, name, reference, after)) = first_placeholder(rest) {
+        while let Some(Placeholder {
+            before,
+            name,
+            reference,
+            after,
+        }) = first_placeholder(rest)
+        {
             let provider = self.0.get(name).ok_or(
                 "it contains a ${PROVIDER:...} placeholder whose provider is not listed in config.providers",
             )?;
@@ -102,24 +113,41 @@ pub(crate) fn has_placeholder(value: &str) -> bool {
     first_placeholder(value).is_some()
 }
 
-/// Splits text at its first placeholder, as `BEFORE${NAME:REFERENCE}AFTER`. A `${...}` without a colon is not a
-/// placeholder.
-fn first_placeholder(text: &str) -> Option<(&str, &str, &str, &str)> {
+/// A text that is split at a placeholder, as `BEFORE${NAME:REFERENCE}AFTER`.
+struct Placeholder<'a> {
+    before: &'a str,
+    /// The provider's name.
+    name: &'a str,
+    /// What the provider is to look up.
+    reference: &'a str,
+    after: &'a str,
+}
+
+/// Splits `text` at its first placeholder. A `${...}` without a colon is not a placeholder.
+fn first_placeholder(text: &str) -> Option<Placeholder<'_>> {
     text.match_indices("${").find_map(|(start, _)| {
         let (before, rest) = text.split_at(start);
         let (inner, after) = rest.strip_prefix("${")?.split_once('}')?;
         let (name, reference) = inner.split_once(':')?;
-        Some((before, name, reference, after))
+        Some(Placeholder {
+            before,
+            name,
+            reference,
+            after,
+        })
     })
 }
 
 impl Provider {
+    /// Returns the value that `reference` names, which is `PATH:KEY` or, for the environment,
+    /// `VARIABLE`.
     fn read(self, reference: &str) -> Result<String, String> {
         let (path, key) = reference.split_once(':').unwrap_or(("", reference));
         let read = |path: &Path| {
             std::fs::read_to_string(path)
                 .map_err(|error| format!("cannot read {}: {error}", path.display()))
         };
+
         match (self, path) {
             // Discard the error of `std::env::var`: it would quote a value that is not UTF-8, which may be a secret.
             (Self::Environment, "") => std::env::var(key)

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use tailwater_security::tls::Secret;
 
 use super::providers::{PROVIDERS_KEY, Providers, has_placeholder};
-use super::{Settings, SettingsError, Source};
+use super::{Settings, SettingsError, Source, SourcedValue};
 
 /// The text that replaces a secret in messages.
 pub(super) const HIDDEN: &str = "[hidden]";
@@ -65,18 +65,22 @@ pub(super) fn is_plausible_key(key: &str, value: &str) -> bool {
 }
 
 impl Settings {
-    /// Returns all values by key, with a placeholder for those that may be secret. That includes the keys of plug-ins.
+    /// Returns all values by key, with a placeholder for the values that may be secret. A key that
+    /// Tailwater does not define, such as a plug-in's, counts as secret.
     pub fn redacted(&self) -> BTreeMap<String, String> {
         let kafka = self.known.broker_keys;
-        let entries = self.values.iter().map(|(name, (value, _))| {
-            let is_defined = self.known.is_own(name) || kafka.base_name(name).is_some();
-            let shown = if is_defined && !kafka.is_secret(name) {
-                redact(name, value)
-            } else {
-                HIDDEN
-            };
-            (name.clone(), shown.to_owned())
-        });
+        let entries = self
+            .values
+            .iter()
+            .map(|(name, SourcedValue { value, .. })| {
+                let is_defined = self.known.is_own(name) || kafka.base_name(name).is_some();
+                let shown = if is_defined && !kafka.is_secret(name) {
+                    redact(name, value)
+                } else {
+                    HIDDEN
+                };
+                (name.clone(), shown.to_owned())
+            });
         entries.collect()
     }
 
@@ -86,15 +90,17 @@ impl Settings {
     /// A provider or a placeholder is invalid, or a secret appears in the value of a key that is not hidden in
     /// messages.
     pub(super) fn resolve_secrets(&mut self) -> Result<(), SettingsError> {
+        // Read the providers' declarations, and remove them because they are not broker settings.
         let pairs = self
             .values
             .iter()
-            .map(|(name, (value, _))| (&**name, &**value));
+            .map(|(name, entry)| (name.as_str(), entry.value.as_str()));
         let providers = Providers::declared(&pairs.collect());
         let providers = providers.map_err(|error| self.reject(&error.key, error.reason))?;
         self.values
             .retain(|name, _| !name.starts_with(PROVIDERS_KEY));
-        for (name, (value, source)) in self.values.clone() {
+
+        for (name, SourcedValue { value, source }) in self.values.clone() {
             let base_name = self.known.broker_keys.base_name(&name);
             let is_secret = self.known.broker_keys.is_secret(&name);
             let is_public = base_name.is_some_and(|key| CERTIFICATE_KEYS.contains(&key));
@@ -106,9 +112,12 @@ impl Settings {
                      file, in the environment or through a config provider",
                 );
             }
+
             let value = providers
                 .resolve(&value)
                 .map_err(|reason| self.reject(&name, reason))?;
+
+            // Messages and logs may show this key's value, so the value must not contain a secret.
             let is_shown = !is_secret && (base_name.is_some() || self.known.is_own(&name));
             if is_shown && embeds_secret(&value) {
                 let reason = "it contains a secret: check for a stray backslash, or for PEM in place of a file name";

@@ -36,6 +36,7 @@ pub(super) fn read(
 
 fn parse(bytes: &[u8], is_supported: fn(&str, &str) -> bool) -> Result<ClientFile, String> {
     let entries = properties::parse(&properties::decode(bytes))?;
+
     // `sasl.jaas.config` is used only by Java clients, which decode the file as Latin-1. Decode that key the same way,
     // so that we send the same password.
     let as_java = properties::parse(&properties::decode_latin1(bytes))?;
@@ -43,8 +44,12 @@ fn parse(bytes: &[u8], is_supported: fn(&str, &str) -> bool) -> Result<ClientFil
         .iter()
         .chain(as_java.iter().filter(|entry| entry.key == JAAS));
     let mut values: BTreeMap<&str, &str> = all.map(|entry| (&*entry.key, &*entry.value)).collect();
+
     let providers =
         Providers::declared(&values).map_err(|error| format!("{}: {}", error.key, error.reason))?;
+
+    // Go through the entries backwards and take each key only once, so that its last occurrence
+    // decides its position.
     let mut file = ClientFile::default();
     for Entry { key, .. } in entries.iter().rev() {
         let Some(value) = values.remove(&**key) else {

@@ -61,25 +61,32 @@ pub fn secret(value: &str) -> anyhow::Result<Secret> {
         let value = std::env::var(name).ok();
         value.with_context(|| format!("the variable {name} is not set, or is not UTF-8"))?
     } else if let Some(words) = value.strip_prefix("command:") {
-        let words = shlex::split(words).unwrap_or_default();
-        let (program, arguments) = words
-            .split_first()
-            .context("`command:` must be followed by a program")?;
-        let output = Command::new(program)
-            .args(arguments)
-            .stderr(Stdio::inherit())
-            .output();
-        let output = output.with_context(|| format!("cannot run {program}"))?;
-        if !output.status.success() {
-            bail!("{program} failed: {}", output.status);
-        }
-        let text =
-            String::from_utf8(output.stdout).context("the secret command's output is not UTF-8")?;
-        text.trim_end_matches(['\r', '\n']).to_owned()
+        run_secret_command(words)?
     } else {
         value.to_owned()
     };
     Ok(Secret(text))
+}
+
+/// Runs the command line `words` without a shell, and returns its output without final line breaks.
+fn run_secret_command(words: &str) -> anyhow::Result<String> {
+    let words = shlex::split(words).unwrap_or_default();
+    let (program, arguments) = words
+        .split_first()
+        .context("`command:` must be followed by a program")?;
+
+    let output = Command::new(program)
+        .args(arguments)
+        .stderr(Stdio::inherit())
+        .output()
+        .with_context(|| format!("cannot run {program}"))?;
+    if !output.status.success() {
+        bail!("{program} failed: {}", output.status);
+    }
+
+    let text =
+        String::from_utf8(output.stdout).context("the secret command's output is not UTF-8")?;
+    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 /// The security settings, by canonical key name.
@@ -90,6 +97,7 @@ impl Credentials {
     /// Stores a security setting. Returns `false` if `key` is not one; the caller handles unknown keys.
     pub fn take(&mut self, key: &str, value: &str) -> bool {
         let name = match key {
+            // Store librdkafka's keys under the names of their Java equivalents.
             "sasl.mechanisms" => "sasl.mechanism",
             "ssl.ca.location" => "ssl.truststore.location",
             "ssl.certificate.location" => "ssl.keystore.location",
@@ -122,6 +130,7 @@ impl Credentials {
             }
             _ => return false,
         };
+
         self.0.insert(name.to_owned(), value.to_owned());
         true
     }
@@ -150,6 +159,7 @@ impl Credentials {
             );
             return Err(Usage(text).into());
         };
+
         if uses_tls {
             config.tls = Some(self.tls()?.load().map_err(anyhow::Error::msg)?);
         }
@@ -159,27 +169,42 @@ impl Credentials {
         Ok(())
     }
 
+    /// Returns the trimmed value of `key`, or `None` if it is unset or empty.
+    fn non_empty(&self, key: &str) -> Option<&str> {
+        self.text(key)
+            .map(str::trim)
+            .filter(|text| !text.is_empty())
+    }
+
+    /// Returns a key store or trust store: the PEM text in the setting `inline`, or the file that the
+    /// setting `location` names. Only a file can have a `password`.
+    fn keystore(
+        &self,
+        inline: &str,
+        location: &str,
+        password: Option<Secret>,
+    ) -> anyhow::Result<Option<Keystore>> {
+        let path = self.non_empty(location);
+        let Some(pem) = self.non_empty(inline) else {
+            return Ok(path.map(|path| Keystore::File(path.into(), password)));
+        };
+        if path.is_some() {
+            bail!(Usage(format!(
+                "{inline} and {location} are both set: remove one of them"
+            )));
+        }
+
+        // A `file:` reference to a secret would give only the file's first line.
+        Ok(Some(match pem.strip_prefix("file:") {
+            Some(path) => Keystore::file(path),
+            None => Keystore::Text(secret(pem)?),
+        }))
+    }
+
     /// Returns the TLS settings, with their secrets resolved.
     pub fn tls(&self) -> anyhow::Result<ClientTls> {
-        let text = |key: &str| {
-            self.text(key)
-                .map(str::trim)
-                .filter(|text| !text.is_empty())
-        };
+        let text = |key: &str| self.non_empty(key);
         let password = |key: &str| text(key).map(secret).transpose();
-        let store = |inline: &str, location: &str, password: Option<Secret>| match (
-            text(inline),
-            text(location),
-        ) {
-            (Some(_), Some(_)) => bail!(Usage(format!(
-                "{inline} and {location} are both set: remove one of them"
-            ))),
-            (Some(pem), None) => Ok(Some(match pem.strip_prefix("file:") {
-                Some(path) => Keystore::file(path),
-                None => Keystore::Text(secret(pem)?),
-            })),
-            (None, path) => Ok(path.map(|path| Keystore::File(path.into(), password))),
-        };
         let list = |key: &str| {
             let items = text(key).unwrap_or_default().split(',').map(str::trim);
             items
@@ -187,29 +212,34 @@ impl Credentials {
                 .map(str::to_owned)
                 .collect()
         };
+
         if text("ssl.crl.location").is_some() {
             bail!(Usage(
                 "ssl.crl.location: revocation lists are not supported".to_owned()
             ));
         }
-        let chain = store(
+
+        // Load the client's certificate. Without a separate key, the key is in the same store.
+        let chain = self.keystore(
             "ssl.keystore.certificate.chain",
             "ssl.keystore.location",
             password("ssl.keystore.password")?,
         )?;
-        let identity = match (chain, store("ssl.keystore.key", "ssl.key.location", None)?) {
+        let key = self.keystore("ssl.keystore.key", "ssl.key.location", None)?;
+        let identity = match (chain, key) {
             (None, Some(_)) => bail!(Usage(
                 "a private key needs its certificate: set ssl.keystore.certificate.chain or ssl.certificate.location"
                     .to_owned()
             )),
             (chain, key) => chain.map(|chain| (chain.clone(), key.unwrap_or(chain))),
         };
+
         // Java clients disable host name verification with an empty value, and librdkafka with `none`.
         let algorithm = self
             .text("ssl.endpoint.identification.algorithm")
             .map(str::trim);
         Ok(ClientTls {
-            trust: store(
+            trust: self.keystore(
                 "ssl.truststore.certificates",
                 "ssl.truststore.location",
                 password("ssl.truststore.password")?,
@@ -226,40 +256,45 @@ impl Credentials {
     fn sasl_credentials(&self) -> anyhow::Result<SaslCredentials> {
         let missing = |key: &str| Usage(format!("security.protocol requires SASL: set {key}"));
         let mechanism = self.text("sasl.mechanism").unwrap_or("SCRAM-SHA-256");
+
+        // Java clients put the credentials in `sasl.jaas.config`. librdkafka's keys take
+        // precedence.
         let jaas = self
             .secret("sasl.jaas.config")?
             .filter(|text| !text.0.is_empty());
         let jaas = jaas.map(|text| jaas::parse(&text.0)).transpose();
         let jaas = jaas.map_err(|reason| Usage(format!("sasl.jaas.config: {reason}")))?;
         let option = |name: &str| jaas.as_ref()?.options.get(name).cloned();
+
         if mechanism == "OAUTHBEARER" {
             let token = self.secret("sasl.oauthbearer.token")?;
             return Ok(SaslCredentials::OAuthBearer(
                 token.ok_or_else(|| missing("sasl.oauthbearer.token"))?,
             ));
         }
+
         let user = self.text("sasl.username").map(str::to_owned);
         let user = user.or_else(|| option("username"));
         let password = self.secret("sasl.password")?;
         let password = password.or_else(|| option("password").map(Secret));
         let user = user.ok_or_else(|| missing("sasl.username"))?;
         let password = password.ok_or_else(|| missing("sasl.password"))?;
-        match (mechanism, Scram::from_name(mechanism)) {
-            ("PLAIN", _) => Ok(SaslCredentials::Plain { user, password }),
-            (_, Some(mechanism)) => Ok(SaslCredentials::Scram {
-                mechanism,
-                user,
-                password,
-                by_token: option("tokenauth")
-                    .is_some_and(|value| value.eq_ignore_ascii_case("true")),
-            }),
-            _ => {
-                let text = format!(
-                    "unsupported sasl.mechanism {mechanism}: expected SCRAM-SHA-256, SCRAM-SHA-512, PLAIN or OAUTHBEARER"
-                );
-                Err(Usage(text).into())
-            }
+
+        if mechanism == "PLAIN" {
+            return Ok(SaslCredentials::Plain { user, password });
         }
+        let Some(mechanism) = Scram::from_name(mechanism) else {
+            let text = format!(
+                "unsupported sasl.mechanism {mechanism}: expected SCRAM-SHA-256, SCRAM-SHA-512, PLAIN or OAUTHBEARER"
+            );
+            return Err(Usage(text).into());
+        };
+        Ok(SaslCredentials::Scram {
+            mechanism,
+            user,
+            password,
+            by_token: option("tokenauth").is_some_and(|value| value.eq_ignore_ascii_case("true")),
+        })
     }
 }
 

@@ -74,13 +74,14 @@ pub fn read() -> anyhow::Result<ProfileStore> {
         }
         Err(error) => return Err(error).context(path.display().to_string()),
     };
+
     let store: Value = serde_json::from_str(&text).context(path.display().to_string())?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let profiles = store["profiles"].as_object().into_iter().flatten();
-    let profiles = profiles.map(|(name, of)| {
-        let settings = of["settings"].as_array().into_iter().flatten();
+    let profiles = profiles.map(|(name, profile)| {
+        let settings = profile["settings"].as_array().into_iter().flatten();
         let cluster = Cluster {
-            bootstrap: text(&of["bootstrap"]),
+            bootstrap: text(&profile["bootstrap"]),
             settings: settings.map(text).collect(),
         };
         (name.clone(), cluster)
@@ -97,17 +98,18 @@ pub fn read() -> anyhow::Result<ProfileStore> {
 /// There is no home directory, or the file cannot be written.
 pub fn write(store: &ProfileStore) -> anyhow::Result<()> {
     let profiles = store.profiles.iter().map(|(name, cluster)| {
-        let of = json!({"bootstrap": cluster.bootstrap, "settings": cluster.settings});
-        (name.clone(), of)
+        let profile = json!({"bootstrap": cluster.bootstrap, "settings": cluster.settings});
+        (name.clone(), profile)
     });
     let profiles: serde_json::Map<String, Value> = profiles.collect();
     let text = serde_json::to_string_pretty(&json!({"used": store.used, "profiles": profiles}))?;
+
     let path = path()?;
-    let fresh = path.with_extension("new");
+    let temporary = path.with_extension("new");
     let written = path
         .parent()
         .map_or(Ok(()), std::fs::create_dir_all)
-        .and_then(|()| std::fs::write(&fresh, text + "\n"))
-        .and_then(|()| std::fs::rename(&fresh, &path));
+        .and_then(|()| std::fs::write(&temporary, text + "\n"))
+        .and_then(|()| std::fs::rename(&temporary, &path));
     written.context(path.display().to_string())
 }

@@ -72,12 +72,22 @@ impl Target {
                 .any(|setting| servers_of(setting).is_some())
     }
 
-    /// Returns the bootstrap servers and the unparsed settings, with the profile's settings first.
+    /// Returns the bootstrap servers and the unparsed settings. A later setting overrides an
+    /// earlier one: the profile's come first, then those of `-F`, then those of `-X`.
+    ///
+    /// The servers come from the first of these that names any: `-b`, `-X`, `-F`, `--profile`, the
+    /// environment, and the active profile.
     pub fn resolved(&self) -> anyhow::Result<(String, Vec<String>)> {
         let mut profile = profiles::chosen(self.profile.as_deref())?;
         let is_named = self.profile.is_some();
-        // An explicit `--profile` overrides the environment variable.
-        let variable = std::env::var(BOOTSTRAP).ok().filter(|_| !is_named);
+
+        // Let flags or the environment replace the profile's servers. The environment does not override
+        // an explicit `--profile`.
+        let variable = if is_named {
+            None
+        } else {
+            std::env::var(BOOTSTRAP).ok()
+        };
         let mut settings = self.setting.iter().rev();
         let from_setting = settings.find_map(|setting| servers_of(setting));
         let given = self.bootstrap.as_deref().or(from_setting);
@@ -88,28 +98,28 @@ impl Target {
                 profile.settings.clear();
             }
         }
+
+        // Apply the properties file.
         let mut ignored_keys = Vec::new();
         if let Some(path) = &self.file {
             let file = client_file::read(path, is_supported)?;
-            let pairs = file.settings;
             ignored_keys = file.ignored_security_keys;
-            let names_brokers = |(key, _): &(String, String)| {
-                matches!(key.as_str(), "bootstrap.servers" | "metadata.broker.list")
-            };
-            if !is_named && pairs.iter().any(names_brokers) {
+            if !is_named && file.settings.iter().any(|(key, _)| is_servers_key(key)) {
                 profile.settings.clear();
             }
-            for (key, value) in pairs {
-                match key.as_str() {
-                    "bootstrap.servers" | "metadata.broker.list" if given.is_none() => {
-                        profile.bootstrap = value;
-                    }
-                    "bootstrap.servers" | "metadata.broker.list" => {}
-                    _ => profile.settings.push(format!("{key}={value}")),
+            for (key, value) in file.settings {
+                if !is_servers_key(&key) {
+                    profile.settings.push(format!("{key}={value}"));
+                } else if given.is_none() {
+                    profile.bootstrap = value;
                 }
             }
         }
-        let settings = self.setting.iter().filter(|it| servers_of(it).is_none());
+
+        let settings = self
+            .setting
+            .iter()
+            .filter(|setting| servers_of(setting).is_none());
         profile.settings.extend(settings.cloned());
         self.warn_once(&ignored_keys);
         Ok((profile.bootstrap, profile.settings))
@@ -128,6 +138,7 @@ impl Target {
         if secret_keys.is_empty() && ignored_keys.is_empty() {
             return;
         }
+
         WARNED.call_once(|| {
             for key in secret_keys {
                 credentials::warn_of_command_line_secret(&format!("-X {key}"));
@@ -150,12 +161,11 @@ impl Target {
 
     /// Returns the CAs that the settings name, or `None` for the system's.
     pub fn truststore(&self) -> anyhow::Result<Option<Keystore>> {
+        let (_, settings) = self.resolved()?;
         let mut credentials = Credentials::default();
-        for (key, value) in self
-            .resolved()?
-            .1
+        for (key, value) in settings
             .iter()
-            .filter_map(|it| it.split_once('='))
+            .filter_map(|setting| setting.split_once('='))
         {
             credentials.take(key, value);
         }
@@ -167,6 +177,11 @@ impl Target {
         let config = self.config()?;
         Ok(block_on(Client::connect(Thread::default(), config))?)
     }
+}
+
+/// Returns whether a key of a properties file names the bootstrap servers.
+fn is_servers_key(key: &str) -> bool {
+    matches!(key, "bootstrap.servers" | "metadata.broker.list")
 }
 
 /// Returns the value of a `-X` setting that names the bootstrap servers, in Kafka's or rpk's spelling.
@@ -182,9 +197,15 @@ fn servers_of(setting: &str) -> Option<&str> {
 pub fn client_config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Config> {
     // Kafka's clients allow a protocol before an address, and a trailing comma.
     let addresses = bootstrap.trim_end_matches([',', ' ']).split(',');
-    let addresses = addresses.map(|one| one.split_once("://").map_or(one, |(_, address)| address));
-    let brokers: Result<Vec<Address>, String> = addresses.map(|one| one.trim().parse()).collect();
+    let addresses = addresses.map(|entry| {
+        entry
+            .split_once("://")
+            .map_or(entry, |(_, address)| address)
+    });
+    let brokers: Result<Vec<Address>, String> =
+        addresses.map(|address| address.trim().parse()).collect();
     let mut config = Config::new(brokers.map_err(Usage)?);
+
     let mut credentials = Credentials::default();
     for setting in settings {
         let (key, value) = setting
@@ -198,6 +219,7 @@ pub fn client_config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Con
             return Err(Usage(message).into());
         }
     }
+
     credentials.apply(&mut config)?;
     Ok(config)
 }
@@ -214,13 +236,13 @@ pub fn client_config_from_secret(path: &Path, bootstrap: &str) -> anyhow::Result
         file.ignored_security_keys.is_empty(),
         "it has an unsupported security property, or a line without `=`"
     );
+
     let mut settings = Vec::new();
     for (key, value) in file.settings {
-        match key.as_str() {
-            "bootstrap.servers" | "metadata.broker.list" => {
-                anyhow::ensure!(value.trim() == bootstrap, "its {key} is not {bootstrap}")
-            }
-            _ => settings.push(format!("{key}={value}")),
+        if is_servers_key(&key) {
+            anyhow::ensure!(value.trim() == bootstrap, "its {key} is not {bootstrap}");
+        } else {
+            settings.push(format!("{key}={value}"));
         }
     }
     client_config(bootstrap, &settings)
@@ -228,7 +250,7 @@ pub fn client_config_from_secret(path: &Path, bootstrap: &str) -> anyhow::Result
 
 /// Returns whether this client supports the setting `key`, regardless of whether `value` is valid.
 fn is_supported(key: &str, value: &str) -> bool {
-    matches!(key, "bootstrap.servers" | "metadata.broker.list")
+    is_servers_key(key)
         || Credentials::default().take(key, value)
         || !matches!(set(&mut Config::new(Vec::new()), key, value), Ok(false))
 }

@@ -67,6 +67,8 @@ impl Levels {
         let loggers = configured
             .filter(|target| *target != "tailwater_console")
             .chain(LOGGERS);
+
+        // A logger's level is the most verbose one that is enabled for it.
         let level_of = |logger| {
             let levels = [
                 Level::TRACE,
@@ -96,7 +98,8 @@ impl Levels {
             None => overrides.remove(logger),
         };
         *current = Current::new(&self.at_startup, overrides);
-        // Rebuilding the cache reads the levels.
+
+        // Release the lock first, because rebuilding the cache reads the levels.
         drop(current);
         tracing::callsite::rebuild_interest_cache();
     }

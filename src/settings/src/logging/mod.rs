@@ -1,4 +1,9 @@
-//! The log of the broker and of the services: one line on standard error for each event, whatever its fields contain.
+//! The log of the broker and of the services: one line on standard error for each event, whatever
+//! its fields contain.
+//!
+//! [`start`] installs one `tracing` layer, `EventRouter`. It drops the events below the current
+//! [`Levels`], limits the rate of state changes, and writes each remaining event both to standard
+//! error and to [`RecentLines`].
 
 mod levels;
 mod recent;
@@ -120,6 +125,9 @@ pub fn start(config: &LogConfig) -> Result<Log, String> {
         levels: Arc::new(Levels::new(parse_filter(&config.filter)?)),
         recent: Arc::default(),
     };
+
+    // The counters have their own output, because theirs is the only event whose line breaks are
+    // kept.
     let has_colour = config.is_color_allowed && std::io::stderr().is_terminal();
     let stderr = || fmt::layer().with_writer(std::io::stderr);
     let json = || stderr().json().flatten_event(true).boxed();
@@ -130,6 +138,7 @@ pub fn start(config: &LogConfig) -> Result<Log, String> {
             stderr().with_ansi(has_colour).boxed(),
         ),
     };
+
     install(tracing_subscriber::registry().with(EventRouter {
         levels: Arc::clone(&log.levels),
         summarizer: Arc::default(),
@@ -178,13 +187,16 @@ impl Layer<Registry> for EventRouter {
     }
 
     fn on_event(&self, event: &Event<'_>, context: Context<'_, Registry>) {
-        let output = match event.metadata().target() {
-            STATE_TARGET
-                if !self.levels.enables(STATE_TARGET, Level::DEBUG)
-                    && !self.summarizer.admit(event) =>
-            {
-                return;
-            }
+        // Limit the rate of state changes, unless the user has asked for all of them with `debug`.
+        let target = event.metadata().target();
+        if target == STATE_TARGET
+            && !self.levels.enables(STATE_TARGET, Level::DEBUG)
+            && !self.summarizer.admit(event)
+        {
+            return;
+        }
+
+        let output = match target {
             COUNTERS_TARGET => &self.counters,
             _ => &self.events,
         };

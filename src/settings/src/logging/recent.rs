@@ -32,9 +32,11 @@ impl io::Write for &RecentLines {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let kept = bytes[..bytes.len().min(LINE_BYTES_MAX)].trim_ascii_end();
         let line = String::from_utf8_lossy(kept).into_owned();
+
         let mut buffer = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         buffer.bytes += line.len();
         buffer.lines.push_back(line);
+
         while buffer.bytes > BYTES_MAX
             && let Some(oldest) = buffer.lines.pop_front()
         {

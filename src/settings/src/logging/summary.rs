@@ -1,4 +1,9 @@
-//! Limits the log of state changes. One failover can change every partition, and clients can rebalance at will.
+//! Limits the log of state changes. One failover can change every partition, and clients can
+//! rebalance at will.
+//!
+//! [`Summarizer::admit`] counts the events of each kind in windows of five seconds, and admits the
+//! first [`EVENTS_MAX`]. The first omitted event starts a thread, which logs the omitted counts
+//! when the window ends.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -51,16 +56,21 @@ impl Summarizer {
         let mut kind = EventKind::default();
         let now = Instant::now();
         event.record(&mut kind);
+
+        // Start a new window if the last one has ended. If a summary is due, its thread does that.
         let mut window = self.window();
         if !window.is_summary_due && window.end.is_some_and(|end| end <= now) {
             *window = Window::default();
         }
         let end = *window.end.get_or_insert(now + WINDOW);
+
         let count = window.counts.entry(kind).or_default();
         *count += 1;
         if *count <= EVENTS_MAX {
             return true;
         }
+
+        // Omit the event only if a thread will report it. If none can be started, log the event.
         if !window.is_summary_due {
             let this = Arc::clone(self);
             let thread = std::thread::Builder::new().name("log summary".to_owned());
@@ -71,6 +81,7 @@ impl Summarizer {
         !window.is_summary_due
     }
 
+    /// Waits for the end of the window, starts a new one, and logs how many events were omitted.
     fn summarize_after(&self, delay: Duration) {
         std::thread::sleep(delay);
         let counts = std::mem::take(&mut *self.window()).counts;
